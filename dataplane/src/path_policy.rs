@@ -50,6 +50,11 @@ impl PathPolicy {
     /// # Errors
     /// See [`PathError`].
     pub fn check(&self, path: &Path) -> Result<(), PathError> {
+        self.resolve_checked(path).map(drop)
+    }
+
+    /// Like [`Self::check`], and returns the path with its links resolved.
+    pub(crate) fn resolve_checked(&self, path: &Path) -> Result<PathBuf, PathError> {
         let path = self.resolve_allowed(path)?;
         let is_parent = |dir: &PathBuf| resolve(dir).as_deref() == path.parent();
         let is_document =
@@ -57,7 +62,7 @@ impl PathPolicy {
         let is_protected = is_below_any(&path, &self.protected)
             || is_below_any(&path, &self.listener_keys)
             || is_document && self.config_directories.iter().any(is_parent);
-        if is_protected { Err(PathError::Protected) } else { Ok(()) }
+        if is_protected { Err(PathError::Protected) } else { Ok(path) }
     }
 
     /// Checks the `certFile` or `keyFile` of a listener. Only the operator's own documents may name

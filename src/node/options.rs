@@ -90,6 +90,10 @@ pub(crate) struct ServeOptions {
     /// Compress the responses of all HTTP routes that have no Compression filter of their own.
     #[arg(long, help_heading = PROXY)]
     pub(crate) compress: bool,
+    /// File with a secret of at least 16 bytes that signs the cookies of sessionPersistence. Give all nodes that share
+    /// sessions the same file. Routes from `corelane apply` get a random secret without it.
+    #[arg(long, help_heading = PROXY, value_name = "FILE")]
+    pub(crate) session_key_file: Option<PathBuf>,
     /// Directory whose files and Unix sockets may be named by documents from `corelane apply` or Kubernetes.
     /// Can be repeated. Default: none. --config and --proxy do not need it.
     #[arg(long, help_heading = PROXY, value_name = "DIR")]

@@ -326,6 +326,7 @@ impl Prepared {
             acme: certificates.plan_acme(&loaded.config, &sockets.http),
             compresses: options.compress,
             auth: auth::inputs(&loaded.auth, &Default::default(), options.upstream_ca.as_deref()),
+            session_key: crate::node::config::session_key::read(options, applied.as_deref())?,
         };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.

@@ -54,6 +54,8 @@ const BACKEND_URL: Feature = Feature { name: "the url of a backend", level: 3 };
 const RULE_EXTENSIONS: Feature =
     Feature { name: "this filter, or the retry or sessionPersistence of a rule,", level: 3 };
 
+const FILTER_OPTIONS: Feature = Feature { name: "this filter, or an option of it,", level: 4 };
+
 /// A feature that documents of one kind can use.
 struct DocumentFeature {
     feature: Feature,
@@ -116,6 +118,12 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     DocumentFeature { feature: RULE_EXTENSIONS, kind: "HTTPRoute", is_used: has_rule_extensions },
     DocumentFeature { feature: RULE_EXTENSIONS, kind: "GRPCRoute", is_used: has_rule_extensions },
     DocumentFeature { feature: RULE_EXTENSIONS, kind: "HTTPFilter", is_used: |_| true },
+    DocumentFeature { feature: FILTER_OPTIONS, kind: "HTTPRoute", is_used: has_filter_options },
+    DocumentFeature {
+        feature: FILTER_OPTIONS,
+        kind: "HTTPFilter",
+        is_used: |document| is_level_4_filter(&document["spec"]),
+    },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobPool", is_used: |_| true },
     DocumentFeature { feature: JOB_OPTIONS, kind: "JobDefaults", is_used: |_| true },
     DocumentFeature {
@@ -248,6 +256,24 @@ fn has_rule_extensions(route: &Value) -> bool {
             || items(&rule["backendRefs"]).any(|it| items(&it["filters"]).next().is_some())
             || !(rule["retry"].is_null() && rule["sessionPersistence"].is_null())
     })
+}
+
+fn has_filter_options(route: &Value) -> bool {
+    let owners =
+        items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["backendRefs"]).chain([rule]));
+    owners.flat_map(|owner| items(&owner["filters"])).any(is_level_4_filter)
+}
+
+fn is_level_4_filter(filter: &Value) -> bool {
+    let fields = [
+        &filter["headerTemplate"]["addResponse"],
+        &filter["regexRewrite"]["all"],
+        &filter["requestOptions"]["dropUnderscoreHeaders"],
+    ];
+    let text = filter.to_string();
+    filter["type"] == "Cache"
+        || fields.iter().any(|field| !field.is_null())
+        || ["${search}", "${request.uri}"].iter().any(|variable| text.contains(variable))
 }
 
 fn has_limit_options(policy: &Value) -> bool {

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::light::{MeshCommand, MeshState};
 use crate::acme::{AcmeChange, AcmeState};
-use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Stale};
+use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Secret, Stale};
 use crate::placement;
 
 /// A Raft command, encoded as JSON.
@@ -40,6 +40,8 @@ pub(super) enum Command {
     Mesh(MeshCommand),
     /// A change of the certificates and challenges of `--acme`.
     Acme(AcmeChange),
+    /// Sets the secret that signs session cookies, unless there is one.
+    SessionKey(Secret),
 }
 
 /// The result of a [`Command`], encoded as JSON.
@@ -178,6 +180,10 @@ impl ConfigMachine {
             Command::Trust(_) => Response::Stale,
             Command::RaiseFeatureLevel(level) => {
                 state.feature_level = state.feature_level.max(level);
+                Response::Done
+            }
+            Command::SessionKey(key) => {
+                Arc::make_mut(&mut state.configuration).offer_session_key(key);
                 Response::Done
             }
             Command::Record(entry) => {

@@ -47,7 +47,7 @@ use raft::{Group, NodeId, Settings};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration};
+use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Secret};
 use crate::jobs::{JobService, Membership, WorkerGateway};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
@@ -299,6 +299,15 @@ impl Cluster {
     /// See [`ClusterError`].
     pub(crate) fn record(&self, entry: AuditEntry) -> Result<(), ClusterError> {
         self.runtime.block_on(self.member.commit_with_retry(&Command::Record(entry))).map(drop)
+    }
+
+    /// Commits the secret for session cookies. Does nothing while a member is too old for it.
+    pub(crate) fn offer_session_key(&self, key: Secret) -> Result<(), ClusterError> {
+        let feature = features::Feature { name: "a secret for session cookies", level: 4 };
+        if self.require_feature(feature, false).is_err() {
+            return Ok(());
+        }
+        self.runtime.block_on(self.member.commit_with_retry(&Command::SessionKey(key))).map(drop)
     }
 
     /// Installs a configuration with its history in a cluster that has none.

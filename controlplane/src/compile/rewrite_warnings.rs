@@ -1,6 +1,6 @@
 //! Finds URLRewrite filters that lead to a path which an AccessPolicy protects.
 //!
-//! Policies see a path before a URLRewrite. The proxy checks the result of a RegexRewrite itself.
+//! The proxy checks the new path against that policy, which may deny more than the author expects.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use routing::config::{CompiledConfig, RuleId};
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, Known};
 
-/// A rule whose rewritten requests reach a protected path without the policy for that path.
+/// A rule whose rewritten requests reach a path that a policy protects.
 #[derive(Clone, Debug)]
 pub(crate) struct Bypass {
     route: String,
@@ -89,7 +89,7 @@ impl Bypass {
         let location = place("HTTPRoute", route).or_else(|| place("AccessPolicy", policy))?;
         let text = format!(
             "the URLRewrite in rule {rule} of HTTPRoute {route} leads to {path}, but AccessPolicy \
-             {policy} only sees the path that the client has sent"
+             {policy} protects that path, and also applies to the rewritten requests"
         );
         Some(Diagnostic::new(location, text))
     }

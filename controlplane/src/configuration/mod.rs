@@ -20,6 +20,7 @@ mod state;
 pub use audit::{AuditEntry, Writer};
 pub(crate) use loaded_configuration::LoadedConfiguration;
 pub use recorded::{Recorded, RecordedList};
+pub(crate) use state::Secret;
 pub use state::{Change, ConfigState, DocumentAfter, DocumentChange, Revision, Stale};
 
 #[cfg(test)]

@@ -25,6 +25,27 @@ pub struct ConfigState {
     history: VecDeque<Arc<Revision>>,
     #[serde(default)]
     audit: Audit,
+    /// The secret that signs session cookies. It is created with the first route that needs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    session_key: Option<Secret>,
+}
+
+/// A random key, which `Debug` does not print.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Secret([u8; 32]);
+
+impl Secret {
+    /// A new key from the system's random number generator.
+    pub(crate) fn generate() -> Option<Self> {
+        let mut bytes = [0; 32];
+        aws_lc_rs::rand::fill(&mut bytes).ok().map(|()| Self(bytes))
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secret(***)")
+    }
 }
 
 /// An atomic change of documents.
@@ -104,6 +125,16 @@ impl ConfigState {
     /// All documents.
     pub fn documents(&self) -> &DocumentSet {
         &self.documents
+    }
+
+    /// The secret that signs session cookies, once a route has `sessionPersistence`.
+    pub fn session_key(&self) -> Option<&[u8]> {
+        self.session_key.as_ref().map(|key| &key.0[..])
+    }
+
+    /// Stores the secret for session cookies, unless there is one.
+    pub(crate) fn offer_session_key(&mut self, key: Secret) {
+        self.session_key.get_or_insert(key);
     }
 
     /// The retained revisions, oldest first.

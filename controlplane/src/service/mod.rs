@@ -40,7 +40,7 @@ use crate::configuration::compiler::Compiler;
 use crate::configuration::plan::{
     Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback,
 };
-use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Writer};
+use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Secret, Writer};
 use crate::jobs::{self, JobService};
 use crate::placement;
 use crate::resources::JOB;
@@ -376,7 +376,12 @@ impl ControlPlane {
         change: Change,
         first_set: Option<ReplicaSet>,
     ) -> Result<Option<u64>, WriteError> {
+        let mut texts = change.documents.iter().filter_map(|document| document.text.as_ref());
+        let needs_key =
+            state.session_key().is_none() && texts.any(|it| it.contains("\"sessionPersistence\""));
+        let session_key = needs_key.then(Secret::generate).flatten();
         if let Some(cluster) = self.cluster()? {
+            session_key.map_or(Ok(()), |key| cluster.offer_session_key(key))?;
             let written = cluster.write(change, first_set)?;
             // Otherwise the next attempt would be planned against the old revision again.
             cluster.wait_for(written.unwrap_or(state.revision() + 1));
@@ -386,6 +391,7 @@ impl ControlPlane {
         let refused = |reason: &str| WriteError::Refused(reason.into());
         let directory = self.home.directory().map_err(refused)?;
         let mut next = state.clone();
+        session_key.into_iter().for_each(|key| next.offer_session_key(key));
         let Ok(revision) = next.write(change) else { return Ok(None) };
         self.serve(directory, &Arc::new(next))?;
         Ok(Some(revision))

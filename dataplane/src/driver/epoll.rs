@@ -365,7 +365,11 @@ impl Driver for Epoll {
         }
     }
 
-    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+    fn connect_unix(
+        &mut self,
+        to: &rustix::net::SocketAddrUnix,
+        _pinned: Option<std::os::fd::OwnedFd>,
+    ) -> io::Result<ConnKey> {
         let fd = net::endpoint::unix_socket(false)?;
         rustix::net::connect(&fd, to)?; // never in progress
         self.admit(fd, true)

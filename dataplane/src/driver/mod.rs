@@ -245,11 +245,16 @@ pub trait Driver {
     /// If the process has no descriptor left, or the connect fails immediately.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
-    /// Starts connecting to a Unix socket. Events follow as for [`Self::connect`].
+    /// Like [`Self::connect`], to a Unix socket. `pinned` is a descriptor that the path refers to.
+    /// It stays open until the kernel has resolved the path.
     ///
     /// # Errors
     /// As for [`Self::connect`], and if the driver has no Unix sockets.
-    fn connect_unix(&mut self, _to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
+    fn connect_unix(
+        &mut self,
+        _to: &rustix::net::SocketAddrUnix,
+        _pinned: Option<std::os::fd::OwnedFd>,
+    ) -> io::Result<ConnKey> {
         Err(io::ErrorKind::Unsupported.into())
     }
 

@@ -119,6 +119,7 @@ pub struct ActiveConfig {
     /// The limits by name, for clients that address a bucket directly.
     pub(super) policies: Arc<Policies>,
     path_errors: Vec<String>,
+    pub(super) socket_guard: unix_sockets::SocketGuard,
     /// Whether the warning about missing routes has been logged.
     has_reported: AtomicBool,
 }

@@ -106,7 +106,7 @@ impl HttpProxy {
         let filtering = exchange.routing.filters.insert(filtering);
         exchange.deadlines.apply(self.served.get().rule_plans[routed.rule.0 as usize].timeouts);
         Ok(Some(match verdict {
-            Verdict::Continue | Verdict::CheckPath => return Ok(None),
+            Verdict::Continue | Verdict::CheckPath | Verdict::CheckFile => return Ok(None),
             Verdict::Fail(error) => return Err(error),
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
@@ -130,7 +130,15 @@ impl HttpProxy {
         is_delayed: bool,
     ) -> Verdict {
         for filter in plan.chain(*backend).skip(*passed) {
-            match self.with_context(routed, state, is_delayed, |cx| filter.on_request(cx)) {
+            let mut verdict =
+                self.with_context(routed, state, is_delayed, |cx| filter.on_request(cx));
+            if let Some(Verdict::CheckFile) = verdict {
+                verdict = match self.check_file_path(routed, &state.file_path) {
+                    Ok(()) => self.with_context(routed, state, false, |cx| filter.on_request(cx)),
+                    Err(error) => Some(Verdict::Fail(error)),
+                };
+            }
+            match verdict {
                 Some(Verdict::Continue) | None => {}
                 Some(Verdict::CheckPath) => {
                     if let Err(error) =

@@ -3,8 +3,10 @@
 #![forbid(unsafe_code)]
 
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
+use rustix::net::SocketAddrUnix;
 use shards::command::Shard;
 use shards::settings::Settings;
 use shards::store::NextTick;
@@ -83,8 +85,16 @@ impl<D: Driver> Context<'_, D> {
     pub(crate) fn connect(&mut self, to: EndpointAddress, owner: Owner) -> io::Result<ConnKey> {
         let key = match to {
             EndpointAddress::Ip(to) => self.driver.connect(to)?,
-            EndpointAddress::Unix(to) => self.driver.connect_unix(to)?,
+            EndpointAddress::Unix(to) => self.driver.connect_unix(to, None)?,
         };
+        self.owners.set(key, owner);
+        Ok(key)
+    }
+
+    /// Like [`Self::connect`], to the Unix socket that an `O_PATH` descriptor refers to.
+    pub(crate) fn connect_pinned(&mut self, socket: OwnedFd, owner: Owner) -> io::Result<ConnKey> {
+        let to = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
+        let key = self.driver.connect_unix(&to, Some(socket))?;
         self.owners.set(key, owner);
         Ok(key)
     }

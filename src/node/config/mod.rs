@@ -12,4 +12,5 @@ pub(crate) mod listeners;
 pub(crate) mod load;
 pub(crate) mod paths;
 pub(crate) mod reload;
+pub(crate) mod session_key;
 pub(crate) mod upstream_tls;

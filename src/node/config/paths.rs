@@ -19,6 +19,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
     let files = [
         &options.upstream_key,
         &options.requirepass_file,
+        &options.session_key_file,
         &options.admin_access,
         &options.resp_socket,
         &options.access_log,

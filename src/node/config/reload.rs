@@ -256,6 +256,7 @@ impl Reload {
         load::refuse_own(&loaded, &listeners)?;
         replication::refuse_in_files(&self.options, &loaded.keyspace)?;
         keyspace::values(&loaded.keyspace)?;
+        let session_key = super::session_key::read(&self.options, applied.map(|state| &**state))?;
         // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;
@@ -281,6 +282,7 @@ impl Reload {
                 &self.inputs.auth,
                 self.options.upstream_ca.as_deref(),
             ),
+            session_key,
         };
         complete(self, &listeners, &mut inputs);
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;

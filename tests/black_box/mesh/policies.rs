@@ -275,3 +275,50 @@ fn the_callee_authenticates_its_callers() {
     apply(node.admin, &policy("AccessPolicy", "rules: [{consumers: ['*']}]"));
     await_status(upstream, "/head", 200);
 }
+
+#[test]
+fn sidecars_apply_the_filters_of_a_route() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let _api = instance(&node, "api", "");
+    let rule = |path: &str, filters: &str| {
+        format!(
+            "{{matches: [{{path: {{value: {path}}}}}], filters: [{filters}], \
+             backendRefs: [{{name: api, port: 80}}]}}"
+        )
+    };
+    let rules = [
+        rule("/fixed", "{type: DirectResponse, directResponse: {status: 410, body: gone}}"),
+        rule(
+            "/old",
+            "{type: RegexRewrite, regexRewrite: {pattern: ^/old, replacement: /head}}, \
+             {type: HeaderTemplate, headerTemplate: {request: [{name: X-Was, value: '${request.uri}'}]}}",
+        ),
+        rule(
+            "/status",
+            "{type: ErrorPages, errorPages: {backendErrors: true, pages: [{statuses: [404], body: lost}]}}",
+        ),
+        rule(
+            "/bytes",
+            "{type: ExtensionRef, extensionRef: {group: corelane.dev, kind: HTTPFilter, name: zip}}",
+        ),
+        rule("/echo", "{type: RequestOptions, requestOptions: {maxBodySize: 1}}"),
+        rule("/files", "{type: StaticFiles, staticFiles: {root: /srv}}"),
+    ];
+    let zip = "---\napiVersion: corelane.dev/v1\nkind: HTTPFilter\nmetadata: {name: zip}\n\
+               spec: {type: Compression, compression: {types: ['*']}}\n";
+    let typed = "{type: ResponseHeaderModifier, responseHeaderModifier: {set: [{name: Content-Type, value: text/plain}]}}, {type: ExtensionRef";
+    apply(node.admin, &(route(&rules.join(", ").replace("{type: ExtensionRef", typed)) + zip));
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let upstream = web.upstream("api");
+    assert_eq!(await_status(upstream, "/fixed", 410).text(), "gone");
+    let head = await_status(upstream, "/old/a?b", 200).text();
+    assert!(head.starts_with("GET /head/a?b ") && head.contains(" /old/a?b\r\n"), "{head}");
+    assert_eq!(await_status(upstream, "/status/404", 404).text(), "lost");
+    assert!(await_status(upstream, "/files/a", 500).text().contains("path_not_allowed"));
+    let mut client = HttpClient::connect(upstream);
+    client.send("GET /bytes/100000 HTTP/1.1\r\nHost: api\r\nAccept-Encoding: gzip\r\n\r\n");
+    assert_eq!(client.response().field("content-encoding"), Some("gzip"));
+    client.send("POST /echo HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\nhi");
+    assert_eq!(client.response().status, 413);
+}

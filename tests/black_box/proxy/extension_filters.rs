@@ -5,10 +5,14 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use support::commands::apply_soon;
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, manifests, reload};
 use support::http_server::Upstream;
+use support::peer::free_address;
 use support::{Node, Options, eventually, tools};
+
+use crate::control::control_plane::{start, token};
 
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
@@ -57,6 +61,53 @@ fn a_session_keeps_its_endpoint_on_all_nodes() {
     assert!(reload(&nodes[0]));
     let moved = set_cookie(&nodes[0], cookie).expect("a cookie for another endpoint");
     assert_ne!(moved[..18], cookie[..18]);
+}
+
+#[test]
+fn session_cookies_are_signed_with_a_secret() {
+    let (dir, server) = (Folder::new(), Upstream::start());
+    let text = manifests(&[server.addr], "    sessionPersistence: {sessionName: s}\n", "");
+    let file = dir.write("a.yaml", &text);
+    let with_key = |key: &str| {
+        let flag = format!("--session-key-file={}", dir.write("key", key).display());
+        Node::start_with(configured(Options::default().arg(flag), &file))
+    };
+    let first = start(&dir, "a", &[]);
+    let second = start(&dir, "b", &["--join", &token(&first)]);
+    apply_soon(first.admin, &text);
+    eventually("the route is served", LIMIT, || {
+        request(&second, "GET", "/bytes/1", "").status == 200
+    });
+    let keyless = Node::start_with(configured(Options::default(), &file));
+    let [one, same, other] =
+        ["0123456789abcdef", "0123456789abcdef\n", "fedcba9876543210"].map(with_key);
+    let accepts = |node: &Node, issuer: &Node| {
+        let issued = request(issuer, "GET", "/bytes/1", "");
+        let cookie =
+            issued.field("set-cookie").and_then(|it| it.split(';').next()).expect("a cookie");
+        request(node, "GET", "/bytes/1", &format!("Cookie: {cookie}\n"))
+            .field("set-cookie")
+            .is_none()
+    };
+    assert!(accepts(&second, &first) && accepts(&same, &one));
+    assert!(!accepts(&second, &keyless) && !accepts(&one, &keyless) && !accepts(&one, &other));
+}
+
+#[test]
+fn a_retry_moves_on_to_another_backend() {
+    let (dir, server) = (Folder::new(), Upstream::start());
+    let failing = Upstream::with(([127, 0, 0, 1], 0).into(), |line, _| {
+        line.write("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n").map(|()| true)
+    });
+    let urls =
+        [free_address(), failing.addr, server.addr].map(|it| format!("{{url: 'http://{it}'}}"));
+    let rule = format!("retry: {{attempts: 2, codes: [503]}}, backendRefs: [{}]", urls.join(", "));
+    let node =
+        Node::start_with(configured(Options::default(), &dir.write("a.yaml", &route(&[rule]))));
+    for _ in 0..40 {
+        assert_eq!(request(&node, "GET", "/bytes/1", "").status, 200);
+    }
+    assert!(failing.requests() > 0);
 }
 
 #[test]

@@ -98,7 +98,11 @@ fn unix_sockets_carry_http_and_tcp(driver: &str) {
     upstream.expect_no_complaints();
 }
 
-on_each_driver!(urls_follow_a_reload, unix_sockets_carry_http_and_tcp);
+on_each_driver!(
+    urls_follow_a_reload,
+    unix_sockets_carry_http_and_tcp,
+    a_socket_that_becomes_a_link_is_checked_again
+);
 
 /// Starts a node without a configuration, whose `--allow-path` is the subdirectory `allowed` of
 /// `dir`. `dir` also holds its data.
@@ -130,6 +134,23 @@ fn applied_documents_reach_only_allowed_sockets() {
     eventually("the reason is logged", LIMIT, || {
         node.output().contains("other.sock: it is not below a directory of --allow-path")
     });
+}
+
+fn a_socket_that_becomes_a_link_is_checked_again(driver: &str) {
+    let (dir, allowed, other) = (Folder::new(), Upstream::start(), Upstream::start());
+    fs::create_dir(dir.path("allowed")).expect("a directory");
+    let flag = |flag: &str, name: &str| format!("{flag}={}", dir.path(name).display());
+    let options = Options::driver(driver).arg(flag("--data-dir", "data"));
+    let node = Node::start_with(options.arg(flag("--allow-path", "allowed")));
+    relay(&dir.path("allowed/v2.sock"), allowed.addr);
+    relay(&dir.path("other.sock"), other.addr);
+    let socket = dir.path("allowed/app.sock");
+    apply(node.admin, &route(&[("/", unix(&socket))]));
+    assert_eq!(status(&node, "/bytes/1"), 502);
+    symlink("../other.sock", &socket).expect("a link");
+    assert_eq!((status(&node, "/bytes/1"), other.requests()), (500, 0));
+    fs::remove_file(&socket).and_then(|()| symlink("v2.sock", &socket)).expect("another link");
+    assert_eq!((status(&node, "/bytes/1"), allowed.requests()), (200, 1));
 }
 
 fn gateway(port: u16, listeners: &[(&str, &Certificate)]) -> String {

@@ -1,8 +1,9 @@
 //! Tests of static file serving: StaticFiles and `--proxy file://`.
 
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use rustix::fs::{Advice, CWD, FileType, Mode, fadvise, mknodat};
 use support::certificates::Authority;
@@ -173,19 +174,57 @@ fn a_response_never_mixes_two_versions_of_a_file(driver: &str) {
     let dir = Folder::new();
     let node = serve(Options::driver(driver), &dir);
     let begin = |name: &str| {
-        File::create(dir.path(name)).and_then(|file| file.set_len(LEN as u64)).expect("create");
+        let file = File::create(dir.path(name)).expect("create");
+        file.set_len(LEN as u64).and_then(|()| file.set_modified(UNIX_EPOCH)).expect("fill");
+        // The kernel's clock for timestamps is coarse, so a change within one tick would not show.
+        let probe = Folder::new();
+        let changed = |path| fs::metadata(path).map(|it| (it.ctime(), it.ctime_nsec())).ok();
+        eventually("the clock ticks", LIMIT, || {
+            changed(probe.write("a", "a")) > changed(dir.path(name))
+        });
         let mut client = HttpClient::connect(node.http[0]);
         client.send(format!("GET /{name} HTTP/1.1\r\nHost: a\r\n\r\n"));
         assert_eq!(client.head().expect("a head").status, 200);
         client
     };
-    let (mut replaced, mut overwritten) = (begin("replaced"), begin("overwritten"));
+    let open = |name: &str| File::options().write(true).open(dir.path(name)).expect("open");
+    let intact = ["replaced", "appended", "moved"].map(begin);
+    let mixed = ["overwritten", "grown", "backdated"].map(begin);
     dir.write("replaced", "new");
-    let file = File::options().write(true).open(dir.path("overwritten")).expect("open");
-    file.set_len(LEN as u64 + 1).expect("extend");
-    assert!(replaced.take(LEN).expect("the old file") == vec![0; LEN]);
-    assert!(overwritten.until_closed(LIMIT).len() < LEN);
-    assert_eq!(errors(&node, "file_changed"), 1);
+    open("appended").write_all_at(b"more", LEN as u64).expect("append");
+    fs::rename(dir.path("moved"), dir.path("moved.1")).expect("rename");
+    open("overwritten").write_all_at(b"new", 12_345_678).expect("write");
+    open("grown").write_all_at(b"more", LEN as u64 - 1).expect("write");
+    let backdated = open("backdated");
+    backdated.write_all_at(b"new", LEN as u64 - 3).expect("write");
+    backdated.set_modified(UNIX_EPOCH).expect("set the time");
+    for mut client in intact {
+        assert!(client.take(LEN).expect("the old file") == vec![0; LEN]);
+    }
+    for mut client in mixed {
+        assert!(client.until_closed(LIMIT).len() < LEN);
+    }
+    assert_eq!(errors(&node, "file_changed"), 3);
+}
+
+#[test]
+fn policies_also_protect_index_files_and_siblings() {
+    let dir = site(&[
+        "www/r/index.html",
+        "www/r/a.csv",
+        "www/r/a.csv.gz",
+        "www/r/b.gz",
+        "www/index.html",
+    ]);
+    let rule = format!("backendRefs: [{{url: 'file://{}'}}]", path(&dir.path("www")));
+    let policy = "---\napiVersion: corelane.dev/v1\nkind: AccessPolicy\nmetadata: {name: p}\n\
+                  spec: {rules: [{action: Deny, paths: [/r/index.html, /r/a.csv]}, {action: Allow}]}\n";
+    let file = dir.write("a.yaml", &(route(&[rule]) + policy));
+    let node = Node::start_with(configured(Options::default(), &file));
+    assert_eq!(
+        ["/", "/r/", "/r/a.csv.gz", "/r/a.csv.%67z", "/r/b.gz"].map(|it| summary(&node, it)),
+        ["www/index.html", "403", "403", "403", "www/r/b.gz"]
+    );
 }
 
 #[test]

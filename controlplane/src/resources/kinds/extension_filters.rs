@@ -128,6 +128,11 @@ static HEADER_TEMPLATE_FIELDS: &[Field] = &[
         "Request headers to set, which may include Host.",
     ),
     optional("response", FieldType::List { of: &TEMPLATES, least: 0 }, "Response headers to set."),
+    optional(
+        "addResponse",
+        FieldType::List { of: &TEMPLATES, least: 0 },
+        "Response headers to add to those of the backend. Empty values are left out.",
+    ),
 ];
 
 pub(super) const HEADER_TEMPLATE: Field = optional(
@@ -146,6 +151,12 @@ static REGEX_REWRITE_FIELDS: &[Field] = &[
         "replacement",
         FieldType::Text(&REPLACEMENT),
         "Text for the first match, with $1 for the first group. Parameters after a ? precede those of the request.",
+    ),
+    with_default(
+        "all",
+        "false",
+        FieldType::Bool,
+        "Whether all matches are replaced, and not only the first one.",
     ),
     optional(
         "redirect",
@@ -171,6 +182,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "Whether backends get the path as the client sent it. Routes and policies still use its normal form.",
+    ),
+    with_default(
+        "dropUnderscoreHeaders",
+        "false",
+        FieldType::Bool,
+        "Whether request headers with an underscore in their name are removed, as in nginx.",
     ),
     optional(
         "redactQuery",

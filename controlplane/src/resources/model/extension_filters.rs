@@ -46,11 +46,13 @@ pub(super) fn read(
         "headerTemplate" => Filter::HeaderTemplate(HeaderTemplate {
             request: templates(path, node, "request", reader),
             response: templates(path, node, "response", reader),
+            added_response: templates(path, node, "addResponse", reader),
         }),
         "regexRewrite" => Filter::RegexRewrite(regex_rewrite(path, node, reader)?),
         "requestOptions" => Filter::RequestOptions(RequestOptions {
             max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
             preserves_path: is_true(node, "preservePath"),
+            drops_underscore_headers: is_true(node, "dropUnderscoreHeaders"),
             redacted_query: texts(node, "redactQuery"),
         }),
         "staticFiles" => Filter::StaticFiles(static_files(path, node, reader)?),
@@ -159,8 +161,12 @@ fn regex_rewrite(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Reg
     if redirect.is_none() && (replacement.is_url() || whole.contains('#')) {
         fail("a URL or a fragment needs redirect".into());
     }
+    let replaces_all = is_true(node, "all");
+    if replaces_all && replacement.is_url() {
+        fail("a URL cannot replace all matches".into());
+    }
     let (pattern, keeps_query) = (pattern.text()?.to_owned(), kept.len() == whole.len());
-    Some(RegexRewrite { pattern, replacement, query, keeps_query, redirect })
+    Some(RegexRewrite { pattern, replacement, query, keeps_query, replaces_all, redirect })
 }
 
 fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<StaticFiles> {

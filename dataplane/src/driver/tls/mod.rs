@@ -303,8 +303,12 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.connect(to)
     }
 
-    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
-        self.inner.connect_unix(to)
+    fn connect_unix(
+        &mut self,
+        to: &rustix::net::SocketAddrUnix,
+        pinned: Option<std::os::fd::OwnedFd>,
+    ) -> io::Result<ConnKey> {
+        self.inner.connect_unix(to, pinned)
     }
 
     fn secure(&mut self, conn: ConnKey, security: Security) -> io::Result<()> {

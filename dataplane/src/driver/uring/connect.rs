@@ -13,20 +13,26 @@ use rustix::net::addr::SocketAddrArg;
 use super::completion::{Op, error_of};
 use super::{ConnKey, Event, Uring};
 
-/// A socket address in the kernel's format.
-pub(super) type Address = SocketAddrAny;
+/// An address as the kernel reads it.
+pub(super) struct Address {
+    raw: SocketAddrAny,
+    /// The descriptor that the path of a Unix socket refers to.
+    _pinned: Option<OwnedFd>,
+}
 
 impl Uring {
     pub(super) fn start_connect(
         &mut self,
         fd: OwnedFd,
         to: &impl SocketAddrArg,
+        pinned: Option<OwnedFd>,
     ) -> io::Result<ConnKey> {
         let number = types::Fd(fd.as_raw_fd());
-        let key = self.admit(fd, Some(Box::new(to.as_any())));
+        let key = self.admit(fd, Some(Box::new(Address { raw: to.as_any(), _pinned: pinned })));
         // Take the pointer from the box, which stays in place until the completion.
         let address = self.conn(key).and_then(|conn| conn.connecting_to.as_ref());
-        let Some((raw, len)) = address.map(|address| (address.as_ptr().cast(), address.addr_len()))
+        let Some((raw, len)) =
+            address.map(|address| (address.raw.as_ptr().cast(), address.raw.addr_len()))
         else {
             return Err(io::ErrorKind::NotFound.into());
         };

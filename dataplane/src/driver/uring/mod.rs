@@ -208,11 +208,15 @@ impl Driver for Uring {
     }
 
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
-        self.start_connect(net::client_socket(to, true)?, &to)
+        self.start_connect(net::client_socket(to, true)?, &to, None)
     }
 
-    fn connect_unix(&mut self, to: &rustix::net::SocketAddrUnix) -> io::Result<ConnKey> {
-        self.start_connect(net::endpoint::unix_socket(true)?, to)
+    fn connect_unix(
+        &mut self,
+        to: &rustix::net::SocketAddrUnix,
+        pinned: Option<std::os::fd::OwnedFd>,
+    ) -> io::Result<ConnKey> {
+        self.start_connect(net::endpoint::unix_socket(true)?, to, pinned)
     }
 
     fn pause(&mut self, key: ConnKey) {

@@ -16,7 +16,7 @@ use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, 
 use routing::route::Patterns;
 use shards::limit::{Policies, Rate};
 
-use super::unix_sockets::UnixSockets;
+use super::unix_sockets::{SocketGuard, UnixSockets};
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
 use crate::driver::clock;
 use crate::net::endpoint::EndpointAddress;
@@ -294,8 +294,14 @@ impl EndpointRegistry {
                 filters.get_or_insert_default().add_default_compression();
             }
             let (members, endpoints, paths) = (&members, &endpoints[..], &inputs.paths);
-            let mut plan_inputs =
-                PlanInputs { rule, members, endpoints, paths, path_errors: &mut path_errors };
+            let mut plan_inputs = PlanInputs {
+                rule,
+                members,
+                endpoints,
+                paths,
+                session_key: &inputs.session_key,
+                path_errors: &mut path_errors,
+            };
             let filters = filters.map(|filters| {
                 let auth = RuleAuth::new(&filters, (&config, rule), &inputs.auth);
                 Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
@@ -319,6 +325,7 @@ impl EndpointRegistry {
             trusted: inputs.trusted.clone(),
             acme: inputs.acme.clone(),
             settings: inputs.settings,
+            socket_guard: SocketGuard::new(inputs.paths.clone(), &endpoints),
             endpoints,
             list: self.lists,
             members,

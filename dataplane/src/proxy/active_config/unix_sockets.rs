@@ -1,14 +1,21 @@
-//! Turns the paths of Unix-socket backends into endpoint addresses.
+//! Turns the paths of Unix-socket backends into endpoint addresses, and checks them again for each
+//! connection.
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
-use std::path::Path;
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
 
 use crate::net::endpoint::EndpointAddress;
 use crate::path_policy::PathPolicy;
+use crate::proxy::ProxyError;
 
 /// Maximum number of distinct paths in the lifetime of a process, since none is ever freed.
 const MAX_SOCKETS: usize = 65_536;
@@ -39,4 +46,48 @@ impl UnixSockets {
         self.0.insert(path.into(), address);
         Ok(EndpointAddress::Unix(address))
     }
+}
+
+/// Keeps the owner of a socket's directory from redirecting connections with a symbolic link.
+#[derive(Debug)]
+pub(in crate::proxy) struct SocketGuard {
+    policy: Arc<PathPolicy>,
+    /// The resolved paths that the policy has allowed when the generation was built.
+    allowed: HashSet<PathBuf>,
+}
+
+impl SocketGuard {
+    pub(super) fn new(policy: Arc<PathPolicy>, endpoints: &[super::Endpoint]) -> Self {
+        let paths = endpoints.iter().filter_map(|endpoint| socket_path(endpoint.address));
+        Self {
+            allowed: paths.filter_map(|path| policy.resolve_checked(path).ok()).collect(),
+            policy,
+        }
+    }
+
+    /// Opens the socket that `address` leads to now, if the policy allows it. A connection through
+    /// the descriptor reaches this socket, whatever happens to the path. Returns `None` if the
+    /// address itself can be used.
+    pub(in crate::proxy) fn pin(
+        &self,
+        address: EndpointAddress,
+    ) -> Result<Option<OwnedFd>, ProxyError> {
+        let Some(path) = socket_path(address).filter(|_| !self.policy.is_unrestricted) else {
+            return Ok(None);
+        };
+        let socket = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        let socket = socket.map_err(|_| ProxyError::ConnectFailed)?;
+        // Without /proc, only the path can be checked and used.
+        let actual = std::fs::read_link(format!("/proc/self/fd/{}", socket.as_raw_fd())).ok();
+        let checked = actual.as_deref().unwrap_or(path);
+        if !actual.as_ref().is_some_and(|it| self.allowed.contains(it)) {
+            self.policy.check(checked).map_err(|_| ProxyError::PathNotAllowed)?;
+        }
+        Ok(actual.map(|_| socket))
+    }
+}
+
+fn socket_path(address: EndpointAddress) -> Option<&'static Path> {
+    let EndpointAddress::Unix(socket) = address else { return None };
+    Some(Path::new(OsStr::from_bytes(socket.path_bytes()?)))
 }

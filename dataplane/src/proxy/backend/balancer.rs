@@ -26,7 +26,8 @@ impl Balancer<'_> {
         self.choose_after(to, key, Default::default())
     }
 
-    fn choose_after(
+    /// Selects an endpoint, and prefers those that have not `failed`.
+    pub(super) fn choose_after(
         self,
         (rule, backend): (RuleId, BackendId),
         key: u64,

@@ -151,7 +151,7 @@ impl HttpProxy {
         if attempt.count - attempt.rejections >= max_attempts {
             return None;
         }
-        let next = self.balancer().choose_again(failed)?;
+        let next = self.next_target(id, failed)?;
         self.stats.retries_connect.add(1);
         Some(next)
     }
@@ -208,7 +208,7 @@ impl HttpProxy {
             return false;
         }
         let may_stay = has_policy || reason != RetryReason::ConnectionLost { was_reused: false };
-        let other = self.balancer().choose_again(failed).filter(|other| other.slot != failed.slot);
+        let other = self.next_target(id, failed).filter(|other| other.slot != failed.slot);
         let Some(target) = other.or(may_stay.then_some(failed)) else { return false };
         if let Some(backoff) = backoff.filter(|it| *it > Nanos(0) && reason != RetryReason::Refused)
         {

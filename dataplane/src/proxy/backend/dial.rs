@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 
 use crate::driver::{ConnKey, Driver, Security};
 use crate::net::endpoint::EndpointAddress;
@@ -33,17 +34,22 @@ pub(crate) fn dial<D: Driver>(
         None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };
-    connect(cx, address, owner, security)
+    connect(cx, (address, served.socket_guard.pin(address)?), owner, security)
 }
 
-/// Starts connecting to an address, and starts TLS if there is a `security`.
+/// Starts connecting to an address, and starts TLS if there is a `security`. `pinned` is the checked
+/// file of a Unix socket.
 pub(crate) fn connect<D: Driver>(
     cx: &mut Context<'_, D>,
-    address: EndpointAddress,
+    (address, pinned): (EndpointAddress, Option<OwnedFd>),
     owner: Owner,
     security: Option<Security>,
 ) -> Result<ConnKey, ProxyError> {
-    let key = cx.connect(address, owner).map_err(|error| {
+    let key = match pinned {
+        Some(socket) => cx.connect_pinned(socket, owner),
+        None => cx.connect(address, owner),
+    };
+    let key = key.map_err(|error| {
         tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
         match error.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,

@@ -43,6 +43,8 @@ pub struct ActiveInputs {
     pub compresses: bool,
     /// The credentials and the issuers' keys of AuthPolicies.
     pub auth: credentials::AuthInputs,
+    /// The secret that signs session cookies.
+    pub session_key: crate::proxy::SessionKey,
 }
 
 /// The endpoints of one backend, as indices into the generation's endpoint list.

@@ -5,6 +5,7 @@ pub(super) mod balancer;
 pub(super) mod connect;
 pub(super) mod dial;
 pub(super) mod endpoint_failure;
+mod failover;
 pub(super) mod health_checks;
 pub(super) mod members;
 pub(super) mod probe;

@@ -133,10 +133,8 @@ impl HttpProxy {
             return Some(Ok(Step::Blocked)); // a client holds at most one pipe
         }
         let len = left.min(SEND_CHUNK_BYTES as u64) as usize;
-        if len as u64 == left && file.is_modified() {
-            return Some(Err(ProxyError::FileChanged));
-        }
-        if !driver.has_free_pipe() || !file.is_cached(range.start, len) {
+        let needs_check = len as u64 == left && file.is_modified();
+        if needs_check || !driver.has_free_pipe() || !file.is_cached(range.start, len) {
             return None;
         }
         let piece = driver.splice_file(file.fd(), range.start, key, len)?;
@@ -177,13 +175,12 @@ impl HttpProxy {
                 let len = left.min(max) as usize;
                 let input = match &*content {
                     Content::Memory(bytes) => &bytes[range.start as usize..][..len],
-                    // The client must not take a mixture of two versions for a complete file.
-                    Content::File(file) if left <= COPY_STEP_BYTES as u64 && file.is_modified() => {
-                        return Err(ProxyError::FileChanged);
-                    }
                     Content::File(file) => {
+                        // The client must not take a mixture of two versions for a complete file.
+                        let needs_check = left <= COPY_STEP_BYTES as u64 && file.is_modified();
                         piece.resize(COPY_STEP_BYTES, 0);
-                        let Some(len) = file.read_cached(range.start, &mut piece[..len]) else {
+                        let read = file.read_cached(range.start, &mut piece[..len]);
+                        let Some(len) = read.filter(|_| !needs_check) else {
                             let len = left.min(COPY_STEP_BYTES as u64) as usize;
                             self.filters.services.files.read(id, file.clone(), range.start, len);
                             *is_reading = true;

@@ -15,7 +15,7 @@ use routing::config::extension_filters::Encoding;
 use shards::time::Nanos;
 
 pub(super) use media_types::media_type;
-pub(super) use open::{Root, read_page};
+pub(super) use open::{Root, extension, read_page};
 pub(super) use open_file::OpenFile;
 
 use super::error::ProxyError;
@@ -52,8 +52,8 @@ pub(super) enum Lookup {
 #[derive(Debug)]
 pub(super) struct Asset {
     pub(super) media_type: &'static str,
-    /// Whether the request named a directory, and this asset is its index file.
-    pub(super) is_index: bool,
+    /// The name of the index file, if the request named its directory.
+    pub(super) index: Option<String>,
     pub(super) identity: Representation,
     pub(super) encoded: Vec<Representation>,
 }

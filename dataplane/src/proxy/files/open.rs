@@ -58,13 +58,14 @@ impl Root {
     pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(&self.path, flags, Mode::empty()).map_err(failure)?;
-        match self.open_asset(&root, name, false) {
+        match self.open_asset(&root, name, None) {
             Err(Lookup::Directory) => {}
             other => return other,
         }
         let separator: &[u8] = if matches!(name, [] | [.., b'/']) { b"" } else { b"/" };
         for index in &self.index {
-            match self.open_asset(&root, &[name, separator, index.as_bytes()].concat(), true) {
+            match self.open_asset(&root, &[name, separator, index.as_bytes()].concat(), Some(index))
+            {
                 Err(Lookup::Directory | Lookup::Missing) => {}
                 other => return other,
             }
@@ -72,18 +73,18 @@ impl Root {
         Err(Lookup::Directory)
     }
 
-    fn open_asset(&self, root: &OwnedFd, name: &[u8], is_index: bool) -> Result<Asset, Lookup> {
+    fn open_asset(
+        &self,
+        root: &OwnedFd,
+        name: &[u8],
+        index: Option<&String>,
+    ) -> Result<Asset, Lookup> {
         let identity = self.open_file(root, name, None)?;
         let sibling = |encoding: Encoding| {
-            let extension: &[u8] = match encoding {
-                Encoding::Zstd => b".zst",
-                Encoding::Brotli => b".br",
-                Encoding::Gzip => b".gz",
-            };
-            self.open_file(root, &[name, extension].concat(), Some(encoding)).ok()
+            self.open_file(root, &[name, extension(encoding)].concat(), Some(encoding)).ok()
         };
         let encoded = Encoding::ALL.into_iter().filter_map(sibling).collect();
-        Ok(Asset { media_type: media_type(name), is_index, identity, encoded })
+        Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded })
     }
 
     fn open_file(
@@ -120,6 +121,15 @@ impl Root {
             last_modified: imf_fixdate(modified_seconds),
             content,
         })
+    }
+}
+
+/// The extension that a precompressed sibling adds to the name of its original.
+pub(in crate::proxy) fn extension(encoding: Encoding) -> &'static [u8] {
+    match encoding {
+        Encoding::Zstd => b".zst",
+        Encoding::Brotli => b".br",
+        Encoding::Gzip => b".gz",
     }
 }
 

@@ -1,20 +1,27 @@
 //! A large file that is being served. A shard reads only the parts that are in the page cache.
 
 use std::fs::{File, Metadata};
+use std::hash::{DefaultHasher, Hasher};
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use rustix::fs::{AtFlags, StatxFlags, fstatfs, statx};
+use rustix::fs::{AtFlags, StatxFlags, StatxTimestamp, fstatfs, statx};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::proxy::error::ProxyError;
+
+/// Number and size of the blocks that stand for a file's content in its fingerprint.
+const SAMPLES: u64 = 8;
+const SAMPLE_BYTES: usize = 4 << 10;
 
 /// An open static file. Its content stays readable even if its path is replaced.
 #[derive(Debug)]
 pub(in crate::proxy) struct OpenFile {
     file: File,
     pub(super) version: Version,
+    /// A hash of samples of the content, which tells an append or a rename from an overwrite.
+    fingerprint: Option<u64>,
     /// Whether the file is on a tmpfs, which has no disk and may not support `RWF_NOWAIT`.
     is_in_memory: bool,
 }
@@ -25,6 +32,8 @@ pub(super) struct Version {
     inode: (u64, u64),
     len: u64,
     modified: (i64, i64),
+    /// The inode's change time, which a program cannot set back.
+    changed: (i64, i64),
 }
 
 impl OpenFile {
@@ -33,9 +42,10 @@ impl OpenFile {
             inode: (metadata.dev(), metadata.ino()),
             len: metadata.len(),
             modified: (metadata.mtime(), metadata.mtime_nsec()),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
         };
         let is_in_memory = fstatfs(&file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
-        Self { file, version, is_in_memory }
+        Self { fingerprint: fingerprint(&file, version.len), file, version, is_in_memory }
     }
 
     pub(in crate::proxy) fn fd(&self) -> BorrowedFd<'_> {
@@ -57,19 +67,48 @@ impl OpenFile {
         self.is_in_memory || has(offset) && has(offset + len as u64 - 1)
     }
 
-    /// Whether the file has been written to since it was opened. Does no disk or network I/O.
+    /// Whether the file or its inode has changed since it was opened. A file thread must then read
+    /// the last piece of a response. Does no disk or network I/O.
     pub(in crate::proxy) fn is_modified(&self) -> bool {
+        self.current_version() != self.version
+    }
+
+    fn current_version(&self) -> Version {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        statx(&self.file, c"", flags, StatxFlags::SIZE | StatxFlags::MTIME).is_ok_and(|now| {
-            let modified = (now.stx_mtime.tv_sec, i64::from(now.stx_mtime.tv_nsec));
-            (now.stx_size, modified) != (self.version.len, self.version.modified)
+        let mask = StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
+        let time = |it: StatxTimestamp| (it.tv_sec, i64::from(it.tv_nsec));
+        statx(&self.file, c"", flags, mask).map_or(self.version, |now| Version {
+            len: now.stx_size,
+            modified: time(now.stx_mtime),
+            changed: time(now.stx_ctime),
+            ..self.version
         })
     }
 
-    /// Reads exactly `len` bytes, and waits for the disk if necessary.
+    /// Whether the bytes that the file had when it was opened are still the same.
+    fn is_intact(&self) -> bool {
+        let (old, new) = (self.version, self.current_version());
+        // A write that keeps the size may lie between the samples.
+        let may_be_intact = new.len > old.len || (new.len, new.modified) == (old.len, old.modified);
+        new == old || may_be_intact && fingerprint(&self.file, old.len) == self.fingerprint
+    }
+
+    /// Reads exactly `len` bytes, and waits for the disk if necessary. Fails if the file has been
+    /// overwritten.
     pub(super) fn read_blocking(&self, offset: u64, len: usize) -> Result<Vec<u8>, ProxyError> {
         let mut bytes = vec![0; len];
         self.file.read_exact_at(&mut bytes, offset).map_err(|_| ProxyError::FileChanged)?;
-        Ok(bytes)
+        if self.is_intact() { Ok(bytes) } else { Err(ProxyError::FileChanged) }
     }
+}
+
+/// Hashes evenly spaced blocks of the first `len` bytes, including the first and the last one.
+fn fingerprint(file: &File, len: u64) -> Option<u64> {
+    let (mut hasher, mut block) = (DefaultHasher::new(), [0; SAMPLE_BYTES]);
+    let last = len.checked_sub(SAMPLE_BYTES as u64)?;
+    for n in 0..SAMPLES {
+        file.read_exact_at(&mut block, last - last / (SAMPLES - 1) * n).ok()?;
+        hasher.write(&block);
+    }
+    Some(hasher.finish())
 }

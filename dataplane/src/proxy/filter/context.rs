@@ -81,6 +81,8 @@ pub(in crate::proxy) struct FilterState {
     pub(in crate::proxy) mirror: Option<(BackendId, u64)>,
     pub(in crate::proxy) session: Session,
     pub(in crate::proxy) files: static_files::State,
+    /// Another path of the file that StaticFiles is about to serve, such as that of an index file.
+    pub(in crate::proxy) file_path: Vec<u8>,
     pub(super) compression: compression::State,
 }
 
@@ -129,10 +131,10 @@ impl ResponseContext<'_> {
 impl FilterState {
     /// Prepares the state for another request.
     pub(in crate::proxy) fn reset(&mut self) {
-        let Self { mut request, mut response, .. } = std::mem::take(self);
+        let Self { mut request, mut response, file_path, .. } = std::mem::take(self);
         request.clear();
         response.clear();
-        (self.request, self.response) = (request, response);
+        (self.request, self.response, self.file_path) = (request, response, file_path);
     }
 }
 

@@ -50,6 +50,14 @@ impl HeaderTemplate {
         for header in &self.0.response {
             set(&mut cx.state.response, header, &cx.request, &mut cx.services.scratch[0]);
         }
+        for (name, template) in &self.0.added_response {
+            let value = &mut cx.services.scratch[0];
+            value.clear();
+            render(template, (&cx.request, Syntax::HeaderValue), |_| b"", value);
+            if !value.trim_ascii().is_empty() {
+                cx.state.response.add(name, value.trim_ascii());
+            }
+        }
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
@@ -64,6 +72,15 @@ impl HeaderTemplate {
         }
         Verdict::Continue
     }
+}
+
+/// Removes the request headers with an underscore, which CGI-style backends take for a dash.
+pub(super) fn drop_underscores(cx: &mut RequestContext<'_>) -> Verdict {
+    let names = cx.request.fields.iter().map(|field| field.name.of(cx.request.bytes));
+    for name in names.filter(|name| name.contains(&b'_')) {
+        cx.state.request.headers.remove_original(std::str::from_utf8(name).unwrap_or_default());
+    }
+    Verdict::Continue
 }
 
 /// Sets a header, or removes it if its value turns out empty.

@@ -53,6 +53,7 @@ pub(super) enum Filter {
     Compression(compression::Compression),
     Cors(cors::Cors),
     DirectResponse(direct_response::DirectResponse),
+    DropUnderscores,
     ErrorPages(error_pages::ErrorPages),
     Fault(faults::Fault),
     HeaderTemplate(headers::HeaderTemplate),
@@ -71,6 +72,8 @@ pub(super) enum Verdict {
     Continue,
     /// Continues if the AccessPolicies also allow the path that the filter has written.
     CheckPath,
+    /// Calls the filter again if the AccessPolicies allow [`FilterState::file_path`].
+    CheckFile,
     /// Responds with a status and a body. The headers are in [`FilterState::response`].
     Respond(u16, Option<Source>),
     /// Responds with an error of the proxy.
@@ -107,6 +110,7 @@ impl Filter {
     fn new(filter: config::Filter, inputs: &mut PlanInputs<'_>) -> Option<Self> {
         use config::Filter as Config;
         let built = match filter {
+            Config::RequestOptions(it) if it.drops_underscore_headers => Ok(Self::DropUnderscores),
             Config::RequestOptions(_) => return None,
             Config::Extension(_) => Err(ProxyError::NoFilter),
             Config::Compression(it) => Ok(Self::Compression(it.into())),
@@ -121,9 +125,7 @@ impl Filter {
             Config::RegexRewrite(it) => rewrite::RegexRewrite::new(it).map(Self::RegexRewrite),
             Config::RequestHeaders(it) => Ok(Self::RequestHeaders(it.into())),
             Config::ResponseHeaders(it) => Ok(Self::ResponseHeaders(it.into())),
-            Config::Rewrite(config) => {
-                Ok(Self::UrlRewrite(rewrite::UrlRewrite { config, is_checked: false }))
-            }
+            Config::Rewrite(it) => Ok(Self::UrlRewrite(rewrite::UrlRewrite(it))),
             Config::StaticFiles(it) => {
                 static_files::StaticFiles::new(it, inputs).map(Self::StaticFiles)
             }
@@ -149,6 +151,7 @@ impl Filter {
             Self::Invalid(error) => Verdict::Fail(*error),
             Self::Cors(it) => it.on_request(cx),
             Self::DirectResponse(it) => it.on_request(cx),
+            Self::DropUnderscores => headers::drop_underscores(cx),
             Self::Fault(it) => it.on_request(cx),
             Self::HeaderTemplate(it) => it.on_request(cx),
             Self::Mirror(it) => it.on_request(cx),
@@ -180,7 +183,7 @@ impl Filter {
     /// Whether the filter's result depends on the normalized path.
     fn uses_path(&self) -> bool {
         match self {
-            Self::UrlRewrite(rewrite) => rewrite.config.path.is_some(),
+            Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
             other => matches!(other, Self::RegexRewrite(_) | Self::StaticFiles(_)),
         }
     }

@@ -16,7 +16,7 @@ use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::members::Members;
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::error::ProxyError;
-use crate::proxy::policy::session::SessionPlan;
+use crate::proxy::policy::session::{SessionKey, SessionPlan};
 
 /// The precomputed filters and policies of one rule.
 #[derive(Debug)]
@@ -37,6 +37,8 @@ pub(crate) struct FilterPlan {
 struct BackendPlan {
     /// The backend's ID, or `None` for an unresolved reference.
     id: Option<BackendId>,
+    /// The position of the first backend of the rule that has the same filters.
+    group: usize,
     filters: Vec<Filter>,
 }
 
@@ -46,6 +48,8 @@ pub(in crate::proxy) struct PlanInputs<'a> {
     pub(in crate::proxy) members: &'a Members,
     pub(in crate::proxy) endpoints: &'a [Endpoint],
     pub(in crate::proxy) paths: &'a Arc<PathPolicy>,
+    /// The secret that signs session cookies. Empty if the node has none.
+    pub(in crate::proxy) session_key: &'a SessionKey,
     /// Receives a message for each file that cannot be used.
     pub(in crate::proxy) path_errors: &'a mut Vec<String>,
 }
@@ -91,14 +95,15 @@ impl FilterPlan {
         let mut backends = Vec::new();
         if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
             own_lists.resize(inputs.rule.backends().len(), Vec::new());
-            for (id, list) in inputs.rule.backends().zip(own_lists) {
-                let mut filters = build(list, inputs);
+            for (id, list) in inputs.rule.backends().zip(&own_lists) {
+                let group = own_lists.iter().take_while(|other| *other != list).count();
+                let mut filters = build(list.clone(), inputs);
                 let fault = faults.iter().find(|(backend, _)| Some(BackendId(*backend)) == id);
                 filters.extend(fault.map(|(_, fault)| Filter::Fault(faults::Fault(*fault))));
-                backends.push(BackendPlan { id, filters });
+                backends.push(BackendPlan { id, group, filters });
             }
         }
-        let mut plan = Self {
+        Self {
             access,
             has_filters: !list.is_empty()
                 || !backends.is_empty()
@@ -110,16 +115,7 @@ impl FilterPlan {
             session: session.map(|session| SessionPlan::new(session, inputs)),
             filters: build(list, inputs),
             backends,
-        };
-        if plan.serves_files() {
-            let of_backends = plan.backends.iter_mut().flat_map(|backend| &mut backend.filters);
-            for filter in plan.filters.iter_mut().chain(of_backends) {
-                if let Filter::UrlRewrite(rewrite) = filter {
-                    rewrite.is_checked = true;
-                }
-            }
         }
-        plan
     }
 
     /// Whether the backend must be chosen before the filters run.
@@ -178,6 +174,12 @@ fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> 
 }
 
 impl Filtering {
+    /// Whether the backend at this position would get the same request as the chosen one.
+    pub(in crate::proxy) fn has_same_filters(&self, position: usize) -> bool {
+        let group = |position: usize| self.plan.backends.get(position).map(|it| it.group);
+        self.backend.is_none_or(|own| group(own) == group(position))
+    }
+
     /// The backend that was chosen before the filters, if any.
     ///
     /// # Errors

@@ -10,13 +10,12 @@ use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
 
+/// Length at which replacing all matches fails, since each one can multiply the path.
+const MAX_PATH_BYTES: usize = 16 << 10;
+
 /// Replaces the host, the path or its prefix.
 #[derive(Debug)]
-pub(in crate::proxy) struct UrlRewrite {
-    pub(super) config: filters::Rewrite,
-    /// Whether the new path must pass the AccessPolicies too.
-    pub(super) is_checked: bool,
-}
+pub(in crate::proxy) struct UrlRewrite(pub(super) filters::Rewrite);
 
 /// Replaces the first match of a regular expression in the path, or redirects to the result.
 #[derive(Debug)]
@@ -28,19 +27,17 @@ pub(in crate::proxy) struct RegexRewrite {
 impl UrlRewrite {
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
         let (edits, target) = (&mut cx.state.request, &mut cx.services.scratch[0]);
-        if let Some(hostname) = &self.config.hostname {
+        if let Some(hostname) = &self.0.hostname {
             edits.authority.clear();
             edits.authority.extend_from_slice(hostname.as_bytes());
         }
         let (path, query) = edits.path_and_query(&cx.request);
-        if let Some(change) = self.config.path.as_ref().filter(|_| path.starts_with(b"/")) {
+        if let Some(change) = self.0.path.as_ref().filter(|_| path.starts_with(b"/")) {
             target.clear();
             change.apply(path, target);
             push_query(target, query);
             edits.target.clone_from(target);
-            if self.is_checked {
-                return Verdict::CheckPath;
-            }
+            return Verdict::CheckPath;
         }
         Verdict::Continue
     }
@@ -68,7 +65,19 @@ impl RegexRewrite {
         if is_url {
             end_authority(target, &path[matched.end..]);
         }
-        target.extend_from_slice(&path[matched.end..]);
+        let mut end = matched.end;
+        while config.replaces_all
+            && let Some(next) = self.pattern.find_at(path, end, &mut cx.services.search)
+            && !next.range(0).is_empty()
+        {
+            if target.len() > MAX_PATH_BYTES {
+                return Verdict::Fail(ProxyError::BadRewrite);
+            }
+            target.extend_from_slice(&path[end..next.range(0).start]);
+            render(&config.replacement, (request, Syntax::Path), |n| &path[next.range(n)], target);
+            end = next.range(0).end;
+        }
+        target.extend_from_slice(&path[end..]);
         if !is_url && !target.starts_with(b"/") {
             target.insert(0, b'/');
         }

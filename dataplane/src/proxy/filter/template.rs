@@ -57,7 +57,10 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn variable(&mut self, variable: &Variable, request: &Request<'_>) {
-        self.is_encoded = matches!(variable, Variable::Path | Variable::Query);
+        self.is_encoded = matches!(
+            variable,
+            Variable::Path | Variable::Query | Variable::Search | Variable::RequestUri
+        );
         match variable {
             Variable::ClientAddress => self.write(request.client_address),
             Variable::ClientIdentity => {
@@ -104,6 +107,16 @@ impl Writer<'_> {
             }
             Variable::Scheme => self.write(request.scheme.name()),
             Variable::RequestId => self.write(request.id),
+            Variable::RequestUri => {
+                self.write(request.head.target.path(request.bytes));
+                self.variable(&Variable::Search, request);
+            }
+            Variable::Search => {
+                if let Some(query) = request.query() {
+                    self.push(b'?');
+                    self.write(query);
+                }
+            }
         }
     }
 

@@ -151,7 +151,11 @@ fn values_of_clients_stay_within_their_header() {
         ("Host", "${query:a}"),
     ];
     let request = headers.map(|(name, it)| (name.into(), Template::parse(it, None).unwrap()));
-    let config = HeaderTemplate { request: request.into(), response: Vec::new() };
+    let config = HeaderTemplate {
+        request: request.into(),
+        response: Vec::new(),
+        added_response: Vec::new(),
+    };
     let request = "GET /p?a=1%0D%0AX:+2%00/ HTTP/1.1\nHost: A.test\nX-A: 1\nX-A: 2\n\
                    Cookie: a=1\nCookie: b=2\n\n";
     let filter = Filter::HeaderTemplate(headers::HeaderTemplate(config));
@@ -183,7 +187,14 @@ fn regular_expressions_rewrite_and_redirect() {
         let compiled = CapturePattern::new(pattern).unwrap();
         let parse = |text| Template::parse(text, Some(&compiled)).unwrap();
         let (pattern, replacement, query) = (pattern.into(), parse(replacement), query.map(parse));
-        let config = RegexRewrite { pattern, replacement, query, keeps_query: true, redirect };
+        let config = RegexRewrite {
+            pattern,
+            replacement,
+            query,
+            keeps_query: true,
+            replaces_all: false,
+            redirect,
+        };
         let filter = Filter::RegexRewrite(rewrite::RegexRewrite::new(config).unwrap());
         let result =
             match run(&filter, &format!("GET {target} HTTP/1.1\nHost: a\n\n"), Scheme::Http) {

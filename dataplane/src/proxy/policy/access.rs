@@ -60,6 +60,26 @@ impl HttpProxy {
         routed: &Routed<'_>,
         original: &[u8],
     ) -> Result<(), ProxyError> {
+        self.check_path(routed, original, Scope::All)
+    }
+
+    /// Rejects a request for a file that a policy protects under its other path `original`.
+    pub(in crate::proxy) fn check_file_path(
+        &mut self,
+        routed: &Routed<'_>,
+        original: &[u8],
+    ) -> Result<(), ProxyError> {
+        self.check_path(routed, original, Scope::NamingPath)
+    }
+
+    /// Checks a path that the client has not sent. `own_scope` applies if the request's own rule
+    /// also matches that path.
+    fn check_path(
+        &mut self,
+        routed: &Routed<'_>,
+        original: &[u8],
+        own_scope: Scope,
+    ) -> Result<(), ProxyError> {
         if !self.served.get().has_access_policies {
             return Ok(());
         }
@@ -68,7 +88,10 @@ impl HttpProxy {
             let query = route::Request { path, ..routed.query };
             proxy.enforce(id, (rule, Scope::NamingPath), &query, original)?;
             match proxy.find_rule(routed.port, &query, routed.incoming.bytes).map(|it| it.rule) {
-                Ok(other) if other != rule && proxy.served.get().share_backend(rule, other) => {
+                Ok(other) if other == rule => {
+                    proxy.enforce(id, (rule, own_scope), &query, original)
+                }
+                Ok(other) if proxy.served.get().share_backend(rule, other) => {
                     proxy.enforce(id, (other, Scope::All), &query, original)
                 }
                 _ => Ok(()),

@@ -1,7 +1,7 @@
 //! Session persistence: a signed token sends all requests of a client to the same endpoint.
 //!
-//! A token is 80 hexadecimal digits, and contains no address. It depends on no state of a node, so
-//! every node with the same route accepts it.
+//! A token is 80 hexadecimal digits, and contains no address. Every node with the same route and the
+//! same [`SessionKey`] accepts it.
 //!
 //! ```text
 //! endpoint ID (8 bytes) | created, Unix ms (8) | last used, Unix ms (8) | signature (16)
@@ -23,6 +23,16 @@ use crate::proxy::observe::request_id::digits;
 
 /// A token with an idle timeout is renewed after this fraction of the timeout.
 const RENEWALS_PER_IDLE_TIMEOUT: u64 = 8;
+
+/// The secret that signs session tokens. With the empty default, they depend on public names only.
+#[derive(Clone, Default)]
+pub struct SessionKey(pub Vec<u8>);
+
+impl std::fmt::Debug for SessionKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SessionKey(***)")
+    }
+}
 
 /// The session persistence of one rule.
 #[derive(Debug)]
@@ -74,7 +84,8 @@ impl SessionPlan {
             let [id, ..] = words(Sha256::digest(format!("{route}\n{rule}")).into());
             format!("corelane-{:08x}", id >> 32)
         });
-        let key = Sha256::digest(format!("session\n{route}\n{name}")).into();
+        let key = Sha256::new().chain_update(&inputs.session_key.0);
+        let key = key.chain_update(format!("session\n{route}\n{name}")).finalize().into();
         let mut plan = Self { config, name, key, endpoints: Vec::new() };
         for (position, backend) in inputs.rule.backends().enumerate() {
             let Some(backend) = backend else { continue };

@@ -128,6 +128,6 @@ impl TcpProxy {
     ) -> Option<Result<ConnKey, ProxyError>> {
         let ListenerRole::Tunnel(tunnels) = self.served.get().role(listener)? else { return None };
         let (address, security) = tunnels.route(target.address.ip_or_loopback())?;
-        Some(connect(cx, address.into(), Owner::Tcp, Some(security)))
+        Some(connect(cx, (address.into(), None), Owner::Tcp, Some(security)))
     }
 }

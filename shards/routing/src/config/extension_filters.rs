@@ -97,6 +97,8 @@ pub struct HeaderTemplate {
     pub request: Vec<(String, Template)>,
     /// Names and values of response headers.
     pub response: Vec<(String, Template)>,
+    /// Names and values of response headers that are added to those of the backend.
+    pub added_response: Vec<(String, Template)>,
 }
 
 /// Replaces the first match of a regular expression in the path.
@@ -110,6 +112,8 @@ pub struct RegexRewrite {
     pub query: Option<Template>,
     /// Whether the request's own query parameters follow those of `query`.
     pub keeps_query: bool,
+    /// Whether all matches are replaced, and not only the first one.
+    pub replaces_all: bool,
     /// The status with which the client is redirected to the result.
     pub redirect: Option<u16>,
 }
@@ -121,6 +125,8 @@ pub struct RequestOptions {
     pub max_body_bytes: Option<u64>,
     /// Whether the backend gets the path as it was received, instead of its normal form.
     pub preserves_path: bool,
+    /// Whether request headers with an underscore in their name are removed.
+    pub drops_underscore_headers: bool,
     /// The query parameters whose values are not logged.
     pub redacted_query: Vec<String>,
 }

@@ -10,7 +10,7 @@ use crate::route::rewrite::CapturePattern;
 
 /// The names of all variables, for errors and the reference.
 pub const VARIABLES: &str = "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, query, \
-    method, path, route, host, port, scheme or request.id";
+    method, path, route, host, port, scheme, search, request.uri or request.id";
 
 /// A text whose variables are replaced for each request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -58,6 +58,10 @@ pub enum Variable {
     Scheme,
     /// The value of `X-Request-Id`.
     RequestId,
+    /// The query with its question mark. Empty without a query.
+    Search,
+    /// The path and the query, as the client has sent them.
+    RequestUri,
 }
 
 /// Why a text is not a valid template.
@@ -136,6 +140,8 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
         ("port", _) => Variable::Port,
         ("scheme", _) => Variable::Scheme,
         ("request.id", _) => Variable::RequestId,
+        ("request.uri", _) => Variable::RequestUri,
+        ("search", _) => Variable::Search,
         _ if pattern.is_some() && name.parse::<u32>().is_ok() => {
             return Err(TemplateError::UnknownGroup(name.into()));
         }

@@ -65,10 +65,16 @@ impl CapturePattern {
 
     /// Finds the leftmost match in `text`.
     pub fn find(&self, text: &[u8], cache: &mut SearchCache) -> Option<Captures> {
+        self.find_at(text, 0, cache)
+    }
+
+    /// Finds the leftmost match in `text` that begins at `start` or later.
+    pub fn find_at(&self, text: &[u8], start: usize, cache: &mut SearchCache) -> Option<Captures> {
+        let input = Input::new(text).range(start..);
         let cache = cache.0.get_or_insert_with(|| self.0.create_cache());
         cache.reset(&self.0);
         let mut captures = Captures([None; 2 * MAX_GROUPS]);
-        self.0.search_slots(cache, &Input::new(text), &mut captures.0[..2 * self.groups()])?;
+        self.0.search_slots(cache, &input, &mut captures.0[..2 * self.groups()])?;
         Some(captures)
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! The levels favor speed, and the windows are small, since each slow client holds one encoder.
 
-use brotli::enc::StandardAlloc;
 use brotli::enc::encode::{BrotliEncoderOperation, BrotliEncoderStateStruct};
 use routing::config::extension_filters::Encoding;
 use zlib_rs::{Deflate, DeflateConfig, DeflateFlush, Status};
 use zstd::zstd_safe::zstd_sys::ZSTD_EndDirective;
 use zstd::zstd_safe::{CCtx, CParameter, InBuffer, OutBuffer, ResetDirective};
 
+use super::metered::MeteredAllocator;
 use crate::proxy::error::ProxyError;
 use crate::proxy::filter::Flush;
 
@@ -42,7 +42,7 @@ pub(in crate::proxy) struct Encoder {
 
 enum Codec {
     Zstd(CCtx<'static>),
-    Brotli(Box<BrotliEncoderStateStruct<StandardAlloc>>),
+    Brotli(Box<BrotliEncoderStateStruct<MeteredAllocator>>),
     Gzip(Box<Deflate>),
 }
 
@@ -71,7 +71,7 @@ pub(in crate::proxy) struct EncoderPool {
 fn memory_bytes(encoding: Encoding) -> usize {
     match encoding {
         Encoding::Zstd => 1_280 << 10,
-        Encoding::Brotli => 1 << 20,
+        Encoding::Brotli => 1_536 << 10,
         Encoding::Gzip => 384 << 10,
     }
 }
@@ -126,7 +126,8 @@ impl Encoder {
                 Codec::Zstd(context)
             }
             Encoding::Brotli => {
-                let mut state = Box::new(BrotliEncoderStateStruct::new(StandardAlloc::default()));
+                let mut state =
+                    Box::new(BrotliEncoderStateStruct::new(MeteredAllocator::default()));
                 (state.params.quality, state.params.lgwin) = (BROTLI_QUALITY, BROTLI_WINDOW_BITS);
                 Codec::Brotli(state)
             }
@@ -225,7 +226,9 @@ impl Codec {
                     &mut |_, _, _, _| {},
                 );
                 let is_done = consumed == input.len() && !state.has_more_output();
-                is_ok.then_some(Progress { consumed, produced, is_done })
+                let is_within_bound =
+                    size_of_val(&**state) + state.m8.peak_bytes <= memory_bytes(Encoding::Brotli);
+                (is_ok && is_within_bound).then_some(Progress { consumed, produced, is_done })
             }
             Self::Gzip(deflate) => {
                 let mode = match flush {
@@ -297,6 +300,26 @@ mod tests {
                 assert!(context.sizeof() <= memory_bytes(encoding), "{}", context.sizeof());
             }
             pool.put(encoder);
+        }
+    }
+
+    #[test]
+    fn brotli_stays_within_its_share_of_the_pool() {
+        let mut random = Random::new(1);
+        // From no matches at all to as many short ones as possible.
+        for alphabet in [256, 16, 4, 2, 1] {
+            let mut encoder = Encoder::new(Encoding::Brotli).unwrap();
+            for _ in 0..48 {
+                let piece: Vec<u8> =
+                    (0..8 << 10).map(|_| (random.next() % alphabet) as u8).collect();
+                encoder.encode(&piece, Flush::No, &mut Vec::new()).unwrap();
+            }
+            let Codec::Brotli(state) = &encoder.codec else { unreachable!() };
+            let bytes = size_of_val(&**state) + state.m8.peak_bytes;
+            assert!(
+                bytes <= memory_bytes(Encoding::Brotli) / 4 * 3,
+                "{bytes} for {alphabet} symbols"
+            );
         }
     }
 

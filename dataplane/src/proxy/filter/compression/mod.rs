@@ -2,6 +2,7 @@
 
 mod accept;
 mod encoder;
+mod metered;
 
 use routing::config::extension_filters::{self as config, Encoding};
 

@@ -4,7 +4,7 @@ mod conditions;
 
 use std::sync::Arc;
 
-use routing::config::extension_filters as config;
+use routing::config::extension_filters::{self as config, Encoding};
 use routing::route::aliases::escaped;
 
 use super::compression::AcceptEncoding;
@@ -15,7 +15,7 @@ use crate::http::Method;
 use crate::http::write::decimal;
 use crate::proxy::body_stream::Source;
 use crate::proxy::error::ProxyError;
-use crate::proxy::files::{Asset, Lookup, Root};
+use crate::proxy::files::{Asset, Lookup, Root, extension};
 use conditions::Selection;
 
 /// Serves the files of a directory.
@@ -32,6 +32,8 @@ pub(in crate::proxy) struct State {
     pub(in crate::proxy) lookup: Option<Lookup>,
     /// Whether the requested file is missing, and the lookup is that of the fallback.
     is_fallback: bool,
+    /// Whether the AccessPolicies have allowed the other path of the file.
+    is_checked: bool,
 }
 
 impl StaticFiles {
@@ -58,7 +60,7 @@ impl StaticFiles {
         if cx.request.path.windows(2).any(|pair| pair == b"//") {
             return if self.config.continues { Verdict::Continue } else { merge_slashes(cx) };
         }
-        let State { lookup, is_fallback } = std::mem::take(&mut cx.state.files);
+        let State { lookup, is_fallback, is_checked } = std::mem::take(&mut cx.state.files);
         let Some(lookup) = lookup.or_else(|| self.look_up(cx, is_fallback)) else {
             cx.state.files.is_fallback = is_fallback;
             return Verdict::Wait;
@@ -66,10 +68,18 @@ impl StaticFiles {
         // Relative links in an index file only work below the directory's URL.
         let lacks_slash = !is_fallback && !cx.request.path.ends_with(b"/");
         let has_alternative = self.config.continues || self.config.fallback.is_some();
+        let redirects = lacks_slash && !has_alternative && !self.config.index.is_empty();
         match lookup {
-            Lookup::File(asset) if asset.is_index && lacks_slash => redirect_to_directory(cx),
+            Lookup::File(asset) if asset.index.is_some() && lacks_slash => {
+                redirect_to_directory(cx)
+            }
+            Lookup::File(asset) if !is_checked && !is_fallback && write_file_path(cx, &asset) => {
+                let lookup = Some(Lookup::File(asset));
+                cx.state.files = State { lookup, is_fallback, is_checked: true };
+                Verdict::CheckFile
+            }
             Lookup::File(asset) => self.respond(cx, &asset),
-            Lookup::Directory if lacks_slash && !has_alternative => redirect_to_directory(cx),
+            Lookup::Directory if redirects => redirect_to_directory(cx),
             Lookup::Directory | Lookup::Missing
                 if self.config.fallback.is_some() && !is_fallback =>
             {
@@ -153,6 +163,20 @@ fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Looku
     }
     let is_hidden = |segment: &[u8]| segment.starts_with(b".") && segment != b".well-known";
     if name.split(|byte| *byte == b'/').any(is_hidden) { Err(Lookup::Hidden) } else { Ok(()) }
+}
+
+/// Writes the path under which a policy may protect the same content: that of a directory's index
+/// file, or that of the original of a precompressed file. Returns `false` if there is none.
+fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
+    let (path, _) = cx.state.request.path_and_query(&cx.request);
+    let original = || Encoding::ALL.into_iter().find_map(|it| path.strip_suffix(extension(it)));
+    let parts: [&[u8]; 3] = match &asset.index {
+        Some(name) => [path.strip_suffix(b"/").unwrap_or(path), b"/", name.as_bytes()],
+        None => [original().unwrap_or_default(), b"", b""],
+    };
+    cx.state.file_path.clear();
+    parts.iter().for_each(|part| cx.state.file_path.extend_from_slice(part));
+    !cx.state.file_path.is_empty()
 }
 
 /// Redirects to the path without repeated slashes, which may belong to another rule.
