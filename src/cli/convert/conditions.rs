@@ -18,8 +18,10 @@ pub(super) enum Condition {
     Request(Matcher),
     /// The client address is in one of the listed networks.
     Client(Vec<String>),
-    /// The requested file exists.
-    FileExists,
+    /// The request's file exists. A directory only counts with `or_directory`.
+    FileExists {
+        or_directory: bool,
+    },
     Not(Box<Condition>),
     All(Vec<Condition>),
 }
@@ -113,7 +115,7 @@ impl Condition {
     pub(super) fn compares_branches(&self) -> bool {
         match self {
             Self::Constant(_) | Self::Request(_) => false,
-            Self::Client(_) | Self::FileExists => true,
+            Self::Client(_) | Self::FileExists { .. } => true,
             Self::Not(inner) => inner.compares_branches(),
             Self::All(all) => all.iter().any(Self::compares_branches),
         }
@@ -186,7 +188,9 @@ impl Condition {
                 None => otherwise(within),
             },
             Self::Client(networks) => by_client(networks, then(within)?, otherwise(within)?),
-            Self::FileExists => by_file(&then(within)?, &otherwise(within)?),
+            Self::FileExists { or_directory } => {
+                by_file(&then(within)?, &otherwise(within)?, *or_directory)
+            }
         }
     }
 }
@@ -237,8 +241,8 @@ fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rule
     Ok(rules)
 }
 
-/// Combines each rule for existing files with each rule for missing files that it overlaps.
-fn by_file(existing: &[Rule], missing: &[Rule]) -> Rules {
+/// Combines each rule for existing files with each rule for missing ones that it overlaps.
+fn by_file(existing: &[Rule], missing: &[Rule], or_directory: bool) -> Rules {
     let mut rules: Vec<Rule> = Vec::new();
     for other in missing {
         for rule in existing {
@@ -248,7 +252,8 @@ fn by_file(existing: &[Rule], missing: &[Rule]) -> Rules {
             }
             let action = match rule.action == other.action {
                 true => rule.action.clone(),
-                false => or_else(rule.action.clone(), &other.action)?,
+                false if or_directory => or_else(rule.action.clone(), &other.action)?,
+                false => or_else(rule.action.clone().without_index(), &other.action)?,
             };
             rules.push(Rule { matcher, action });
         }
@@ -269,6 +274,7 @@ pub(super) fn or_else(mut action: Action, missing: &Action) -> Result<Action, Un
         (Handler::Proxy(backend), path) if *path == action.path => {
             files.next = Some(backend.clone());
             action.request_headers.clone_from(&missing.request_headers);
+            action.drops_underscore_headers = missing.drops_underscore_headers;
             (action.max_body_bytes, action.intercepts_errors) =
                 (missing.max_body_bytes, missing.intercepts_errors);
             action.limits.extend(

@@ -111,10 +111,15 @@ fn whole(pattern: &str) -> String {
     format!("^{pattern}$")
 }
 
-fn path_change(change: &PathChange) -> Option<String> {
+fn path_change(change: &PathChange) -> Vec<Option<String>> {
     let literal = |text: &str| template(&Text::literal(text).0, url_text);
-    match change {
+    vec![match change {
         PathChange::Unchanged => None,
+        PathChange::ReplaceAll { first, old, new } => {
+            let (pattern, replacement) = (quoted(&escape(old)), quoted(&literal(new)));
+            let settings = format!("{{pattern: {pattern}, replacement: {replacement}, all: true}}");
+            return [path_change(first), vec![filter("RegexRewrite", settings)]].concat();
+        }
         PathChange::Prefix { from, to } => {
             rewrite(&format!("(?i)^{}", escape(from)), &literal(to), None)
         }
@@ -122,7 +127,7 @@ fn path_change(change: &PathChange) -> Option<String> {
         PathChange::Pattern(pattern, target) => {
             rewrite(&whole(pattern), &template(&target.0, url_text), None)
         }
-    }
+    }]
 }
 
 fn redirect(status: u16, target: &Text, pattern: Option<&str>) -> Option<String> {
@@ -135,29 +140,38 @@ fn redirect(status: u16, target: &Text, pattern: Option<&str>) -> Option<String>
     rewrite(&whole(pattern.unwrap_or(".*")), &replacement, Some(status))
 }
 
-/// Formats header changes as a modifier for the constant values, and templates for the variable
-/// values.
-fn header_changes(changes: &[HeaderChange]) -> (String, String) {
-    let (mut set, mut add, mut remove, mut templates) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+/// A header value in the syntax of templates.
+fn header_template(value: &Text) -> String {
+    match &value.0[..] {
+        [start @ .., Piece::Path, Piece::Query] => template(start, header_text) + "${request.uri}",
+        [start @ .., Piece::Query] => template(start, header_text) + "${search}",
+        pieces => template(pieces, header_text),
+    }
+}
+
+/// The modifier with the constant changes, and the templates that set and that add a header.
+fn header_changes(changes: &[HeaderChange]) -> (String, String, String) {
+    let [mut set, mut add, mut remove, mut set_templates, mut add_templates] =
+        [const { Vec::new() }; 5];
     let pair = |name: &str, value: &str| {
         map([("name", Some(quoted(name))), ("value", Some(quoted(value.trim())))])
     };
     for change in changes {
-        let (name, value, constants) = match change {
-            HeaderChange::Remove(name) => (name, &Text::default(), &mut set),
-            HeaderChange::Set(name, value) => (name, value, &mut set),
-            HeaderChange::Add(name, value) => (name, value, &mut add),
+        let (name, value, constants, templates) = match change {
+            HeaderChange::Remove(name) => (name, &Text::default(), &mut set, &mut set_templates),
+            HeaderChange::Set(name, value) => (name, value, &mut set, &mut set_templates),
+            HeaderChange::Add(name, value) => (name, value, &mut add, &mut add_templates),
         };
         match value.constant().map(str::trim).filter(|_| !name.eq_ignore_ascii_case("host")) {
             Some("") => remove.push(quoted(name)),
             Some(value) => constants.push(pair(name, &header_text(value))),
-            None => templates.push(pair(name, &template(&value.0, header_text))),
+            None => templates.push(pair(name, &header_template(value))),
         }
     }
     (
         map([("set", Some(list(set))), ("add", Some(list(add))), ("remove", Some(list(remove)))]),
-        list(templates),
+        list(set_templates),
+        list(add_templates),
     )
 }
 
@@ -173,6 +187,17 @@ fn static_files(files: &Files, cache_control: &[String]) -> Option<String> {
         ("cacheControl", (!cache_control.is_empty()).then(|| quoted(&cache_control.join(", ")))),
     ]);
     filter("StaticFiles", settings)
+}
+
+fn request_options(action: &Action, has_backend: bool) -> Option<String> {
+    let flag = |is_set: bool| (has_backend && is_set).then(|| "true".into());
+    let settings = map([
+        ("maxBodySize", action.max_body_bytes.map(|it| it.to_string())),
+        // Both servers forward a path that they do not change as it was sent.
+        ("preservePath", flag(action.path == PathChange::Unchanged)),
+        ("dropUnderscoreHeaders", flag(action.drops_underscore_headers)),
+    ]);
+    filter("RequestOptions", settings)
 }
 
 /// The filters of an action, in the order in which they must run.
@@ -202,9 +227,9 @@ pub(super) fn filters(action: &Action) -> Vec<String> {
     });
     let has_backend =
         matches!(&action.handler, Handler::Proxy(_) | Handler::Files(Files { next: Some(_), .. }));
-    let (request, request_templates) =
+    let (request, request_templates, _) =
         header_changes(if has_backend { &action.request_headers } else { &[] });
-    let (response, response_templates) = header_changes(&response_headers);
+    let (response, response_templates, added_templates) = header_changes(&response_headers);
     let compression = action.compression.as_ref().map(|it| {
         map([
             ("encodings", Some(list(it.encodings.iter().map(|it| quoted(it))))),
@@ -222,23 +247,25 @@ pub(super) fn filters(action: &Action) -> Vec<String> {
     let intercepts =
         (action.intercepts_errors && !action.error_pages.is_empty()).then(|| "true".into());
     let mut all = vec![
-        filter(
-            "RequestOptions",
-            map([("maxBodySize", action.max_body_bytes.map(|it| it.to_string()))]),
-        ),
+        request_options(action, has_backend),
         filter("RequestHeaderModifier", request),
         filter("ResponseHeaderModifier", response),
         filter(
             "HeaderTemplate",
-            map([("request", Some(request_templates)), ("response", Some(response_templates))]),
+            map([
+                ("request", Some(request_templates)),
+                ("response", Some(response_templates)),
+                ("addResponse", Some(added_templates)),
+            ]),
         ),
         compression.and_then(|it| filter("Compression", it)),
         filter("ErrorPages", map([("pages", Some(list(pages))), ("backendErrors", intercepts)])),
     ];
     match &action.handler {
-        Handler::Proxy(_) => all.push(path_change(&action.path)),
+        Handler::Proxy(_) => all.extend(path_change(&action.path)),
         Handler::Files(files) => {
-            all.extend([path_change(&action.path), static_files(files, &cache_control)])
+            all.extend(path_change(&action.path));
+            all.push(static_files(files, &cache_control));
         }
         Handler::Redirect { status, target, pattern } => {
             all.push(redirect(*status, target, pattern.as_deref()))

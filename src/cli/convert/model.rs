@@ -62,6 +62,8 @@ pub(super) struct Action {
     pub(super) response_headers: Vec<HeaderChange>,
     pub(super) compression: Option<Compression>,
     pub(super) max_body_bytes: Option<u64>,
+    /// Whether backends get no request headers with an underscore in their name.
+    pub(super) drops_underscore_headers: bool,
     pub(super) error_pages: Vec<ErrorPage>,
     /// Whether the error pages also replace the responses of backends.
     pub(super) intercepts_errors: bool,
@@ -124,6 +126,12 @@ pub(super) enum PathChange {
     Constant(String),
     /// A regular expression for the whole path, and a replacement with captures.
     Pattern(String, Text),
+    /// Replaces each occurrence of `old` by `new`, after the change `first`.
+    ReplaceAll {
+        first: Box<PathChange>,
+        old: String,
+        new: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -241,6 +249,16 @@ impl Handler {
     }
 }
 
+impl Action {
+    /// Makes a file server treat directories as missing files.
+    pub(super) fn without_index(mut self) -> Self {
+        if let Handler::Files(files) = &mut self.handler {
+            files.index = vec![String::new()];
+        }
+        self
+    }
+}
+
 impl Backend {
     /// Adds a server, if `--proxy` would accept its URL.
     pub(super) fn add(&mut self, url: String, weight: u32) -> Result<(), Unsupported> {
@@ -288,7 +306,7 @@ impl PathChange {
             if let Piece::Literal(text) = piece { escape(text) } else { ".*".into() }
         };
         match self {
-            Self::Unchanged => Ok(PathSet::all()),
+            Self::Unchanged | Self::ReplaceAll { .. } => Ok(PathSet::all()),
             Self::Constant(path) => PathSet::exact(path),
             Self::Prefix { to, .. } => PathSet::prefix(to),
             Self::Pattern(_, target) => PathSet::pattern(target.0.iter().map(part).collect()),
@@ -300,6 +318,9 @@ impl PathChange {
         Ok(match (self, next) {
             (own, Self::Unchanged) => own.clone(),
             (Self::Unchanged, next) | (_, next @ Self::Constant(_)) => next,
+            (own, Self::ReplaceAll { old, new, .. }) => {
+                Self::ReplaceAll { first: own.clone().into(), old, new }
+            }
             (Self::Constant(path), Self::Prefix { from, to }) => Self::Constant(
                 path.strip_prefix(&from).map_or_else(|| path.clone(), |rest| to + rest),
             ),

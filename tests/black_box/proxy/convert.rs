@@ -40,7 +40,8 @@ const CADDY_MAIN: &str =
 fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     while line.piece()?.is_some() {}
     let headers =
-        ["host", "x-test-client", "x-test-scheme", "x-test-secret"].map(|name| request.field(name));
+        ["host", "x-test-client", "x-test-scheme", "x-test-secret", "x_test_secret", "x-test-uri"]
+            .map(|name| request.field(name));
     let body = format!("{} {} {headers:?}", request.method, request.target);
     line.head(&format!("X-Test-Backend: yes\r\nContent-Length: {}\r\n", body.len()))?;
     line.write(body).map(|()| true)
@@ -136,6 +137,16 @@ fn nginx_rewrites() {
 }
 
 #[test]
+fn nginx_details() {
+    compare("nginx", "details.conf");
+}
+
+#[test]
+fn caddy_details() {
+    compare("caddy", "details.caddy");
+}
+
+#[test]
 fn caddy_application() {
     compare("caddy", "application.caddy");
 }
@@ -174,6 +185,11 @@ fn directives_that_protect_files_are_not_dropped() {
         ),
         ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
         ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
+        (
+            "if (-f /srv/down.html) { return 503; }",
+            "/srv/down.html is taken as false",
+            "StaticFiles",
+        ),
     ] {
         let converted =
             convert("nginx", &dir.write("site", &format!("server {{ root /srv; {directives} }}")));

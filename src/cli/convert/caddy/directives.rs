@@ -63,7 +63,9 @@ pub(super) struct State<'a> {
     pub(super) root: String,
     /// The last candidate of `try_files`.
     pub(super) fallback: Option<String>,
-    /// The path regex whose capture groups are available to placeholders.
+    /// Whether `try_files` takes a directory for a missing file.
+    pub(super) skips_directories: bool,
+    /// The regular expression for the path whose groups placeholders refer to.
     pub(super) captures: Option<String>,
 }
 
@@ -112,6 +114,7 @@ impl Converter<'_> {
             action: Action::default(),
             root: ".".into(),
             fallback: None,
+            skips_directories: false,
             captures: None,
         };
         for block in site.children("handle_errors") {

@@ -304,7 +304,8 @@ impl Converter<'_> {
             }
             Ok(())
         });
-        Ok(Action { handler: Handler::Files(files), ..state.action.clone() })
+        let action = Action { handler: Handler::Files(files), ..state.action.clone() };
+        Ok(if state.skips_directories { action.without_index() } else { action })
     }
 
     fn respond(

@@ -146,7 +146,7 @@ impl State<'_> {
             }
             ("remote_ip" | "client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?)),
             ("file", [] | ["{path}"] | ["{path}", "{path}/"]) if directive.block.is_empty() => {
-                Ok(Condition::FileExists)
+                Ok(Condition::FileExists { or_directory: args.len() == 2 })
             }
             _ => unsupported(format!("the matcher {name} has no counterpart in this form")),
         }

@@ -71,6 +71,8 @@ struct Address<'a> {
     host: Option<String>,
     port: u16,
     is_tls: bool,
+    /// For a wildcard host: the address that gets the names with more labels.
+    outer: Option<Box<Address<'a>>>,
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
@@ -213,12 +215,14 @@ impl Converter<'_> {
                 && (port == *https_port || is_automatic || block.children("tls").next().is_some()),
             |it| it == "https",
         );
-        Ok(Address { block, host: (!is_any).then_some(host), port, is_tls })
+        Ok(Address { block, host: (!is_any).then_some(host), port, is_tls, outer: None })
     }
 
     fn convert_sites(&self, addresses: &[Address<'_>]) {
         let mut automatic = Vec::new();
-        for address in addresses.iter().flat_map(with_matched_hosts) {
+        for mut address in addresses.iter().flat_map(with_matched_hosts) {
+            let default = addresses.iter().find(|it| it.host.is_none() && it.port == address.port);
+            address.outer = address.outer.or(default.cloned().map(Box::new));
             match self.certificate(&address) {
                 Ok(None) if address.is_tls => automatic.push(address),
                 Ok(certificate) => self.add_site(&address, address.port, certificate),
@@ -261,6 +265,7 @@ impl Converter<'_> {
 
     fn rules(&self, address: &Address<'_>) -> Vec<Rule> {
         let mut rules = self.site_rules(address);
+        rules.splice(..0, self.deeper_hosts(address));
         for option in
             address.block.children("tls").flat_map(|it| &it.block).filter(|_| address.is_tls)
         {
@@ -290,6 +295,20 @@ impl Converter<'_> {
         self.report
             .check(address.block, restrict_to_address(&mut rules, &self.bind(address.block), bind));
         rules
+    }
+
+    /// The rules for the hosts that a wildcard matches in a route, but not in Caddy, where it stands
+    /// for one label.
+    fn deeper_hosts(&self, address: &Address<'_>) -> Vec<Rule> {
+        let Some(suffix) = address.host.as_deref().and_then(|host| host.strip_prefix('*')) else {
+            return Vec::new();
+        };
+        let regex = format!("(?i:[^.]+\\..+{})\\.?(?::[0-9]+)?", escape(suffix));
+        let deeper = Matcher { headers: vec![("host".into(), regex)], ..Matcher::all() };
+        let Some(outer) = &address.outer else { return deeper.reject(404) };
+        let narrowed =
+            |Rule { matcher, action }| Some(Rule { matcher: matcher.and(&deeper).ok()??, action });
+        self.rules(outer).into_iter().filter_map(narrowed).collect()
     }
 
     fn add_site(&self, address: &Address<'_>, port: u16, certificate: Option<(String, String)>) {
@@ -431,7 +450,11 @@ fn with_matched_hosts<'a>(address: &Address<'a>) -> Vec<Address<'a>> {
     });
     hosts
         .into_iter()
-        .map(|host| Address { host: Some(host), ..address.clone() })
+        .map(|host| Address {
+            host: Some(host),
+            outer: Some(address.clone().into()),
+            ..address.clone()
+        })
         .chain([address.clone()])
         .collect()
 }

@@ -50,9 +50,10 @@ pub(super) fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
             format!("(.*){}", escape(suffix)),
             Text(vec![Piece::Capture(1)]),
         )),
-        ["replace", old, new] | ["replace", old, new, "1"]
-            if !args.concat().contains(['{', '?']) =>
-        {
+        ["replace", old, new] if !args.concat().contains(['{', '?']) => {
+            Ok(PathChange::ReplaceAll { first: Box::default(), old: old.into(), new: new.into() })
+        }
+        ["replace", old, new, "1"] if !args.concat().contains(['{', '?']) => {
             Ok(PathChange::Pattern(format!("(.*?){}(.*)", escape(old)), between(new)))
         }
         ["path_regexp", regex, replacement] if regex.starts_with('^') => {
@@ -92,7 +93,10 @@ pub(super) fn try_files(args: &[&str], state: &mut State<'_>) -> Result<(), Unsu
         Some(file) if !args.first().is_some_and(is_own) && others.is_empty() => {
             state.change_path(PathChange::Constant(file))?
         }
-        file => state.fallback = file,
+        file => {
+            state.skips_directories = file.is_some() && !args.iter().any(|it| it.contains("}/"));
+            state.fallback = file;
+        }
     }
     others.first().map_or(Ok(()), |other| unsupported(format!("{other} is not tried")))
 }

@@ -7,7 +7,8 @@ use crate::cli::convert::report::{Directive, Report};
 const INHERITED: &str = "add_header allow client_max_body_size default_type deny error_page expires \
     grpc_set_header gzip gzip_min_length gzip_types index limit_req proxy_hide_header proxy_intercept_errors \
     proxy_read_timeout proxy_set_header root absolute_redirect port_in_redirect brotli set_real_ip_from \
-    ssl ssl_certificate ssl_certificate_key more_set_headers more_clear_headers";
+    ssl ssl_certificate ssl_certificate_key more_set_headers more_clear_headers underscores_in_headers \
+    ignore_invalid_headers";
 
 /// Directives that change nothing for clients beyond speed, limits and logs. `*` stands for any text.
 const TUNING: &str = "user pid daemon env load_module worker_* events master_process pcre_jit lock_file \
@@ -18,11 +19,11 @@ const TUNING: &str = "user pid daemon env load_module worker_* events master_pro
     open_file_cache* resolver server_tokens http2* http3* quic_* gzip_* brotli_* ssl_* proxy_http_version \
     proxy_next_upstream* proxy_socket_keepalive proxy_ignore_client_abort proxy_force_ranges proxy_pass_header \
     proxy_ssl_server_name proxy_ssl_protocols proxy_ssl_ciphers proxy_ssl_session_reuse proxy_cache_* \
-    proxy_no_cache proxy_ignore_headers chunked_transfer_encoding underscores_in_headers ignore_invalid_headers \
+    proxy_no_cache proxy_ignore_headers chunked_transfer_encoding \
     charset* source_charset override_charset types etag if_modified_since max_ranges msie_* zone least_conn \
     random limit_req_status limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
-    real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages satisfy \
-    fastcgi_* uwsgi_* scgi_* auth_basic_user_file auth_request_set autoindex_*";
+    real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages \
+    fastcgi_* uwsgi_* scgi_* autoindex_*";
 
 /// Directives that are converted only inside specific blocks, each with the names of those blocks.
 const PLACED: [(&str, &str); 5] = [
@@ -114,6 +115,9 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             ("real_ip_header", ["proxy_protocol"]) | ("proxy_redirect", ["default"]) => {}
             ("real_ip_header", _) => report.error(directive, "--trusted-proxy reads X-Forwarded-For; unless the proxy sets that, clients can pass allow lists"),
             ("types", _) if block.name == "location" => report.error(directive, "the type of a file follows its extension"),
+            ("satisfy" | "auth_basic_user_file" | "auth_request_set", _) => {
+                report.note(directive, "left out, with the authentication that it belongs to");
+            }
             (name, _) if is_in(TUNING, name) => report.tuning(directive),
             // Turning off what Corelane does not do.
             (_, ["off"]) => {}

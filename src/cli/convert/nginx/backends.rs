@@ -66,6 +66,8 @@ impl Converter<'_> {
         let mut action = Action {
             path,
             intercepts_errors: scope.is_on("proxy_intercept_errors"),
+            drops_underscore_headers: !scope.is_on("underscores_in_headers")
+                && scope.setting("ignore_invalid_headers").is_none_or(|it| it.first() != "off"),
             ..self.responding(scope, handler)
         };
         let own_host = if server.starts_with("unix:") {

@@ -158,6 +158,11 @@ impl Converter<'_> {
             return unsupported("wrong number of arguments");
         };
         let (mut has_own_file, mut constant) = (false, None);
+        let tries_directory = candidates.iter().any(|it| it.starts_with('$') && it.contains('/'));
+        let own_files = || {
+            let files = self.files(scope, path)?;
+            Ok(if tries_directory { files } else { files.without_index() })
+        };
         for candidate in candidates {
             match candidate.trim_end_matches('/') {
                 "$uri" | "${uri}" => has_own_file |= constant.is_none(),
@@ -178,12 +183,7 @@ impl Converter<'_> {
                 let status = status.parse().ok().filter(|it| (200..600).contains(it));
                 let status = status.ok_or_else(|| Unsupported(format!("{last} is no status")))?;
                 if status == 404 && has_own_file {
-                    return Ok(self.with_missing_page(
-                        scope,
-                        within,
-                        self.files(scope, path)?,
-                        path,
-                    ));
+                    return Ok(self.with_missing_page(scope, within, own_files()?, path));
                 }
                 within.rule(self.responding(scope, Handler::status(status)))
             }
@@ -192,8 +192,7 @@ impl Converter<'_> {
         if !has_own_file {
             return Ok(missing);
         }
-        let files = self.files(scope, path)?;
-        Ok(self.files_before(tries, &files, missing))
+        Ok(self.files_before(tries, &own_files()?, missing))
     }
 
     /// Builds the rules for a fallback to `target`, a named location or a path.

@@ -7,7 +7,7 @@ use crate::cli::convert::model::{Handler, Matcher, PathChange, Piece, Rule, Text
 use crate::cli::convert::network;
 use crate::cli::convert::path_set::{PathSet, escape};
 use crate::cli::convert::regex::anchored;
-use crate::cli::convert::report::{Directive, Unsupported, unsupported};
+use crate::cli::convert::report::{Directive, Report, Unsupported, unsupported};
 
 /// Maximum number of evaluation steps for one site. Also stops rewrite loops.
 pub(super) const MAX_STEPS: usize = 20_000;
@@ -121,11 +121,11 @@ impl Converter<'_> {
                     .insert(name.trim_start_matches('$').into(), run.scope.text(value));
                 self.run(rest, &next, within, finish)
             }
-            ("if", args) => {
+            ("if", _) => {
                 // Of several `if` blocks that hold, only the last one gives its settings.
                 next.scope.levels.retain(|level| level.name != "if");
                 next.scope = next.scope.enter(step);
-                let condition = condition(args, run, &mut next.scope);
+                let condition = condition((self.report, step), run, &mut next.scope);
                 let inner: Vec<_> = steps(step).chain(rest.iter().copied()).collect();
                 branch(
                     (self.report, step),
@@ -234,11 +234,11 @@ impl Converter<'_> {
 
 /// Converts the condition of an `if`. The capture groups of a path regex are stored in `inner`.
 fn condition(
-    args: &[&str],
+    (report, step): (&Report, &Directive),
     run: &Run<'_>,
     inner: &mut Scope<'_>,
 ) -> Result<Condition, Unsupported> {
-    let mut words = args.to_vec();
+    let mut words = step.args();
     if let Some(first) = words.first_mut() {
         *first = first.strip_prefix('(').unwrap_or(first);
     }
@@ -249,7 +249,17 @@ fn condition(
     let words = words.strip_prefix(&[""]).unwrap_or(&words);
     let (variable, operator, value) = match *words {
         [test @ ("-f" | "-e" | "!-f" | "!-e"), "$request_filename" | "$document_root$uri"] => {
-            return Ok(Condition::FileExists.negated_if(test.starts_with('!')));
+            let exists = match run.path {
+                // The target of a rewrite is expected to exist.
+                PathChange::Constant(_) => Condition::Constant(true),
+                _ => Condition::FileExists { or_directory: test.ends_with('e') },
+            };
+            return Ok(exists.negated_if(test.starts_with('!')));
+        }
+        // A switch such as a maintenance page, which is normally absent.
+        [test @ ("-f" | "-e"), file] if !file.replace("$document_root", "").contains('$') => {
+            report.error(step, format!("{test} {file} is taken as false"));
+            return Ok(Condition::Constant(false));
         }
         [variable] => (variable, "!~", "^0?$"),
         [variable, operator] if variable.starts_with('$') => (variable, operator, ""),
@@ -292,7 +302,7 @@ fn condition(
             Condition::header(&name["header:".len()..], regex)?
         }
         [Piece::Variable(name)] if name.starts_with("query:") && operator.ends_with('=') => {
-            Condition::query(&name["query:".len()..], value)?
+            any_case(&name["query:".len()..], value)?
         }
         [Piece::Path] | [Piece::Path, Piece::Query]
             if !regex.contains(r"\?") && !regex.replace("?:", "").contains(['=', '&']) =>
@@ -305,4 +315,13 @@ fn condition(
         _ => return unsupported(format!("a route cannot test {variable} in this way")),
     };
     Ok(condition.negated_if(operator.starts_with('!')))
+}
+
+/// A query parameter has `value`. nginx ignores the case of its name.
+fn any_case(name: &str, value: &str) -> Result<Condition, Unsupported> {
+    let (lower, upper) = (name.to_ascii_lowercase(), name.to_ascii_uppercase());
+    let capitalized = upper.chars().take(1).chain(lower.chars().skip(1)).collect();
+    let names = std::collections::BTreeSet::from([name.into(), lower, upper, capitalized]);
+    let all = names.iter().map(|name: &String| Condition::query(name, value));
+    Ok(Condition::any(all.collect::<Result<_, _>>()?))
 }
