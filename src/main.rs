@@ -59,6 +59,7 @@ fn main() -> ExitCode {
         args::Command::Cluster(options) => client::cluster(&options),
         args::Command::Certificate(options) => client::certificate(&options),
         args::Command::Limit(options) => client::limit(&options),
+        args::Command::Purge(options) => client::purge(options),
         args::Command::Job { command } => return jobs::run(command),
         args::Command::Launch { enter, user, groups, argv } => {
             let preparation = Preparation { enter, user, groups };

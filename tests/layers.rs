@@ -50,7 +50,7 @@ const SHARDS: &[&str] = &[
 /// The layers of the data plane's modules, lowest first. `shard` appears twice: the protocols use
 /// its `Context`, and it assembles the protocols.
 const DATA_PLANE: &[&str] = &[
-    "channel http path_policy publish resp thread_scheduling trim",
+    "append_buffer channel http path_policy publish resp thread_scheduling trim",
     "conn driver net telemetry tls",
     "offload peer",
     "storage",

@@ -153,6 +153,8 @@ pub(crate) enum Command {
     Certificate(client::CertificateOptions),
     /// Explain rate limits, and show and reset their buckets.
     Limit(client::LimitOptions),
+    /// Remove responses from the HTTP cache of all nodes.
+    Purge(client::PurgeOptions),
     /// Copy keys from a Redis server or an RDB file into a running node.
     Import(ImportOptions),
     /// Write all keys of a running node to an RDB file.

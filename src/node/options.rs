@@ -87,6 +87,12 @@ pub(crate) struct ServeOptions {
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]
     pub(crate) proxy: Vec<ProxyFlag>,
+    /// Cache the responses of all --proxy routes, as far as their headers allow.
+    #[arg(long, help_heading = PROXY, requires = "proxy")]
+    pub(crate) proxy_cache: bool,
+    /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory.
+    #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "256mb", value_parser = bytes)]
+    pub(crate) proxy_cache_memory: u64,
     /// Compress the responses of all HTTP routes that have no Compression filter of their own.
     #[arg(long, help_heading = PROXY)]
     pub(crate) compress: bool,

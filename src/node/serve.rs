@@ -109,6 +109,7 @@ fn serve(
         has_configuration: control.applied.is_some() || options.acme.email.is_some(),
     };
     let mut storage = NodeStorage::open(options, wanted, addresses.resp, cores.len())?;
+    shards.handles[0].response_cache.set_limit(options.proxy_cache_memory as usize);
     let import = inherited.stand_by(&shards.handles, &mut storage);
     let server = options.redis_server.as_deref();
     let loads_files = server.filter(|_| !inherited.has_predecessor());

@@ -119,8 +119,10 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     super::jobs::describe(&mut routes);
     super::limits::describe(&mut routes);
     super::explain::describe(&mut routes);
+    super::purge::describe(&mut routes);
     let routes = super::browse::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
+    let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
     // JSON escaping inflates files, and a request may carry several.
     routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
 }

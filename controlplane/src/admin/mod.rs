@@ -15,6 +15,7 @@ mod health;
 mod jobs;
 pub mod limits;
 pub mod loaded;
+pub mod purge;
 mod readiness;
 mod routes;
 mod secure;

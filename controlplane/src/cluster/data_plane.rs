@@ -35,6 +35,11 @@ pub trait DataPlane: LinkHandler {
     fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
     /// The source of this node's statistics.
     fn stats(&self) -> Arc<dyn super::StatsSource>;
+    /// Removes responses from this node's HTTP cache, and returns their number. This method may block.
+    ///
+    /// # Errors
+    /// If the request is invalid, or a shard does not respond.
+    fn purge_responses(&self, request: &super::PurgeRequest) -> Result<u64, super::PurgeFailure>;
     /// The address of `--mesh-gateway`.
     fn mesh_gateway(&self) -> Option<SocketAddr>;
 }

@@ -44,6 +44,7 @@ pub(super) const CACHE_REPORT: u8 = 33;
 pub(super) const CACHE_STATUS: u8 = 34;
 pub(super) const RENEW_LEASES: u8 = 40;
 pub(super) const ACME_VERSION: u8 = 56;
+pub(super) const PURGE: u8 = 57;
 
 /// How long a write waits for a leader: an election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -488,6 +489,7 @@ impl Member {
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),
             FEATURE_LEVEL => written(&LEVEL),
+            PURGE => written(&self.purge(read(body)?).await),
             ACME_VERSION => written(&self.served_acme.get()),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),

@@ -13,6 +13,8 @@ pub struct ProxyFlag {
     place: Place,
     upstream: Upstream,
     security: Security,
+    /// Whether the route gets a Cache filter.
+    has_cache: bool,
 }
 
 /// The requests or connections that a `--proxy` flag matches.
@@ -48,7 +50,7 @@ impl std::str::FromStr for ProxyFlag {
                 format!("expected a port from 1 to 65535, as in :5432, not '{place}'")
             })?;
             let (upstream, security) = upstream(url)?;
-            return Ok(Self { place: Place::Tcp(port), upstream, security });
+            return Ok(Self { place: Place::Tcp(port), upstream, security, has_cache: false });
         }
         if is_tcp {
             return Err(format!("expected the port to listen on, as in :5432={url}, not '{text}'"));
@@ -60,11 +62,17 @@ impl std::str::FromStr for ProxyFlag {
         let path = if path.is_empty() { "/" } else { path };
         let place = Place::Http { host: host.into(), path: path.into() };
         let (upstream, security) = upstream(url)?;
-        Ok(Self { place, upstream, security })
+        Ok(Self { place, upstream, security, has_cache: false })
     }
 }
 
 impl ProxyFlag {
+    /// Gives the flag's HTTP route a Cache filter if `has_cache`, for `--proxy-cache`.
+    #[must_use]
+    pub fn with_cache(self, has_cache: bool) -> Self {
+        Self { has_cache, ..self }
+    }
+
     /// Returns an error if flags with the same match use different transports. Their backends form
     /// one Service, which has a single transport.
     #[must_use]
@@ -132,6 +140,9 @@ pub(crate) fn manifests(
             .iter()
             .partition(|upstream| matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_)));
         backend_refs(&mut text, &name, &sockets, servers.len());
+        if place.port().is_none() && flags.iter().any(|flag| flag.has_cache) {
+            text += "    filters: [{type: Cache}]\n";
+        }
         if !servers.is_empty() {
             service(&mut text, &name, security, &servers);
         }

@@ -18,6 +18,7 @@ mod job_options;
 mod light_members;
 mod loaded;
 mod nodes;
+mod purge;
 mod replication;
 mod stats;
 mod upgrade;
@@ -52,6 +53,7 @@ pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
+pub use purge::PurgeReport;
 pub(crate) use stats::ServiceGraph;
 pub(crate) use stats::SlowCommands;
 

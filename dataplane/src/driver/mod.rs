@@ -38,6 +38,7 @@ pub(crate) use conn_slots::make_room;
 pub use direct::{PathCounts, ReceiveMode};
 pub use payload::Payload;
 pub use retained::RetainedBuffer;
+pub(crate) use retained::SharedBytes;
 pub use select::{DriverChoice, DriverKind};
 pub use socket::Socket;
 pub use tls::{MovedTls, Security, Tls};

@@ -19,6 +19,11 @@ pub struct RetainedBuffer {
     range: Range<usize>,
 }
 
+/// Memory that several connections send from. Bytes that it has returned never change or move.
+pub(crate) trait SharedBytes: std::fmt::Debug {
+    fn bytes(&self) -> &[u8];
+}
+
 #[derive(Clone, Debug)]
 enum Memory {
     /// A provided buffer of io_uring.
@@ -27,6 +32,8 @@ enum Memory {
     Heap(Rc<Box<[u8]>>),
     /// Bytes that stay in the kernel. They can only be sent, as a whole and once.
     Pipe(Rc<Pipe>),
+    /// Memory of the response cache.
+    Shared(Rc<dyn SharedBytes>),
 }
 
 impl RetainedBuffer {
@@ -36,6 +43,10 @@ impl RetainedBuffer {
 
     pub(super) fn of_heap(buffer: Rc<Box<[u8]>>, len: usize) -> Self {
         Self { memory: Memory::Heap(buffer), range: 0..len }
+    }
+
+    pub(crate) fn of_shared(bytes: Rc<dyn SharedBytes>, range: Range<usize>) -> Self {
+        Self { memory: Memory::Shared(bytes), range }
     }
 
     pub(super) fn of_pipe(pipe: Rc<Pipe>) -> Self {
@@ -60,6 +71,7 @@ impl RetainedBuffer {
             Memory::Ring(share) => share.bytes(),
             Memory::Heap(buffer) => buffer,
             Memory::Pipe(_) => &[],
+            Memory::Shared(shared) => shared.bytes(),
         };
         &all[self.range.clone()]
     }

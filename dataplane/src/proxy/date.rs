@@ -45,6 +45,36 @@ pub(super) fn parse(text: &[u8]) -> Option<u64> {
     (imf_fixdate(second)[3..] == text[3..]).then_some(second)
 }
 
+/// Parses all three formats of RFC 9110 section 5.6.7, ignoring case (RFC 9111 section 4.2).
+pub(super) fn parse_any(text: &[u8]) -> Option<u64> {
+    let mut fixed = imf_fixdate(0);
+    let (weekday, rest) = text.split_at(text.iter().position(|byte| b", ".contains(byte))?);
+    let (day, month, year, time, zone): (_, _, &[u8], _, &[u8]) = match *rest {
+        [b',', b' ', d0, d1, b' ', _, _, _, b' ', _, _, _, _, b' ', ..]
+            if (weekday.len(), rest.len()) == (3, 26) =>
+        {
+            ([d0, d1], &rest[5..8], &rest[9..13], &rest[14..22], &rest[22..])
+        }
+        [b',', b' ', d0, d1, b'-', _, _, _, b'-', decade, _, b' ', ..] if rest.len() == 24 => {
+            fixed[12..14].copy_from_slice(if decade < b'7' { b"20" } else { b"19" });
+            ([d0, d1], &rest[5..8], &rest[9..11], &rest[12..20], &rest[20..])
+        }
+        [b' ', _, _, _, b' ', d0, d1, b' ', .., b' ', _, _, _, _] if rest.len() == 21 => (
+            [if d0 == b' ' { b'0' } else { d0 }, d1],
+            &rest[1..4],
+            &rest[17..],
+            &rest[8..16],
+            b" GMT",
+        ),
+        _ => return None,
+    };
+    fixed[5..7].copy_from_slice(&day);
+    fixed[8..11].copy_from_slice(*MONTHS.iter().find(|name| name.eq_ignore_ascii_case(month))?);
+    fixed[16 - year.len()..16].copy_from_slice(year);
+    fixed[17..25].copy_from_slice(time);
+    parse(&fixed).filter(|_| weekday.len() >= 3 && zone.eq_ignore_ascii_case(b" GMT"))
+}
+
 /// Formats a Unix timestamp as an HTTP date.
 pub(super) fn imf_fixdate(second: u64) -> [u8; 29] {
     let (days, rest) = (second / 86_400, second % 86_400);

@@ -81,7 +81,10 @@ impl HttpProxy {
             Downstream::HealthCheck(kind) if !head.is_interim() => {
                 self.check_head_received(id, kind, head.status)
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
+            Downstream::HealthCheck(_)
+            | Downstream::Mirror
+            | Downstream::Subrequest(_)
+            | Downstream::CacheFill => {}
         }
     }
 
@@ -105,6 +108,7 @@ impl HttpProxy {
             }
             Some(Downstream::HealthCheck(_)) => self.check_data_received(id, data.bytes),
             Some(Downstream::Subrequest(parent)) => self.forward_auth_data(parent, data.bytes),
+            Some(Downstream::CacheFill) => self.fill_data(id, data.bytes),
             Some(Downstream::Mirror) | None => {}
         }
     }
@@ -128,6 +132,7 @@ impl HttpProxy {
                     codec.send_end(out, stream, lines);
                 }
             }
+            Downstream::CacheFill => self.fill_end(id),
             Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
         }
     }
@@ -189,7 +194,10 @@ impl HttpProxy {
                 self.h2.send_whole_response(&mut self.io, (key, stream), outgoing, body_bytes);
                 body_bytes
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => 0,
+            Downstream::HealthCheck(_)
+            | Downstream::Mirror
+            | Downstream::Subrequest(_)
+            | Downstream::CacheFill => 0,
         };
     }
 
@@ -210,6 +218,7 @@ impl HttpProxy {
             Some(Downstream::Http2(key, stream)) => {
                 (self.h2.backlog(key, stream), MAX_STREAM_BACKLOG)
             }
+            Some(Downstream::CacheFill) => return self.fill_backlog(id),
             _ => (0, 0),
         };
         Backlog { bytes, is_full: bytes > limit }
@@ -245,6 +254,11 @@ impl HttpProxy {
                 is_half_closed: false,
                 is_blocked: self.h2.backlog(key, stream) > 0,
                 last_read: self.now.mono,
+            },
+            Downstream::CacheFill => ClientStatus {
+                is_blocked: self.fill_backlog(id).is_full,
+                last_read: self.now.mono,
+                ..ClientStatus::default()
             },
             Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {
                 ClientStatus::default()

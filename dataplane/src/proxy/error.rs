@@ -90,6 +90,7 @@ causes! {
     Overloaded 503 "overloaded": "The Service has reached the limit of parallel requests in its TrafficPolicy.";
     PendingTimeout 503 "pending_timeout": "The Service had reached the limit of parallel requests in its TrafficPolicy, and the request waited too long.";
     CircuitOpen 503 "circuit_open": "The circuit breaker of the Service is open because too many requests have failed.";
+    NotCached 504 "not_cached": "The request has only-if-cached, and the response cache has no usable response.";
     ConnectFailed 502 "connect_failed": "The backend did not accept a connection.";
     UpstreamTls 502 "upstream_tls": "The TLS handshake with the backend failed. The log has the reason.";
     ConnectTimeout 504 "connect_timeout": "The backend did not accept a connection in time.";

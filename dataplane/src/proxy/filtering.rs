@@ -1,5 +1,7 @@
 //! Calls the hooks of a request's filters, and acts on their verdicts.
 
+use std::sync::Arc;
+
 use shards::time::Nanos;
 
 use super::body_stream::{BodyStream, Source};
@@ -56,14 +58,16 @@ impl HttpProxy {
         if exchange.routing.filters.is_some() {
             return;
         }
-        let fresh =
-            |state| Filtering { plan: plan.clone(), backend: None, passed: 0, state, stream: None };
+        // A reused reference saves a write to the count that all shards share.
         let mut filtering = match self.filters.spare.pop() {
             Some(mut spare) => {
-                *spare = fresh(std::mem::take(&mut spare.state));
+                if !Arc::ptr_eq(&spare.plan, plan) {
+                    spare.plan = plan.clone();
+                }
+                (spare.backend, spare.passed) = (None, 0);
                 spare
             }
-            None => Box::new(fresh(FilterState::default())),
+            None => Box::new(Filtering::new(plan.clone(), None)),
         };
         for (name, value) in exchange.identity().headers.iter() {
             filtering.state.request.headers.add_trusted(name, value);
@@ -192,12 +196,17 @@ impl HttpProxy {
         mut head: ResponseHead,
     ) -> Option<ResponseHead> {
         let exchange = self.exchanges.get(id)?;
-        let Filtering { plan, backend, state, stream, .. } =
-            &mut **exchange.routing.filters.as_mut()?;
+        let Filtering { plan, state, .. } = exchange.routing.filters.as_deref()?;
         if let Some((session, target)) = plan.session.as_ref().zip(exchange.attempt.target) {
             let out = &mut exchange.response.extra_headers;
             session.write_header(&state.session, &target, self.now, out);
         }
+        if plan.has_cache && !self.cache_response(id, bytes, &head) {
+            return None;
+        }
+        let exchange = self.exchanges.get(id)?;
+        let Filtering { plan, backend, state, stream, .. } =
+            exchange.routing.filters.as_deref_mut()?;
         if head.status == 101 || exchange.request.head.is_grpc {
             return Some(head);
         }
@@ -263,6 +272,7 @@ impl HttpProxy {
         if let Some(stream) = filtering.stream.take() {
             stream.release(&mut self.filters.services, &mut self.io.buffers);
         }
+        self.cache.end_request(&mut filtering.state.cache, self.now.mono);
         if self.filters.spare.len() < MAX_SPARE {
             filtering.state.reset();
             self.filters.spare.push(filtering);

@@ -12,6 +12,9 @@ use crate::shard::Context;
 
 impl HttpProxy {
     pub(super) fn respond_with_error(&mut self, id: ExchangeId, error: ProxyError) {
+        if self.cache_error(id, error) {
+            return;
+        }
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
         }
@@ -55,7 +58,9 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if let Downstream::Subrequest(_) = exchange.downstream {
             exchange.response.error.get_or_insert(error);
-        } else if exchange.response.error.is_none() && exchange.downstream != Downstream::Mirror {
+        } else if exchange.response.error.is_none()
+            && !matches!(exchange.downstream, Downstream::Mirror | Downstream::CacheFill)
+        {
             exchange.response.error = Some(error);
             self.observers.errors.add(error);
             if exchange.request.head.is_grpc {
@@ -115,6 +120,7 @@ impl HttpProxy {
         id: ExchangeId,
         error: ProxyError,
     ) {
+        let id = self.keep_fetch(id);
         self.note_error(id, error);
         self.abandon_upstream(cx, id);
         self.close_exchange(id);
@@ -132,7 +138,7 @@ impl HttpProxy {
                 }
             }
             Downstream::HealthCheck(_) => return self.check_response_complete(id),
-            Downstream::Mirror | Downstream::Subrequest(_) => {}
+            Downstream::Mirror | Downstream::Subrequest(_) | Downstream::CacheFill => {}
         }
         self.close_exchange(id);
     }
@@ -155,6 +161,9 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if exchange.downstream == Downstream::Mirror {
             return self.close_mirror(id);
+        }
+        if exchange.downstream == Downstream::CacheFill {
+            return self.close_fill(id);
         }
         if let Downstream::Subrequest(parent) = exchange.downstream {
             return self.close_subrequest(id, parent);

@@ -21,6 +21,7 @@ mod backend;
 mod batching;
 mod body_stream;
 mod buffers;
+mod cache;
 mod date;
 mod dead_peers;
 mod downstream;
@@ -66,6 +67,10 @@ pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
 pub use backend::endpoint_failure::Failure;
 pub use backend::members::{ActiveInputs, ResolvedName};
 pub use backend::share::ShareMessage;
+pub(crate) use cache::ShardCache;
+pub use cache::{
+    CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
+};
 pub use error::{ErrorCounts, ProxyError};
 pub(crate) use error_response::PLAINTEXT_REJECTION;
 pub use explain::{ExplainError, ExplainedRequest, Explanation};
@@ -136,6 +141,7 @@ pub struct HttpProxy {
     pending_requests: PendingRequests,
     filters: filtering::FilterRuntime,
     streams: body_stream::BodyStreams,
+    pub(crate) cache: ShardCache,
     mirrors: mirrored_requests::Mirrors,
     auth: auth::AuthRuntime,
     subrequests: subrequest::Subrequests,
@@ -163,7 +169,7 @@ fn credit_of(pending: usize) -> usize {
 
 impl HttpProxy {
     /// A proxy without connections. It must stay on the thread that creates it.
-    pub fn new(setup: Setup, now: Now) -> Self {
+    pub(crate) fn new(setup: Setup, cache: ShardCache, now: Now) -> Self {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         Self {
@@ -178,6 +184,7 @@ impl HttpProxy {
             pending_requests: PendingRequests::default(),
             filters: filtering::FilterRuntime::new(setup.descriptors),
             streams: body_stream::BodyStreams::default(),
+            cache,
             mirrors: mirrored_requests::Mirrors::default(),
             auth: auth::AuthRuntime::new(setup.seed),
             subrequests: subrequest::Subrequests::default(),
@@ -265,6 +272,7 @@ impl HttpProxy {
         self.fire_timers(cx);
         self.resume_h1_clients(cx);
         self.resume_h2_requests(cx);
+        self.advance_cache(cx);
         self.advance_streams(cx);
         self.send_mirrors(cx);
         self.send_subrequests(cx);
@@ -303,6 +311,7 @@ impl HttpProxy {
             || !self.h1.resumed.is_empty()
             || !self.h2.resumed.is_empty()
             || self.streams.has_ready()
+            || self.cache.is_busy()
             || self.has_file_completions()
             || self.has_verified_credentials()
             || self.subrequests.has_work()
@@ -333,6 +342,7 @@ impl HttpProxy {
         .map(Nanos)
         .chain(self.pending_requests.next_poll())
         .chain(self.filters.next_sweep)
+        .chain(self.cache.next_poll())
         .chain(self.observers.log.due())
         .chain(self.observers.traces.spans.due())
         .min()

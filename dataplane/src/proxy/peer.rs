@@ -34,6 +34,7 @@ pub(super) struct Peer {
 #[derive(Debug)]
 struct Handshake {
     server_name: Option<Box<str>>,
+    has_certificate: bool,
     identities: Box<[Box<str>]>,
 }
 
@@ -77,6 +78,7 @@ impl Peer {
             let identities = driver.certificate(key).into_iter().flat_map(crate::tls::identities);
             Box::new(Handshake {
                 server_name: driver.server_name(key).map(Box::from),
+                has_certificate: driver.certificate(key).is_some(),
                 identities: identities.collect(),
             })
         });
@@ -86,6 +88,12 @@ impl Peer {
     #[inline]
     pub(super) fn server_name(&self) -> Option<&str> {
         self.tls.get()?.server_name.as_deref()
+    }
+
+    /// Whether the client has presented a certificate, with or without names.
+    #[inline]
+    pub(super) fn has_certificate(&self) -> bool {
+        self.tls.get().is_some_and(|handshake| handshake.has_certificate)
     }
 
     /// The DNS names, URIs and mail addresses in the client's certificate.

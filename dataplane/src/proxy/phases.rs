@@ -1,9 +1,9 @@
 //! The request phases, from the parsed head to endpoint selection, in execution order.
 //!
 //! ```text
-//! admit --> match --> authenticate --> access --> limits --> filters --> balance --> endpoint
-//!   ^                      |                        |           |           \--the Service is full--> waits
-//!   |                      |                        |           \--a filter responds, or waits
+//! admit -> match -> authenticate -> access -> limits -> filters -> cache -> balance -> endpoint
+//!   ^                    |                      |          |         |         \--a full Service waits
+//!   |                    |                      |          \---------+--responds, or waits
 //!   \-------- waits <--a thread or service, or another shard, decides
 //! ```
 
@@ -60,6 +60,8 @@ pub(super) enum Next {
     Forward(Destination),
     /// A filter responds with this status.
     Respond(u16),
+    /// The response cache has a response for the request.
+    Cached,
     Wait(Wait),
 }
 
@@ -262,6 +264,9 @@ impl HttpProxy {
                     return Ok(Next::Wait(Wait::LimitCheck));
                 }
                 if let Some(next) = self.run_filters(routed, matches!(resume, Resume::Delayed))? {
+                    return Ok(next);
+                }
+                if let Some(next) = self.consult_cache(routed)? {
                     return Ok(next);
                 }
                 let Some(target) = self.balance(routed)? else {

@@ -119,6 +119,9 @@ impl HttpProxy {
         while let Some((shard, message)) = self.backends.shares.next_message() {
             mesh.post(shard, Message::Http(message));
         }
+        while let Some((shard, message)) = self.cache.next_message() {
+            mesh.post(shard, Message::HttpCache(message));
+        }
         if !self.has_unsent_limit_checks() {
             return;
         }

@@ -7,6 +7,7 @@ use shards::fault;
 use super::backend::target::AddressText;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Upstream, Wait};
+use super::filter::FilterState;
 use super::input::{BodyData, Located};
 use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
@@ -109,6 +110,7 @@ impl HttpProxy {
         let destination = match next {
             Ok(Next::Forward(destination)) => destination,
             Ok(Next::Respond(status)) => return self.respond_locally(id, Ok(status)),
+            Ok(Next::Cached) => return self.serve_cached(id),
             Ok(Next::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
             Err(error) => return self.respond_with_error(id, error),
         };
@@ -127,6 +129,7 @@ impl HttpProxy {
         self.write_request_head(id, source.get(cx.driver), head, &destination);
         self.begin_mirror(id, &target);
         self.arm_exchange(id);
+        self.fetch_sent(id, &source.get(cx.driver)[..head.len]);
     }
 
     /// Stores a request's head while the request waits for `wait`.
@@ -202,8 +205,9 @@ impl HttpProxy {
         let filters = exchange.routing.filters.as_ref().map(|filters| &filters.state);
         let mut head = head;
         let rewritten;
-        if let Some(edits) = filters.map(|filters| &filters.request) {
+        if let Some(FilterState { request: edits, cache, .. }) = filters {
             edits.headers.omit(fields, bytes);
+            cache.edit_request(fields, text);
             text.extend_from_slice(edits.headers.added());
             authority = Some(&edits.authority[..]).filter(|it| !it.is_empty()).or(authority);
             if !edits.target.is_empty() {

@@ -82,6 +82,8 @@ pub struct ShardHandle {
     pub(super) new_addresses: Arc<NewAddresses>,
     /// Connections of the thread that writes `dbfilename`. Used only on the first shard's handle.
     pub(crate) backup_sockets: crate::resp_server::BackupSockets,
+    /// The node's HTTP response cache. Used only on the first shard's handle.
+    pub response_cache: Arc<crate::proxy::ResponseCache>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
     /// Whether databases other than 0 had keys when the shard last replied to the `stages` mailbox.

@@ -28,7 +28,7 @@ use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
 use crate::limits::LimitPort;
 use crate::net::trusted::TrustedProxies;
 use crate::peer::IncomingLink;
-use crate::proxy::{self, ErrorCounts, HttpProxy, TcpProxy, TcpSetup};
+use crate::proxy::{self, ErrorCounts, HttpProxy, ShardCache, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
 use crate::resp_server::{self, RespServer};
@@ -117,6 +117,8 @@ pub enum Message {
     Resp(resp_server::Message),
     /// A message between the proxies of two shards.
     Http(proxy::ShareMessage),
+    /// A message between the response caches of two shards.
+    HttpCache(proxy::CacheMessage),
 }
 
 impl Message {
@@ -210,7 +212,12 @@ impl Protocols {
             relay: None,
             limits: None,
             tcp: tcp.map(|setup| LazyProtocol::new(TcpProxy::new(setup, now))),
-            http: http.map(|setup| LazyProtocol::new(HttpProxy::new(setup, now))),
+            http: http.map(|setup| {
+                let (id, shards) = (shared.shard.unwrap_or(ShardId(0)), shared.node.len() as u16);
+                let cache =
+                    ShardCache::new(shared.node[0].response_cache.clone(), id, shards, setup.seed);
+                LazyProtocol::new(HttpProxy::new(setup, cache, now))
+            }),
         }
     }
 
@@ -396,6 +403,9 @@ impl Protocols {
                 self.reply(cx, to, RemoteReply::Late(part));
             }
             Message::Resp(message) => self.resp.message(cx, from, message),
+            Message::HttpCache(message) => {
+                with(&mut self.http, (), |http| http.cache.receive(from, message))
+            }
             Message::Http(message) => {
                 with(&mut self.http, (), |http| http.message(cx, from, message));
             }
@@ -462,6 +472,7 @@ impl Protocols {
         if let Some(http) = &mut self.http
             && (http.is_due(cx.now)
                 || http.get().has_file_completions()
+                || http.get().cache.has_new_purge()
                 || http.get().has_verified_credentials())
         {
             http.get_mut().work(cx)?;

@@ -6,6 +6,7 @@ mod cluster;
 mod explain;
 mod instances;
 mod limit;
+mod purge;
 mod server;
 mod show;
 mod token;
@@ -29,6 +30,7 @@ pub(crate) use certificate::{CertificateOptions, certificate};
 pub(crate) use cluster::{ClusterOptions, cluster};
 pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
+pub(crate) use purge::{PurgeOptions, purge};
 pub(crate) use server::Server;
 pub(crate) use upgrade::{UpgradeOptions, upgrade};
 

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::link::Preface;
+use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
 use controlplane::kubernetes::{Membership, ReplicaLinks};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
 use dataplane::driver::Waker;
 use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
+use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
 
@@ -87,6 +89,18 @@ impl DataPlane for ClusterBridge {
 
     fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {
         self.mesh.0.gateway_address()
+    }
+
+    fn purge_responses(&self, request: &PurgeRequest) -> Result<u64, PurgeFailure> {
+        let purge = match request {
+            PurgeRequest::Url(url) => Purge::url(url),
+            PurgeRequest::Prefix(url) => Purge::prefix(url),
+            PurgeRequest::Tag(tag) => Purge::tag(tag),
+        };
+        let purge = purge.map_err(|error| PurgeFailure::Invalid(error.to_string()))?;
+        let (shards, wakers) = &self.shards;
+        let purged = shards[0].response_cache.purge(purge, wakers);
+        purged.map_err(|error| PurgeFailure::Unavailable(error.to_string()))
     }
 
     fn stats(&self) -> Arc<dyn controlplane::stats::StatsSource> {

@@ -63,7 +63,8 @@ pub(crate) fn load_applied(
 
 /// The configuration sources that the flags name.
 pub(crate) fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
-    let sources = Sources { paths: options.config.clone(), proxy: options.proxy.clone() };
+    let proxy = options.proxy.iter().map(|flag| flag.clone().with_cache(options.proxy_cache));
+    let sources = Sources { paths: options.config.clone(), proxy: proxy.collect() };
     if sources.paths.iter().any(|path| path.as_os_str() == STDIN) {
         let text = "standard input cannot be read again at SIGHUP; write it to a file";
         let errors = vec![Diagnostic::new(&SourceLocation::file("--config -"), text)];

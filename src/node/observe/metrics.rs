@@ -25,7 +25,7 @@ use shards::stats::{CommandCounts, METRICS};
 
 use crate::node::cluster::replication;
 use crate::node::config::reload::ConfigStats;
-use crate::node::observe::route_list;
+use crate::node::observe::{response_cache, route_list};
 use crate::node::startup::storage::JournalView;
 
 /// How long a shard may take to copy its histograms.
@@ -153,6 +153,7 @@ impl Source for NodeView {
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
         show_requests(&mut page, "service", served.get().counted_services());
+        response_cache::show_metrics(&mut page, self.node[0].response_cache.usage(), served.get());
         let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
         family(&mut page, "service_circuit_breaker_open", false, help);
         for (service, is_open) in served.get().circuits() {

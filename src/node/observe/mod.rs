@@ -4,6 +4,7 @@ pub(crate) mod access_log;
 pub(crate) mod log_options;
 pub(crate) mod logging;
 pub(crate) mod metrics;
+mod response_cache;
 pub(crate) mod route_list;
 pub(crate) mod stats;
 pub(crate) mod traces;

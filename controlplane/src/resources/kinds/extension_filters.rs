@@ -1,6 +1,6 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
-use crate::resources::formats::{ANY, BODY, HEADER, HEADER_VALUE, ROUTED_PATH};
+use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
 use crate::resources::schema::{
     Field, FieldType, Format, Kind, one_of, optional, required, with_default,
 };
@@ -62,6 +62,27 @@ static PAGE: FieldType = FieldType::Object(&[
         "Content-Type of the page; by default HTML, or the type of the file.",
     ),
 ]);
+
+static CACHE_FIELDS: &[Field] = &[
+    optional(
+        "defaultTTL",
+        FieldType::Text(&DURATION),
+        "Lifetime of responses that name none. Without it, they are not stored. It never applies to a request with a cookie.",
+    ),
+    with_default("maxObjectSize", "16mb", FieldType::Bytes, "Longer bodies are not stored."),
+    with_default(
+        "ignoreQuery",
+        "false",
+        FieldType::Anything,
+        "Whether requests that differ only in their query share a response, or a list of the parameters to ignore.",
+    ),
+];
+
+pub(super) const CACHE: Field = optional(
+    "cache",
+    FieldType::Object(CACHE_FIELDS),
+    "Stores the responses of backends, and reuses them as RFC 9111 allows.",
+);
 
 static COMPRESSION_FIELDS: &[Field] = &[
     optional(
@@ -251,6 +272,7 @@ pub(super) static KIND: Kind = Kind {
             required(
                 "type",
                 one_of(&[
+                    "Cache",
                     "Compression",
                     "DirectResponse",
                     "ErrorPages",
@@ -261,6 +283,7 @@ pub(super) static KIND: Kind = Kind {
                 ]),
                 "Type of the filter.",
             ),
+            CACHE,
             COMPRESSION,
             DIRECT_RESPONSE,
             ERROR_PAGES,

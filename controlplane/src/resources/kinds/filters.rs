@@ -1,8 +1,8 @@
 //! The schema of HTTPRoute filters.
 
 use super::extension_filters::{
-    COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE, REQUEST_OPTIONS,
-    STATIC_FILES,
+    CACHE, COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE,
+    REQUEST_OPTIONS, STATIC_FILES,
 };
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
@@ -198,6 +198,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "CORS",
                 "RequestMirror",
                 "ExtensionRef",
+                "Cache",
                 "Compression",
                 "DirectResponse",
                 "ErrorPages",
@@ -237,6 +238,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     ),
     MIRROR,
     EXTENSION_REF,
+    CACHE,
     COMPRESSION,
     DIRECT_RESPONSE,
     ERROR_PAGES,

@@ -1,8 +1,8 @@
 //! The filters that Corelane adds to those of the Gateway API, and HTTPFilter.
 
 use routing::config::extension_filters::{
-    Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, HeaderTemplate, PageSource,
-    RegexRewrite, RequestOptions, StaticFiles,
+    Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, HeaderTemplate,
+    IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
 };
 use routing::config::filters::Filter;
 use routing::config::route_path;
@@ -10,8 +10,8 @@ use routing::config::template::Template;
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
-use super::{Id, Reader};
-use crate::resources::formats::bytes;
+use super::{Id, Reader, Value};
+use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, shortened};
 
 /// A filter that routes name in an ExtensionRef.
@@ -40,6 +40,7 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
 ) -> Option<Filter> {
     Some(match field {
+        "cache" => Filter::Cache(cache(path, node, reader)),
         "compression" => Filter::Compression(compression(node)),
         "directResponse" => Filter::DirectResponse(direct_response(path, node, reader)),
         "errorPages" => Filter::ErrorPages(error_pages(path, node, reader)),
@@ -63,6 +64,26 @@ pub(super) fn read(
 fn size(node: &Node, field: &str) -> Option<u64> {
     let node = node.get(field)?;
     node.text().map_or_else(|| node.whole(), bytes)
+}
+
+fn cache(path: &str, node: &Node, reader: &mut Reader<'_>) -> Cache {
+    let mut cache = Cache::default();
+    if let Some(ignored) = node.get("ignoreQuery") {
+        match &ignored.value {
+            Value::Bool(false) => {}
+            Value::Bool(true) => cache.ignored_query = IgnoredQuery::All,
+            Value::List(_) if ignored.items().iter().all(|name| name.text().is_some()) => {
+                cache.ignored_query = IgnoredQuery::Names(texts(node, "ignoreQuery"));
+            }
+            _ => reader.error(ignored.at, format!("{path}.ignoreQuery: expected true, false, or a list of names as in [utm_source]")),
+        }
+    }
+    let default_ttl = text(node, "defaultTTL").and_then(|it| duration(&it));
+    Cache {
+        default_ttl_ms: default_ttl.map(|it| it.0 / 1_000_000).filter(|ms| *ms > 0),
+        max_object_bytes: size(node, "maxObjectSize").unwrap_or(cache.max_object_bytes),
+        ..cache
+    }
 }
 
 fn compression(node: &Node) -> Compression {
@@ -172,7 +193,7 @@ fn regex_rewrite(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Reg
 fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<StaticFiles> {
     let mut files = StaticFiles::new(text(node, "root")?);
     if let Some(index) = node.get("index") {
-        let is_list = matches!(index.value, super::Value::List(_));
+        let is_list = matches!(index.value, Value::List(_));
         let items = if is_list { index.items() } else { std::slice::from_ref(index) };
         let is_name = |name: &&str| !name.contains(['/', '\0']) && !name.starts_with('.');
         let names = items.iter().map(|item| item.text().filter(is_name).map(str::to_owned));

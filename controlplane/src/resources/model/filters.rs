@@ -10,7 +10,7 @@ use super::{BackendRef, Reader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 14] = [
+const FIELDS: [(&str, &str); 15] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -18,6 +18,7 @@ const FIELDS: [(&str, &str); 14] = [
     ("URLRewrite", "urlRewrite"),
     ("CORS", "cors"),
     ("ExtensionRef", "extensionRef"),
+    ("Cache", "cache"),
     ("Compression", "compression"),
     ("DirectResponse", "directResponse"),
     ("ErrorPages", "errorPages"),
@@ -30,7 +31,7 @@ const FIELDS: [(&str, &str); 14] = [
 /// The filter types that may appear more than once in a list.
 const REPEATABLE: [&str; 2] = ["ExtensionRef", "RegexRewrite"];
 /// The filter types whose settings all have defaults, and may be left out.
-const WITH_DEFAULTS: [&str; 2] = ["Compression", "DirectResponse"];
+const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.
 const FOR_GRPC: [&str; 4] =
     ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"];

@@ -59,7 +59,10 @@ impl HttpProxy {
                     codec.send_response(out, stream, text, body.is_none());
                 }
             }
-            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
+            Downstream::HealthCheck(_)
+            | Downstream::Mirror
+            | Downstream::Subrequest(_)
+            | Downstream::CacheFill => {}
         }
         *stream = body.map(|body| BodyStream::new(body).with_filter(filter));
         match exchange.attempt.upstream {
@@ -71,7 +74,7 @@ impl HttpProxy {
 
 /// Writes the framing header and the end of a response head. 204 and 304 have no body and no length
 /// (RFC 9110 section 8.6).
-fn write_framing(out: &mut Vec<u8>, status: u16, framing: Framing) {
+pub(in crate::proxy) fn write_framing(out: &mut Vec<u8>, status: u16, framing: Framing) {
     match framing {
         _ if matches!(status, 204 | 304) => {}
         Framing::Length(length) => {

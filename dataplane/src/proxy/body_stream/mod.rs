@@ -10,6 +10,7 @@
 //! page cache --> pipe -------------------------------> client (HTTP/1.1 without TLS)
 //! ```
 
+mod cached;
 mod local_head;
 mod step;
 
@@ -17,8 +18,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+pub(super) use local_head::write_framing;
+
 use super::HttpProxy;
 use super::buffers::Buffers;
+use super::cache::Reader;
 use super::downstream::Backlog;
 use super::exchange::{Exchange, ExchangeId};
 use super::files::Content;
@@ -34,6 +38,8 @@ pub(super) enum Source {
     Local(Content, Range<u64>),
     /// The body comes from a backend. `trailers` is set once the body has ended.
     Backend { trailers: Option<Vec<u8>> },
+    /// A body in the response cache, which may still be arriving.
+    Cached(Reader),
 }
 
 /// A response body on its way to the client.
@@ -75,6 +81,7 @@ impl Source {
         match self {
             Self::Local(_, range) => Some(range.end - range.start),
             Self::Backend { trailers } => trailers.as_ref().map(|_| 0),
+            Self::Cached(reader) => reader.remaining(),
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::proxy::input::BodyData;
 use crate::shard::Context;
 
 /// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
-const FILTER_STEP_BYTES: usize = 8 << 10;
+pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;
 /// Body bytes copied per step when there is no body filter.
 const COPY_STEP_BYTES: usize = 64 << 10;
 const MAX_STEPS_PER_TURN: usize = 32;
@@ -22,7 +22,7 @@ const MIN_SPLICE_BYTES: u64 = 32 << 10;
 
 /// The state of a stream after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+pub(super) enum Step {
     /// The stream can take another step immediately.
     Ready,
     /// The stream waits for its client, its backend or a file thread.
@@ -33,10 +33,13 @@ enum Step {
 impl HttpProxy {
     /// Starts a body stream. A short body is sent immediately, which frees its encoder; a longer
     /// one is scheduled. If the stream is gone afterwards, the caller must end the exchange.
-    pub(super) fn start_stream(&mut self, id: ExchangeId) {
+    pub(in crate::proxy) fn start_stream(&mut self, id: ExchangeId) {
         let Some(stream) = self.exchanges.peek(id).and_then(Exchange::stream) else { return };
         let is_short = match &stream.source {
             Source::Local(Content::File(_), _) => false,
+            Source::Cached(_) if stream.filter.is_none() => {
+                self.client_backlog(id).bytes < MAX_CLIENT_BACKLOG
+            }
             source => {
                 stream.queued() as u64 + source.remaining().unwrap_or(0) <= stream.step_bytes()
             }
@@ -148,6 +151,11 @@ impl HttpProxy {
 
     /// Passes the next chunk of the body through the filter to the client.
     fn copy_piece(&mut self, id: ExchangeId, stream: &mut BodyStream) -> Result<Step, ProxyError> {
+        match (&mut stream.source, &mut stream.filter) {
+            (Source::Cached(reader), None) => return self.cached_step(id, reader),
+            (Source::Cached(reader), Some(filter)) => return self.encoded_step(id, reader, filter),
+            _ => {}
+        }
         let BodyStreams { piece, output, .. } = &mut self.streams;
         let (mut piece, mut output) = (std::mem::take(piece), std::mem::take(output));
         let step = self.copy_with(id, stream, &mut piece, &mut output);

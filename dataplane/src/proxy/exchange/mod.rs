@@ -47,6 +47,8 @@ pub(super) enum Downstream {
     Mirror,
     /// A request of the proxy on behalf of this exchange, which waits for its end.
     Subrequest(ExchangeId),
+    /// A request whose client has left it. Its response goes into the response cache.
+    CacheFill,
 }
 
 /// The connection that carries the current attempt.
@@ -158,6 +160,8 @@ pub(super) enum Wait {
     Delay(Nanos),
     /// Waiting for a job or subrequest that a filter has started.
     Filter,
+    /// Waiting for the response cache's home shard, or for another request's response.
+    Cache,
     /// Waiting for the retry backoff to end. The request is in the replay buffer, not in
     /// `held_head`.
     Backoff(Nanos),

@@ -79,6 +79,17 @@ impl Exchanges {
         (entry.generation == id.generation).then_some(&entry.exchange)
     }
 
+    /// Two different open exchanges.
+    pub(in crate::proxy) fn get_both(
+        &mut self,
+        a: ExchangeId,
+        b: ExchangeId,
+    ) -> Option<[&mut Exchange; 2]> {
+        self.peek(a).and(self.peek(b))?;
+        let entries = self.entries.get_disjoint_mut([a.index as usize, b.index as usize]).ok()?;
+        Some(entries.map(|entry| &mut entry.exchange))
+    }
+
     #[inline]
     pub(in crate::proxy) fn close(&mut self, id: ExchangeId, buffers: &mut Buffers) {
         let Some(exchange) = self.get(id) else { return };

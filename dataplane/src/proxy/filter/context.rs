@@ -10,6 +10,7 @@ use super::edits::{HeaderEdits, RequestEdits};
 use super::static_files;
 use crate::http::write::Scheme;
 use crate::http::{Fields, RequestHead};
+use crate::proxy::cache::{self, Lines};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::files::Files;
 use crate::proxy::observe::request_id::Random;
@@ -56,6 +57,8 @@ pub(in crate::proxy) struct RequestContext<'a> {
 pub(in crate::proxy) enum Origin<'a> {
     /// The response comes from a backend. Holds its parsed headers and the bytes of its head.
     Backend(&'a Fields, &'a [u8]),
+    /// The response comes from the response cache. Holds its stored headers.
+    Cache(Lines<'a>),
     Filter,
     /// The proxy has generated an error response.
     Proxy,
@@ -80,6 +83,7 @@ pub(in crate::proxy) struct FilterState {
     /// The backend that gets a copy of the request, and the request's hash key for it.
     pub(in crate::proxy) mirror: Option<(BackendId, u64)>,
     pub(in crate::proxy) session: Session,
+    pub(in crate::proxy) cache: cache::State,
     pub(in crate::proxy) files: static_files::State,
     /// Another path of the file that StaticFiles is about to serve, such as that of an index file.
     pub(in crate::proxy) file_path: Vec<u8>,
@@ -108,7 +112,7 @@ impl<'a> Request<'a> {
         self.headers(name).next()
     }
 
-    pub(super) fn query(&self) -> Option<&'a [u8]> {
+    pub(in crate::proxy) fn query(&self) -> Option<&'a [u8]> {
         self.head.target.query.map(|query| query.of(self.bytes))
     }
 }
@@ -124,14 +128,19 @@ impl ResponseContext<'_> {
         let own = own.into_iter().flat_map(move |(fields, bytes)| {
             fields.forwarded(bytes, name).map(move |value| value.of(bytes))
         });
-        own.chain(edits.added_values(name))
+        let stored = match self.origin {
+            Origin::Cache(lines) if !edits.removes(name) => lines,
+            _ => Lines(b""),
+        };
+        own.chain(stored.named(name)).chain(edits.added_values(name))
     }
 }
 
 impl FilterState {
     /// Prepares the state for another request.
     pub(in crate::proxy) fn reset(&mut self) {
-        let Self { mut request, mut response, file_path, .. } = std::mem::take(self);
+        let Self { mut request, mut response, file_path, cache, .. } = std::mem::take(self);
+        self.cache = cache.recycled();
         request.clear();
         response.clear();
         (self.request, self.response, self.file_path) = (request, response, file_path);

@@ -90,7 +90,11 @@ impl HeaderEdits {
         self.added.extend_from_slice(&later.added);
     }
 
-    pub(super) fn removes(&self, name: &[u8]) -> bool {
+    pub(in crate::proxy) fn has_removals(&self) -> bool {
+        !self.removed.is_empty()
+    }
+
+    pub(in crate::proxy) fn removes(&self, name: &[u8]) -> bool {
         self.removed_names().any(|removed| removed.eq_ignore_ascii_case(name))
     }
 

@@ -55,6 +55,12 @@ impl ErrorPages {
         Ok(Self { pages, replaces_backend_errors: config.replaces_backend_errors })
     }
 
+    /// Whether a page replaces a backend's response with this status.
+    pub(super) fn replaces_status(&self, status: u16) -> bool {
+        self.replaces_backend_errors
+            && self.pages.iter().any(|page| page.statuses.contains(&status))
+    }
+
     pub(super) fn replace_response(&self, cx: &mut ResponseContext<'_>) -> Option<Arc<[u8]>> {
         let page = self.pages.iter().find(|page| page.statuses.contains(&cx.status))?;
         let headers = &mut cx.state.response;
@@ -68,6 +74,7 @@ impl ErrorPages {
                     values.for_each(|value| headers.add_default(name, value));
                 }
             }
+            Origin::Cache(_) => return None,
             Origin::Filter if cx.length != Some(0) => return None,
             Origin::Filter => {}
             Origin::Proxy => headers.add_default("Cache-Control", b"no-store"),

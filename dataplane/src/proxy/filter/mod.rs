@@ -38,11 +38,13 @@ use routing::config::filters as config;
 use shards::time::Nanos;
 
 pub(super) use context::{FilterState, Origin, Request, RequestContext, ResponseContext, Services};
-pub(super) use edits::{HeaderEdits, push_line};
+pub(super) use edits::{HeaderEdits, RequestEdits, push_line};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
+pub(super) use static_files::{Selection, parse_range, push_content_range};
 
 use super::body_stream::Source;
+use super::cache::CacheRule;
 use super::error::ProxyError;
 
 /// A filter of a rule or of one of its backends.
@@ -50,6 +52,8 @@ use super::error::ProxyError;
 pub(super) enum Filter {
     /// Placeholder for a filter that could not be built. Fails every request with this error.
     Invalid(ProxyError),
+    /// Has no hooks: the `cache` phase follows all filters, and sees the request as they leave it.
+    Cache(Arc<CacheRule>),
     Compression(compression::Compression),
     Cors(cors::Cors),
     DirectResponse(direct_response::DirectResponse),
@@ -113,6 +117,7 @@ impl Filter {
             Config::RequestOptions(it) if it.drops_underscore_headers => Ok(Self::DropUnderscores),
             Config::RequestOptions(_) => return None,
             Config::Extension(_) => Err(ProxyError::NoFilter),
+            Config::Cache(it) => Ok(Self::Cache(CacheRule::new(it, inputs.rule).into())),
             Config::Compression(it) => Ok(Self::Compression(it.into())),
             Config::Cors(it) => Ok(Self::Cors(it.into())),
             Config::DirectResponse(it) => Ok(Self::DirectResponse(it.into())),
@@ -190,6 +195,13 @@ impl Filter {
 }
 
 impl BodyFilter {
+    /// Whether the client can decode all input so far.
+    pub(super) fn is_flushed(&self) -> bool {
+        match self {
+            Self::Compress(encoder) => encoder.is_flushed(),
+        }
+    }
+
     /// Appends the transformed form of `input` to `out`.
     pub(super) fn transform(
         &mut self,

@@ -9,12 +9,14 @@ use routing::config::extension_filters::RequestOptions;
 use routing::config::filters::{self as config, Filters, RuleRetry};
 use routing::config::{BackendId, RuleView};
 
+use super::compression::Compression;
 use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
 use crate::path_policy::PathPolicy;
 use crate::proxy::active_config::Endpoint;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::members::Members;
 use crate::proxy::body_stream::BodyStream;
+use crate::proxy::cache::CacheRule;
 use crate::proxy::error::ProxyError;
 use crate::proxy::policy::session::{SessionKey, SessionPlan};
 
@@ -25,6 +27,8 @@ pub(crate) struct FilterPlan {
     pub(in crate::proxy) auth: RuleAuth,
     /// Whether the plan has anything besides access policies.
     pub(in crate::proxy) has_filters: bool,
+    /// Whether the rule or one of its backends has a Cache filter.
+    pub(in crate::proxy) has_cache: bool,
     pub(in crate::proxy) options: RequestOptions,
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
@@ -87,6 +91,7 @@ impl FilterPlan {
         auth: RuleAuth,
         inputs: &mut PlanInputs<'_>,
     ) -> Self {
+        let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
         let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
         let options = list.iter().find_map(|filter| match filter {
             config::Filter::RequestOptions(options) => Some(options.clone()),
@@ -105,6 +110,7 @@ impl FilterPlan {
         }
         Self {
             access,
+            has_cache,
             has_filters: !list.is_empty()
                 || !backends.is_empty()
                 || retry.is_some()
@@ -127,6 +133,24 @@ impl FilterPlan {
     pub(in crate::proxy) fn chain(&self, backend: Option<usize>) -> impl Iterator<Item = &Filter> {
         let own = backend.and_then(|position| self.backends.get(position));
         self.filters.iter().chain(own.map_or(&[][..], |backend| &backend.filters))
+    }
+
+    /// The Cache filter for the backend at this position. The backend's own one has precedence.
+    pub(in crate::proxy) fn cache(&self, backend: Option<usize>) -> Option<&Arc<CacheRule>> {
+        self.chain(backend)
+            .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })
+            .last()
+    }
+
+    pub(in crate::proxy) fn compression(&self, backend: Option<usize>) -> Option<&Compression> {
+        self.chain(backend)
+            .find_map(|it| if let Filter::Compression(it) = it { Some(it) } else { None })
+    }
+
+    /// Whether an ErrorPages filter replaces a backend's response with this status.
+    pub(in crate::proxy) fn replaces_status(&self, backend: Option<usize>, status: u16) -> bool {
+        self.chain(backend)
+            .any(|it| matches!(it, Filter::ErrorPages(it) if it.replaces_status(status)))
     }
 
     /// Whether the result of any filter depends on the normalized path.
@@ -174,6 +198,10 @@ fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> 
 }
 
 impl Filtering {
+    pub(in crate::proxy) fn new(plan: Arc<FilterPlan>, backend: Option<usize>) -> Self {
+        Self { plan, backend, passed: 0, state: FilterState::default(), stream: None }
+    }
+
     /// Whether the backend at this position would get the same request as the chosen one.
     pub(in crate::proxy) fn has_same_filters(&self, position: usize) -> bool {
         let group = |position: usize| self.plan.backends.get(position).map(|it| it.group);

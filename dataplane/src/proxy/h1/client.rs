@@ -170,6 +170,11 @@ impl ClientConn {
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 
+    /// Continues the client's request in another exchange.
+    pub(in crate::proxy) fn move_to(&mut self, id: ExchangeId) {
+        self.stage = Stage::Exchange(id);
+    }
+
     /// Returns the output buffer, which is flushed at the end of the event loop iteration.
     #[inline]
     pub(in crate::proxy) fn output(&mut self, io: &mut Io) -> &mut Vec<u8> {

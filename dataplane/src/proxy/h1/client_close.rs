@@ -121,7 +121,7 @@ impl HttpProxy {
         error: Option<ProxyError>,
     ) {
         let Some(mut client) = self.h1.clients.take(key) else { return };
-        if let Some(id) = client.exchange() {
+        if let Some(id) = client.exchange().map(|id| self.keep_fetch(id)) {
             if let Some(error) = error {
                 self.note_error(id, error);
             }

@@ -127,6 +127,13 @@ impl Connections {
         self.table.peek(key).map_or(0, |conn| conn.codec.backlog(stream))
     }
 
+    /// Continues a client's stream in another exchange.
+    pub(super) fn attach(&mut self, key: ConnKey, stream: StreamId, id: ExchangeId) {
+        if let Some(conn) = self.table.get(key) {
+            conn.codec.attach(stream, id);
+        }
+    }
+
     #[inline]
     pub(super) fn grant_credit(&mut self, io: &mut Io, key: ConnKey, stream: StreamId) {
         if let Some((codec, out)) = self.writer(io, key, 0) {

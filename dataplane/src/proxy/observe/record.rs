@@ -11,6 +11,7 @@ use crate::http::{KnownHeader, RequestHead, Target, Version};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::AddressText;
 use crate::proxy::buffers::Buffers;
+use crate::proxy::cache::CacheOutcome;
 use crate::proxy::error::ProxyError;
 use crate::proxy::error_response::{self, ResponseContext};
 use crate::proxy::exchange::ExchangeId;
@@ -34,6 +35,8 @@ pub(in crate::proxy) struct Record {
     has_route: bool,
     /// Whether `faultInjection` has aborted the request.
     pub(in crate::proxy) is_injected_abort: bool,
+    /// The response cache's part in the request, if its rule has a Cache filter.
+    pub(in crate::proxy) cache: Option<CacheOutcome>,
     pub(in crate::proxy) denied_by: Option<PolicyRef>,
     /// The first policy with `dryRun` that would have denied the request.
     pub(in crate::proxy) dry_run_denied_by: Option<PolicyRef>,
@@ -196,6 +199,9 @@ impl HttpProxy {
         }
         if let Some(auth) = &exchange.routing.auth {
             record.line.extend_from_slice(auth.log_fields());
+        }
+        if let Some(outcome) = record.cache {
+            access_log::text_field(&mut record.line, b",\"cache\":\"", outcome.label().as_bytes());
         }
         if let Some((plan, index)) = &record.denied_by {
             access_log::text_field(

@@ -14,6 +14,7 @@ use shards::stats::Counter;
 use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::cache::CacheOutcome;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::grpc::GRPC_CODES;
 
@@ -36,6 +37,8 @@ struct ShardCounts {
     buckets: [Counter; BOUNDS_MS.len() + 1],
     micros: Counter,
     grpc_calls: [Counter; GRPC_CODES],
+    /// Requests and response body bytes for each [`CacheOutcome`].
+    cache: [[Counter; 2]; CacheOutcome::ALL.len()],
 }
 
 /// The counters of one route or Service, indexed by shard.
@@ -53,6 +56,8 @@ pub struct RequestMetrics {
     pub micros: u64,
     /// gRPC calls per status code.
     pub grpc_calls: [u64; GRPC_CODES],
+    /// Requests and response body bytes, in the order of [`CacheOutcome::ALL`].
+    pub cache: [[u64; 2]; CacheOutcome::ALL.len()],
 }
 
 /// The counters of all routes and Services, by name. Owned by the control thread.
@@ -125,6 +130,11 @@ impl ActiveConfig {
         for counts in rule.into_iter().chain(backend).flatten() {
             let counts = &counts[usize::from(shard.0)];
             counts.add(exchange.response.status, took);
+            if let Some(outcome) = exchange.record.cache {
+                let [requests, bytes] = &counts.cache[outcome as usize];
+                requests.add(1);
+                bytes.add(exchange.response.body_bytes);
+            }
             if let Some(status) = exchange.response.grpc_status {
                 counts.grpc_calls[usize::from(status.code())].add(1);
             }
@@ -165,6 +175,8 @@ fn sum(shards: &[ShardCounts]) -> RequestMetrics {
             *sum += within;
         }
         all.grpc_calls.iter_mut().zip(&shard.grpc_calls).for_each(|(sum, one)| *sum += one.get());
+        let cache = all.cache.as_flattened_mut().iter_mut().zip(shard.cache.as_flattened());
+        cache.for_each(|(sum, one)| *sum += one.get());
         all.micros += shard.micros.get();
     }
     all
@@ -193,6 +205,7 @@ mod tests {
             within: [1, 2, 2, 2, 3, 3, 3, 3, 4],
             micros: 9_103_000,
             grpc_calls: [0; GRPC_CODES],
+            ..RequestMetrics::default()
         };
         assert_eq!(sum(&shards), expected);
     }

@@ -33,6 +33,36 @@ impl Encoding {
     }
 }
 
+/// Stores responses in the node's response cache.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Cache {
+    /// The freshness lifetime of responses that name none.
+    pub default_ttl_ms: Option<u64>,
+    /// Maximum length of a stored body.
+    pub max_object_bytes: u64,
+    /// The query parameters that are not part of the cache key.
+    pub ignored_query: IgnoredQuery,
+}
+
+/// The query parameters that are not part of a cache key.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum IgnoredQuery {
+    /// The whole query is ignored.
+    All,
+    /// The parameters with these names are ignored.
+    Names(Vec<String>),
+}
+
+impl Default for Cache {
+    fn default() -> Self {
+        Self {
+            default_ttl_ms: None,
+            max_object_bytes: 16 << 20,
+            ignored_query: IgnoredQuery::Names(Vec::new()),
+        }
+    }
+}
+
 /// Compresses response bodies.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Compression {

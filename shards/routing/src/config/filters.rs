@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::access::Access;
 use super::auth::Auth;
 use super::extension_filters::{
-    Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
+    Cache, Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
 };
 
@@ -64,6 +64,8 @@ pub enum Filter {
     RequestOptions(RequestOptions),
     /// Serves the files of a directory.
     StaticFiles(StaticFiles),
+    /// Stores responses in the node's response cache.
+    Cache(Cache),
 }
 
 impl Filters {

@@ -250,6 +250,11 @@ impl<'a> RuleView<'a> {
         self.config.name(&self.row.name)
     }
 
+    /// The names of the rule's resolved backends.
+    pub fn backend_names(self) -> impl Iterator<Item = &'a str> {
+        self.backends().flatten().map(move |id| self.config.backend(id).name())
+    }
+
     /// Whether the rule belongs to a GRPCRoute.
     #[must_use]
     pub fn is_grpc(self) -> bool {

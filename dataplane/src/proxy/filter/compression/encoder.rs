@@ -142,6 +142,10 @@ impl Encoder {
         Some(Self { codec, unflushed_bytes: 0 })
     }
 
+    pub(in crate::proxy) fn is_flushed(&self) -> bool {
+        self.unflushed_bytes == 0
+    }
+
     fn encoding(&self) -> Encoding {
         match self.codec {
             Codec::Zstd(_) => Encoding::Zstd,

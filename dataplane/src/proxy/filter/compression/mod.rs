@@ -77,6 +77,12 @@ impl Compression {
     }
 
     pub(super) fn on_response(&self, cx: &mut ResponseContext<'_>) -> Option<Encoder> {
+        let encoding = self.negotiate(cx)?;
+        Self::encode(cx, encoding)
+    }
+
+    /// Chooses the response's encoding, and adds `Vary` if another request could get another one.
+    pub(in crate::proxy) fn negotiate(&self, cx: &mut ResponseContext<'_>) -> Option<Encoding> {
         let State { encoding, has_weak_validator } = cx.state.compression;
         if cx.status == 304 {
             // RFC 9110 section 15.4.5: it has the Vary and ETag of the response that it validates.
@@ -91,12 +97,24 @@ impl Compression {
         }
         add_vary(cx);
         let is_range = cx.status == 206 || cx.headers(b"content-range").next().is_some();
-        let encoding = encoding.filter(|_| !is_range)?;
+        encoding.filter(|_| !is_range)
+    }
+
+    /// Starts encoding the response. Returns `None` if the shard has no encoder to spare.
+    pub(in crate::proxy) fn encode(
+        cx: &mut ResponseContext<'_>,
+        encoding: Encoding,
+    ) -> Option<Encoder> {
         let encoder = cx.services.encoders.take(encoding)?;
+        Self::mark_encoded(cx, encoding);
+        Some(encoder)
+    }
+
+    /// Changes the response's headers to those of its encoded form.
+    pub(in crate::proxy) fn mark_encoded(cx: &mut ResponseContext<'_>, encoding: Encoding) {
         weaken_etag(cx);
         OUTDATED_HEADERS.iter().for_each(|name| cx.state.response.remove(name));
         cx.state.response.set("Content-Encoding", encoding.name().as_bytes());
-        Some(encoder)
     }
 
     /// Whether the response is eligible for compression, regardless of `Accept-Encoding`.

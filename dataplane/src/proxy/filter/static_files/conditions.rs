@@ -8,9 +8,9 @@ use crate::proxy::files::Representation;
 use crate::proxy::filter::Request;
 use crate::proxy::filter::context::list_members;
 
-/// The part of a file that a request gets.
+/// The part of a file or cached response that a request gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Selection {
+pub(in crate::proxy) enum Selection {
     Whole,
     Partial(Range<u64>),
     NotModified,
@@ -50,7 +50,7 @@ pub(super) fn select(request: &Request<'_>, file: &Representation) -> Selection 
 
 /// Parses a `Range` header. Returns `None` if it is invalid or has several ranges, and is therefore
 /// ignored.
-fn parse_range(header: &[u8], len: u64) -> Option<Selection> {
+pub(in crate::proxy) fn parse_range(header: &[u8], len: u64) -> Option<Selection> {
     let (unit, range) = std::str::from_utf8(header).ok()?.split_once('=')?;
     let (first, last) =
         range.trim().split_once('-').filter(|_| unit.eq_ignore_ascii_case("bytes"))?;

@@ -16,7 +16,7 @@ use crate::http::write::decimal;
 use crate::proxy::body_stream::Source;
 use crate::proxy::error::ProxyError;
 use crate::proxy::files::{Asset, Lookup, Root, extension};
-use conditions::Selection;
+pub(in crate::proxy) use conditions::{Selection, parse_range};
 
 /// Serves the files of a directory.
 #[derive(Debug)]
@@ -201,7 +201,11 @@ fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
 }
 
 /// Appends a `Content-Range` header (RFC 9110 section 14.4).
-fn push_content_range(out: &mut Vec<u8>, range: Option<&std::ops::Range<u64>>, len: u64) {
+pub(in crate::proxy) fn push_content_range(
+    out: &mut Vec<u8>,
+    range: Option<&std::ops::Range<u64>>,
+    len: u64,
+) {
     out.extend_from_slice(b"Content-Range: bytes ");
     if let Some(range) = range {
         decimal(out, range.start);

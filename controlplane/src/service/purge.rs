@@ -1,0 +1,43 @@
+//! Purges the HTTP response cache of this node, and those of its cluster.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::ControlPlane;
+use crate::cluster::{PurgeFailure, PurgeRequest};
+
+/// The result of a purge that has reached all nodes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PurgeReport {
+    /// The number of responses that were removed, over all nodes.
+    pub purged: u64,
+    /// The number of nodes.
+    pub nodes: usize,
+}
+
+impl ControlPlane {
+    /// Purges all reachable nodes. The error names the others.
+    pub(crate) fn purge(&self, request: &PurgeRequest) -> Result<PurgeReport, PurgeFailure> {
+        let own = self.peer.data_plane.as_ref().map_or(Ok(0), |it| it.purge_responses(request));
+        if let Err(invalid @ PurgeFailure::Invalid(_)) = own {
+            return Err(invalid);
+        }
+        let Some(cluster) = self.cluster.get() else {
+            return own.map(|purged| PurgeReport { purged, nodes: 1 });
+        };
+        let mut nodes = cluster.purge_others(request);
+        nodes.insert(cluster.own_name(), own);
+        let failures = nodes
+            .iter()
+            .filter_map(|(node, it)| Some(format!("node {node} ({})", it.as_ref().err()?)));
+        match failures.collect::<Vec<_>>().join(", ") {
+            failed if failed.is_empty() => {
+                Ok(PurgeReport { purged: nodes.values().flatten().sum(), nodes: nodes.len() })
+            }
+            failed => Err(PurgeFailure::Unavailable(format!(
+                "not purged: {failed}. All other nodes are purged. A stopped node restarts with an empty cache; \
+                 for a running one, repeat the purge"
+            ))),
+        }
+    }
+}

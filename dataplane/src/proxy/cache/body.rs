@@ -1,0 +1,211 @@
+//! The body of a cached response: a chain of blocks that one shard writes and all shards read.
+//!
+//! A body of unknown length may outgrow its limit while clients read it. It is then no longer
+//! stored, its blocks are freed behind the readers, and the fastest reader sets the pace.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, fence};
+use std::sync::{Arc, OnceLock};
+
+use shards::ids::ShardId;
+
+use super::memory::{Memory, Reservation};
+use crate::append_buffer::AppendBuffer;
+
+/// The blocks of a body of unknown length double in size between these limits.
+const MIN_BLOCK_BYTES: usize = 1 << 10;
+const MAX_BLOCK_BYTES: usize = 256 << 10;
+/// How far the backend of an oversized body may be ahead of the fastest reader.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
+/// How far a reader of an oversized body may fall behind the fastest one while memory is free.
+const MAX_LAG_BYTES: u64 = 32 << 20;
+
+/// A part of a body.
+#[derive(Debug)]
+pub(super) struct Block {
+    pub(super) buffer: AppendBuffer,
+    /// Set once this block is full.
+    pub(super) next: OnceLock<Arc<Block>>,
+    _reservation: Reservation,
+}
+
+/// A body from its first byte on.
+#[derive(Debug)]
+pub(super) struct Body {
+    pub(super) first: Arc<Block>,
+    pub(super) progress: Arc<Progress>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Filling,
+    Complete,
+    Failed,
+}
+
+/// The state of a body that its writer shares with the readers.
+#[derive(Debug)]
+pub(super) struct Progress {
+    memory: Arc<Memory>,
+    announced_len: Option<u64>,
+    phase: AtomicU8,
+    is_oversized: AtomicBool,
+    written: AtomicU64,
+    /// The capacity of all blocks.
+    allocated: AtomicUsize,
+    /// The offset of the fastest follower, which is a reader that began before the body was complete.
+    fastest: AtomicU64,
+    pub(super) followers: AtomicUsize,
+    /// The shards with followers. Shard `n` has bit `n % 64`.
+    following_shards: AtomicU64,
+}
+
+/// Appends to a body. Dropping it before [`Writer::finish`] fails the body.
+#[derive(Debug)]
+pub(super) struct Writer {
+    last: Arc<Block>,
+    pub(super) progress: Arc<Progress>,
+    max_bytes: u64,
+}
+
+impl Block {
+    fn new(reservation: Reservation) -> Arc<Self> {
+        let buffer = AppendBuffer::new(reservation.bytes);
+        Arc::new(Self { buffer, next: OnceLock::new(), _reservation: reservation })
+    }
+}
+
+impl Drop for Block {
+    /// Frees the chain without recursion.
+    fn drop(&mut self) {
+        let mut next = self.next.take();
+        while let Some(mut block) = next.and_then(Arc::into_inner) {
+            next = block.next.take();
+        }
+    }
+}
+
+impl Body {
+    /// Begins a body. Returns `None` if it is too long, or the cache has no room.
+    pub(super) fn begin(
+        memory: &Arc<Memory>,
+        len: Option<u64>,
+        max_bytes: u64,
+    ) -> Option<(Self, Writer)> {
+        let max_bytes = max_bytes.min(memory.max_url_bytes() as u64);
+        let capacity =
+            len.map_or(Some(MIN_BLOCK_BYTES), |len| (len <= max_bytes).then_some(len as usize))?;
+        let first = Block::new(memory.reserve(capacity)?);
+        let progress = Arc::new(Progress {
+            memory: memory.clone(),
+            announced_len: len,
+            phase: (Phase::Filling as u8).into(),
+            is_oversized: false.into(),
+            written: 0.into(),
+            allocated: capacity.into(),
+            fastest: 0.into(),
+            followers: 0.into(),
+            following_shards: 0.into(),
+        });
+        let writer = Writer { last: first.clone(), progress: progress.clone(), max_bytes };
+        Some((Self { first, progress }, writer))
+    }
+
+    pub(super) fn allocated_bytes(&self) -> usize {
+        self.progress.allocated.load(Relaxed)
+    }
+}
+
+impl Progress {
+    #[inline]
+    pub(super) fn phase(&self) -> Phase {
+        [Phase::Filling, Phase::Complete, Phase::Failed][usize::from(self.phase.load(Acquire))]
+    }
+
+    /// The length of the whole body, if it is known yet.
+    #[inline]
+    pub(super) fn len(&self) -> Option<u64> {
+        self.announced_len
+            .or_else(|| (self.phase() == Phase::Complete).then(|| self.written.load(Relaxed)))
+    }
+
+    pub(super) fn is_oversized(&self) -> bool {
+        self.is_oversized.load(Relaxed)
+    }
+
+    /// Whether the body is complete, or may still become so within its limit.
+    #[inline]
+    pub(super) fn is_storable(&self) -> bool {
+        self.phase() != Phase::Failed && !self.is_oversized()
+    }
+
+    /// Asks the writer to wake `shard`. All that the writer has done before is visible afterwards.
+    pub(super) fn subscribe(&self, shard: ShardId) {
+        self.following_shards.fetch_or(1 << (shard.0 % 64), SeqCst);
+        fence(SeqCst);
+    }
+
+    /// The shards, of `count`, that must be woken after a write.
+    pub(super) fn subscribers(&self, count: u16) -> impl Iterator<Item = ShardId> + use<> {
+        fence(SeqCst);
+        let mask = self.following_shards.load(SeqCst);
+        (0..count).filter(move |shard| mask >> (shard % 64) & 1 == 1).map(ShardId)
+    }
+
+    pub(super) fn report_offset(&self, offset: u64) {
+        self.fastest.fetch_max(offset, Relaxed);
+    }
+
+    /// Whether a follower at `offset` holds too much of an oversized body in memory.
+    pub(super) fn has_left_behind(&self, offset: u64) -> bool {
+        let max_lag = if self.memory.is_overdrawn() { 2 * READ_AHEAD_BYTES } else { MAX_LAG_BYTES };
+        self.is_oversized() && self.fastest.load(Relaxed) > offset + max_lag
+    }
+
+    /// Whether the backend must pause until a follower has caught up.
+    pub(super) fn is_ahead(&self) -> bool {
+        self.is_oversized()
+            && self.written.load(Relaxed) > self.fastest.load(Relaxed) + READ_AHEAD_BYTES
+    }
+}
+
+impl Writer {
+    /// Appends to the body, even beyond its limit.
+    pub(super) fn write(&mut self, mut data: &[u8]) {
+        let Progress { memory, written, is_oversized, allocated, .. } = &*self.progress;
+        let len = data.len() as u64;
+        if written.fetch_add(len, Relaxed) + len > self.max_bytes {
+            is_oversized.store(true, Relaxed);
+        }
+        loop {
+            data = &data[self.last.buffer.append(data)..];
+            if data.is_empty() {
+                return;
+            }
+            let capacity =
+                (2 * self.last.buffer.capacity()).clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES);
+            let reservation = memory.reserve(capacity).unwrap_or_else(|| {
+                is_oversized.store(true, Relaxed);
+                memory.overdraw(capacity)
+            });
+            allocated.fetch_add(capacity, Relaxed);
+            self.last = self.last.next.get_or_init(|| Block::new(reservation)).clone();
+        }
+    }
+
+    /// Completes the body, unless its length is not the announced one.
+    pub(super) fn finish(self) {
+        let Progress { announced_len, written, phase, .. } = &*self.progress;
+        if announced_len.is_none_or(|len| len == written.load(Relaxed)) {
+            phase.store(Phase::Complete as u8, Release);
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if self.progress.phase() == Phase::Filling {
+            self.progress.phase.store(Phase::Failed as u8, Release);
+        }
+    }
+}

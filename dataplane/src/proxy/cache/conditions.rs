@@ -1,0 +1,42 @@
+//! Evaluates a client's preconditions and range against a stored response (RFC 9111 section 4.3.2).
+
+use super::headers::{Headers, Lines};
+use super::object::Object;
+use crate::proxy::date;
+use crate::proxy::filter::{Selection, parse_range};
+
+/// The part of a stored response that a request with these headers gets.
+pub(super) fn select(request: Lines<'_>, object: &Object, is_get: bool) -> Selection {
+    if request.0.is_empty() || !(200..300).contains(&object.status) {
+        return Selection::Whole;
+    }
+    let stored = object.headers();
+    if is_not_modified(request, stored) {
+        return Selection::NotModified;
+    }
+    let range = request.first(b"range").filter(|_| is_get && object.status == 200);
+    // RFC 9110 section 13.1.5: only a strong validator shows that the parts belong together.
+    let is_current = |validator: &[u8]| {
+        !validator.starts_with(b"W/")
+            && [stored.first(b"etag"), stored.first(b"last-modified")].contains(&Some(validator))
+    };
+    let range = range.filter(|_| request.first(b"if-range").is_none_or(is_current));
+    let len = object.content.identity.progress.len();
+    range.zip(len).and_then(|(range, len)| parse_range(range, len)).unwrap_or(Selection::Whole)
+}
+
+fn is_not_modified(request: Lines<'_>, stored: Lines<'_>) -> bool {
+    fn opaque(tag: &[u8]) -> &[u8] {
+        tag.strip_prefix(b"W/").unwrap_or(tag)
+    }
+    if request.has(b"if-none-match") {
+        let own = stored.first(b"etag").map(opaque);
+        return request
+            .members(b"if-none-match")
+            .any(|tag| tag == b"*" || Some(opaque(tag)) == own);
+    }
+    request.first(b"if-modified-since").and_then(date::parse_any).is_some_and(|since| {
+        let modified = stored.first(b"last-modified").or(stored.first(b"date"));
+        modified.and_then(date::parse_any).is_some_and(|modified| modified <= since)
+    })
+}

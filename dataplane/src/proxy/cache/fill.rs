@@ -1,0 +1,321 @@
+//! Handles a backend's response for the cache: stores it, freshens a stored one with it, or lets it
+//! pass.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use shards::time::{Nanos, Now};
+
+use super::body::Body;
+use super::freshness::{Arrival, Freshness, answers_conditions};
+use super::headers::{Headers, Parsed};
+use super::key::{CacheRule, Url, push_query};
+use super::object::{Content, NewHead, Object};
+use super::reader::Entry;
+use super::shard::{Grant, Message, ShardCache};
+use super::state::{Fetch, Role, State};
+use crate::http::{Framing, ResponseHead, Version};
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{Downstream, ExchangeId, FOREVER, Wait};
+use crate::proxy::filter::FilterState;
+
+/// Seconds for which requests skip the home after an uncacheable response, and after an error.
+const UNCACHEABLE_SECONDS: u64 = 120;
+const ERROR_SECONDS: u64 = 4;
+/// Minimum time between two background refreshes of one stale response.
+const REFRESH_INTERVAL: Nanos = Nanos::SECOND;
+
+/// What becomes of a backend's response.
+enum Disposal {
+    /// The response goes to the client as on a route without a cache.
+    Forward,
+    /// The client gets [`State::entry`], and the rest of the response has this role.
+    Serve(Role),
+    /// The response is uncacheable, and the client's range was left out of the request.
+    Repeat,
+}
+
+/// A backend's final response head.
+#[derive(Clone, Copy)]
+struct Response<'a> {
+    head: &'a ResponseHead,
+    headers: Parsed<'a>,
+    date: &'a [u8],
+    /// Whether an ErrorPages filter replaces the response.
+    is_replaced: bool,
+}
+
+impl HttpProxy {
+    /// Shows a backend's final head to the cache. Returns `false` if the cache has taken the
+    /// response, and the exchange has no client any more.
+    pub(in crate::proxy) fn cache_response(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        head: &ResponseHead,
+    ) -> bool {
+        let Some(exchange) = self.exchanges.get(id) else { return true };
+        let Some(filtering) = exchange.routing.filters.as_mut().filter(|it| it.plan.has_cache)
+        else {
+            return true;
+        };
+        let (headers, now) = (Parsed(&self.scratch.fields, bytes), self.now);
+        let is_replaced = filtering.plan.replaces_status(filtering.backend, head.status);
+        let response =
+            Response { head, headers, date: self.date.at(now.unix_seconds()), is_replaced };
+        let (state, extra) = (&mut filtering.state, &mut exchange.response.extra_headers);
+        let disposal = match std::mem::take(&mut state.cache.role) {
+            Role::None => return true,
+            Role::Fetch(fetch) => self.cache.conclude(state, &fetch, response, (&mut *extra, now)),
+            Role::Invalidate(rule) if head.status < 400 => {
+                self.cache.invalidate_related(&state.cache, &rule, headers);
+                Disposal::Forward
+            }
+            _ => state.cache.fall_back(head.status, now.mono).unwrap_or(Disposal::Forward),
+        };
+        let role = match disposal {
+            Disposal::Forward if exchange.downstream != Downstream::CacheFill => {
+                state.cache.entry = None;
+                if !state.response.removes(b"cache-status") {
+                    state.cache.status.write(extra, None);
+                }
+                self.io.buffers.put(&mut exchange.routing.held_head);
+                return true;
+            }
+            Disposal::Forward => Role::Discard,
+            Disposal::Serve(role) => role,
+            Disposal::Repeat => {
+                self.repeat_request(id);
+                return false;
+            }
+        };
+        if let Some(client) = self.split(id, role) {
+            self.serve_cached(client);
+        }
+        false
+    }
+
+    /// Sends the client's own request, with its range, after all.
+    fn repeat_request(&mut self, id: ExchangeId) {
+        let Some(client) = self.split(id, Role::Discard) else { return };
+        let Some(exchange) = self.exchanges.get(client) else { return };
+        exchange.routing.wait = Some(Wait::Cache);
+        exchange
+            .cache_state()
+            .into_iter()
+            .for_each(|state| (state.role, state.entry) = (Role::Pass, None));
+        self.cache.resumed.push_back((client, Grant::Retry));
+    }
+
+    /// Ends the fetch of a request that fails before its response. Returns `true` if no error response
+    /// is needed, because the client has got a stale response, or there is no client.
+    pub(in crate::proxy) fn cache_error(&mut self, id: ExchangeId, error: ProxyError) -> bool {
+        let (Some(exchange), now) = (self.exchanges.get(id), self.now.mono) else { return false };
+        let is_fill = exchange.downstream == Downstream::CacheFill;
+        let mut has_response = false;
+        if let Some(state) = exchange.cache_state().filter(|_| error.status() >= 500) {
+            if let Role::Fetch(fetch) = std::mem::take(&mut state.role) {
+                self.cache.fail_fetch(state, &fetch, now);
+                has_response = fetch.is_background;
+            }
+            state.status.replaces_error = !has_response && state.may_replace_error(now);
+            has_response |= state.status.replaces_error;
+        }
+        if is_fill {
+            self.close_fill(id);
+        } else if has_response {
+            // The error may be that the route's timeout has expired.
+            (exchange.response.error, exchange.deadlines.request) =
+                (Some(error), now.after(FOREVER));
+            self.serve_cached(id);
+        }
+        is_fill || has_response
+    }
+}
+
+impl State {
+    /// Replaces a server error by the stored response, if `stale-if-error` allows that.
+    fn fall_back(&mut self, status: u16, now: Nanos) -> Option<Disposal> {
+        (matches!(status, 500 | 502..=504) && self.may_replace_error(now)).then(|| {
+            (self.status.forward_status, self.status.replaces_error) = (Some(status), true);
+            Disposal::Serve(Role::Discard)
+        })
+    }
+}
+
+impl ShardCache {
+    /// Decides about the response to a fetch. `extra` receives the headers that only its own client
+    /// may get.
+    fn conclude(
+        &mut self,
+        filters: &mut FilterState,
+        fetch: &Fetch,
+        response: Response<'_>,
+        (extra, now): (&mut Vec<u8>, Now),
+    ) -> Disposal {
+        let (state, status) = (&mut filters.cache, response.head.status);
+        if let Some(disposal) = state.fall_back(status, now.mono) {
+            self.fail_fetch(state, fetch, now.mono);
+            return disposal;
+        }
+        let default_ttl_ms = fetch.rule.config.default_ttl_ms;
+        let arrival = Arrival {
+            credentials: state.request.credentials,
+            default_ttl_ms,
+            requested: fetch.started,
+            now,
+        };
+        let Some((head, freshness, content, role)) = self.admit(state, fetch, response, arrival)
+        else {
+            return self.reject(state, fetch, status, now.mono);
+        };
+        let unstored = Freshness::unstored(now.mono);
+        let object = Object::new(
+            self,
+            (&state.request, fetch),
+            &head,
+            freshness.unwrap_or(unstored),
+            content,
+        );
+        head.headers()
+            .copy_if(extra, |name| head.is_personal(name) && !filters.response.removes(name));
+        state.status.forward_status = Some(status).filter(|status| *status != head.status);
+        if freshness.is_some() {
+            state.status.is_stored = true;
+            self.tables().mark_cacheable(state.mark, now.mono);
+            self.tell_home(object.url_hash, Message::Store(object.clone()));
+            self.end_fetch(state, fetch, Grant::Response(object.clone()), now.mono);
+        } else {
+            object.usage.remove();
+            self.reject(state, fetch, head.status, now.mono);
+        }
+        state.entry = Some(Entry::new(object));
+        Disposal::Serve(role)
+    }
+
+    /// The parts of a new stored response, and the role of the backend's body. After a 304 that
+    /// forbids storing, the response has no freshness and only serves its own client.
+    fn admit(
+        &self,
+        state: &State,
+        fetch: &Fetch,
+        Response { head, headers, date, is_replaced }: Response<'_>,
+        arrival: Arrival,
+    ) -> Option<(NewHead, Option<Freshness>, Arc<Content>, Role)> {
+        let new_head = || NewHead::new(headers.1, head, headers.0, date);
+        if let Some(Entry { object, .. }) =
+            state.entry.as_ref().filter(|_| head.status == 304).map(Rc::as_ref)
+        {
+            let merged = new_head().applied_to(object);
+            let freshness = Freshness::of(merged.status, merged.headers(), arrival);
+            return Some((merged, freshness, object.content.clone(), Role::Discard));
+        }
+        let len = match head.body {
+            _ if is_replaced || head.status == 101 => return None,
+            // The end of an HTTP/1 connection does not show that the body is complete.
+            Framing::UntilClose if head.version != Version::Http2 => return None,
+            Framing::UntilClose | Framing::Chunked => None,
+            Framing::Length(len) => Some(len),
+            Framing::None => Some(0),
+        };
+        let freshness = Freshness::of(head.status, headers, arrival)?;
+        let (body, writer) =
+            Body::begin(&self.shared.memory, len, fetch.rule.config.max_object_bytes)?;
+        Some((new_head(), Some(freshness), Content::new(body), Role::Fill(writer)))
+    }
+
+    /// Ends a fetch whose response is not stored.
+    fn reject(&mut self, state: &State, fetch: &Fetch, status: u16, now: Nanos) -> Disposal {
+        if status >= 500 {
+            self.fail_fetch(state, fetch, now);
+            return Disposal::Forward;
+        }
+        if fetch.is_unconditional || !answers_conditions(status) {
+            self.tables().mark_uncacheable(state.mark, UNCACHEABLE_SECONDS, now);
+        }
+        // A user's own response says nothing about the one that others share.
+        if let Some(old) = state.entry.as_ref().filter(|_| state.request.credentials.is_anonymous())
+            && !old.object.freshness.is_fresh(now)
+        {
+            old.object.usage.remove();
+            self.report_change(state.request.url_hash);
+        }
+        self.end_fetch(state, fetch, Grant::Retry, now);
+        let lacks_range =
+            fetch.is_unconditional && status == 200 && state.request.headers().has(b"range");
+        if lacks_range { Disposal::Repeat } else { Disposal::Forward }
+    }
+
+    fn fail_fetch(&mut self, state: &State, fetch: &Fetch, now: Nanos) {
+        self.tables().mark_uncacheable(state.mark, ERROR_SECONDS, now);
+        self.end_fetch(state, fetch, Grant::Failed, now);
+    }
+
+    /// Gives up storing a body that has outgrown its limit.
+    pub(super) fn report_oversized(&mut self, state: &State, now: Nanos) {
+        self.tables().mark_uncacheable(state.mark, UNCACHEABLE_SECONDS, now);
+        self.report_change(state.request.url_hash);
+    }
+
+    /// Resumes the requests that wait for a fetch.
+    fn end_fetch(&mut self, state: &State, fetch: &Fetch, grant: Grant, now: Nanos) {
+        if let Some(stale) = state.entry.as_ref().filter(|_| fetch.is_background) {
+            stale.object.usage.allow_refresh(now.after(REFRESH_INTERVAL));
+        }
+        if let Some(claim) = fetch.claim {
+            self.tell_home(state.request.url_hash, Message::Release(claim, grant));
+        }
+    }
+
+    /// Releases what a request holds in the cache when it ends, or is routed again.
+    #[inline]
+    pub(in crate::proxy) fn end_request(&mut self, state: &mut State, now: Nanos) {
+        if let Some(grant) = state.grant.take() {
+            self.decline(&grant);
+        }
+        match std::mem::take(&mut state.role) {
+            Role::Fetch(fetch) => self.end_fetch(state, &fetch, Grant::Retry, now),
+            Role::Fill(writer) => {
+                self.transfers.written.push(writer.progress.clone());
+                drop(writer);
+                self.report_change(state.request.url_hash);
+            }
+            _ => {}
+        }
+    }
+
+    /// Passes a claim that its request cannot use on to the waiters.
+    pub(super) fn decline(&mut self, grant: &Grant) {
+        if let Grant::Fetch { url_hash, claim } = *grant {
+            self.tell_home(url_hash, Message::Release(claim, Grant::Retry));
+        }
+    }
+
+    /// Invalidates the URL of an unsafe request, and those on its host that the response names
+    /// (RFC 9111 section 4.4).
+    fn invalidate_related(&mut self, state: &State, rule: &CacheRule, headers: Parsed<'_>) {
+        let own = &state.request.key[..state.request.url_len];
+        self.invalidate(state.request.url_hash);
+        let (host, target) = own.split_at(own.iter().position(|byte| *byte == b'/').unwrap_or(0));
+        let path = Url::on_host(host, target).path;
+        let directory = &path[..path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)];
+        for reference in
+            headers.first(b"location").into_iter().chain(headers.first(b"content-location"))
+        {
+            let resolved =
+                [if reference.starts_with(b"/") { b"" } else { directory }, reference].concat();
+            let (url, mut key) =
+                (Url::absolute(reference).unwrap_or(Url::on_host(host, &resolved)), Vec::new());
+            if url.host.eq_ignore_ascii_case(host) && url.push_resource(&mut key) {
+                push_query(&mut key, url.query, &rule.config.ignored_query);
+                self.invalidate(self.tables().hash(&key));
+            }
+        }
+    }
+
+    fn invalidate(&mut self, url_hash: u64) {
+        self.tables().stripe(url_hash).begin_invalidation();
+        self.tell_home(url_hash, Message::Invalidate(url_hash));
+    }
+}

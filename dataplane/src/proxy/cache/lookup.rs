@@ -1,0 +1,303 @@
+//! The `cache` phase: finds a stored response, or decides how the request gets one.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use shards::time::Nanos;
+
+use super::freshness::Reuse;
+use super::key::{CacheRequest, CacheRule, Edited};
+use super::mix;
+use super::object::Object;
+use super::reader::Entry;
+use super::shard::{Grant, Lookup, Message, ShardCache};
+use super::shared::Stamp;
+use super::state::{CONDITIONS, Fetch, Role, State};
+use super::status::{CacheStatus, Forward};
+use crate::http::{KnownHeader, Method};
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
+use crate::proxy::phases::{Incoming, Next, Routed};
+
+/// Waits for the home after which a request goes to the backend on its own.
+const MAX_WAITS: u8 = 8;
+
+/// The result of a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    Serve,
+    Forward,
+    Wait,
+    /// The request allows only a stored response, and there is none.
+    Reject,
+}
+
+/// One request's search of the cache.
+struct Search<'a> {
+    cache: &'a mut ShardCache,
+    state: &'a mut State,
+    edited: Edited<'a>,
+    rule: &'a Arc<CacheRule>,
+    exchange: ExchangeId,
+    now: Nanos,
+}
+
+impl HttpProxy {
+    /// Looks the request up, if its rule has a cache. Returns `None` if it goes on to a backend.
+    pub(in crate::proxy) fn consult_cache(
+        &mut self,
+        routed: &Routed<'_>,
+    ) -> Result<Option<Next>, ProxyError> {
+        let Incoming { id, peer, bytes, head } = routed.incoming;
+        // Purges reach neither sidecars nor a process that an upgrade has replaced.
+        let is_off = self.draining || peer.direction.is_some();
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(None) };
+
+        let Some(mut filtering) = exchange.routing.filters.take_if(|it| it.plan.has_cache) else {
+            return Ok(None);
+        };
+        let (state, edits) = (&mut filtering.state.cache, &filtering.state.request);
+        let mut decision = Decision::Forward;
+        if let (Some(rule), Role::None) = (filtering.plan.cache(filtering.backend), &state.role) {
+            let request = routed.for_filters(self.served.get(), &self.scratch.fields, exchange);
+            let edited = Edited { request: &request, edits };
+            if state.request.key.is_empty() {
+                let sent_path =
+                    if routed.is_path_normalized { routed.path } else { head.target.path(bytes) };
+                state.request.read(edited, sent_path, rule, self.cache.tables());
+                state.request.credentials.is_authenticated |=
+                    peer.has_certificate() || exchange.identity().is_authenticated();
+            }
+            let is_plain =
+                exchange.request.is_complete && !exchange.request.head.is_grpc && !is_off;
+            let (cache, now) = (&mut self.cache, self.now.mono);
+            decision = Search { cache, state, edited, rule, exchange: id, now }.decide(is_plain);
+            exchange.record.cache = Some(state.status.outcome(true));
+            if let Some(unused) = state.grant.take() {
+                self.cache.decline(&unused);
+            }
+        }
+        exchange.routing.filters = Some(filtering);
+        match decision {
+            Decision::Serve => Ok(Some(Next::Cached)),
+            Decision::Forward => Ok(None),
+            Decision::Reject => Err(ProxyError::NotCached),
+            Decision::Wait => {
+                // The timeouts of the request that fetches bound the wait.
+                exchange.deadlines.idle_timeout = FOREVER;
+                Ok(Some(Next::Wait(Wait::Cache)))
+            }
+        }
+    }
+}
+
+impl Search<'_> {
+    /// `is_plain` says that the request has no body, and that the cache is in use.
+    fn decide(&mut self, is_plain: bool) -> Decision {
+        let (head, fields) = (self.edited.request.head, self.edited.request.fields);
+        let is_for_backend = head.upgrade.is_some()
+            || fields.has(KnownHeader::IfMatch)
+            || fields.has(KnownHeader::IfUnmodifiedSince);
+        let (role, forward) = match head.method {
+            Method::Get | Method::Head if !is_plain || is_for_backend => {
+                (Role::Pass, Forward::Bypass)
+            }
+            Method::Get | Method::Head if self.state.request.directives.no_store => {
+                (Role::Pass, Forward::Request)
+            }
+            Method::Get | Method::Head => return self.look_up(),
+            Method::Options | Method::Trace => (Role::Pass, Forward::Method),
+            _ => (Role::Invalidate(self.rule.clone()), Forward::Method),
+        };
+        (self.state.role, self.state.status.forward) = (role, Some(forward));
+        Decision::Forward
+    }
+
+    fn look_up(&mut self) -> Decision {
+        let directives = self.state.request.directives;
+        let is_head = self.edited.request.head.method == Method::Head;
+        if let Some(Grant::Response(object)) = &self.state.grant
+            && self.join(object.clone())
+        {
+            return self.serve();
+        }
+        let forward = self.find();
+        self.state.status = CacheStatus::default();
+        if let Some(object) = self.state.entry.as_ref().map(|entry| &entry.object) {
+            match object.freshness.reuse(&directives, self.now) {
+                Reuse::WhileRevalidating
+                    if !is_head && object.is_complete() && object.usage.claim_refresh(self.now) =>
+                {
+                    return self.fetch(|fetch| fetch.is_background = true);
+                }
+                Reuse::Direct | Reuse::WhileRevalidating => return self.serve(),
+                Reuse::AfterValidation => {}
+            }
+        }
+        self.state.status.forward = Some(forward);
+        if directives.only_if_cached {
+            return Decision::Reject;
+        }
+        if matches!(self.state.grant, Some(Grant::Failed)) && self.state.may_replace_error(self.now)
+        {
+            (self.state.status.replaces_error, self.state.status.is_collapsed) = (true, true);
+            return self.serve();
+        }
+        if is_head {
+            self.state.role = Role::Pass;
+            self.state.request.copy_headers(self.edited);
+            return Decision::Forward;
+        }
+        self.miss()
+    }
+
+    /// Selects the newest response that fits the request. Returns the reason for forwarding the
+    /// request if that response turns out unusable, or there is none.
+    fn find(&mut self) -> Forward {
+        let (request, mut forward) = (&mut self.state.request, Forward::UriMiss);
+        let (invalidations, are_applied) =
+            self.cache.tables().stripe(request.url_hash).invalidations();
+        let ShardCache { local, variant, .. } = &mut *self.cache;
+        let entries = local.get(&request.url_hash).map_or(&[][..], |it| &it.entries);
+        let mut written_vary: &[u8] = b"";
+        variant.clear();
+        self.state.entry = None;
+        for entry in entries.iter().rev() {
+            let object = &*entry.object;
+            let may_be_invalid = !are_applied && object.stamp.invalidations != invalidations;
+            if *object.key != request.key || may_be_invalid || !object.is_live() {
+                continue;
+            }
+            if *object.vary != *written_vary {
+                request.copy_headers(self.edited);
+                request.write_variant(&object.vary, variant);
+                written_vary = &object.vary;
+            }
+            if *object.variant != **variant {
+                forward = Forward::VaryMiss;
+            } else if object.freshness.admits(request.credentials) {
+                self.state.entry = Some(entry.clone());
+                return if object.freshness.is_fresh(self.now) {
+                    Forward::Request
+                } else {
+                    Forward::Stale
+                };
+            } else {
+                forward = Forward::Request;
+            }
+        }
+        forward
+    }
+
+    /// Takes the response that the request has waited for, if it fits.
+    fn join(&mut self, object: Arc<Object>) -> bool {
+        let (request, variant) = (&self.state.request, &mut self.cache.variant);
+        request.write_variant(&object.vary, variant);
+        let fits = *object.key == request.key
+            && *object.variant == **variant
+            && object.freshness.admits(request.credentials)
+            && object.freshness.is_shareable()
+            && object.content.identity.progress.is_storable();
+        if fits {
+            (self.state.entry, self.state.status.is_collapsed) = (Some(Entry::new(object)), true);
+        }
+        fits
+    }
+
+    fn serve(&mut self) -> Decision {
+        let fields = self.edited.request.fields;
+        if CONDITIONS.into_iter().any(|header| fields.has(header)) {
+            self.state.request.copy_headers(self.edited);
+        }
+        self.state.entry.iter().for_each(|entry| entry.object.usage.count_hit());
+        Decision::Serve
+    }
+
+    /// Makes the request wait for the home, unless no other request could share its response.
+    fn miss(&mut self) -> Decision {
+        let CacheRequest { url_hash, directives, .. } = self.state.request;
+        let is_shareable =
+            self.state.entry.as_ref().is_none_or(|it| it.object.freshness.is_shareable());
+        // A body that is still arriving can be neither validated nor a fallback.
+        self.state.entry.take_if(|entry| !entry.object.is_complete());
+        let (variant, stamp) = (self.variant_hash(), self.stamp());
+        match self.state.grant.take() {
+            Some(Grant::Fetch { claim, .. }) => {
+                return self.fetch(|fetch| fetch.claim = Some(claim));
+            }
+            Some(Grant::Failed) => return self.fetch(|_| {}),
+            _ => {}
+        }
+        if self.state.entry.is_none()
+            && self.cache.tables().is_uncacheable(self.mark(variant), self.now)
+        {
+            return self.fetch(|fetch| fetch.is_unconditional = false);
+        }
+        let wants_own = directives.no_cache || directives.max_age == Some(0);
+        if !is_shareable || wants_own || self.state.waits == MAX_WAITS {
+            return self.fetch(|_| {});
+        }
+        self.state.waits += 1;
+        self.state.request.copy_headers(self.edited);
+        // A request must not share a fetch that began before a purge which preceded the request.
+        let claim = mix(mix(variant, stamp.purges), stamp.invalidations.into());
+        let version = self.cache.local.get(&url_hash).map_or(0, |variants| variants.version);
+        let lookup = Lookup { url_hash, version, claim, exchange: self.exchange };
+        self.cache.tell_home(url_hash, Message::Lookup(lookup));
+        if self.cache.resumed.back().is_none_or(|(id, _)| *id != self.exchange) {
+            return Decision::Wait;
+        }
+        self.state.grant = self.cache.resumed.pop_back().map(|(_, grant)| grant);
+        self.look_up()
+    }
+
+    fn fetch(&mut self, adjust: impl FnOnce(&mut Fetch)) -> Decision {
+        self.state.request.copy_headers(self.edited);
+        let mut fetch = Fetch {
+            rule: self.rule.clone(),
+            stamp: self.stamp(),
+            started: self.now,
+
+            claim: None,
+            is_unconditional: true,
+            is_background: false,
+        };
+        adjust(&mut fetch);
+        self.state.mark = self.mark(self.variant_hash());
+        self.state.role = Role::Fetch(fetch);
+        Decision::Forward
+    }
+
+    /// A hash of the key, and of the variant that [`Self::find`] has looked for.
+    fn variant_hash(&self) -> u64 {
+        let tables = self.cache.tables();
+        mix(tables.hash(&self.state.request.key), tables.hash(&self.cache.variant))
+    }
+
+    /// Users with credentials often get uncacheable responses where anonymous ones do not.
+    fn mark(&self, variant_hash: u64) -> u64 {
+        let credentials = self.state.request.credentials;
+        mix(
+            variant_hash,
+            u64::from(credentials.has_cookie) | u64::from(credentials.is_authenticated) << 1,
+        )
+    }
+
+    fn stamp(&self) -> Stamp {
+        let (invalidations, _) =
+            self.cache.tables().stripe(self.state.request.url_hash).invalidations();
+        Stamp { purges: self.cache.shared.purges.count(), invalidations }
+    }
+}
+
+impl State {
+    /// Whether the request's stored response may be served in place of an error.
+    pub(super) fn may_replace_error(&self, now: Nanos) -> bool {
+        self.entry.as_ref().map(Rc::as_ref).is_some_and(|Entry { object, .. }| {
+            object.is_live()
+                && object.is_complete()
+                && object.freshness.replaces_error(&self.request.directives, now)
+        })
+    }
+}

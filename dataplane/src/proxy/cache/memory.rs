@@ -1,0 +1,87 @@
+//! Accounts for the memory of the node's response cache.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+/// The memory limit of the response cache, and its use by all shards.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(super) struct Memory {
+    pub(super) limit: AtomicUsize,
+    /// Bytes of all responses, including evicted ones that a client still reads.
+    used: AtomicUsize,
+    /// Bytes of the responses that their homes have indexed.
+    pub(super) stored: AtomicUsize,
+    pub(super) entries: AtomicUsize,
+    pub(super) evictions: AtomicU64,
+}
+
+/// A snapshot of the response cache's size, for the metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheUsage {
+    /// The memory limit in bytes.
+    pub limit_bytes: u64,
+    /// Bytes of all responses, including those in transit.
+    pub used_bytes: u64,
+    /// Number of stored responses.
+    pub entries: u64,
+    /// Number of responses that were removed to make room.
+    pub evictions: u64,
+}
+
+/// A share of the cache's memory, which is returned on drop.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    memory: Arc<Memory>,
+    pub(super) bytes: usize,
+}
+
+impl Memory {
+    /// Reserves memory, unless that would exceed the limit.
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        let limit = self.limit.load(Relaxed);
+        let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
+        self.used.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Reservation { memory: self.clone(), bytes })
+    }
+
+    /// Reserves memory beyond the limit, for a response that clients are already reading.
+    pub(super) fn overdraw(self: &Arc<Self>, bytes: usize) -> Reservation {
+        self.used.fetch_add(bytes, Relaxed);
+        Reservation { memory: self.clone(), bytes }
+    }
+
+    pub(super) fn is_overdrawn(&self) -> bool {
+        self.used.load(Relaxed) > self.limit.load(Relaxed)
+    }
+
+    /// The size above which responses are evicted. The rest of the limit is room for new ones.
+    pub(super) fn target(&self) -> usize {
+        self.limit.load(Relaxed) / 8 * 7
+    }
+
+    pub(super) fn is_above_target(&self) -> bool {
+        self.stored.load(Relaxed) > self.target()
+    }
+
+    /// The most that one response, or all variants of one URL, may take.
+    pub(super) fn max_url_bytes(&self) -> usize {
+        self.limit.load(Relaxed) / 4
+    }
+
+    pub(super) fn usage(&self) -> CacheUsage {
+        CacheUsage {
+            limit_bytes: self.limit.load(Relaxed) as u64,
+            used_bytes: self.used.load(Relaxed) as u64,
+            entries: self.entries.load(Relaxed) as u64,
+            evictions: self.evictions.load(Relaxed),
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.memory.used.fetch_sub(self.bytes, Relaxed);
+    }
+}

@@ -1,0 +1,222 @@
+//! A stored response. All shards share it, and only its usage changes.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use routing::config::extension_filters::Encoding;
+use shards::time::Nanos;
+
+use super::body::{Body, Phase};
+use super::directives::unreusable_headers;
+use super::freshness::Freshness;
+use super::headers::{Headers, Lines, is_any};
+use super::key::{CacheRequest, CacheRule};
+use super::memory::Reservation;
+use super::shard::ShardCache;
+use super::shared::Stamp;
+use super::state::Fetch;
+use crate::http::write::ResponseRewrite;
+use crate::http::{self, Fields, Framing, ResponseHead, Version};
+
+/// Estimated memory of a response besides its bytes: at its home, and on each shard.
+const HOME_OVERHEAD_BYTES: usize = 1_024;
+const SHARD_OVERHEAD_BYTES: usize = 256;
+const MAX_FREQUENCY: u8 = 3;
+/// Headers that only the client whose request has caused the response gets.
+const PERSONAL_HEADERS: [&str; 3] = ["authentication-info", "set-cookie", "set-cookie2"];
+/// Headers that are written anew for each client, or not at all (RFC 9111 section 3.1).
+const UNSTORED_HEADERS: [&str; 5] =
+    ["age", "connection", "content-length", "proxy-authentication-info", "upgrade"];
+/// Headers that describe the stored bytes, and which a 304 cannot change (RFC 9111 section 3.2).
+const FIXED_HEADERS: [&str; 4] = ["content-encoding", "content-md5", "content-range", "etag"];
+/// Headers that the cache itself relies on, and that `no-cache="..."` therefore cannot remove.
+const ESSENTIAL_HEADERS: [&str; 3] = ["cache-control", "content-encoding", "vary"];
+
+/// A stored response.
+#[derive(Debug)]
+pub(super) struct Object {
+    pub(super) key: Box<[u8]>,
+    url_len: usize,
+    pub(super) url_hash: u64,
+    /// The names in `Vary`, and the original request's values of these headers.
+    pub(super) vary: Box<[u8]>,
+    pub(super) variant: Box<[u8]>,
+    /// A hash of the key and the variant. A newer response with the same ID replaces this one.
+    pub(super) id: u64,
+    pub(super) rule: Arc<CacheRule>,
+    pub(super) stamp: Stamp,
+    pub(super) status: u16,
+    /// The status line and the stored header lines.
+    pub(super) head: Box<[u8]>,
+    /// The values of `Surrogate-Key` and `Cache-Tag`.
+    pub(super) tags: Box<[u8]>,
+    pub(super) freshness: Freshness,
+    pub(super) content: Arc<Content>,
+    pub(super) usage: Usage,
+    reservation: Reservation,
+}
+
+/// The body of a response with its compressed forms. A revalidated response keeps it.
+#[derive(Debug)]
+pub(super) struct Content {
+    pub(super) identity: Body,
+    pub(super) encoded: [OnceLock<Body>; Encoding::ALL.len()],
+}
+
+/// The mutable state of an [`Object`].
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    /// Recent hits, for eviction. The count saturates, so hits on a hot response do not write it.
+    pub(super) frequency: AtomicU8,
+    is_removed: AtomicBool,
+    /// The monotonic time before which no other background refresh starts.
+    next_refresh: AtomicU64,
+}
+
+/// The head of a backend's response, as it would be forwarded.
+pub(super) struct NewHead {
+    pub(super) status: u16,
+    text: Vec<u8>,
+}
+
+/// Splits a head into its status line and its header lines.
+pub(super) fn split_head(head: &[u8]) -> (&[u8], Lines<'_>) {
+    let (line, rest) =
+        head.split_at(head.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
+    (line, Lines(rest))
+}
+
+impl NewHead {
+    /// Serializes a response head, with `date` if it has none (RFC 9110 section 6.6.1).
+    pub(super) fn new(bytes: &[u8], head: &ResponseHead, fields: &Fields, date: &[u8]) -> Self {
+        let (mut text, head) =
+            (Vec::new(), ResponseHead { body: Framing::None, length: None, ..*head });
+        let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra: b"" };
+        http::write::response(&mut text, bytes, &head, fields, &rewrite);
+        text.truncate(text.len() - b"\r\n".len());
+        if !split_head(&text).1.has(b"date") {
+            text.extend([b"Date: ", date, b"\r\n"].concat());
+        }
+        Self { status: head.status, text }
+    }
+
+    /// The head of `stored` with the headers of this 304 response (RFC 9111 section 4.3.4).
+    pub(super) fn applied_to(&self, stored: &Object) -> Self {
+        let ((status_line, old), new) = (split_head(&stored.head), self.headers());
+        let mut text = status_line.to_vec();
+        old.copy_if(&mut text, |name| is_any(name, &FIXED_HEADERS) || !new.has(name));
+        new.copy_if(&mut text, |name| !is_any(name, &FIXED_HEADERS));
+        Self { status: stored.status, text }
+    }
+
+    pub(super) fn headers(&self) -> Lines<'_> {
+        split_head(&self.text).1
+    }
+
+    /// Whether a header is only for the client whose request has caused the response.
+    pub(super) fn is_personal(&self, name: &[u8]) -> bool {
+        is_any(name, &PERSONAL_HEADERS)
+            || unreusable_headers(self.headers()).any(|other| other.eq_ignore_ascii_case(name))
+                && !is_any(name, &ESSENTIAL_HEADERS)
+                && !is_any(name, &UNSTORED_HEADERS)
+    }
+}
+
+impl Content {
+    pub(super) fn new(identity: Body) -> Arc<Self> {
+        Arc::new(Self { identity, encoded: Default::default() })
+    }
+}
+
+impl Object {
+    pub(super) fn new(
+        cache: &ShardCache,
+        (request, fetch): (&CacheRequest, &Fetch),
+        new: &NewHead,
+        freshness: Freshness,
+        content: Arc<Content>,
+    ) -> Arc<Self> {
+        let (status_line, headers) = split_head(&new.text);
+        let (mut head, mut variant) = (status_line.to_vec(), Vec::new());
+        headers
+            .copy_if(&mut head, |name| !is_any(name, &UNSTORED_HEADERS) && !new.is_personal(name));
+        let vary = headers.members(b"vary").collect::<Vec<_>>().join(&b',').to_ascii_lowercase();
+        request.write_variant(&vary, &mut variant);
+        let tags = headers.values(b"surrogate-key").chain(headers.values(b"cache-tag"));
+        let tags = tags.collect::<Vec<_>>().join(&b' ');
+        let overhead = HOME_OVERHEAD_BYTES + SHARD_OVERHEAD_BYTES * usize::from(cache.shards);
+        let bytes =
+            [&request.key, &head, &vary, &variant, &tags].map(Vec::len).iter().sum::<usize>();
+        let memory = &cache.shared.memory;
+        Arc::new(Self {
+            id: cache.tables().hash(&[&request.key[..], b"\0", &vary, b"\0", &variant].concat()),
+            key: request.key[..].into(),
+            url_len: request.url_len,
+            url_hash: request.url_hash,
+            vary: vary.into(),
+            variant: variant.into(),
+            rule: fetch.rule.clone(),
+            stamp: fetch.stamp,
+            status: new.status,
+            head: head.into(),
+            tags: tags.into(),
+            freshness,
+            content,
+            usage: Usage::default(),
+            reservation: memory.overdraw(bytes + overhead),
+        })
+    }
+
+    /// The host, path and keyed query.
+    pub(super) fn url(&self) -> &[u8] {
+        &self.key[..self.url_len]
+    }
+
+    pub(super) fn headers(&self) -> Lines<'_> {
+        split_head(&self.head).1
+    }
+
+    /// The memory that the response takes now.
+    pub(super) fn size(&self) -> usize {
+        let encoded = self.content.encoded.iter().filter_map(OnceLock::get);
+        self.reservation.bytes
+            + encoded.chain([&self.content.identity]).map(Body::allocated_bytes).sum::<usize>()
+    }
+
+    #[inline]
+    pub(super) fn is_complete(&self) -> bool {
+        self.content.identity.progress.phase() == Phase::Complete
+    }
+
+    /// Whether the response may still be served from the cache.
+    #[inline]
+    pub(super) fn is_live(&self) -> bool {
+        !self.usage.is_removed.load(Acquire) && self.content.identity.progress.is_storable()
+    }
+}
+
+impl Usage {
+    #[inline]
+    pub(super) fn count_hit(&self) {
+        let frequency = self.frequency.load(Relaxed);
+        if frequency < MAX_FREQUENCY {
+            self.frequency.store(frequency + 1, Relaxed);
+        }
+    }
+
+    /// Hides the response from all shards at once.
+    pub(super) fn remove(&self) {
+        self.is_removed.store(true, Release);
+    }
+
+    /// Takes the right to refresh the response in the background. Only one request gets it.
+    pub(super) fn claim_refresh(&self, now: Nanos) -> bool {
+        let claim = |next: u64| (next <= now.0).then_some(u64::MAX);
+        self.next_refresh.fetch_update(Relaxed, Relaxed, claim).is_ok()
+    }
+
+    pub(super) fn allow_refresh(&self, at: Nanos) {
+        self.next_refresh.store(at.0, Relaxed);
+    }
+}

@@ -1,0 +1,212 @@
+//! Writes a stored response to a client.
+
+use std::sync::Arc;
+
+use shards::time::Nanos;
+
+use super::body::Body;
+use super::conditions;
+use super::headers::is_any;
+use super::memory::Memory;
+use super::reader::{EncodedCopy, Entry, Reader};
+use super::state::State;
+use crate::http::write::decimal;
+use crate::http::{Framing, Method, Version, reason_phrase};
+use crate::proxy::HttpProxy;
+use crate::proxy::body_stream::{BodyStream, Source, write_framing};
+use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, FOREVER};
+use crate::proxy::filter::compression::Compression;
+use crate::proxy::filter::{
+    BodyFilter, Filtering, Origin, ResponseContext, Selection, Services, push_content_range,
+};
+use crate::proxy::input::{BodyData, SPLICE_FROM_BYTES};
+
+/// The stored headers that a 304 repeats (RFC 9110 section 15.4.5).
+const NOT_MODIFIED_HEADERS: [&str; 9] = [
+    "cache-control",
+    "cache-status",
+    "content-location",
+    "date",
+    "etag",
+    "expires",
+    "last-modified",
+    "vary",
+    "via",
+];
+/// The stored headers of a 416, which has no representation and must not be cached itself.
+const UNSATISFIABLE_HEADERS: [&str; 2] = ["date", "via"];
+
+/// The form in which one client gets a stored response.
+struct Reply {
+    status: u16,
+    /// The length in the head. `None` if it is not known yet.
+    len: Option<u64>,
+    body: Option<Reader>,
+    encoder: Option<BodyFilter>,
+}
+
+impl HttpProxy {
+    /// Responds with the stored response in the request's cache state.
+    pub(in crate::proxy) fn serve_cached(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let Some(entry) = exchange.cache_state().and_then(|state| state.entry.take()) else {
+            return;
+        };
+        let (services, memory) = (&mut self.filters.services, &self.cache.shared.memory);
+        let Some(reply) = exchange.prepare_reply(&entry, services, memory) else { return };
+        exchange.deadlines.attempt = self.now.mono.after(FOREVER);
+        (exchange.routing.ticket, exchange.routing.wait) = (None, None);
+        exchange.response.status = reply.status;
+        exchange.deadlines.last_progress = self.now.mono;
+        self.write_cached_head(id, &entry, &reply);
+        if let Some(body) = reply.body {
+            self.begin_cached_body(id, body, reply.encoder);
+        }
+        self.response_sent(id);
+    }
+
+    fn write_cached_head(&mut self, id: ExchangeId, entry: &Entry, reply: &Reply) {
+        let (Some(exchange), now) = (self.exchanges.get(id), self.now.mono) else { return };
+        let is_http10 = exchange.request.head.version == Version::Http10;
+        let framing = match reply.len {
+            Some(len) => Framing::Length(len),
+            None if is_http10 => Framing::UntilClose,
+            None => Framing::Chunked,
+        };
+        let status = exchange.cache_state().map(|state| state.status).unwrap_or_default();
+        exchange.record.cache = Some(status.outcome(entry.object.freshness.is_fresh(now)));
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                let Some(client) = self.h1.clients.get(key) else { return };
+                client.decide_reuse(exchange, self.draining || framing == Framing::UntilClose);
+                client.response.body = framing;
+                let connection: &[u8] = match (client.response.keep_alive, is_http10) {
+                    (false, _) => b"Connection: close\r\n",
+                    (true, true) => b"Connection: keep-alive\r\n",
+                    (true, false) => b"",
+                };
+                let out = client.output(&mut self.io);
+                exchange.write_stored_headers(out, entry, reply.status, now);
+                out.extend_from_slice(connection);
+                write_framing(out, reply.status, framing);
+            }
+            Downstream::Http2(key, stream) => {
+                let text = &mut self.scratch.outgoing;
+                text.clear();
+                exchange.write_stored_headers(text, entry, reply.status, now);
+                write_framing(text, reply.status, framing);
+                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, text.len()) {
+                    codec.send_response(out, stream, text, reply.body.is_none());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn begin_cached_body(&mut self, id: ExchangeId, reader: Reader, encoder: Option<BodyFilter>) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if let Some(bytes) =
+            reader.contiguous().filter(|it| it.len() < SPLICE_FROM_BYTES && encoder.is_none())
+        {
+            exchange.response.body_bytes = bytes.len() as u64;
+            return self.write_response_data(id, BodyData::copied(bytes), true);
+        }
+        if let Some(progress) = reader.followed() {
+            self.cache.follow(id, progress);
+        }
+        if let Some(filtering) = &mut exchange.routing.filters {
+            filtering.stream = Some(BodyStream::new(Source::Cached(reader)).with_filter(encoder));
+        }
+        self.start_stream(id);
+    }
+}
+
+impl Exchange {
+    /// Applies the client's preconditions, range and encodings to a stored response.
+    fn prepare_reply(
+        &mut self,
+        entry: &Entry,
+        services: &mut Services,
+        memory: &Arc<Memory>,
+    ) -> Option<Reply> {
+        let Filtering { plan, backend, state, .. } = self.routing.filters.as_deref_mut()?;
+        let (object, is_get) = (&*entry.object, self.request.head.method == Method::Get);
+        let (len, extra) =
+            (object.content.identity.progress.len(), &mut self.response.extra_headers);
+        let (status, body) = match conditions::select(state.cache.request.headers(), object, is_get)
+        {
+            Selection::Whole | Selection::PreconditionFailed => {
+                (object.status, Some(entry.read(None)))
+            }
+            Selection::NotModified => (304, None),
+            Selection::Partial(range) => {
+                push_content_range(extra, Some(&range), len?);
+                (206, Some(entry.read(Some(range))))
+            }
+            Selection::Unsatisfiable => {
+                push_content_range(extra, None, len?);
+                (416, None)
+            }
+        };
+        let mut reply = Reply {
+            status,
+            len: body.as_ref().map_or(Some(0), Reader::remaining),
+            body,
+            encoder: None,
+        };
+        if let Some(compression) = plan.compression(*backend) {
+            let origin = Origin::Cache(object.headers());
+            let mut cx = ResponseContext { status, origin, length: reply.len, state, services };
+            if let Some(encoding) = compression.negotiate(&mut cx) {
+                if let Some(stored) = entry.read_encoded(encoding) {
+                    Compression::mark_encoded(&mut cx, encoding);
+                    (reply.len, reply.body) = (stored.remaining(), Some(stored));
+                } else if let Some(encoder) = Compression::encode(&mut cx, encoding) {
+                    (reply.len, reply.encoder) = (None, Some(BodyFilter::Compress(encoder)));
+                    let copy = Body::begin(memory, None, object.rule.config.max_object_bytes);
+                    if let (Some(reader), Some(body)) = (&mut reply.body, copy) {
+                        let (content, url_hash) = (object.content.clone(), object.url_hash);
+                        reader.keep_encoded(EncodedCopy { content, url_hash, encoding, body });
+                    }
+                }
+            }
+        }
+        reply.body.take_if(|_| !is_get || reply.len == Some(0));
+        Some(reply)
+    }
+
+    /// Writes the status line and all headers but those of the connection and the framing.
+    fn write_stored_headers(&self, out: &mut Vec<u8>, entry: &Entry, status: u16, now: Nanos) {
+        let (object, Some(filters)) = (&*entry.object, &self.routing.filters) else { return };
+        let (edits, State { status: cache_status, .. }) =
+            (&filters.state.response, &filters.state.cache);
+        if status == object.status && !edits.has_removals() {
+            out.extend_from_slice(&object.head);
+        } else {
+            out.extend_from_slice(b"HTTP/1.1 ");
+            decimal(out, status.into());
+            [b" ", reason_phrase(status), b"\r\n"]
+                .iter()
+                .for_each(|part| out.extend_from_slice(part));
+            let applies = |name: &[u8]| match status {
+                304 => is_any(name, &NOT_MODIFIED_HEADERS),
+                416 => is_any(name, &UNSATISFIABLE_HEADERS),
+                _ => status != 206 || !is_any(name, &["content-digest", "content-range"]),
+            };
+            object.headers().copy_if(out, |name| applies(name) && !edits.removes(name));
+        }
+        out.extend_from_slice(edits.added());
+        out.extend_from_slice(&self.response.extra_headers);
+        let age = object.freshness.age_ms(now) / 1_000;
+        let is_first_hand =
+            cache_status.forward.is_some() && !cache_status.is_collapsed && age == 0;
+        if !is_first_hand && !edits.removes(b"age") {
+            out.extend_from_slice(b"Age: ");
+            decimal(out, age);
+            out.extend_from_slice(b"\r\n");
+        }
+        if !edits.removes(b"cache-status") {
+            cache_status.write(out, Some(object.freshness.ttl(now)));
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! One shard's view of the response cache, and its messages to other shards.
+//!
+//! Messages between two shards keep their order. Those to the shard itself take a local queue.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use shards::ids::ShardId;
+use shards::time::Nanos;
+
+use super::HashedMap;
+use super::body::Progress;
+use super::home::Home;
+use super::object::Object;
+use super::reader::Entry;
+use super::shared::{ResponseCache, Tables, stripe_of};
+use crate::proxy::exchange::ExchangeId;
+
+/// A message between the response caches of two shards.
+#[derive(Debug)]
+pub struct CacheMessage(Message);
+
+#[derive(Debug)]
+pub(super) enum Message {
+    /// Reports a miss to the URL's home, which replies with [`Message::Resume`].
+    Lookup(Lookup),
+    /// Gives a new response to its home, while its body may still be arriving.
+    Store(Arc<Object>),
+    /// Ends a claim at its home, and says how its waiters continue.
+    Release(u64, Grant),
+    /// Tells a URL's home that one of its responses has grown, failed or been removed.
+    Changed(u64),
+    /// Asks a URL's home to remove its responses.
+    Invalidate(u64),
+    /// Asks a home to evict, if it has more than its share.
+    Evict,
+    /// Replaces a shard's references to the responses of a URL.
+    Variants { url_hash: u64, version: u64, objects: Vec<Arc<Object>> },
+    /// Continues a request that has waited for the home.
+    Resume(ExchangeId, Grant),
+    /// Tells a shard with followers that a body has grown or ended.
+    Progressed(Arc<Progress>),
+}
+
+/// A miss, as its home sees it.
+#[derive(Debug)]
+pub(super) struct Lookup {
+    pub(super) url_hash: u64,
+    /// The version of the URL's responses that the sender has searched.
+    pub(super) version: u64,
+    /// A hash that is the same for all requests that one fetch can serve.
+    pub(super) claim: u64,
+    pub(super) exchange: ExchangeId,
+}
+
+/// How a request continues after it has waited for the home.
+#[derive(Clone, Debug)]
+pub(super) enum Grant {
+    /// The request fetches the response, and must release the claim.
+    Fetch { url_hash: u64, claim: u64 },
+    /// The request searches the cache again.
+    Retry,
+    /// The fetch that the request has waited for has brought this response.
+    Response(Arc<Object>),
+    /// The fetch that the request has waited for has ended with a server error.
+    Failed,
+}
+
+/// A shard's references to the responses of one URL. The oldest one comes first.
+#[derive(Debug)]
+pub(super) struct LocalVariants {
+    pub(super) version: u64,
+    pub(super) entries: Vec<Rc<Entry>>,
+}
+
+/// The bodies in transit on one shard.
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    /// The exchanges that read each incomplete body, by the address of its [`Progress`].
+    pub(super) followers: HashedMap<Vec<ExchangeId>>,
+    /// Bodies that this shard has written to in this turn.
+    pub(super) written: Vec<Arc<Progress>>,
+    /// Bodies whose followers on this shard can continue.
+    pub(super) readable: Vec<Arc<Progress>>,
+    /// Fills that no one may need, or that may have to pause: each turn looks at them.
+    pub(super) watched: Vec<ExchangeId>,
+    pub(super) next_poll: Option<Nanos>,
+}
+
+/// The response cache's part of a shard.
+#[derive(Debug)]
+pub(crate) struct ShardCache {
+    pub(super) shared: Arc<ResponseCache>,
+    pub(super) id: ShardId,
+    pub(super) shards: u16,
+    seed: u64,
+    pub(super) home: Home,
+    pub(super) is_evicting: bool,
+    pub(super) local: HashedMap<LocalVariants>,
+    inbox: VecDeque<Message>,
+    outbox: VecDeque<(ShardId, Message)>,
+    pub(super) resumed: VecDeque<(ExchangeId, Grant)>,
+    pub(super) transfers: Transfers,
+    /// Scratch space for a request's variant.
+    pub(super) variant: Vec<u8>,
+}
+
+impl ShardCache {
+    /// Creates the part of shard `id`, one of `shards`.
+    pub(crate) fn new(shared: Arc<ResponseCache>, id: ShardId, shards: u16, seed: u64) -> Self {
+        let (local, inbox, outbox, resumed, transfers, variant) = Default::default();
+        let home = Home::new(shared.purges.subscribe());
+        Self {
+            shared,
+            id,
+            shards,
+            seed,
+            home,
+            is_evicting: false,
+            local,
+            inbox,
+            outbox,
+            resumed,
+            transfers,
+            variant,
+        }
+    }
+
+    #[inline]
+    pub(super) fn tables(&self) -> &Tables {
+        self.shared.tables(self.seed)
+    }
+
+    pub(super) fn post(&mut self, to: ShardId, message: Message) {
+        if to == self.id {
+            self.inbox.push_back(message);
+        } else {
+            self.outbox.push_back((to, message));
+        }
+    }
+
+    /// Sends a message to the home of a URL. If that is this shard, it is handled at once.
+    pub(super) fn tell_home(&mut self, url_hash: u64, message: Message) {
+        self.post(ShardId((stripe_of(url_hash) % usize::from(self.shards)) as u16), message);
+        self.handle_own_messages();
+    }
+
+    /// Tells a URL's home that one of its responses has changed its size or state.
+    pub(in crate::proxy) fn report_change(&mut self, url_hash: u64) {
+        self.tell_home(url_hash, Message::Changed(url_hash));
+    }
+
+    /// The next message for another shard.
+    pub(in crate::proxy) fn next_message(&mut self) -> Option<(ShardId, CacheMessage)> {
+        self.outbox.pop_front().map(|(to, message)| (to, CacheMessage(message)))
+    }
+
+    /// Handles a message from another shard.
+    pub(crate) fn receive(&mut self, from: ShardId, CacheMessage(message): CacheMessage) {
+        self.handle(from, message);
+        self.handle_own_messages();
+    }
+
+    pub(super) fn handle_own_messages(&mut self) {
+        while let Some(message) = self.inbox.pop_front() {
+            self.handle(self.id, message);
+        }
+    }
+
+    fn handle(&mut self, from: ShardId, message: Message) {
+        match message {
+            Message::Lookup(lookup) => self.home_lookup(from, lookup),
+            Message::Store(object) => self.home_store(from, object),
+            Message::Release(claim, grant) => self.home_release(claim, &grant),
+            Message::Changed(url_hash) => {
+                self.settle(url_hash, false);
+                self.make_room();
+            }
+            Message::Invalidate(url_hash) => self.home_invalidate(url_hash),
+            Message::Evict => self.is_evicting = true,
+            Message::Variants { url_hash, version, objects } => {
+                self.replace(url_hash, version, objects)
+            }
+            Message::Resume(exchange, grant) => self.resumed.push_back((exchange, grant)),
+            Message::Progressed(progress) => self.transfers.readable.push(progress),
+        }
+    }
+
+    fn replace(&mut self, url_hash: u64, version: u64, objects: Vec<Arc<Object>>) {
+        let old = self.local.remove(&url_hash).map(|it| it.entries).unwrap_or_default();
+        let entry = |object: Arc<Object>| {
+            let known = old.iter().find(|entry| Arc::ptr_eq(&entry.object, &object));
+            known.cloned().unwrap_or_else(|| Entry::new(object))
+        };
+        if !objects.is_empty() {
+            let entries = objects.into_iter().map(entry).collect();
+            self.local.insert(url_hash, LocalVariants { version, entries });
+        }
+    }
+
+    /// Whether a control thread has ordered a purge, which wakes the shard without an event.
+    #[inline]
+    pub(crate) fn has_new_purge(&self) -> bool {
+        self.home.purges.has_next()
+    }
+
+    /// Whether the cache has work that waits for no event.
+    #[inline]
+    pub(in crate::proxy) fn is_busy(&self) -> bool {
+        !self.resumed.is_empty()
+            || !self.transfers.written.is_empty()
+            || !self.transfers.readable.is_empty()
+            || self.is_evicting
+            || self.is_purging()
+            || self.has_new_purge()
+    }
+
+    /// When a paused fill is looked at again.
+    pub(in crate::proxy) fn next_poll(&self) -> Option<Nanos> {
+        self.transfers.next_poll
+    }
+}

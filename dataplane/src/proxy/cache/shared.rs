@@ -1,0 +1,170 @@
+//! The part of the response cache that all shards of a node share. A hit only reads it.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::{Arc, OnceLock};
+
+use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
+use shards::time::Nanos;
+
+use super::memory::{CacheUsage, Memory};
+use super::purge::{Purge, PurgeError, PurgeOrder, PurgeQueue};
+use crate::driver::Waker;
+
+/// The default memory limit of the response cache.
+const DEFAULT_CACHE_BYTES: usize = 256 << 20;
+/// Number of groups into which URLs are hashed. A group has one home and one invalidation counter.
+const STRIPES: usize = 1 << 14;
+/// Number of uncacheable keys that are remembered.
+const MARKS: usize = 1 << 16;
+/// The bits of a mark that hold its expiry, in seconds of the monotonic clock. The others hold the
+/// key's hash.
+const EXPIRY_BITS: u64 = u32::MAX as u64;
+
+/// The response cache of a node.
+#[derive(Debug)]
+pub struct ResponseCache {
+    pub(super) memory: Arc<Memory>,
+    pub(super) purges: PurgeQueue,
+    /// Allocated by the first request that uses the cache.
+    tables: OnceLock<Tables>,
+}
+
+/// The lock-free tables of a [`ResponseCache`].
+pub(super) struct Tables {
+    secrets: RapidSecrets,
+    stripes: Box<[Stripe]>,
+    uncacheable: Box<[AtomicU64]>,
+}
+
+/// Counts the invalidations of a group of URLs by unsafe methods.
+#[derive(Debug, Default)]
+pub(super) struct Stripe {
+    begun: AtomicU32,
+    /// The invalidations that the home has applied.
+    done: AtomicU32,
+}
+
+/// The purges and invalidations that preceded a request. Later ones may outdate its response.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Stamp {
+    pub(super) purges: u64,
+    pub(super) invalidations: u32,
+}
+
+impl Default for ResponseCache {
+    fn default() -> Self {
+        let (memory, purges, tables) = Default::default();
+        let cache = Self { memory, purges, tables };
+        cache.set_limit(DEFAULT_CACHE_BYTES);
+        cache
+    }
+}
+
+impl ResponseCache {
+    /// Sets the memory limit in bytes.
+    pub fn set_limit(&self, bytes: usize) {
+        self.memory.limit.store(bytes, Relaxed);
+    }
+
+    /// The current size of the cache.
+    pub fn usage(&self) -> CacheUsage {
+        self.memory.usage()
+    }
+
+    /// Removes the matching responses, including those still being fetched, and returns their
+    /// number. Blocks until all shards, whose `wakers` these are, have done so.
+    ///
+    /// # Errors
+    /// If a shard does not respond in time. It still purges when it continues.
+    pub fn purge(&self, purge: Purge, wakers: &[Waker]) -> Result<u64, PurgeError> {
+        let order = self.start_purge(purge);
+        wakers.iter().for_each(Waker::wake);
+        order.wait(wakers.len())
+    }
+
+    /// Orders a purge without waiting for it. Each shard performs it from its next turn on.
+    pub fn start_purge(&self, purge: Purge) -> Arc<PurgeOrder> {
+        self.purges.push(purge)
+    }
+
+    #[inline]
+    pub(super) fn tables(&self, seed: u64) -> &Tables {
+        self.tables.get_or_init(|| Tables {
+            secrets: RapidSecrets::seed(seed),
+            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+            uncacheable: (0..MARKS).map(|_| AtomicU64::new(0)).collect(),
+        })
+    }
+}
+
+/// The index of a URL's [`Stripe`].
+pub(super) fn stripe_of(url_hash: u64) -> usize {
+    url_hash as usize % STRIPES
+}
+
+impl Tables {
+    #[inline]
+    pub(super) fn hash(&self, bytes: &[u8]) -> u64 {
+        rapidhash_v3_seeded(bytes, &self.secrets)
+    }
+
+    #[inline]
+    pub(super) fn stripe(&self, url_hash: u64) -> &Stripe {
+        &self.stripes[stripe_of(url_hash)]
+    }
+
+    fn mark(&self, hash: u64) -> &AtomicU64 {
+        &self.uncacheable[hash as usize % MARKS]
+    }
+
+    /// The seconds for which a key stays marked as uncacheable.
+    fn marked_seconds(&self, hash: u64, now: Nanos) -> u64 {
+        let mark = self.mark(hash).load(Relaxed);
+        let left = (mark & EXPIRY_BITS).saturating_sub(now.0 / Nanos::SECOND.0);
+        if (mark ^ hash) & !EXPIRY_BITS == 0 { left } else { 0 }
+    }
+
+    pub(super) fn is_uncacheable(&self, hash: u64, now: Nanos) -> bool {
+        self.marked_seconds(hash, now) > 0
+    }
+
+    /// Marks a key as uncacheable. A recent mark is not written again.
+    pub(super) fn mark_uncacheable(&self, hash: u64, seconds: u64, now: Nanos) {
+        if self.marked_seconds(hash, now) <= seconds / 2 {
+            let expiry = (now.0 / Nanos::SECOND.0 + seconds) & EXPIRY_BITS;
+            self.mark(hash).store(hash & !EXPIRY_BITS | expiry, Relaxed);
+        }
+    }
+
+    pub(super) fn mark_cacheable(&self, hash: u64, now: Nanos) {
+        if self.is_uncacheable(hash, now) {
+            self.mark(hash).store(0, Relaxed);
+        }
+    }
+}
+
+impl Stripe {
+    /// The number of invalidations so far, and whether the home has applied all of them.
+    #[inline]
+    pub(super) fn invalidations(&self) -> (u32, bool) {
+        let done = self.done.load(Acquire);
+        let begun = self.begun.load(SeqCst);
+        (begun, begun == done)
+    }
+
+    /// Hides the stripe's responses from all shards until [`Self::end_invalidation`].
+    pub(super) fn begin_invalidation(&self) {
+        self.begun.fetch_add(1, SeqCst);
+    }
+
+    pub(super) fn end_invalidation(&self) {
+        self.done.fetch_add(1, Release);
+    }
+}
+
+impl std::fmt::Debug for Tables {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Tables")
+    }
+}

@@ -1,0 +1,149 @@
+//! Separates a client from the backend request that it has caused, and runs the remaining fill.
+//!
+//! The fill keeps the exchange's ID, to which the backend's connection refers. The client moves to
+//! a new exchange.
+
+use std::mem::{swap, take};
+use std::sync::Arc;
+
+use super::body::Progress;
+use super::state::{Fetch, Role, State};
+use crate::proxy::HttpProxy;
+use crate::proxy::downstream::Backlog;
+use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId};
+use crate::proxy::filter::Filtering;
+
+impl HttpProxy {
+    /// Turns an exchange into a fill with this role. Returns the new exchange of its client, or
+    /// `None` if it had no client.
+    pub(super) fn split(&mut self, id: ExchangeId, role: Role) -> Option<ExchangeId> {
+        let exchange = self.exchanges.get(id)?;
+        if matches!(role, Role::Discard) {
+            self.cache.transfers.watched.push(id);
+        }
+        if exchange.downstream == Downstream::CacheFill {
+            let state = exchange.cache_state()?;
+            (state.role, state.entry) = (role, None);
+            return None;
+        }
+        let peer = exchange.peer.clone();
+        let (new, _) = self.exchanges.open(Downstream::CacheFill, peer);
+        let [fill, client] = self.exchanges.get_both(id, new)?;
+        swap(fill, client);
+        move_attempt(client, fill, role);
+        client.deadlines.last_progress = self.now.mono;
+        match client.downstream {
+            Downstream::Http1(key) => {
+                self.h1.clients.get(key).into_iter().for_each(|it| it.move_to(new))
+            }
+            Downstream::Http2(key, stream) => self.h2.attach(key, stream, new),
+            _ => {}
+        }
+        self.arm_exchange(id);
+        self.arm_exchange(new);
+        Some(new)
+    }
+
+    /// Lets the fetch of a departing client continue for the other requests. Returns the exchange
+    /// that the caller must end.
+    #[inline]
+    pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
+        let is_wanted = |fetch: &Fetch| fetch.claim.is_some();
+        self.take_fetch(id, is_wanted).and_then(|role| self.split(id, role)).unwrap_or(id)
+    }
+
+    /// Continues after a request's head has been written for its backend. The client of a background
+    /// refresh gets the stale response now.
+    #[inline]
+    pub(in crate::proxy) fn fetch_sent(&mut self, id: ExchangeId, head: &[u8]) {
+        if let Some(role) = self.take_fetch(id, |fetch| fetch.is_background) {
+            if let Some(client) = self.split(id, role) {
+                self.serve_cached(client);
+            }
+        } else if let Some(exchange) = self.exchanges.get(id)
+            && exchange.cache_state().is_some_and(|state| state.may_repeat())
+        {
+            exchange.routing.held_head.extend_from_slice(head);
+        }
+    }
+
+    fn take_fetch(&mut self, id: ExchangeId, is_wanted: impl Fn(&Fetch) -> bool) -> Option<Role> {
+        let exchange = self.exchanges.get(id).filter(|it| it.attempt.upstream.is_some())?;
+        let state = exchange.cache_state()?;
+        matches!(&state.role, Role::Fetch(fetch) if is_wanted(fetch)).then(|| take(&mut state.role))
+    }
+
+    /// Writes a piece of a fill's body into the cache.
+    pub(in crate::proxy) fn fill_data(&mut self, id: ExchangeId, data: &[u8]) {
+        let Some(state) = self.exchanges.get(id).and_then(Exchange::cache_state) else { return };
+        let Role::Fill(writer) = &mut state.role else { return };
+        let was_oversized = writer.progress.is_oversized();
+        writer.write(data);
+        let transfers = &mut self.cache.transfers;
+        if !transfers.written.last().is_some_and(|last| Arc::ptr_eq(last, &writer.progress)) {
+            transfers.written.push(writer.progress.clone());
+        }
+        if writer.progress.is_oversized() && !was_oversized {
+            transfers.watched.push(id);
+            self.cache.report_oversized(state, self.now.mono);
+        }
+    }
+
+    /// Completes a fill's body.
+    pub(in crate::proxy) fn fill_end(&mut self, id: ExchangeId) {
+        let Some(state) = self.exchanges.get(id).and_then(Exchange::cache_state) else { return };
+        if let Role::Fill(writer) = take(&mut state.role) {
+            self.cache.transfers.written.push(writer.progress.clone());
+            writer.finish();
+            self.cache.report_change(state.request.url_hash);
+        }
+    }
+
+    /// The progress of the body that an exchange writes into the cache.
+    pub(super) fn fill_progress(&self, id: ExchangeId) -> Option<&Progress> {
+        match &self.exchanges.peek(id)?.routing.filters.as_ref()?.state.cache.role {
+            Role::Fill(writer) => Some(&writer.progress),
+            _ => None,
+        }
+    }
+
+    /// A fill only has a backlog while its oversized body is far ahead of all readers.
+    pub(in crate::proxy) fn fill_backlog(&self, id: ExchangeId) -> Backlog {
+        let is_full = self.fill_progress(id).is_some_and(Progress::is_ahead);
+        Backlog { bytes: is_full.into(), is_full }
+    }
+
+    /// Ends a fill. Only the circuit breaker learns of it, since its client was logged separately.
+    pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
+        if let Some(attempt) = self.exchanges.peek(id).map(|exchange| &exchange.attempt)
+            && let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
+            && !(has_failed && attempt.is_exempt)
+        {
+            self.served.get().note_outcome(target, has_failed, self.now.mono);
+        }
+        self.end_filters(id);
+        self.exchanges.close(id, &mut self.io.buffers);
+    }
+}
+
+/// Gives `fill` the backend's side of `client`, with all that a retry needs.
+fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
+    fill.attempt = take(&mut client.attempt);
+    fill.routing.ticket = client.routing.ticket.take();
+    (fill.request.head, fill.request.is_complete) = (client.request.head, true);
+    fill.response.status = take(&mut client.response.status);
+    fill.deadlines = Deadlines { ..client.deadlines };
+
+    if !matches!(role, Role::Fetch(Fetch { is_background: true, .. })) {
+        (client.attempt.target, client.attempt.count) = (fill.attempt.target, fill.attempt.count);
+    }
+    fill.routing.filters = client.routing.filters.as_ref().map(|own| {
+        let State { request, entry, mark, .. } = &own.state.cache;
+        let entry = entry.clone().filter(|_| matches!(role, Role::Fetch(_)));
+        let cache =
+            State { request: request.clone(), role, entry, mark: *mark, ..State::default() };
+        let mut filtering = Box::new(Filtering::new(own.plan.clone(), own.backend));
+        filtering.state.cache = cache;
+        filtering
+    });
+}

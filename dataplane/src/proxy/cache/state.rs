@@ -1,0 +1,114 @@
+//! The cache's state for one request.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use shards::time::Nanos;
+
+use super::body::Writer;
+use super::headers::Headers;
+use super::key::{CacheRequest, CacheRule};
+use super::reader::Entry;
+use super::shard::Grant;
+use super::shared::Stamp;
+use super::status::CacheStatus;
+use crate::http::{Fields, KnownHeader};
+use crate::proxy::exchange::Exchange;
+use crate::proxy::filter::push_line;
+
+/// The headers with which a client asks for less than the whole response.
+pub(super) const CONDITIONS: [KnownHeader; 4] = [
+    KnownHeader::IfNoneMatch,
+    KnownHeader::IfModifiedSince,
+    KnownHeader::Range,
+    KnownHeader::IfRange,
+];
+
+/// The progress of one request through the cache. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct State {
+    pub(super) request: CacheRequest,
+    pub(super) status: CacheStatus,
+    pub(super) role: Role,
+    /// The stored response that the request gets, validates, or falls back on.
+    pub(super) entry: Option<Rc<Entry>>,
+    /// The home's reply, until the request has looked at it.
+    pub(super) grant: Option<Grant>,
+    /// How often the request has waited for the home.
+    pub(super) waits: u8,
+    /// The hash under which the request is remembered if its response is uncacheable.
+    pub(super) mark: u64,
+}
+
+/// What the cache does with the backend's response to a request.
+#[derive(Debug, Default)]
+pub(super) enum Role {
+    /// The request has not been forwarded, or its rule has no cache.
+    #[default]
+    None,
+    /// The response only gets `Cache-Status`.
+    Pass,
+    /// A successful response invalidates the request's URL.
+    Invalidate(Arc<CacheRule>),
+    /// The response is stored if possible.
+    Fetch(Fetch),
+    /// The exchange has no client, and writes a body into the cache.
+    Fill(Writer),
+    /// The exchange has no client, and no use for the rest of its response.
+    Discard,
+}
+
+/// A request whose response may be stored.
+#[derive(Debug)]
+pub(super) struct Fetch {
+    pub(super) rule: Arc<CacheRule>,
+    pub(super) stamp: Stamp,
+    pub(super) started: Nanos,
+    /// The claim at the home, for which other requests may wait.
+    pub(super) claim: Option<u64>,
+    /// Whether the cache's validators replace the client's preconditions and range.
+    pub(super) is_unconditional: bool,
+    /// Whether the client gets the stale response at once (`stale-while-revalidate`).
+    pub(super) is_background: bool,
+}
+
+impl State {
+    /// The buffers of this state, for another request.
+    pub(in crate::proxy) fn recycled(self) -> Self {
+        let mut request = self.request;
+        request.clear();
+        Self { request, ..Self::default() }
+    }
+
+    /// Whether the request must be sent again if its response is not stored, since the backend does
+    /// not get the client's range.
+    pub(super) fn may_repeat(&self) -> bool {
+        matches!(self.role, Role::Fetch(Fetch { is_unconditional: true, .. }))
+            && self.request.headers().has(b"range")
+    }
+
+    /// Replaces the client's preconditions and range by the validators of the stored response
+    /// (RFC 9111 section 4.3.1). `extra` receives the new header lines.
+    #[inline]
+    pub(in crate::proxy) fn edit_request(&self, fields: &mut Fields, extra: &mut Vec<u8>) {
+        let Role::Fetch(Fetch { is_unconditional: true, .. }) = self.role else { return };
+        CONDITIONS.into_iter().for_each(|header| fields.omit_known(header));
+        let Some(entry) = self.entry.as_ref().filter(|entry| entry.object.status == 200) else {
+            return;
+        };
+        for (validator, condition) in
+            [("etag", "If-None-Match"), ("last-modified", "If-Modified-Since")]
+        {
+            if let Some(value) = entry.object.headers().first(validator.as_bytes()) {
+                push_line(extra, condition, value);
+            }
+        }
+    }
+}
+
+impl Exchange {
+    #[inline]
+    pub(super) fn cache_state(&mut self) -> Option<&mut State> {
+        self.routing.filters.as_mut().map(|filters| &mut filters.state.cache)
+    }
+}

@@ -1,0 +1,112 @@
+//! The cache's work in each turn of the event loop.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use shards::time::Nanos;
+
+use super::body::{Phase, Progress};
+use super::shard::{Message, ShardCache};
+use crate::driver::Driver;
+use crate::proxy::HttpProxy;
+use crate::proxy::error::ProxyError;
+use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::phases::Resume;
+use crate::shard::Context;
+
+/// Waiting requests that are resumed in one turn.
+const MAX_RESUMED_PER_TURN: usize = 64;
+/// How often a paused fill checks whether its readers, on any shard, have caught up.
+const POLL_INTERVAL: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+
+fn address(progress: &Arc<Progress>) -> u64 {
+    Arc::as_ptr(progress).addr() as u64
+}
+
+impl ShardCache {
+    /// Has an exchange scheduled whenever the body that it reads grows or ends.
+    pub(super) fn follow(&mut self, id: ExchangeId, progress: &Arc<Progress>) {
+        progress.subscribe(self.id);
+        if progress.phase() == Phase::Filling {
+            self.transfers.followers.entry(address(progress)).or_default().push(id);
+        }
+    }
+}
+
+impl HttpProxy {
+    /// Evicts and purges, and continues the requests and responses that have waited for the cache.
+    #[inline]
+    pub(in crate::proxy) fn advance_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.cache.is_busy() || !self.cache.transfers.watched.is_empty() {
+            self.work_on_cache(cx);
+        }
+    }
+
+    fn work_on_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.cache.purge();
+        self.cache.evict();
+        self.watch_fills(cx);
+        while let Some(progress) = self.cache.transfers.written.pop() {
+            for shard in progress.subscribers(self.cache.shards) {
+                self.cache.post(shard, Message::Progressed(progress.clone()));
+            }
+        }
+        self.cache.handle_own_messages();
+        while let Some(progress) = self.cache.transfers.readable.pop() {
+            self.wake_followers(cx, &progress);
+        }
+        for _ in 0..MAX_RESUMED_PER_TURN {
+            let Some((id, grant)) = self.cache.resumed.pop_front() else { break };
+            let exchange = self.exchanges.get(id).filter(|it| it.routing.wait == Some(Wait::Cache));
+            match exchange.and_then(|exchange| exchange.cache_state()) {
+                Some(state) => state.grant = Some(grant),
+                None => self.cache.decline(&grant),
+            }
+            self.resume_request(cx, id, Wait::Cache, Resume::Start);
+        }
+    }
+
+    fn wake_followers<D: Driver>(&mut self, cx: &mut Context<'_, D>, progress: &Arc<Progress>) {
+        let Some(mut followers) = self.cache.transfers.followers.remove(&address(progress)) else {
+            return;
+        };
+        let is_filling = progress.phase() == Phase::Filling;
+        followers.retain(|id| {
+            match self
+                .exchanges
+                .peek(*id)
+                .and_then(|it| it.stream()?.cached())
+                .map(|it| it.is_left_behind())
+            {
+                Some(false) => self.schedule_stream(*id),
+                Some(true) => self.abort_exchange(cx, *id, ProxyError::SlowReader),
+                None => return false,
+            }
+            true
+        });
+        if is_filling && !followers.is_empty() {
+            self.cache.transfers.followers.insert(address(progress), followers);
+        }
+    }
+
+    /// Ends the fills whose bodies nobody needs, and resumes those whose readers have caught up.
+    fn watch_fills<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.cache.transfers.next_poll = None;
+        for id in take(&mut self.cache.transfers.watched) {
+            let progress = self.fill_progress(id).filter(|it| it.followers.load(Relaxed) > 0);
+            match progress.map(Progress::is_ahead) {
+                Some(true) => {
+                    self.cache.transfers.next_poll = Some(self.now.mono.after(POLL_INTERVAL))
+                }
+                Some(false) => self.resume_backend(cx, id, 0),
+                None => {
+                    self.detach_upstream(cx, id);
+                    self.close_fill(id);
+                    continue;
+                }
+            }
+            self.cache.transfers.watched.push(id);
+        }
+    }
+}
