@@ -238,6 +238,17 @@ impl Node {
         }
     }
 
+    pub fn response_cache(&self) -> &proxy::ResponseCache {
+        &self.shards[0].control.response_cache
+    }
+
+    /// Orders a purge of the response cache, as a control thread does.
+    pub fn start_purge(&self, purge: proxy::Purge) -> Arc<proxy::PurgeOrder> {
+        let order = self.response_cache().start_purge(purge);
+        self.shards.iter().for_each(|shard| shard.waker.wake());
+        order
+    }
+
     /// Starts a graceful shutdown of all shards.
     pub fn drain(&mut self) {
         for shard in &self.shards {

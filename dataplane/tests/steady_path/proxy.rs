@@ -11,6 +11,7 @@ use dataplane::net::listen_on;
 use dataplane::proxy::{self, EndpointRegistry, access_log};
 use dataplane::publish::publication;
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use routing::config::filters::{Filter, Filters};
 use routing::config::input::{
     Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule,
 };
@@ -30,6 +31,11 @@ const CHUNKED: &str = "HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\
 fn long() -> Vec<u8> {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LONG}\r\n\r\n");
     [head.as_bytes(), &vec![b'.'; LONG - 5], b"hello"].concat()
+}
+
+fn cacheable(response: &[u8]) -> Vec<u8> {
+    let (status_line, rest) = response.split_at(b"HTTP/1.1 200 OK\r\n".len());
+    [status_line, b"Cache-Control: max-age=9999\r\nVary: Accept\r\n", rest].concat()
 }
 
 /// Runs a backend that responds by path. A request body, if there is one, must end with `!`.
@@ -52,6 +58,8 @@ fn serve(listener: &TcpListener) {
                 if whole {
                     let path = seen.split(|b| *b == b' ').nth(1).unwrap();
                     match path {
+                        b"/cached" => stream.write_all(&cacheable(ANSWER.as_bytes())).unwrap(),
+                        b"/cached/long" => stream.write_all(&cacheable(&long)).unwrap(),
                         b"/chunked" => stream.write_all(CHUNKED.as_bytes()).unwrap(),
                         b"/long" => stream.write_all(&long).unwrap(),
                         _ => stream.write_all(ANSWER.as_bytes()).unwrap(),
@@ -70,13 +78,15 @@ fn draft(endpoint: SocketAddr, is_http2: bool) -> ConfigInput {
         limits,
         ..Rule::default()
     };
+    let filters = Filters { list: vec![Filter::Cache(Default::default())], ..Filters::default() };
+    let cached = Rule { filters: Some(filters), ..rule("/cached", vec![]) };
     ConfigInput {
         generation: 1,
         listeners: vec![Listener { name: "default".into(), ..Listener::default() }],
         routes: vec![Route {
             name: "default/all".into(),
             listeners: vec![0],
-            rules: vec![rule("/", vec![]), rule("/limited", vec![0])],
+            rules: vec![rule("/", vec![]), rule("/limited", vec![0]), cached],
             ..Route::default()
         }],
         backends: vec![Backend {
@@ -170,7 +180,8 @@ impl Drop for Server {
 }
 
 /// One request of each steady-path kind.
-const REQUESTS: [&str; 5] = [
+const REQUESTS: [&str; 6] = [
+    "GET /cached HTTP/1.1\r\nHost: shop.example\r\nAccept: */*\r\n\r\n",
     "GET /plain?x=1 HTTP/1.1\r\nHost: shop.example\r\nUser-Agent: test\r\nAccept: */*\r\n\r\n",
     "GET /chunked HTTP/1.1\r\nHost: shop.example\r\n\r\n",
     "GET /limited/%61 HTTP/1.1\r\nHost: shop.example\r\nX-Request-Id: mine\r\n\r\n",
@@ -215,9 +226,10 @@ pub(super) fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
 /// Requests long responses and reads them as they arrive.
 fn load_long(clients: &mut [TcpStream], rounds: usize) {
     let mut piece = vec![0; 64 << 10];
-    for _ in 0..rounds {
+    for path in ["/long", "/cached/long"].repeat(rounds) {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: shop.example\r\n\r\n");
         for client in clients.iter_mut() {
-            client.write_all(b"GET /long HTTP/1.1\r\nHost: shop.example\r\n\r\n").unwrap();
+            client.write_all(request.as_bytes()).unwrap();
         }
         for client in clients.iter_mut() {
             let (mut seen, mut last) = (0, 0);

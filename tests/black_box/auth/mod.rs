@@ -3,6 +3,7 @@
 mod explain;
 mod forward;
 mod plans;
+mod response_cache;
 mod secrets;
 mod tokens;
 

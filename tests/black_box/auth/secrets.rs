@@ -13,18 +13,18 @@ use support::{Options, eventually, http, tools};
 use super::{LIMIT, Mock, await_log, consumer, document, policy, route, secret, send, start};
 use crate::control::limits::three_nodes;
 
-const KEYS: &str = "apiKey: {secretRef: {name: keys}}";
-const USERS: &str = "basic: {secretRef: {name: users}}";
+pub(super) const KEYS: &str = "apiKey: {secretRef: {name: keys}}";
+pub(super) const USERS: &str = "basic: {secretRef: {name: users}}";
 /// The digest of `key-of-bob`.
 const DIGEST: &str = "sha256:808a1d81b5de08d72083995df738947d519d230a20c236003268f0f4b65ee475";
 
 /// A line of an htpasswd file, made by Apache's program with `flags`.
-fn htpasswd(flags: &str, user: &str, password: &str) -> String {
+pub(super) fn htpasswd(flags: &str, user: &str, password: &str) -> String {
     let mut command = Command::new("htpasswd");
     tools::must(command.arg("-nb").args(flags.split(' ')).args([user, password]), LIMIT)
 }
 
-fn basic(user: &str, password: &str) -> String {
+pub(super) fn basic(user: &str, password: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-c", "printf %s \"$0\" | base64 -w0", &format!("{user}:{password}")]);
     format!("Authorization: Basic {}", tools::must(&mut command, LIMIT))

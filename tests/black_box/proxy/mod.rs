@@ -19,6 +19,7 @@ mod misbehaving_peers;
 pub(crate) mod names;
 pub(crate) mod nginx;
 pub(crate) mod policies;
+mod response_cache;
 mod rls;
 mod services;
 pub(crate) mod settings;

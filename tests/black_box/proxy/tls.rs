@@ -301,6 +301,27 @@ fn clients_need_a_certificate(driver: &str) {
     );
 }
 
+#[test]
+fn responses_to_clients_with_certificates_are_not_cached() {
+    let respond = |line: &mut Line, _: &ScriptRequest| {
+        line.head("Cache-Control: max-age=99\r\nContent-Length: 0\r\n").map(|()| true)
+    };
+    let (authority, upstream) =
+        (Authority::new(), Upstream::with(([127, 0, 0, 1], 0).into(), respond));
+    let options = options("epoll", &authority.issue("node", "localhost")).arg("--proxy-cache");
+    let options = options.arg("--tls-client-ca").arg(path(&authority.file()));
+    let node = Node::start_with(flags(options, &[upstream.addr]));
+    let (url, client) = (
+        format!("https://localhost:{}/", port(&node, "https")),
+        authority.issue("client", "client.test"),
+    );
+    curl(
+        &authority,
+        &["--cert", &path(&client.certificate), "--key", &path(&client.key), &url, &url],
+    );
+    assert_eq!(upstream.requests(), 2);
+}
+
 /// Returns a TLS Secret document with the given certificate and key.
 pub(crate) fn secret(name: &str, files: &Certificate) -> String {
     format!(

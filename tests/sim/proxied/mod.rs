@@ -4,6 +4,7 @@
 //! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim proxy_seeds -- --exact
 //! --nocapture` repeats a seed. `request_log`, `limits` and `teardown` describe the invariants.
 
+mod cache;
 mod client;
 mod http2;
 mod limits;

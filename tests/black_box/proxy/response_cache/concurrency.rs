@@ -1,0 +1,147 @@
+//! Stampedes, slow and vanishing clients, and bodies that are cut off or too long.
+
+use std::process::Command;
+
+use support::http_client::difference;
+use support::http_node::{configured, counter};
+use support::{Node, Options, eventually, tools};
+
+use super::{FRESH, LIMIT, Site, body, serial, status};
+
+fn a_stampede_makes_one_request(driver: &str) {
+    for (framing, len) in [("length", 10), ("length", 3_000_000), ("chunked", 700_000)] {
+        let site = Site::with(Options::driver(driver), "{type: Cache}");
+        let mut clients = site.begin(
+            40,
+            "/",
+            &format!("{FRESH}X-Hold: head\nX-Framing: {framing}\nX-Length: {len}\n"),
+        );
+        site.release();
+        // The first client reads last.
+        let expected = body(len);
+        for client in clients.iter_mut().rev() {
+            assert_eq!(difference(&expected, &client.response().body), None, "{framing} {len}");
+        }
+        assert_eq!(site.server.requests(), 1);
+    }
+}
+
+fn waiters_get_the_body_while_it_arrives(driver: &str) {
+    let site = Site::with(Options::driver(driver), "{type: Cache}");
+    let mut clients = site.begin(9, "/", &format!("{FRESH}X-Hold: body\nX-Length: 200000\n"));
+    let expected = body(200_000);
+    for client in &mut clients {
+        client.head().expect("a head");
+        assert!(client.take(100_000).expect("the first half") == expected[..100_000]);
+    }
+    clients.drain(..5).for_each(|client| client.reset_on_drop());
+    site.release();
+    for client in &mut clients {
+        assert!(client.take(100_000).expect("the second half") == expected[100_000..]);
+    }
+    assert_eq!((&*status(&site.get("/", "")), site.server.requests()), ("hit", 1));
+}
+
+#[test]
+fn the_fetch_outlives_its_client() {
+    let site = Site::new();
+    let first = site.begin(1, "/", &format!("{FRESH}X-Hold: head\n"));
+    site.await_backend_requests(1);
+    let others = site.begin(8, "/", "");
+    first.into_iter().for_each(|client| client.reset_on_drop());
+    eventually("the client is gone", LIMIT, || {
+        counter(&site.node, "corelane_http_errors_total", &[]) == 1
+    });
+    site.release();
+    others.into_iter().for_each(|mut client| assert_eq!(client.response().body, body(10)));
+    assert_eq!(site.server.requests(), 1);
+}
+
+#[test]
+fn uncacheable_responses_are_neither_shared_nor_queued() {
+    let (site, private) = (Site::new(), "X-Reply: Cache-Control: private\nX-Hold: head\n");
+    site.get("/known", "");
+    let known = site.begin(8, "/known", private);
+    site.await_backend_requests(9);
+    let new = site.begin(8, "/new", private);
+    site.release();
+    let serials = known.into_iter().chain(new).map(|mut client| serial(&client.response()));
+    assert_eq!(serials.collect::<std::collections::BTreeSet<_>>().len(), 16);
+}
+
+#[test]
+fn waiters_get_their_own_variant() {
+    let site = Site::new();
+    let begin = |name| {
+        site.begin(4, "/", &format!("X-Reply: Cache-Control: max-age=99|Vary: X-A|B: {name}\nX-A: {name}\nX-Hold: head\n"))
+    };
+    let groups = ["a", "b", "c"].map(|name| (name, begin(name)));
+    site.release();
+    for (name, clients) in groups {
+        clients
+            .into_iter()
+            .for_each(|mut client| assert_eq!(client.response().field("b"), Some(name)));
+    }
+    assert_eq!(site.server.requests(), 3);
+}
+
+fn cut_and_oversized_bodies_are_not_stored(driver: &str) {
+    for (framing, len, is_complete) in [
+        ("cut", 50_000, false),
+        ("chunked-cut", 50_000, false),
+        ("close", 50_000, true),
+        ("length", 100_001, true),
+        ("chunked", 150_000, true),
+        ("chunked", 6_000_000, true),
+    ] {
+        let site =
+            Site::with(Options::driver(driver), "{type: Cache, cache: {maxObjectSize: 100000}}");
+        let clients = site.begin(
+            3,
+            "/",
+            &format!("{FRESH}X-Hold: head\nX-Framing: {framing}\nX-Length: {len}\n"),
+        );
+        site.release();
+        for mut client in clients {
+            let received = client.try_answer(false).ok().map(|it| it.body == body(len));
+            assert_eq!(received, is_complete.then_some(true), "{framing} {len}");
+        }
+        assert_eq!(site.get("/", "").body, body(10), "{framing} {len}");
+        eventually("the memory is free", LIMIT, || site.gauge("bytes") == 0);
+    }
+}
+
+#[test]
+fn http2_works_on_both_sides() {
+    let site = Site::with(Options::default(), "");
+    let rule = format!(
+        "backendRefs: [{{url: 'h2c://{}'}}], filters: [{{type: Cache}}]",
+        site.node.http[0]
+    );
+    let file = site.dir.write("front.yaml", &super::super::extension_filters::route(&[rule]));
+    let front = Node::start_with(configured(Options::default(), &file));
+    for (n, (framing, len)) in
+        [("length", 0), ("length", 10), ("length", 900_000), ("chunked", 900_000)]
+            .into_iter()
+            .enumerate()
+    {
+        for _ in 0..3 {
+            let mut curl = Command::new("curl");
+            curl.args(["-fsS", "--http2-prior-knowledge", "-H", FRESH.trim_end()]);
+            curl.args([
+                format!("-HX-Length: {len}"),
+                format!("-HX-Framing: {framing}"),
+                format!("http://{}/{n}", front.http[0]),
+            ]);
+            let output = tools::run(&mut curl, LIMIT);
+            assert!(output.status.success() && output.stdout == body(len), "{framing} {len}");
+        }
+        assert_eq!(site.server.requests(), n as u64 + 1);
+    }
+}
+
+on_each_driver!(
+    a_stampede_makes_one_request,
+    waiters_get_the_body_while_it_arrives,
+    cut_and_oversized_bodies_are_not_stored
+);
