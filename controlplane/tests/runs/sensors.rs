@@ -73,5 +73,5 @@ fn cycles_across_schedules_are_refused() {
         job("c", "dependsOn: [b]"),
     ];
     let Err(errors) = load_text("a.yaml", &documents.concat(), 0) else { panic!("a cycle") };
-    assert!(errors[0].to_string().contains("cycle"), "{errors:?}");
+    assert!(errors[0].to_string().contains("a -> c -> b -> a"), "{errors:?}");
 }
