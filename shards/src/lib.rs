@@ -3,7 +3,6 @@
 //! This crate has no sockets, threads, clocks or entropy. Bytes, the time and a seed come in, and
 //! bytes and effects go out, so whole shards can be simulated.
 
-pub mod json;
 pub mod acl;
 pub mod blocking;
 pub mod command;
@@ -14,6 +13,7 @@ pub mod fault;
 pub mod fetch_leases;
 pub mod glob;
 pub mod journal;
+pub mod json;
 pub mod latency;
 pub mod limit;
 pub mod lock_table;

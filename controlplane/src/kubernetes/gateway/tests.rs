@@ -74,8 +74,12 @@ impl Fixture {
             ingress_classes: vec!["corelane".into()],
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
-        let mut new =
-            Self { store: Store::new(&[], book), gateways, recorded, created: HashMap::new() };
+        let mut new = Self {
+            store: Store::new(&[Kind::Gateway], book),
+            gateways,
+            recorded,
+            created: HashMap::new(),
+        };
         new.apply(
             Kind::GatewayClass,
             "ours",
