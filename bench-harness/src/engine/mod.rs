@@ -196,7 +196,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     /// Starts a non-blocking connect.
     fn dial(&mut self, address: SocketAddr) -> io::Result<ConnKey> {
         let key = match &self.share.unix_socket {
-            Some(path) => self.driver.connect_unix(&SocketAddrUnix::new(path.as_path())?)?,
+            Some(path) => self.driver.connect_unix(&SocketAddrUnix::new(path.as_path())?, None)?,
             None => self.driver.connect(address)?,
         };
         if let Some(tls) = &self.share.tls {
