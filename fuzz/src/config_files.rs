@@ -1,6 +1,6 @@
 //! Fuzzes the readers of the files that `corelane redis-server` takes over from Redis.
 
-use shards::acl::ConfiguredUsers;
+use shards::acl::file::ConfiguredUsers;
 use shards::config_text;
 use shards::rdb::aof::{CommandReader, parse_manifest};
 use shards::settings::Settings;
