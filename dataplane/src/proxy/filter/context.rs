@@ -139,12 +139,8 @@ impl ResponseContext<'_> {
 impl FilterState {
     /// Prepares the state for another request.
     pub(in crate::proxy) fn reset(&mut self) {
-<<<<<<< HEAD
         let Self { mut request, mut response, file_path, cache, .. } = std::mem::take(self);
         self.cache = cache.recycled();
-=======
-        let Self { mut request, mut response, file_path, .. } = std::mem::take(self);
->>>>>>> 240d0462 (proxy: close the gaps that the manual of the web server admitted)
         request.clear();
         response.clear();
         (self.request, self.response, self.file_path) = (request, response, file_path);

@@ -198,13 +198,10 @@ fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> 
 }
 
 impl Filtering {
-<<<<<<< HEAD
     pub(in crate::proxy) fn new(plan: Arc<FilterPlan>, backend: Option<usize>) -> Self {
         Self { plan, backend, passed: 0, state: FilterState::default(), stream: None }
     }
 
-=======
->>>>>>> 240d0462 (proxy: close the gaps that the manual of the web server admitted)
     /// Whether the backend at this position would get the same request as the chosen one.
     pub(in crate::proxy) fn has_same_filters(&self, position: usize) -> bool {
         let group = |position: usize| self.plan.backends.get(position).map(|it| it.group);

@@ -16,11 +16,7 @@ use crate::http::write::decimal;
 use crate::proxy::body_stream::Source;
 use crate::proxy::error::ProxyError;
 use crate::proxy::files::{Asset, Lookup, Root, extension};
-<<<<<<< HEAD
 pub(in crate::proxy) use conditions::{Selection, parse_range};
-=======
-use conditions::Selection;
->>>>>>> 240d0462 (proxy: close the gaps that the manual of the web server admitted)
 
 /// Serves the files of a directory.
 #[derive(Debug)]
