@@ -16,7 +16,8 @@ use support::{Node, Options, eventually, quantile, resp, tools};
 
 const SOON: Duration = Duration::from_secs(60);
 
-const PARTS: [(&str, fn()); 3] = [("accuracy", accuracy), ("hot", hot_key), ("cold", cold_keys)];
+const PARTS: [(&str, fn()); 4] =
+    [("accuracy", accuracy), ("hot", hot_key), ("cold", cold_keys), ("quotas", quotas)];
 
 fn main() {
     support::run_benchmarks(env!("CARGO_BIN_EXE_corelane"), &PARTS);
@@ -130,5 +131,41 @@ fn cold_keys() {
         let mut times: Vec<Duration> = (0..4_000).map(measure).collect();
         let [median, tail] = [0.5, 0.99].map(|share| quantile(&mut times, share));
         println!("cold, scope {scope}: p50 {median:.2?}, p99 {tail:.2?}");
+    }
+}
+
+/// Decisions per second for 100,000 keys with monthly quotas, offered to one of three nodes.
+fn quotas() {
+    const KEYS: usize = 100_000;
+    const BATCH: usize = 500;
+    const CLIENTS: usize = 16;
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let nodes = start_cluster(3, &dir);
+    let limit = "rate: 10000000, period: month, algorithm: fixedWindow, scope: cluster";
+    set_limit(&nodes, &backend, limit);
+    let request = |key| resp::request(&["CL.THROTTLE", &format!("bench:{key}"), "0", "1", "1"]);
+    let batch = |n: usize| (n * BATCH..(n + 1) * BATCH).flat_map(request).collect();
+    let batches: Vec<Vec<u8>> = (0..KEYS / BATCH).map(batch).collect();
+    let offer = |first: usize| {
+        let mut client = nodes[0].client();
+        for batch in batches.iter().cycle().skip(first).take(batches.len()) {
+            client.send(batch);
+            client.replies(BATCH);
+        }
+    };
+    let submitted = || counter(&nodes[0], "corelane_limit_service_requests_total", &[]) as f64;
+    for round in 1..=4 {
+        let (before, start) = (submitted(), Instant::now());
+        std::thread::scope(|scope| {
+            for client in 0..CLIENTS {
+                scope.spawn(move || offer(client * (KEYS / BATCH / CLIENTS)));
+            }
+        });
+        let decisions = (KEYS * CLIENTS) as f64;
+        let (rate, messages) =
+            (decisions / start.elapsed().as_secs_f64(), 100.0 * (submitted() - before) / decisions);
+        println!(
+            "quotas, round {round}: {rate:.0} decisions a second, {messages:.2} messages in 100"
+        );
     }
 }

@@ -98,6 +98,9 @@ impl<D: Driver> EventLoop<D> {
         protocols.receive(&mut cx)?;
         acceptor.hold_early(loads_soon && !draining);
         acceptor.accept_some(&mut cx, protocols, rejects);
+        if draining {
+            cx.shard.limiter.drain();
+        }
         protocols.work(&mut cx)?;
         // A command may have changed the settings, and the next turn may be far off.
         cx.refresh_settings();
@@ -171,6 +174,9 @@ impl<D: Driver> EventLoop<D> {
         }
         if self.acceptor.has_early() {
             wait = wait.at_most(self.commit.loads_until().since(self.now.mono).0);
+        }
+        if let Some(at) = self.shard.limiter.next_tick() {
+            wait = wait.at_most(at.since(self.now.mono).0);
         }
         if let Some(at) = self.acceptor.next_poll() {
             wait = wait.at_most(at.since(self.now.mono).0);

@@ -207,9 +207,13 @@ impl Limiter {
         counter.add(1);
     }
 
-    /// Removes some buckets that have been full for a while, if a sweep is due.
+    /// Removes some buckets that have been full for a while and returns unused grants, if a sweep
+    /// is due.
     #[inline]
     pub fn tick(&mut self, now: Nanos) {
+        if self.next_tick().is_some_and(|due| now >= due) {
+            self.sweep_grants(now);
+        }
         if self.table.len() > 0 && now >= self.next_sweep {
             self.next_sweep = now.after(SWEEP_PAUSE);
             self.table.sweep(now.since(FULL_KEPT), SWEEP_PLACES);

@@ -3,6 +3,7 @@
 mod explain;
 mod forward;
 mod plans;
+mod quotas;
 mod response_cache;
 mod secrets;
 mod tokens;

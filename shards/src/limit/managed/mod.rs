@@ -7,8 +7,13 @@
 //!                                  |                                    |
 //!                                Store                                Store --copies--> next node
 //! ```
+//!
+//! A busy shard also holds `Grants`, which spare most requests of a large quota this trip.
 
 mod coordinator;
+#[cfg(test)]
+mod grant_tests;
+mod grants;
 mod leases;
 mod peers;
 mod protocol;

@@ -1,8 +1,9 @@
 //! A shard's side of managed limits: local decisions, and batches for the node's limit service.
 
+use super::grants::Grants;
 use super::leases::LeaseCache;
 use super::protocol::{Operation, Outcome};
-use crate::limit::{Limiter, Tokens, Verdict};
+use crate::limit::{Algorithm, Limiter, Tokens, Verdict};
 use crate::time::Nanos;
 
 /// The waiter for an operation's outcome. The caller chooses the IDs.
@@ -65,6 +66,7 @@ impl<T: Copy> Batch<T> {
 #[derive(Debug, Default)]
 pub(in crate::limit) struct ManagedLimits {
     leases: LeaseCache,
+    grants: Grants,
     unsent: Batch<Caller>,
     /// The latest bucket that a dry run would have rejected, for the log.
     dry_run_sample: Option<Vec<u8>>,
@@ -92,6 +94,16 @@ impl Limiter {
             };
             return Some(self.conclude(name, cost.max(1), blocked, is_dry_run, now));
         }
+        if rule.has_grants() {
+            let taken = self.managed.grants.take((rule, quota), name, cost, now);
+            if let Some(operation) = taken.operation {
+                self.stats.limit_service_requests.add(1);
+                self.managed.unsent.push(name, Caller { waiter: Waiter::Nobody, operation });
+            }
+            if let Some(outcome) = taken.outcome {
+                return Some(self.conclude(name, cost, outcome, is_dry_run, now));
+            }
+        }
         let decision = self.managed.leases.decide((rule, quota), name, cost, now);
         if decision.prefetch > 0 {
             let operation = Operation::Take { cost: 0, lease: decision.prefetch };
@@ -102,10 +114,13 @@ impl Limiter {
 
     /// Queues an operation for the limit service. Its outcome is passed to [`Self::complete`].
     pub fn submit(&mut self, name: &[u8], mut operation: Operation, waiter: Waiter) {
-        if let (Operation::Take { cost: 1.., lease }, Some(rule)) =
+        if let (Operation::Take { cost: cost @ 1.., lease }, Some(rule)) =
             (&mut operation, self.policies.managed(name))
         {
-            *lease = self.managed.leases.begin_lease(rule, name);
+            *lease = match rule.has_grants() {
+                true => self.managed.grants.begin(rule, name, *cost),
+                false => self.managed.leases.begin_lease(rule, name),
+            };
         }
         self.enqueue(name, Caller { waiter, operation });
     }
@@ -126,15 +141,23 @@ impl Limiter {
         &mut self,
         name: &[u8],
         caller: Caller,
-        outcome: Outcome,
+        mut outcome: Outcome,
         now: Nanos,
     ) -> Outcome {
-        let Operation::Take { cost, lease } = caller.operation else {
+        let Operation::Take { cost, mut lease } = caller.operation else {
             self.managed.leases.forget(name);
             return outcome;
         };
         let rule = self.policies.managed(name);
         let is_dry_run = rule.is_some_and(|rule| rule.is_dry_run);
+        let period = rule.map_or(Nanos(0), |rule| rule.period);
+        if lease > 0
+            && let Some(held) = self.managed.grants.complete(name, period, &outcome, now)
+        {
+            let remaining = outcome.remaining.saturating_add(held);
+            (outcome, lease) =
+                (Outcome { remaining, leased: 0, is_exhausted: false, ..outcome }, 0);
+        }
         self.managed.leases.complete(rule, name, (cost, lease), outcome, now);
         let needs_token =
             cost == 0 && outcome.is_enforced && rule.is_some_and(|it| it.has_late_charge);
@@ -149,6 +172,39 @@ impl Limiter {
             }
             _ => self.conclude(name, cost, outcome, is_dry_run, now),
         }
+    }
+
+    /// When [`Self::tick`] has to be called next, even if the shard is idle.
+    #[inline]
+    pub fn next_tick(&self) -> Option<Nanos> {
+        self.managed.grants.next_sweep
+    }
+
+    /// Returns some quota tokens that the shard has taken in advance and no longer needs.
+    #[cold]
+    pub(in crate::limit) fn sweep_grants(&mut self, now: Nanos) {
+        self.return_grants(|grants, submit| grants.sweep(now, submit));
+    }
+
+    /// Returns all quota tokens that the shard has taken in advance, because it is about to stop.
+    pub fn drain(&mut self) {
+        self.return_grants(|grants, submit| grants.close(submit));
+    }
+
+    /// Queues the returns that `select` passes to its second argument.
+    fn return_grants(
+        &mut self,
+        select: impl FnOnce(&mut Grants, &mut dyn FnMut(&[u8], Operation)),
+    ) {
+        let ManagedLimits { grants, unsent, .. } = &mut self.managed;
+        select(grants, &mut |name, operation| {
+            // A limit whose algorithm has changed never counted these tokens.
+            let rule = self.policies.managed(name);
+            if rule.is_some_and(|rule| rule.algorithm == Algorithm::FixedWindow) {
+                self.stats.limit_service_requests.add(1);
+                unsent.push(name, Caller { waiter: Waiter::Nobody, operation });
+            }
+        });
     }
 
     /// Counts a decision. A dry run turns a rejection into an admission.

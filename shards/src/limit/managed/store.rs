@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::grants::REMAINDER_DIVISOR;
 use super::protocol::{Operation, Outcome, Reader, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
@@ -259,7 +260,8 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
         }
         Operation::Take { cost, lease } => {
             let spare = available(state).saturating_sub(cost);
-            let granted = lease.min(spare);
+            let is_grant = terms.rule.algorithm == Algorithm::FixedWindow;
+            let granted = lease.min(if is_grant { spare / REMAINDER_DIVISOR } else { spare });
             outcome.leased = granted - granted % terms.rule.cost.max(1);
             outcome.is_exhausted = spare < lease;
             outcome.ticket = state.charge(cost + outcome.leased, terms);

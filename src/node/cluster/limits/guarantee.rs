@@ -104,6 +104,10 @@ fn notes(rule: &LimitRule, round_trip: Nanos) -> Vec<String> {
     if !rule.overrides.is_empty() {
         notes.push(format!("{} key(s) have an override with other numbers.", rule.overrides.len()));
     }
+    if rule.has_grants() {
+        notes
+            .push("A busy shard holds up to 0.13 % of a key's quota, which counts as used.".into());
+    }
     if rule.is_dry_run {
         notes.push("This is a dry run: nothing is rejected.".into());
     }

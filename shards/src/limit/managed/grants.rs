@@ -1,0 +1,298 @@
+//! Lets a busy shard decide quotas itself, from grants: tokens that it has paid for in advance.
+//!
+//! A lease expires within a tenth of a second, so it only helps a hot bucket. A fixed window does
+//! not refill, so its tokens can be kept until the window ends, and returned if they are not needed.
+//! That also serves many buckets with few requests each.
+//!
+//! Granted tokens count as used, so a quota is never exceeded. A shard with little load holds no
+//! grants, which keeps its counts exact.
+
+use super::protocol::{Operation, Outcome};
+use crate::limit::{Algorithm, LimitRule, Quota, Scope, Verdict};
+use crate::time::Nanos;
+
+/// Quota decisions per second from which a shard asks for grants.
+pub(super) const BUSY_DECISIONS: u32 = 2_000;
+/// Quota decisions per second below which a shard returns its grants.
+const CALM_DECISIONS: u32 = BUSY_DECISIONS / 4;
+/// A grant is at most the quota divided by this.
+const QUOTA_DIVISOR: u32 = 1_024;
+/// A grant is at most the bucket's remaining tokens divided by this, so grants shrink to nothing as
+/// a quota runs out.
+pub(super) const REMAINDER_DIVISOR: u32 = 64;
+/// Requests that the smallest worthwhile grant pays for.
+const MIN_REQUESTS: u32 = 4;
+/// Requests that a bucket's first grant pays for.
+const FIRST_REQUESTS: u32 = 64;
+/// Requests that the largest grant pays for.
+const MAX_REQUESTS: u32 = 65_536;
+/// A grant that has not been used for this long is returned.
+const UNUSED_KEPT: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// How long before the end of its window a grant expires. It covers the time that the grant took
+/// to arrive.
+const WINDOW_MARGIN: Nanos = Nanos(5 * Nanos::SECOND.0);
+
+const SETS: usize = 1 << 16;
+/// Grants per set, which then fills one cache line.
+const WAYS: usize = 6;
+/// Sets that one sweep of a busy shard visits, and the pause after it: one pass in 16 seconds.
+const BUSY_SWEEP: (usize, Nanos) = (64, Nanos(16 * Nanos::MILLISECOND.0));
+/// The same for a shard that is returning all of its grants.
+const CALM_SWEEP: (usize, Nanos) = (1_024, Nanos::MILLISECOND);
+/// Grants after which a sweep stops, so that returns do not crowd out requests at the service.
+const RETURNS_PER_SWEEP: usize = 32;
+
+impl LimitRule {
+    /// Whether busy shards take this limit's tokens in advance.
+    pub fn has_grants(&self) -> bool {
+        self.algorithm == Algorithm::FixedWindow
+            && self.scope != Scope::Eventual
+            && self.is_durable()
+            && !self.reserves()
+            && !self.has_overdraft
+    }
+}
+
+/// The tokens that this shard holds of one bucket.
+#[derive(Debug, Default)]
+struct Grant {
+    name: Box<[u8]>,
+    tokens: u32,
+    /// Number of tokens left at which the next grant is prefetched.
+    low_water: u32,
+    /// The bucket's own tokens when the grant was made.
+    remaining: u32,
+    /// Tokens that were last asked for, and when.
+    asked: (u32, Nanos),
+    is_pending: bool,
+    /// The quota and period under which the tokens were granted.
+    terms: (Quota, Nanos),
+    ticket: u64,
+    window_ends: Nanos,
+    last_used: Nanos,
+}
+
+impl Grant {
+    fn is_window_ending(&self, now: Nanos) -> bool {
+        now.after(WINDOW_MARGIN) >= self.window_ends
+    }
+
+    /// Begins to ask for more tokens, and returns how many. The number doubles while a grant lasts
+    /// less than a second.
+    fn ask(&mut self, quota: Quota, cost: u32, now: Nanos) -> u32 {
+        if self.is_pending || (self.is_window_ending(now) && now < self.window_ends) {
+            return 0;
+        }
+        let (last, asked_at) = self.asked;
+        let wanted =
+            if now.since(asked_at) < Nanos::SECOND { last.saturating_mul(2) } else { last };
+        let wanted =
+            wanted.clamp(cost.saturating_mul(FIRST_REQUESTS), cost.saturating_mul(MAX_REQUESTS));
+        self.asked = (wanted.min(quota.burst / QUOTA_DIVISOR), now);
+        self.is_pending = true;
+        self.asked.0
+    }
+
+    /// Gives up the tokens, and returns the operation that puts them back into the bucket.
+    fn release(&mut self) -> Option<Operation> {
+        let cost = std::mem::take(&mut self.tokens);
+        (cost > 0).then_some(Operation::Release { cost, ticket: self.ticket })
+    }
+}
+
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Set {
+    tags: [u16; WAYS],
+    grants: [Option<Box<Grant>>; WAYS],
+}
+
+/// The number of quota decisions in the current second, and whether that makes the shard busy.
+#[derive(Debug, Default)]
+struct Load {
+    second_ends: Nanos,
+    decisions: u32,
+    is_busy: bool,
+    /// The time of the latest decision or sweep.
+    latest: Nanos,
+}
+
+impl Load {
+    fn add(&mut self, decisions: u32, now: Nanos) {
+        if now >= self.second_ends {
+            let is_adjacent = now < self.second_ends.after(Nanos::SECOND);
+            self.is_busy &= is_adjacent && self.decisions >= CALM_DECISIONS;
+            (self.second_ends, self.decisions) = (now.after(Nanos::SECOND), 0);
+        }
+        (self.decisions, self.latest) = (self.decisions.saturating_add(decisions), now);
+        self.is_busy |= self.decisions >= BUSY_DECISIONS;
+    }
+}
+
+/// The result of [`Grants::take`].
+#[derive(Debug, Default)]
+pub(super) struct Taken {
+    /// The admission; `None` if the shard does not hold enough tokens.
+    pub(super) outcome: Option<Outcome>,
+    /// An operation to submit in the background: a prefetch, or the return of outdated tokens.
+    pub(super) operation: Option<Operation>,
+}
+
+/// The grants of one shard, in a set-associative table. A bucket whose set is full gets no grant,
+/// which is slower but just as correct.
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    sets: Vec<Set>,
+    count: usize,
+    load: Load,
+    /// Whether the shard is stopping, and takes no more grants.
+    is_closed: bool,
+    next_set: usize,
+    /// When [`Self::sweep`] has to be called next.
+    pub(super) next_sweep: Option<Nanos>,
+}
+
+fn set_and_tag(name: &[u8]) -> (usize, u16) {
+    let hash = rapidhash::v3::rapidhash_v3(name);
+    (hash as usize % SETS, (hash >> 48) as u16)
+}
+
+/// Whether a quota is large enough for grants that pay for several requests of this cost.
+fn is_worthwhile(quota: Quota, cost: u32) -> bool {
+    cost > 0 && quota.burst / QUOTA_DIVISOR >= cost.saturating_mul(MIN_REQUESTS)
+}
+
+impl Grants {
+    fn find(&mut self, name: &[u8]) -> Option<&mut Grant> {
+        if self.count == 0 {
+            return None;
+        }
+        let (index, tag) = set_and_tag(name);
+        let Set { tags, grants } = &mut self.sets[index];
+        let candidates = grants.iter_mut().zip(tags).filter(|(_, other)| **other == tag);
+        candidates.filter_map(|(grant, _)| grant.as_deref_mut()).find(|it| *it.name == *name)
+    }
+
+    fn insert(&mut self, name: &[u8], now: Nanos) -> Option<&mut Grant> {
+        self.sets.resize_with(SETS, Set::default);
+        let (index, tag) = set_and_tag(name);
+        let set = &mut self.sets[index];
+        let way = set.grants.iter().position(Option::is_none)?;
+        set.tags[way] = tag;
+        self.count += 1;
+        self.next_sweep.get_or_insert(now);
+        let grant = Grant { name: name.into(), last_used: now, ..Grant::default() };
+        Some(set.grants[way].insert(Box::new(grant)))
+    }
+
+    /// Pays for a request from the bucket's grant. The rule must have grants.
+    pub(super) fn take(
+        &mut self,
+        (rule, quota): (&LimitRule, Quota),
+        name: &[u8],
+        cost: u32,
+        now: Nanos,
+    ) -> Taken {
+        self.load.add(1, now);
+        let may_ask = self.load.is_busy && !self.is_closed && is_worthwhile(quota, cost);
+        let Some(grant) = self.find(name).filter(|_| cost > 0) else { return Taken::default() };
+        grant.last_used = now;
+        if grant.terms != (quota, rule.period) || grant.is_window_ending(now) || grant.tokens < cost
+        {
+            // A remainder goes back, since together with the bucket's it may pay for the request.
+            return Taken { outcome: None, operation: grant.release() };
+        }
+        grant.tokens -= cost;
+        let is_low = may_ask && grant.tokens <= grant.low_water;
+        let lease = if is_low { grant.ask(quota, cost, now) } else { 0 };
+        let reset_after = grant.window_ends.since(now);
+        let outcome = Outcome {
+            verdict: Verdict::Admit,
+            remaining: grant.remaining.saturating_add(grant.tokens).min(quota.burst),
+            is_enforced: true,
+            more_after: reset_after,
+            reset_after,
+            ticket: grant.ticket,
+            ..Outcome::unlimited(quota)
+        };
+        let operation = (lease > 0).then_some(Operation::Take { cost: 0, lease });
+        Taken { outcome: Some(outcome), operation }
+    }
+
+    /// Tokens to ask for along with a request that is being submitted. The rule must have grants.
+    pub(super) fn begin(&mut self, rule: &LimitRule, name: &[u8], cost: u32) -> u32 {
+        let now = self.load.latest;
+        let quota = rule.quota_of(name).filter(|quota| is_worthwhile(*quota, cost));
+        let Some(quota) = quota.filter(|_| self.load.is_busy && !self.is_closed) else { return 0 };
+        if let Some(grant) = self.find(name) {
+            return grant.ask(quota, cost, now);
+        }
+        self.insert(name, now).map_or(0, |grant| grant.ask(quota, cost, now))
+    }
+
+    /// Stores the tokens that a `Take` with a lease has returned. Returns the number of tokens that
+    /// the shard now holds, or `None` if it has not asked for a grant of this bucket.
+    pub(super) fn complete(
+        &mut self,
+        name: &[u8],
+        period: Nanos,
+        outcome: &Outcome,
+        now: Nanos,
+    ) -> Option<u32> {
+        let grant = self.find(name).filter(|grant| grant.is_pending)?;
+        if grant.ticket != outcome.ticket {
+            grant.tokens = 0; // they belong to another window, or to a former home's count
+        }
+        grant.tokens = grant.tokens.saturating_add(outcome.leased);
+        (grant.is_pending, grant.low_water) = (false, outcome.leased / 4);
+        (grant.remaining, grant.ticket) = (outcome.remaining, outcome.ticket);
+        (grant.terms, grant.window_ends) =
+            ((outcome.quota, period), now.after(outcome.reset_after));
+        Some(grant.tokens)
+    }
+
+    /// Removes the next grants that are no longer needed, and passes their returns to `submit`.
+    pub(super) fn sweep(&mut self, now: Nanos, mut submit: impl FnMut(&[u8], Operation)) {
+        self.load.add(0, now);
+        if self.count == 0 {
+            self.next_sweep = None;
+            return;
+        }
+        let keeps = self.load.is_busy && !self.is_closed;
+        let (sets, pause) = if keeps { BUSY_SWEEP } else { CALM_SWEEP };
+        self.next_sweep = Some(now.after(pause));
+        let count_before = self.count;
+        for _ in 0..sets {
+            let is_needed = |grant: &Grant| keeps && now.since(grant.last_used) < UNUSED_KEPT;
+            self.sweep_set(is_needed, &mut submit);
+            if count_before - self.count >= RETURNS_PER_SWEEP {
+                break;
+            }
+        }
+    }
+
+    fn sweep_set(
+        &mut self,
+        is_needed: impl Fn(&Grant) -> bool,
+        submit: &mut impl FnMut(&[u8], Operation),
+    ) {
+        for slot in &mut self.sets[self.next_set].grants {
+            if let Some(mut grant) = slot.take_if(|grant| !grant.is_pending && !is_needed(grant)) {
+                self.count -= 1;
+                if let Some(release) = grant.release() {
+                    submit(&grant.name, release);
+                }
+            }
+        }
+        self.next_set = (self.next_set + 1) % SETS;
+    }
+
+    /// Passes the returns of all grants to `submit`, and takes no new ones.
+    pub(super) fn close(&mut self, mut submit: impl FnMut(&[u8], Operation)) {
+        if !std::mem::replace(&mut self.is_closed, true) {
+            for _ in 0..self.sets.len() {
+                self.sweep_set(|_| false, &mut submit);
+            }
+        }
+    }
+}
