@@ -48,6 +48,8 @@ pub(crate) struct Visitor {
     pub(crate) role: Option<Role>,
     /// Whether the request has a bearer token, valid or not.
     has_token: bool,
+    /// Whether the client has connected from a loopback address.
+    pub(crate) is_on_loopback: bool,
 }
 
 impl Visitor {
@@ -155,7 +157,8 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
         name += &format!(" ({user})");
     }
     let writer = Writer { name, from: remote.address.ip().to_string() };
-    Visitor { writer, role, has_token: presented.is_some() }
+    let is_on_loopback = remote.address.ip().to_canonical().is_loopback();
+    Visitor { writer, role, has_token: presented.is_some(), is_on_loopback }
 }
 
 #[cfg(test)]

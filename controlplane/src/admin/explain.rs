@@ -128,7 +128,10 @@ impl RequestToExplain {
 pub fn router(proxy: Arc<dyn ExplainsRequests>) -> Router {
     let explain = move |Extension(visitor): Extension<Visitor>, headers: HeaderMap, body: Bytes| {
         response(move || {
-            require(&visitor, Role::Read)?; // the response tells whether credentials are valid
+            // The response tells whether credentials are valid. A node without a data directory has no token.
+            if !visitor.is_on_loopback {
+                require(&visitor, Role::Read)?;
+            }
             let request: RequestToExplain = parse(&headers, &body)?;
             let explained = request.head().and_then(|head| proxy.explain_request(&head));
             Ok(json_text(

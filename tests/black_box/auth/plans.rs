@@ -31,7 +31,8 @@ fn limits_apply_by_claim_consumer_and_network() {
     let documents = route(&backend)
         + &policy("AuthPolicy", &issuer.method())
         + &policy("RateLimitPolicy", limits);
-    let node = start(&dir, Options::default().arg("--trusted-proxy").arg("127.0.0.1"), &documents);
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    let node = start(&dir, options.arg("--trusted-proxy").arg("127.0.0.1"), &documents);
     for name in ["ann", "ben", "new"] {
         assert_eq!(statuses(&node, "GET /", &issuer.bearer(name)), [200, 200, 429], "{name}");
     }
@@ -70,7 +71,7 @@ fn model() -> Mock {
             "json" => response(200, "Content-Type: application/json\r\n", &usage),
             _ => {
                 let events = format!(
-                    "data: {{\"usage\":{{\"total_tokens\":1}}}}\n\ndata: {usage}\n\ndata: [DONE]\n\n"
+                    "data: {{\"usage\":{{\"total_tokens\":0}}}}\n\ndata: {usage}\n\ndata: [DONE]\n\n"
                 );
                 response(200, "Content-Type: text/event-stream\r\n", &events)
             }
