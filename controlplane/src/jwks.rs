@@ -86,14 +86,15 @@ fn start(issuer: &Issuer, trusted: &Trusted) -> Arc<KeyStore> {
 
 async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, trusted: Trusted) {
     let mut retry_delay: Option<Duration> = None;
+    let mut was_empty = false;
     while store.strong_count() > 0 {
         let fetched = timeout(FETCH_TIMEOUT, fetch(&issuer, &trusted)).await;
         let (keys, delay) = match fetched.unwrap_or(Err(FetchError::Timeout)) {
             Ok((keys, max_age)) => {
-                if keys.is_empty() {
+                if !std::mem::replace(&mut was_empty, keys.is_empty()) && was_empty {
                     tracing::warn!(
                         issuer = issuer.name,
-                        "the issuer has no key for RS, PS, ES or EdDSA"
+                        "the issuer has no signing key of the types RSA with 2,048 bits or more, P-256, P-384, P-521 or Ed25519"
                     );
                 } else if retry_delay.is_some() {
                     tracing::info!(issuer = issuer.name, "fetched the keys of the issuer");

@@ -68,14 +68,17 @@ impl ApiKeys {
     /// Adds an entry of a Secret, whose `value` is a key or `sha256:HEX`.
     pub(crate) fn insert(&mut self, consumer: &str, value: &[u8]) -> Result<(), EntryError> {
         // A value that comes from a file often ends with a line break, which no header has.
-        let digest =
-            match (value.trim_ascii(), value.trim_ascii().strip_prefix(DIGEST_PREFIX.as_bytes())) {
-                (_, Some(hex)) => {
-                    KeyDigest::from_hex(hex).ok_or_else(|| EntryError::Digest(consumer.into()))?
-                }
-                ([], None) => return Err(EntryError::EmptyKey(consumer.into())),
-                (key, None) => KeyDigest::of(key),
-            };
+        let value = crate::without_bom(value).trim_ascii();
+        let prefixed = value.split_at_checked(DIGEST_PREFIX.len());
+        let hex =
+            prefixed.filter(|(prefix, _)| prefix.eq_ignore_ascii_case(DIGEST_PREFIX.as_bytes()));
+        let digest = match (value, hex) {
+            (_, Some((_, hex))) => {
+                KeyDigest::from_hex(hex).ok_or_else(|| EntryError::Digest(consumer.into()))?
+            }
+            ([], None) => return Err(EntryError::EmptyKey(consumer.into())),
+            (key, None) => KeyDigest::of(key),
+        };
         let start = self.names.len() as u32;
         match self.consumers.entry(digest) {
             Entry::Vacant(entry) => {

@@ -93,7 +93,8 @@ impl Users {
     /// Reads an htpasswd file. Unusable lines are left out and reported.
     pub(crate) fn parse(file: &[u8]) -> (Self, Vec<EntryError>) {
         let (mut users, mut errors) = (Self::default(), Vec::new());
-        for (line, number) in String::from_utf8_lossy(file).lines().map(str::trim).zip(1..) {
+        let file = String::from_utf8_lossy(crate::without_bom(file));
+        for (line, number) in file.lines().map(str::trim).zip(1..) {
             let mut fields = line.split(':');
             let (name, hash) = (fields.next().unwrap_or_default(), fields.next());
             if line.is_empty() || line.starts_with('#') {

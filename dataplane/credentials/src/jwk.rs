@@ -12,7 +12,11 @@ const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
 
 /// The public keys of one issuer.
 #[derive(Debug, Default)]
-pub struct KeySet(Vec<Jwk>);
+pub struct KeySet {
+    keys: Vec<Jwk>,
+    /// The text of the set; `None` in the empty set that stands for one that has never been fetched.
+    pub(crate) json: Option<String>,
+}
 
 /// Why a text is no key set.
 #[derive(Debug, thiserror::Error)]
@@ -100,25 +104,27 @@ impl KeySet {
     /// # Errors
     /// The text is no key set.
     pub fn parse(json: &[u8]) -> Result<Self, KeySetError> {
-        let set: Value = serde_json::from_slice(json).map_err(|_| KeySetError)?;
+        let set: Value =
+            serde_json::from_slice(crate::without_bom(json)).map_err(|_| KeySetError)?;
         let keys = set["keys"].as_array().ok_or(KeySetError)?;
-        Ok(Self(keys.iter().filter_map(Jwk::parse).take(MAX_KEYS).collect()))
+        let keys = keys.iter().filter_map(Jwk::parse).take(MAX_KEYS).collect();
+        Ok(Self { keys, json: Some(set.to_string()) })
     }
 
     /// Whether the set has no usable key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.keys.is_empty()
     }
 
     /// Whether the set has all keys of `other`.
     pub(crate) fn includes(&self, other: &Self) -> bool {
-        other.0.iter().all(|key| self.0.contains(key))
+        other.keys.iter().all(|key| self.keys.contains(key))
     }
 
     /// Whether the set has a key with this ID.
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.0.iter().any(|key| key.id.as_deref() == Some(id))
+        self.keys.iter().any(|key| key.id.as_deref() == Some(id))
     }
 
     /// The keys that may have signed a token with this `kid` and `alg`.
@@ -127,7 +133,7 @@ impl KeySet {
         id: Option<&str>,
         algorithm: Algorithm,
     ) -> impl Iterator<Item = &Jwk> {
-        self.0.iter().filter(move |key| {
+        self.keys.iter().filter(move |key| {
             key.id.as_deref().zip(id).is_none_or(|(own, id)| own == id) && key.allows(algorithm)
         })
     }
@@ -136,7 +142,7 @@ impl KeySet {
 impl Jwk {
     fn parse(key: &Value) -> Option<Self> {
         let operations = key["key_ops"].as_array();
-        if key.get("use").is_some_and(|it| it != "sig")
+        if key["use"].as_str().is_some_and(|it| it != "sig")
             || operations.is_some_and(|all| !all.iter().any(|it| it == "verify"))
         {
             return None;

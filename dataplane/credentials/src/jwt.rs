@@ -46,6 +46,9 @@ pub enum TokenError {
     /// The issuer's key set lacks the token's key, and is being fetched again.
     #[error("the keys of the issuer are not available yet")]
     KeysPending,
+    /// No fetch of the issuer's key set has succeeded.
+    #[error("the keys of the issuer could not be fetched")]
+    NoKeys,
     /// The signature is wrong.
     #[error("the signature of the token is invalid")]
     Signature,
@@ -173,8 +176,12 @@ impl TokenVerifier {
             return Ok(epoch);
         }
         let is_known = key_id.is_some_and(|id| keys.has(id));
+        let may_be_outdated = !is_known || !self.keys.is_recent();
         Err(match (is_known, has_candidate) {
-            (false, _) if may_refetch && self.keys.refetch(&keys) => TokenError::KeysPending,
+            _ if may_be_outdated && may_refetch && self.keys.refetch(&keys) => {
+                TokenError::KeysPending
+            }
+            _ if keys.json.is_none() => TokenError::NoKeys,
             (_, true) => TokenError::Signature,
             (true, false) => TokenError::Algorithm,
             (false, false) => TokenError::UnknownKey,

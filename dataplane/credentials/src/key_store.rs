@@ -11,6 +11,8 @@ use crate::KeySet;
 /// Tokens with unknown keys cause one fetch in this time, after a burst of [`REFETCH_BURST`].
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 const REFETCH_BURST: u32 = 2;
+/// A wrong signature causes a fetch only if the keys are older than this. Some issuers reuse a key's ID.
+const RECENT: Duration = Duration::from_secs(15);
 
 /// The source of epochs, so that no two stores have the same one.
 static NEXT_EPOCH: AtomicU64 = AtomicU64::new(0);
@@ -27,13 +29,20 @@ struct State {
     keys: Arc<KeySet>,
     /// When a whole burst of refetches is allowed again.
     refetches_restored: Instant,
+    /// When the last fetch has ended.
+    fetched_at: Instant,
 }
 
 impl KeyStore {
     /// A store without keys whose first fetch has begun. `wake_fetcher` asks for another fetch.
     pub fn new(wake_fetcher: impl Fn() + Send + Sync + 'static) -> Self {
+        let now = Instant::now();
         Self {
-            state: Mutex::new(State { keys: Arc::default(), refetches_restored: Instant::now() }),
+            state: Mutex::new(State {
+                keys: Arc::default(),
+                refetches_restored: now,
+                fetched_at: now,
+            }),
             epoch: NEXT_EPOCH.fetch_add(1, Ordering::Relaxed).into(),
             is_fetching: true.into(),
             wake_fetcher: Box::new(wake_fetcher),
@@ -61,7 +70,27 @@ impl KeyStore {
             }
             state.keys = Arc::new(keys);
         }
+        state.fetched_at = Instant::now();
         self.is_fetching.store(false, Ordering::Release);
+    }
+
+    /// The current key set as JSON, if there is one.
+    #[must_use]
+    pub fn export(&self) -> Option<String> {
+        self.state().keys.json.clone()
+    }
+
+    /// Uses the key set that another process has exported, unless a fetch has succeeded already.
+    pub fn inherit(&self, json: &str) {
+        let mut state = self.state();
+        if let (None, Ok(keys)) = (&state.keys.json, KeySet::parse(json.as_bytes())) {
+            state.keys = Arc::new(keys);
+        }
+    }
+
+    /// Whether the last fetch has ended only a few seconds ago.
+    pub(crate) fn is_recent(&self) -> bool {
+        self.state().fetched_at.elapsed() < RECENT
     }
 
     /// The keys with their epoch.

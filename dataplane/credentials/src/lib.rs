@@ -38,6 +38,11 @@ pub struct AuthInputs {
     pub key_stores: HashMap<Issuer, Arc<KeyStore>>,
 }
 
+/// A text without the byte order mark that some editors write.
+fn without_bom(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
+}
+
 /// The rest of an `Authorization` value with this scheme (RFC 9110 section 11.4).
 #[must_use]
 pub fn strip_scheme<'a>(value: &'a [u8], scheme: &str) -> Option<&'a [u8]> {

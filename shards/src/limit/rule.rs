@@ -135,6 +135,16 @@ impl LimitRule {
         self.overrides.get(bucket).copied().unwrap_or(Some(self.quota))
     }
 
+    /// Whether a bucket has the rate 0, which rejects even requests that cost nothing.
+    pub fn blocks(&self, bucket: &[u8]) -> bool {
+        self.quota_of(bucket).is_some_and(|quota| quota.rate == 0)
+    }
+
+    /// Whether [`Self::blocks`] can be true for some bucket.
+    pub fn may_block(&self) -> bool {
+        self.quota.rate == 0 || !self.overrides.is_empty()
+    }
+
     /// Time left in the fixed window that contains the wall clock time `unix_us`.
     pub(super) fn window_left(&self, unix_us: u64) -> Nanos {
         // The previous window was timed by the monotonic clock and may have ended marginally early.

@@ -76,6 +76,8 @@ pub(super) enum Message {
     Keys,
     /// Carries a memory file with the quota usage recorded during the upgrade.
     Quotas,
+    /// Carries a memory file with the public keys of token issuers.
+    IssuerKeys,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The new process has accepted flags and configuration.

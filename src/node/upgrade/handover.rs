@@ -115,8 +115,12 @@ impl RunningNode {
         }
         self.check_preconditions()?;
         let quotas = Arc::new(memory_file("quotas")?);
-        let mut files =
-            MemoryFiles { keys: self.create_key_files()?, quotas: Some(quotas.clone()) };
+        let issuer_keys = Some(super::issuer_keys::export(self.served.subscribe().get())?);
+        let mut files = MemoryFiles {
+            keys: self.create_key_files()?,
+            quotas: Some(quotas.clone()),
+            issuer_keys,
+        };
 
         // From here on, this process cannot take its keys back.
         self.jobs.close_for_upgrade();

@@ -42,6 +42,7 @@ pub(crate) struct Inheritance {
     /// Memory files with the inherited keys, on a node without a journal.
     keys: Vec<File>,
     quotas: Option<Arc<File>>,
+    issuer_keys: Option<File>,
 }
 
 impl Inheritance {
@@ -56,6 +57,7 @@ impl Inheritance {
                 }
                 (Message::Keys, Some(fd)) => inherited.keys.push(fd.into()),
                 (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
+                (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -154,6 +156,11 @@ impl Inheritance {
         }
         if let Some(failing) = &offer.failing_endpoints {
             served.subscribe().get().presume_healthy(failing);
+        }
+        if let Some(file) = &self.issuer_keys
+            && let Err(error) = super::issuer_keys::import(file, served.subscribe().get())
+        {
+            tracing::warn!(%error, "cannot read the issuers' keys of the previous process");
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
         set_phase(shards, UpgradePhase::Serve);

@@ -12,6 +12,7 @@
 mod channel;
 mod handover;
 mod inheritance;
+mod issuer_keys;
 mod preconditions;
 mod program;
 pub(crate) mod requests;

@@ -50,6 +50,7 @@ pub(super) struct MemoryFiles {
     /// The keys of each shard, on a node without a journal.
     pub(super) keys: Vec<Arc<File>>,
     pub(super) quotas: Option<Arc<File>>,
+    pub(super) issuer_keys: Option<File>,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -96,6 +97,9 @@ impl Launch<'_> {
         }
         if let Some(file) = &self.files.quotas {
             channel.send(&Message::Quotas, Some(file.as_fd()))?;
+        }
+        if let Some(file) = &self.files.issuer_keys {
+            channel.send(&Message::IssuerKeys, Some(file.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

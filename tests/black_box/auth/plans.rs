@@ -23,7 +23,7 @@ fn limits_apply_by_claim_consumer_and_network() {
         "new": {"sub": "new"},
     }));
     let (dir, backend) = (Folder::new(), Mock::echo());
-    let limits = "limits: [{name: banned, rate: 0, when: {consumer: [eve, mallory]}}, \
+    let limits = "limits: [{name: banned, rate: 0, cost: {byMethod: {GET: 0}}, when: {consumer: [eve, mallory]}}, \
         {name: network, rate: 0, when: {client.address: [192.0.2.0/24, '2001:db8::/32']}}, \
         {name: free, rate: 2, period: 1000h, key: [client.consumer], when: {claim:plan: [free, '']}}, \
         {name: paid, rate: 7, period: month, algorithm: fixedWindow, key: [claim:org], when: {claim:plan: paid}, \
@@ -122,3 +122,21 @@ fn responses_report_their_cost(driver: &str) {
 }
 
 on_each_driver!(responses_report_their_cost);
+
+#[test]
+fn a_limit_for_all_consumers_shows_no_api_key() {
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let limits = "limits: [{name: keyed, rate: 1, period: 1000h, key: [header:X-Key, method], when: {consumer: '*'}}]";
+    let documents = route(&backend)
+        + &policy("AuthPolicy", "optional: true, apiKey: {secretRef: {name: keys}, header: X-Key}")
+        + &secret("keys", &[("ann", "top-secret")].into_iter().collect())
+        + &policy("RateLimitPolicy", limits);
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    let node = start(&dir, options, &documents);
+    assert_eq!(statuses(&node, "GET /", "X: y"), [200, 200]);
+    assert_eq!(statuses(&node, "GET /", "X-Key: top-secret"), [200, 429]);
+    eventually("limit top masks the key", LIMIT, || {
+        statuses(&node, "GET /", "X-Key: top-secret") == [429]
+            && must(node.admin, &["limit", "top"]).contains("keyed:***:GET")
+    });
+}

@@ -4,9 +4,11 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use serde_json::{Value, json};
+use support::commands::must;
 use support::http_client::HttpClient;
 use support::http_node::{Folder, reload};
 use support::http_server::Upstream;
+use support::upgrade::Installation;
 use support::{Options, eventually, http, root, tools};
 
 use super::{
@@ -106,6 +108,31 @@ fn keys_rotate_and_outlast_an_outage() {
     issuer.serve(&issuer.made["nextKeys"]);
     eventually("the next key works", LIMIT, || consumer(&node, &[&next]) == "alice");
     assert_eq!(consumer(&node, &[&old]), "401", "the cached token has lost its key");
+}
+
+#[test]
+fn keys_outlast_an_upgrade_but_not_a_restart() {
+    let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
+    let (installation, documents) =
+        (Installation::new(), route(&backend) + &policy("AuthPolicy", &issuer.method()));
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    let node = start(&dir, installation.options(options), &documents);
+    let token = bearer(&issuer.made["valid"]["ES256"]);
+    eventually("the key works", LIMIT, || consumer(&node, &[&token]) == "alice");
+    issuer.serve(&Value::Null);
+    for _ in 0..2 {
+        must(node.admin, &["upgrade"]);
+        assert_eq!(consumer(&node, &[&token]), "alice");
+    }
+    let response = send(node.http[0], "GET /", &[&token, "X_Consumer: forged"]);
+    assert!(response.status == 200 && !backend.heads().concat().contains("forged"));
+
+    let restarted = start(&dir, Options::default(), &documents);
+    let response = send(restarted.http[0], "GET /", &[&token]);
+    assert_eq!(
+        (response.status, response.field("www-authenticate")),
+        (401, Some("Bearer realm=\"corelane\""))
+    );
 }
 
 #[test]

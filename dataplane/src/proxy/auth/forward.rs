@@ -63,6 +63,13 @@ impl ForwardResponse {
         *self = Self { status: 302, headers, ..Self::default() };
     }
 
+    /// Whether the response is a 401 without the header that RFC 9110 section 15.5.2 requires.
+    pub(super) fn lacks_challenge(&self) -> bool {
+        self.status == 401
+            && self.sign_in_url.is_none()
+            && !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"www-authenticate"))
+    }
+
     /// Whether the response says that the request has no credentials.
     pub(super) fn asks_for_login(&self) -> bool {
         matches!(self.status, 300..=399 | 401)
@@ -83,9 +90,15 @@ fn is_withheld(name: &[u8]) -> bool {
 }
 
 impl RuleAuth {
-    /// Drops the client's copies of the headers that only an authentication service may set.
+    /// Drops the client's copies of the headers that only an authentication service may set, and its
+    /// other spellings of those that templates replace.
     #[inline]
     pub(in crate::proxy) fn omit_forged_headers(&self, fields: &mut Fields, bytes: &[u8]) {
+        for own in self.template_headers.iter().map(String::as_bytes) {
+            fields.omit_where(bytes, |name| {
+                is_same_name(name, own) && !name.eq_ignore_ascii_case(own)
+            });
+        }
         for forward in self.policies.iter().filter_map(|policy| policy.config.forward.as_ref()) {
             let names = forward.response_headers.iter().chain(&forward.consumer_header);
             fields.omit_where(bytes, |name| {
@@ -267,7 +280,7 @@ impl HttpProxy {
                 _ if response.asks_for_login() => ProxyError::BadCredentials,
                 429 => ProxyError::Limited,
                 500.. => ProxyError::AuthUnavailable,
-                _ => ProxyError::Denied,
+                _ => ProxyError::AuthDenied,
             });
         }
         response.redirect_to_sign_in();

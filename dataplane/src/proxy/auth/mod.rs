@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod forward;
+mod inventory;
 mod log_fields;
 mod methods;
 mod phase;
@@ -107,8 +108,10 @@ pub(super) enum Rejection {
 }
 
 impl Rejection {
-    fn error(self) -> ProxyError {
+    /// The proxy's response to a request that is rejected for this reason.
+    pub(super) fn error(self) -> ProxyError {
         match self {
+            Self::Token(TokenError::NoKeys) => ProxyError::NoIssuerKeys,
             Self::Busy => ProxyError::AuthBusy,
             Self::ForwardFailed => ProxyError::AuthUnavailable,
             _ => ProxyError::BadCredentials,

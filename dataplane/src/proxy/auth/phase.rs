@@ -77,7 +77,12 @@ impl HttpProxy {
         match stop {
             Stop::Wait(wait) => Ok(Some(Next::Wait(wait))),
             Stop::Ask => self.ask_forward_service(routed).map(|()| Some(Next::Wait(Wait::Filter))),
-            Stop::Reject(Some(Rejection::Forward)) => self.relay_forward_response(routed).map(Some),
+            Stop::Reject(Some(Rejection::Forward)) => {
+                if auth.response.lacks_challenge() {
+                    policy.write_challenges(None, headers);
+                }
+                self.relay_forward_response(routed).map(Some)
+            }
             Stop::Reject(rejection) => {
                 let error = rejection.map_or(ProxyError::NoCredentials, Rejection::error);
                 if error.status() == 401 {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use credentials::{AuthInputs, Credentials, TokenVerifier};
+use credentials::{AuthInputs, Credentials, TokenError, TokenVerifier};
 use routing::config::auth::Auth;
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::Key;
@@ -24,6 +24,8 @@ pub(in crate::proxy) struct RuleAuth {
     pub(in crate::proxy) logged_claims: Vec<String>,
     /// Whether a CORS filter answers all preflight requests, so that none reaches a backend.
     pub(in crate::proxy) answers_preflights: bool,
+    /// The request headers that templates set, which may tell the backend who the caller is.
+    pub(super) template_headers: Vec<String>,
 }
 
 /// One AuthPolicy. A method whose Secret, keys or service is missing accepts nothing.
@@ -52,9 +54,14 @@ impl RuleAuth {
         let mut logged_claims: Vec<_> = claims.collect();
         logged_claims.sort();
         logged_claims.dedup();
+        let template_headers = filters.all().flat_map(|filter| match filter {
+            Filter::HeaderTemplate(headers) => &headers.request[..],
+            _ => &[],
+        });
         Self {
             policies: filters.auth.iter().map(|auth| AuthPlan::new(auth, config, inputs)).collect(),
             logged_claims,
+            template_headers: template_headers.map(|(name, _)| name.clone()).collect(),
             answers_preflights: filters.list.iter().any(|it| matches!(it, Filter::Cors(_))),
         }
     }
@@ -101,7 +108,7 @@ impl AuthPlan {
         // RFC 6750 section 3.
         if jwt.is_some() || api_key.is_none() && basic.is_none() {
             write(match rejection {
-                Some(Rejection::Token(error)) => {
+                Some(Rejection::Token(error)) if error != TokenError::NoKeys => {
                     format!(
                         "Bearer {REALM}, error=\"invalid_token\", error_description=\"{error}\""
                     )

@@ -64,6 +64,8 @@ struct Walk<'a> {
     fields: Fields,
     query: route::Request<'a>,
     identity: Identity,
+    /// Whether a forward authentication service would name the consumer.
+    is_consumer_unknown: bool,
     explanation: Explanation,
 }
 
@@ -84,8 +86,17 @@ impl ActiveConfig {
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };
-        let (identity, explanation) = Default::default();
-        let mut walk = Walk { served: self, request, head, fields, query, identity, explanation };
+        let (identity, is_consumer_unknown, explanation) = Default::default();
+        let mut walk = Walk {
+            served: self,
+            request,
+            head,
+            fields,
+            query,
+            identity,
+            is_consumer_unknown,
+            explanation,
+        };
         if let Err(error) = walk.run() {
             walk.respond(error.status(), &format!("({}): {}", error.label(), error.detail()));
         }

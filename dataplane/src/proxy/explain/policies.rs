@@ -9,8 +9,11 @@ use routing::route::{self, aliases::Alias};
 use super::Walk;
 use crate::http::write::Address;
 use crate::proxy::ProxyError;
-use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome};
+use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
 use crate::proxy::policy::limits::{KeySource, write_bucket_name};
+
+const DEPENDS_ON_CONSUMER: &str =
+    "depends on the consumer that the service names; the rest assumes that it passes";
 
 impl Walk<'_> {
     /// Returns whether the request is a CORS preflight that needs no credentials.
@@ -46,11 +49,8 @@ impl Walk<'_> {
     }
 
     fn try_methods(&mut self, policy: &AuthPlan) -> Result<String, (String, ProxyError)> {
-        let rejected = |reason: &dyn std::fmt::Display| {
-            (format!("rejected, since {reason}"), ProxyError::BadCredentials)
-        };
-        let presented =
-            policy.presented(self.request.head, &self.fields).map_err(|it| rejected(&it))?;
+        let rejected = |reason: Rejection| (format!("rejected, since {reason}"), reason.error());
+        let presented = policy.presented(self.request.head, &self.fields).map_err(rejected)?;
         let (unix_us, mut rejection) = (self.request.unix_us, None);
         for method in Method::ALL {
             let outcome =
@@ -61,6 +61,8 @@ impl Walk<'_> {
                     }
                     Attempt::Ask => {
                         let forward = policy.config.forward.clone().unwrap_or_default();
+                        self.identity.authenticate(b"");
+                        self.is_consumer_unknown = forward.consumer_header.is_some();
                         let path = forward.target.split('?').next().unwrap_or_default();
                         let url = format!("{}{path}", forward.origin);
                         return Ok(format!(
@@ -78,7 +80,7 @@ impl Walk<'_> {
             }
         }
         match rejection {
-            Some(reason) => Err(rejected(&reason)),
+            Some(reason) => Err(rejected(reason)),
             None if policy.config.is_optional => Ok("no credentials, which are optional".into()),
             None => Err((
                 "rejected, since the request has no credentials".into(),
@@ -133,6 +135,10 @@ impl Walk<'_> {
 
     /// Whether the request passes a policy with this reading of its path, and why.
     fn decide_access(&self, access: &Access, path: &[u8]) -> (bool, String) {
+        let mut consumers = access.rules.iter().flat_map(|rule| &rule.consumers);
+        if self.is_consumer_unknown && consumers.any(|name| name != "*") {
+            return (true, format!("AccessPolicy {}: {DEPENDS_ON_CONSUMER}", access.policy));
+        }
         let (ip, identity) = (self.request.client, &self.identity);
         let route::Request { method, path: original_path, .. } = self.query;
         let caller = Caller { ip, identities: &[], identity, method, path, original_path };
@@ -180,8 +186,19 @@ impl Walk<'_> {
             peer: None,
             identity: &self.identity,
         };
+        let uses_consumer = limit.keys().any(|part| matches!(part, KeyPart::Consumer))
+            || plan.is_some_and(|plan| plan.names_consumers());
+        if self.is_consumer_unknown && uses_consumer {
+            return (true, DEPENDS_ON_CONSUMER.into());
+        }
         if let Some(condition) = plan.and_then(|plan| plan.unmet_condition(&source, &self.fields)) {
             return (true, format!("does not apply, since {}", unmet(condition)));
+        }
+        let mut name = Vec::new();
+        write_bucket_name(&mut name, limit, &source, &self.fields);
+        if served.policies.managed(&name).is_some_and(|rule| rule.blocks(&name) && !rule.is_dry_run)
+        {
+            return (false, "blocks the request with the rate 0".into());
         }
         let cost = plan.and_then(|plan| plan.method_cost(source.method)).unwrap_or(limit.cost());
         let late = match plan.and_then(|plan| plan.late_charge.as_deref()) {
@@ -190,8 +207,7 @@ impl Walk<'_> {
             Some(LateCharge::Header(name)) => format!(" and the response's {name}"),
             Some(LateCharge::JsonField(path)) => format!(" and the response's {}", path.join(".")),
         };
-        let mut name = Vec::new();
-        write_bucket_name(&mut name, limit, &source, &self.fields);
+
         // A header or a parameter may be an API key.
         let is_secret =
             limit.keys().any(|part| matches!(part, KeyPart::Header(_) | KeyPart::Query(_)));

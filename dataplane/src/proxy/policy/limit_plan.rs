@@ -51,6 +51,13 @@ impl LimitPlan {
         own.map(|(_, cost)| *cost)
     }
 
+    /// Whether a condition depends on the consumer's name.
+    pub(in crate::proxy) fn names_consumers(&self) -> bool {
+        self.conditions
+            .iter()
+            .any(|it| matches!(it, Condition::OneOf(Key::Consumer, names) if names != &["*"]))
+    }
+
     /// Whether a condition depends on the normalized path.
     pub(in crate::proxy) fn uses_path(&self) -> bool {
         self.conditions.iter().any(|condition| matches!(condition, Condition::OneOf(Key::Path, _)))
@@ -67,6 +74,7 @@ fn has_value(key: &Key, expected: &[u8], request: &KeySource<'_>, fields: &Field
         is_match(values.next().unwrap_or_default()) || values.any(is_match)
     }
     match key {
+        Key::Consumer if expected == b"*" => request.identity.is_authenticated(),
         Key::Consumer => request.identity.consumer() == expected,
         Key::Claim(name) => request.identity.has_claim(name.as_bytes(), expected),
         Key::Header(name) => {

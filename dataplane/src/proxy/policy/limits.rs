@@ -24,7 +24,9 @@ use shards::command::Shard;
 use shards::fault;
 use shards::ids::ShardId;
 use shards::limit::managed::{Operation, Outcome};
-use shards::limit::{BucketName, Decision, Limiter, MAX_BUCKET_NAME_BYTES, Tokens, Verdict};
+use shards::limit::{
+    BucketName, Decision, LimitRule, Limiter, MAX_BUCKET_NAME_BYTES, Tokens, Verdict,
+};
 use shards::partition::Partition;
 use shards::store::{Hasher, KeyHash};
 use shards::time::Nanos;
@@ -136,7 +138,11 @@ impl HttpProxy {
                     plan.late_charge.as_ref(),
                 );
             }
-            if cost == Tokens(0) && late_charge.is_none() {
+            let (managed, is_free) = (
+                served.policies.managed_at(id.0 as usize),
+                cost == Tokens(0) && late_charge.is_none(),
+            );
+            if is_free && !managed.is_some_and(LimitRule::may_block) {
                 continue;
             }
             let known =
@@ -147,11 +153,13 @@ impl HttpProxy {
                 note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
                 continue;
             }
-            let (name, managed) =
-                (&mut self.scratch.text, served.policies.managed_at(id.0 as usize));
-
+            let name = &mut self.scratch.text;
             let source = KeySource::new(exchange, routed, rule.route_bytes());
             write_bucket_name(name, limit, &source, &self.scratch.fields);
+            if is_free && !managed.is_some_and(|rule| rule.blocks(name)) {
+                name.clear();
+                continue;
+            }
             if let Some(source) = late_charge {
                 let charges = &mut exchange.routing.late_charges;
                 charges

@@ -136,8 +136,9 @@ impl Limits for NodeLimits {
                 .into_iter()
                 .for_each(|(name, rejected)| *totals.entry(name).or_default() += rejected);
         }
+        let mut config = self.config.subscribe();
         let item = |(name, rejected): (Vec<u8>, u64)| RejectedBucket {
-            bucket: printable(&name),
+            bucket: printable(&config.get().mask_credentials(&name)),
             rejected,
         };
         let mut items: Vec<_> = totals.into_iter().map(item).collect();
