@@ -9,8 +9,8 @@ use crate::resources::{Diagnostic, Known};
 #[derive(Clone, Debug)]
 pub(crate) struct Ineffective {
     /// The kinds and names of the ineffective document and of the document that it fails to affect.
-    documents: [(&'static str, Id); 2],
-    text: String,
+    pub(super) documents: [(&'static str, Id); 2],
+    pub(super) text: String,
 }
 
 impl Ineffective {
@@ -25,6 +25,7 @@ impl Ineffective {
 pub(super) fn ineffective(model: &Model) -> Vec<Ineffective> {
     let mut found = on_tcp_ports(model);
     found.extend(denied_workloads(model));
+    found.extend(super::auth_warnings::unprotected(model));
     found
 }
 
@@ -119,6 +120,20 @@ mod tests {
         plan_apply(&Compiler::default(), &ConfigState::default(), &sources)
             .map(|plan| plan.warnings.iter().map(ToString::to_string).collect())
             .map_err(|error| format!("{error:?}"))
+    }
+
+    #[test]
+    fn an_auth_policy_on_listed_endpoints_gets_a_warning() {
+        let auth = policy(
+            "AuthPolicy",
+            "targetRefs: [{kind: Service, name: api}], forward: {url: 'http://auth/'}",
+        );
+        let slice = "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\naddressType: IPv4\n\
+             metadata: {name: api, labels: {kubernetes.io/service-name: api}}\n\
+             ports: [{port: 80}]\nendpoints: [{addresses: [192.0.2.1]}]\n";
+        let warns =
+            |documents: &[&str]| apply("port: 80", documents).unwrap().contains("does not protect");
+        assert!(warns(&[&auth, slice]) && !warns(&[&auth]));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 mod access;
 mod auth;
+mod auth_warnings;
 mod backend_tls;
 mod backends;
 mod certificates;

@@ -32,6 +32,9 @@ pub enum EntryError {
     /// This consumer's value begins with `sha256:` and is no digest.
     #[error("the key of {}: expected 64 hexadecimal digits after sha256:", .0.escape_debug())]
     Digest(String),
+    /// The entry of `data` with this name cannot be decoded.
+    #[error("data.{}: expected base64; stringData has plain text", .0.escape_debug())]
+    NotBase64(String),
     /// Two consumers have the same key.
     #[error("{} and {} have the same key", .0.escape_debug(), .1.escape_debug())]
     SharedKey(String, String),

@@ -155,6 +155,11 @@ pub(super) fn set_client_cert(peer: &Peer, fields: &mut Fields, bytes: &[u8], ou
         let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
         name.iter().map(normal).eq(*b"x-forwarded-client-cert")
     });
+    write_client_cert(peer, out);
+}
+
+/// Appends `X-Forwarded-Client-Cert` with the caller's verified identity, if it has one.
+pub(super) fn write_client_cert(peer: &Peer, out: &mut Vec<u8>) {
     // The verifier admits only certificates with one SPIFFE ID of visible characters.
     if let Some(id) = peer.identities().iter().find(|name| name.starts_with("spiffe://")) {
         for part in [b"X-Forwarded-Client-Cert: URI=", id.as_bytes(), b"\r\n"] {

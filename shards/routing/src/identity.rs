@@ -41,11 +41,11 @@ impl Identity {
         &self.consumer
     }
 
-    /// Records a successful authentication. An empty `consumer` keeps that of an earlier policy.
+    /// Records a successful authentication. The first consumer stays, so that further credentials
+    /// cannot evade a limit that counts the first.
     pub fn authenticate(&mut self, consumer: &[u8]) {
         self.is_authenticated = true;
-        if !consumer.is_empty() {
-            self.consumer.clear();
+        if self.consumer.is_empty() {
             self.consumer.extend_from_slice(consumer);
         }
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use credentials::Credentials;
+use credentials::{Credentials, EntryError};
 
 use super::{Id, Reader, SourceLocation};
 use crate::resources::tree::Node;
@@ -24,13 +24,23 @@ pub struct Secret {
     pub pair: Option<(Vec<u8>, Vec<u8>)>,
     /// All values by key. Entries of `data` that are not base64 are left out.
     pub values: BTreeMap<String, Vec<u8>>,
+    /// The keys of the entries that `values` leaves out.
+    undecodable: Vec<String>,
     credentials: OnceLock<Arc<Credentials>>,
 }
 
 impl Secret {
     /// The Secret's API keys and users. They are hashed once for all configurations with this document.
     pub(crate) fn credentials(&self) -> &Arc<Credentials> {
-        self.credentials.get_or_init(|| Credentials::read(&self.values).into())
+        self.credentials.get_or_init(|| {
+            let mut credentials = Credentials::read(&self.values);
+            let errors = self.undecodable.iter().cloned().map(EntryError::NotBase64);
+            credentials.key_errors.extend(errors.clone());
+            if credentials.users.is_empty() {
+                credentials.user_errors.splice(..0, errors);
+            }
+            credentials.into()
+        })
     }
 }
 
@@ -46,12 +56,17 @@ pub(super) fn read(
     document: &Node,
     reader: &mut Reader<'_>,
 ) -> Option<Secret> {
+    let values = values(document);
+    let encoded =
+        document.get("data").map_or(&[][..], Node::entries).iter().map(|entry| &entry.key);
+    let undecodable = encoded.filter(|key| !values.contains_key(*key)).cloned().collect();
     if document.get("type").and_then(Node::text) != Some(TLS) {
         return Some(Secret {
             id,
             location,
             pair: None,
-            values: values(document),
+            values,
+            undecodable,
             credentials: OnceLock::new(),
         });
     }
@@ -77,7 +92,8 @@ pub(super) fn read(
         id,
         location,
         pair: Some((certificate?, key?)),
-        values: values(document),
+        values,
+        undecodable,
         credentials: OnceLock::new(),
     })
 }

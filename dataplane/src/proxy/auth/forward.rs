@@ -15,6 +15,8 @@ use crate::proxy::body_stream::{BodyStream, Source};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Request, push_line};
+use crate::proxy::mesh::{self, Direction};
+use crate::proxy::peer::Peer;
 use crate::proxy::phases::{Next, Routed};
 
 /// Maximum size of the body of a response that goes to the client. A larger one is a failure.
@@ -108,7 +110,7 @@ impl RuleAuth {
     }
 }
 
-fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>) {
+fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>, peer: &Peer) {
     let Request { bytes, head, fields, .. } = *request;
     let (verb, length) =
         if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
@@ -139,6 +141,9 @@ fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>)
         ("Via", b"1.1 corelane"),
     ] {
         push_line(out, name, value);
+    }
+    if peer.direction == Some(Direction::Inbound) {
+        mesh::write_client_cert(peer, out);
     }
     let write_target = |out: &mut Vec<u8>| {
         out.extend_from_slice(request.path);
@@ -171,7 +176,7 @@ impl HttpProxy {
         let (forward, backend) =
             policy.config.forward.as_ref().zip(policy.forward_backend).ok_or(failed)?;
         let request = routed.for_filters(served, &self.scratch.fields, exchange);
-        write_subrequest(self.subrequests.begin_head(), forward, &request);
+        write_subrequest(self.subrequests.begin_head(), forward, &request, routed.incoming.peer);
         let sign_in_url = forward.sign_in.as_ref().map(|parts| sign_in_url(parts, &request));
         let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
         let auth = self.authentication(id).ok_or(failed)?;

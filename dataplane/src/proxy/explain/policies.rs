@@ -62,7 +62,8 @@ impl Walk<'_> {
                     Attempt::Ask => {
                         let forward = policy.config.forward.clone().unwrap_or_default();
                         self.identity.authenticate(b"");
-                        self.is_consumer_unknown = forward.consumer_header.is_some();
+                        self.is_consumer_unknown |= forward.consumer_header.is_some()
+                            && self.identity.consumer().is_empty();
                         let path = forward.target.split('?').next().unwrap_or_default();
                         let url = format!("{}{path}", forward.origin);
                         return Ok(format!(

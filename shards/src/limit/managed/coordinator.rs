@@ -178,7 +178,7 @@ impl<T> Coordinator<T> {
         let outcome = self.execute(&name, operation, now);
         let outcome = outcome.unwrap_or(Outcome::unlimited(Quota::default()));
         if self.peers.is_guest()
-            && let Operation::Take { cost, .. } = operation
+            && let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
             && outcome.verdict == Verdict::Admit
             && self.policies.managed(&name).is_some_and(|rule| rule.is_durable())
         {

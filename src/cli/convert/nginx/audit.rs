@@ -93,7 +93,10 @@ pub(super) fn audit(block: &Directive, report: &Report) {
                 let file = directive.first();
                 report.error(directive, format!("{file} cannot be read; it may have access rules, so its block denies all requests"));
             }
-            _ if is_guard(directive, false) => {
+            ("auth_basic" | "auth_request" | "auth_jwt", _) if is_guard(directive, false) => {
+report.error(directive, "this check is not converted, so its requests are denied; write an AuthPolicy instead")
+}
+_ if is_guard(directive, false) => {
                 report.error(directive, "Corelane lacks this check, so its requests are denied")
             }
             ("limit_except", _) if block.name == "location" => {

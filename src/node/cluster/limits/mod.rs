@@ -136,7 +136,7 @@ impl Limits for NodeLimits {
                 .into_iter()
                 .for_each(|(name, rejected)| *totals.entry(name).or_default() += rejected);
         }
-        let mut config = self.config.subscribe();
+        let config = self.config.subscribe();
         let item = |(name, rejected): (Vec<u8>, u64)| RejectedBucket {
             bucket: printable(&config.get().mask_credentials(&name)),
             rejected,
