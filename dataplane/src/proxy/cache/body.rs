@@ -95,6 +95,7 @@ impl Body {
         let max_bytes = max_bytes.min(memory.max_url_bytes() as u64);
         let capacity =
             len.map_or(Some(MIN_BLOCK_BYTES), |len| (len <= max_bytes).then_some(len as usize))?;
+        memory.note_body(capacity);
         let first = Block::new(memory.reserve(capacity)?);
         let progress = Arc::new(Progress {
             memory: memory.clone(),
@@ -188,9 +189,14 @@ impl Writer {
                 is_oversized.store(true, Relaxed);
                 memory.overdraw(capacity)
             });
-            allocated.fetch_add(capacity, Relaxed);
+            let total = allocated.fetch_add(capacity, Relaxed) + capacity;
+            memory.note_body(total.min(self.max_bytes as usize));
             self.last = self.last.next.get_or_init(|| Block::new(reservation)).clone();
         }
+    }
+
+    pub(super) fn is_too_long(&self) -> bool {
+        self.progress.written.load(Relaxed) > self.max_bytes
     }
 
     /// Completes the body, unless its length is not the announced one.

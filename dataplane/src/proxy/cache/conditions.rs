@@ -5,8 +5,14 @@ use super::object::Object;
 use crate::proxy::date;
 use crate::proxy::filter::{Selection, parse_range};
 
-/// The part of a stored response that a request with these headers gets.
-pub(super) fn select(request: Lines<'_>, object: &Object, is_get: bool) -> Selection {
+/// The part of a stored response that a request with these headers gets. Without the
+/// length of the body, it gets no range.
+pub(super) fn select(
+    request: Lines<'_>,
+    object: &Object,
+    len: Option<u64>,
+    is_get: bool,
+) -> Selection {
     if request.0.is_empty() || !(200..300).contains(&object.status) {
         return Selection::Whole;
     }
@@ -21,19 +27,21 @@ pub(super) fn select(request: Lines<'_>, object: &Object, is_get: bool) -> Selec
             && [stored.first(b"etag"), stored.first(b"last-modified")].contains(&Some(validator))
     };
     let range = range.filter(|_| request.first(b"if-range").is_none_or(is_current));
-    let len = object.content.identity.progress.len();
+
     range.zip(len).and_then(|(range, len)| parse_range(range, len)).unwrap_or(Selection::Whole)
 }
 
+/// An entity tag without the prefix that marks it as weak.
+pub(super) fn opaque_tag(tag: &[u8]) -> &[u8] {
+    tag.strip_prefix(b"W/").unwrap_or(tag)
+}
+
 fn is_not_modified(request: Lines<'_>, stored: Lines<'_>) -> bool {
-    fn opaque(tag: &[u8]) -> &[u8] {
-        tag.strip_prefix(b"W/").unwrap_or(tag)
-    }
     if request.has(b"if-none-match") {
-        let own = stored.first(b"etag").map(opaque);
+        let own = stored.first(b"etag").map(opaque_tag);
         return request
             .members(b"if-none-match")
-            .any(|tag| tag == b"*" || Some(opaque(tag)) == own);
+            .any(|tag| tag == b"*" || Some(opaque_tag(tag)) == own);
     }
     request.first(b"if-modified-since").and_then(date::parse_any).is_some_and(|since| {
         let modified = stored.first(b"last-modified").or(stored.first(b"date"));

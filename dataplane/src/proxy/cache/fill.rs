@@ -1,14 +1,14 @@
 //! Handles a backend's response for the cache: stores it, freshens a stored one with it, or lets it
 //! pass.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use shards::time::{Nanos, Now};
 
 use super::body::Body;
-use super::freshness::{Arrival, Freshness, answers_conditions};
-use super::headers::{Headers, Parsed};
+use super::conditions::opaque_tag;
+use super::freshness::{Arrival, Freshness, is_conditional_status};
+use super::headers::{Headers, ParsedHeaders};
 use super::key::{CacheRule, Url, push_query};
 use super::object::{Content, NewHead, Object};
 use super::reader::Entry;
@@ -36,11 +36,35 @@ enum Disposal {
     Repeat,
 }
 
+/// Why a response is not stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NotStored {
+    Uncacheable,
+    NoRoom,
+}
+
+/// The parts of a response that clients get through the cache.
+struct NewResponse {
+    head: NewHead,
+    /// `None` after a 304 that does not allow storing. Only its own client gets the response then.
+    freshness: Option<Freshness>,
+    content: Arc<Content>,
+    /// What becomes of the backend's body.
+    role: Role,
+}
+
+impl NotStored {
+    /// How long requests for the response skip the home.
+    fn seconds(self) -> u64 {
+        if self == Self::NoRoom { ERROR_SECONDS } else { UNCACHEABLE_SECONDS }
+    }
+}
+
 /// A backend's final response head.
 #[derive(Clone, Copy)]
 struct Response<'a> {
     head: &'a ResponseHead,
-    headers: Parsed<'a>,
+    headers: ParsedHeaders<'a>,
     date: &'a [u8],
     /// Whether an ErrorPages filter replaces the response.
     is_replaced: bool,
@@ -60,7 +84,7 @@ impl HttpProxy {
         else {
             return true;
         };
-        let (headers, now) = (Parsed(&self.scratch.fields, bytes), self.now);
+        let (headers, now) = (ParsedHeaders(&self.scratch.fields, bytes), self.now);
         let is_replaced = filtering.plan.replaces_status(filtering.backend, head.status);
         let response =
             Response { head, headers, date: self.date.at(now.unix_seconds()), is_replaced };
@@ -166,10 +190,11 @@ impl ShardCache {
             requested: fetch.started,
             now,
         };
-        let Some((head, freshness, content, role)) = self.admit(state, fetch, response, arrival)
-        else {
-            return self.reject(state, fetch, status, now.mono);
-        };
+        let NewResponse { head, freshness, content, role } =
+            match self.prepare(state, fetch, response, arrival) {
+                Ok(new) => new,
+                Err(reason) => return self.pass_unstored(state, fetch, (status, reason), now.mono),
+            };
         let unstored = Freshness::unstored(now.mono);
         let object = Object::new(
             self,
@@ -183,62 +208,89 @@ impl ShardCache {
         state.status.forward_status = Some(status).filter(|status| *status != head.status);
         if freshness.is_some() {
             state.status.is_stored = true;
-            self.tables().mark_cacheable(state.mark, now.mono);
+            self.tables().mark_cacheable(state.uncacheable_key, now.mono);
             self.tell_home(object.url_hash, Message::Store(object.clone()));
             self.end_fetch(state, fetch, Grant::Response(object.clone()), now.mono);
         } else {
-            object.usage.remove();
-            self.reject(state, fetch, head.status, now.mono);
+            object.state.remove();
+            self.pass_unstored(state, fetch, (head.status, NotStored::Uncacheable), now.mono);
         }
         state.entry = Some(Entry::new(object));
         Disposal::Serve(role)
     }
 
-    /// The parts of a new stored response, and the role of the backend's body. After a 304 that
-    /// forbids storing, the response has no freshness and only serves its own client.
-    fn admit(
-        &self,
+    /// Begins a new stored response, or freshens the old one with a 304.
+    fn prepare(
+        &mut self,
         state: &State,
         fetch: &Fetch,
         Response { head, headers, date, is_replaced }: Response<'_>,
         arrival: Arrival,
-    ) -> Option<(NewHead, Option<Freshness>, Arc<Content>, Role)> {
+    ) -> Result<NewResponse, NotStored> {
         let new_head = || NewHead::new(headers.1, head, headers.0, date);
-        if let Some(Entry { object, .. }) =
-            state.entry.as_ref().filter(|_| head.status == 304).map(Rc::as_ref)
-        {
+        if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| head.status == 304) {
             let merged = new_head().applied_to(object);
-            let freshness = Freshness::of(merged.status, merged.headers(), arrival);
-            return Some((merged, freshness, object.content.clone(), Role::Discard));
+            // RFC 9111 section 4.3.4: a 304 with another validator is about another response.
+            let tags = headers.first(b"etag").zip(object.headers().first(b"etag"));
+            let is_same = tags.is_none_or(|(new, old)| opaque_tag(new) == opaque_tag(old));
+            let freshness =
+                Freshness::of(merged.status, merged.headers(), arrival).filter(|_| is_same);
+            return Ok(NewResponse {
+                head: merged,
+                freshness,
+                content: object.content.clone(),
+                role: Role::Discard,
+            });
         }
+        let max_bytes =
+            fetch.rule.config.max_object_bytes.min(self.shared.memory.max_url_bytes() as u64);
         let len = match head.body {
-            _ if is_replaced || head.status == 101 => return None,
+            _ if is_replaced || head.status == 101 => return Err(NotStored::Uncacheable),
             // The end of an HTTP/1 connection does not show that the body is complete.
-            Framing::UntilClose if head.version != Version::Http2 => return None,
+            Framing::UntilClose if head.version != Version::Http2 => {
+                return Err(NotStored::Uncacheable);
+            }
             Framing::UntilClose | Framing::Chunked => None,
+            Framing::Length(len) if len > max_bytes => return Err(NotStored::Uncacheable),
             Framing::Length(len) => Some(len),
             Framing::None => Some(0),
         };
-        let freshness = Freshness::of(head.status, headers, arrival)?;
-        let (body, writer) =
-            Body::begin(&self.shared.memory, len, fetch.rule.config.max_object_bytes)?;
-        Some((new_head(), Some(freshness), Content::new(body), Role::Fill(writer)))
+        let freshness =
+            Some(Freshness::of(head.status, headers, arrival).ok_or(NotStored::Uncacheable)?);
+        let Some((body, writer)) = Body::begin(&self.shared.memory, len, max_bytes) else {
+            self.make_room();
+            self.handle_own_messages();
+            return Err(NotStored::NoRoom);
+        };
+        Ok(NewResponse {
+            head: new_head(),
+            freshness,
+            content: Content::new(body),
+            role: Role::Fill(writer),
+        })
     }
 
     /// Ends a fetch whose response is not stored.
-    fn reject(&mut self, state: &State, fetch: &Fetch, status: u16, now: Nanos) -> Disposal {
+    fn pass_unstored(
+        &mut self,
+        state: &State,
+        fetch: &Fetch,
+        (status, reason): (u16, NotStored),
+        now: Nanos,
+    ) -> Disposal {
         if status >= 500 {
             self.fail_fetch(state, fetch, now);
             return Disposal::Forward;
         }
-        if fetch.is_unconditional || !answers_conditions(status) {
-            self.tables().mark_uncacheable(state.mark, UNCACHEABLE_SECONDS, now);
+        if fetch.is_unconditional || !is_conditional_status(status) {
+            self.tables().mark_uncacheable(state.uncacheable_key, reason.seconds(), now);
         }
-        // A user's own response says nothing about the one that others share.
+        // A user's own response or error says nothing about the one that others share.
         if let Some(old) = state.entry.as_ref().filter(|_| state.request.credentials.is_anonymous())
+            && matches!(status, ..400 | 404 | 410)
             && !old.object.freshness.is_fresh(now)
         {
-            old.object.usage.remove();
+            old.object.state.remove();
             self.report_change(state.request.url_hash);
         }
         self.end_fetch(state, fetch, Grant::Retry, now);
@@ -248,20 +300,22 @@ impl ShardCache {
     }
 
     fn fail_fetch(&mut self, state: &State, fetch: &Fetch, now: Nanos) {
-        self.tables().mark_uncacheable(state.mark, ERROR_SECONDS, now);
+        if state.entry.is_none() {
+            self.tables().mark_uncacheable(state.uncacheable_key, ERROR_SECONDS, now);
+        }
         self.end_fetch(state, fetch, Grant::Failed, now);
     }
 
     /// Gives up storing a body that has outgrown its limit.
-    pub(super) fn report_oversized(&mut self, state: &State, now: Nanos) {
-        self.tables().mark_uncacheable(state.mark, UNCACHEABLE_SECONDS, now);
+    pub(super) fn report_oversized(&mut self, state: &State, reason: NotStored, now: Nanos) {
+        self.tables().mark_uncacheable(state.uncacheable_key, reason.seconds(), now);
         self.report_change(state.request.url_hash);
     }
 
     /// Resumes the requests that wait for a fetch.
     fn end_fetch(&mut self, state: &State, fetch: &Fetch, grant: Grant, now: Nanos) {
         if let Some(stale) = state.entry.as_ref().filter(|_| fetch.is_background) {
-            stale.object.usage.allow_refresh(now.after(REFRESH_INTERVAL));
+            stale.object.state.allow_refresh(now.after(REFRESH_INTERVAL));
         }
         if let Some(claim) = fetch.claim {
             self.tell_home(state.request.url_hash, Message::Release(claim, grant));
@@ -294,7 +348,7 @@ impl ShardCache {
 
     /// Invalidates the URL of an unsafe request, and those on its host that the response names
     /// (RFC 9111 section 4.4).
-    fn invalidate_related(&mut self, state: &State, rule: &CacheRule, headers: Parsed<'_>) {
+    fn invalidate_related(&mut self, state: &State, rule: &CacheRule, headers: ParsedHeaders<'_>) {
         let own = &state.request.key[..state.request.url_len];
         self.invalidate(state.request.url_hash);
         let (host, target) = own.split_at(own.iter().position(|byte| *byte == b'/').unwrap_or(0));

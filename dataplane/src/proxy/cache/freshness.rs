@@ -159,14 +159,14 @@ fn is_storable<'a>(
     let is_forbidden = if directives.must_understand { !is_known } else { directives.no_store };
     !is_forbidden
         && !directives.private
-        && !answers_conditions(status)
+        && !is_conditional_status(status)
         && (directives.public || !credentials.is_authenticated && !headers.has(b"set-cookie"))
         && !headers.has(b"trailer")
         && headers.members(b"vary").all(|name| name != b"*" && !name.contains(&b'"'))
 }
 
 /// Whether a status depends on the request's preconditions or range, which are not in the key.
-pub(super) fn answers_conditions(status: u16) -> bool {
+pub(super) fn is_conditional_status(status: u16) -> bool {
     matches!(status, 206 | 304 | 412 | 416)
 }
 

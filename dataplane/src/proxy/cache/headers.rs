@@ -23,13 +23,13 @@ pub(super) trait Headers<'a>: Copy {
 
 /// The forwarded headers of a parsed head, and the bytes of that head.
 #[derive(Clone, Copy)]
-pub(super) struct Parsed<'a>(pub(super) &'a Fields, pub(super) &'a [u8]);
+pub(super) struct ParsedHeaders<'a>(pub(super) &'a Fields, pub(super) &'a [u8]);
 
 /// Complete header lines, each with its CRLF.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::proxy) struct Lines<'a>(pub(in crate::proxy) &'a [u8]);
 
-impl<'a> Headers<'a> for Parsed<'a> {
+impl<'a> Headers<'a> for ParsedHeaders<'a> {
     fn values(self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
         self.0.forwarded(self.1, name).map(move |value| value.of(self.1))
     }

@@ -79,7 +79,7 @@ impl Home {
             .collect();
         for (n, (_, object)) in live.iter().enumerate() {
             if live[n + 1..].iter().any(|(_, newer)| newer.id == object.id && newer.is_complete()) {
-                object.usage.remove();
+                object.state.remove();
             }
         }
         // The newest response stays, and then those with the most hits.
@@ -87,13 +87,13 @@ impl Home {
         live.retain(|(_, object)| object.is_live());
         live.reverse();
         live.sort_by_cached_key(|(slot, it)| {
-            (Some(*slot) != newest, !it.usage.frequency.load(Relaxed))
+            (Some(*slot) != newest, !it.state.frequency.load(Relaxed))
         });
         let mut bytes = 0;
         for (n, (slot, object)) in live.iter().enumerate() {
             bytes += self.queues.resize(*slot);
             if n >= MAX_VARIANTS || n > 0 && bytes > max_bytes {
-                object.usage.remove();
+                object.state.remove();
             }
         }
     }
@@ -128,7 +128,7 @@ impl ShardCache {
         let url_hash = object.url_hash;
         let (invalidations, _) = self.tables().stripe(url_hash).invalidations();
         if invalidations != object.stamp.invalidations || self.home.purges.covers(&object) {
-            return object.usage.remove();
+            return object.state.remove();
         }
         let predecessor = self.home.objects(url_hash).find(|(_, old)| old.id == object.id);
         let (predecessor, bytes) = (predecessor.map(|(slot, _)| slot), self.home.queues.bytes());
@@ -143,7 +143,7 @@ impl ShardCache {
 
     /// Removes all responses of a URL after an unsafe request (RFC 9111 section 4.4).
     pub(super) fn home_invalidate(&mut self, url_hash: u64) {
-        self.home.objects(url_hash).for_each(|(_, object)| object.usage.remove());
+        self.home.objects(url_hash).for_each(|(_, object)| object.state.remove());
         self.tables().stripe(url_hash).end_invalidation();
         self.settle(url_hash, false);
     }
@@ -204,7 +204,7 @@ impl ShardCache {
                 return;
             }
             if let Some(victim) = self.home.queues.next_victim() {
-                victim.usage.remove();
+                victim.state.remove();
                 self.shared.memory.evictions.fetch_add(1, Relaxed);
                 self.settle(victim.url_hash, false);
             }
@@ -231,7 +231,7 @@ impl ShardCache {
             let object = self.home.queues.get(scan.next).filter(|it| scan.order.covers(it));
             (scan.next, budget) = (scan.next + 1, budget - 1);
             if let Some(object) = object.cloned() {
-                object.usage.remove();
+                object.state.remove();
                 self.settle(object.url_hash, false);
                 (scan.removed, budget) = (scan.removed + 1, budget.saturating_sub(16));
             }

@@ -126,12 +126,12 @@ pub(super) struct CacheRequest {
 
 /// A request with the changes that its filters have made.
 #[derive(Clone, Copy)]
-pub(super) struct Edited<'a> {
+pub(super) struct EditedRequest<'a> {
     pub(super) request: &'a Request<'a>,
     pub(super) edits: &'a RequestEdits,
 }
 
-impl<'a> Edited<'a> {
+impl<'a> EditedRequest<'a> {
     /// The names and values of the client's forwarded headers, and of those that filters add.
     fn headers(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let (Request { fields, bytes, .. }, edits) = (self.request, &self.edits.headers);
@@ -154,12 +154,12 @@ impl CacheRequest {
     /// that the backend gets, unless a filter rewrites it.
     pub(super) fn read(
         &mut self,
-        edited: Edited<'_>,
+        edited: EditedRequest<'_>,
         sent_path: &[u8],
         rule: &CacheRule,
         tables: &Tables,
     ) {
-        let (Edited { request, edits }, key) = (edited, &mut self.key);
+        let (EditedRequest { request, edits }, key) = (edited, &mut self.key);
         let (Request { head, bytes, fields, .. }, ignored) = (request, &rule.config.ignored_query);
         push_host(key, head.host.of(bytes));
         key.extend_from_slice(request.path);
@@ -190,6 +190,11 @@ impl CacheRequest {
             Directives::parse(fields.all(KnownHeader::CacheControl).map(|it| it.of(bytes)));
     }
 
+    /// Separates the responses of backends that have different filters.
+    pub(super) fn push_backend_group(&mut self, group: usize) {
+        self.key.extend_from_slice(&(group as u16).to_le_bytes());
+    }
+
     fn read_header(&mut self, name: &[u8], value: &[u8]) {
         self.credentials.has_cookie |= name.eq_ignore_ascii_case(b"cookie");
         self.credentials.is_authenticated |= is_any(name, &CREDENTIAL_HEADERS);
@@ -212,7 +217,7 @@ impl CacheRequest {
     }
 
     /// Keeps the request's headers for `Vary` and for its preconditions, unless that is done.
-    pub(super) fn copy_headers(&mut self, edited: Edited<'_>) {
+    pub(super) fn copy_headers(&mut self, edited: EditedRequest<'_>) {
         if !self.headers.is_empty() {
             return;
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shards::time::Nanos;
 
 use super::freshness::Reuse;
-use super::key::{CacheRequest, CacheRule, Edited};
+use super::key::{CacheRequest, CacheRule, EditedRequest};
 use super::mix;
 use super::object::Object;
 use super::reader::Entry;
@@ -37,7 +37,7 @@ enum Decision {
 struct Search<'a> {
     cache: &'a mut ShardCache,
     state: &'a mut State,
-    edited: Edited<'a>,
+    edited: EditedRequest<'a>,
     rule: &'a Arc<CacheRule>,
     exchange: ExchangeId,
     now: Nanos,
@@ -61,18 +61,19 @@ impl HttpProxy {
         let mut decision = Decision::Forward;
         if let (Some(rule), Role::None) = (filtering.plan.cache(filtering.backend), &state.role) {
             let request = routed.for_filters(self.served.get(), &self.scratch.fields, exchange);
-            let edited = Edited { request: &request, edits };
+            let edited = EditedRequest { request: &request, edits };
             if state.request.key.is_empty() {
                 let sent_path =
                     if routed.is_path_normalized { routed.path } else { head.target.path(bytes) };
                 state.request.read(edited, sent_path, rule, self.cache.tables());
+                state.request.push_backend_group(filtering.plan.backend_group(filtering.backend));
                 state.request.credentials.is_authenticated |=
                     peer.has_certificate() || exchange.identity().is_authenticated();
             }
-            let is_plain =
+            let is_eligible =
                 exchange.request.is_complete && !exchange.request.head.is_grpc && !is_off;
             let (cache, now) = (&mut self.cache, self.now.mono);
-            decision = Search { cache, state, edited, rule, exchange: id, now }.decide(is_plain);
+            decision = Search { cache, state, edited, rule, exchange: id, now }.decide(is_eligible);
             exchange.record.cache = Some(state.status.outcome(true));
             if let Some(unused) = state.grant.take() {
                 self.cache.decline(&unused);
@@ -93,14 +94,14 @@ impl HttpProxy {
 }
 
 impl Search<'_> {
-    /// `is_plain` says that the request has no body, and that the cache is in use.
-    fn decide(&mut self, is_plain: bool) -> Decision {
+    /// `is_eligible` says that the request has no body, and that the cache is in use.
+    fn decide(&mut self, is_eligible: bool) -> Decision {
         let (head, fields) = (self.edited.request.head, self.edited.request.fields);
         let is_for_backend = head.upgrade.is_some()
             || fields.has(KnownHeader::IfMatch)
             || fields.has(KnownHeader::IfUnmodifiedSince);
         let (role, forward) = match head.method {
-            Method::Get | Method::Head if !is_plain || is_for_backend => {
+            Method::Get | Method::Head if !is_eligible || is_for_backend => {
                 (Role::Pass, Forward::Bypass)
             }
             Method::Get | Method::Head if self.state.request.directives.no_store => {
@@ -127,7 +128,10 @@ impl Search<'_> {
         if let Some(object) = self.state.entry.as_ref().map(|entry| &entry.object) {
             match object.freshness.reuse(&directives, self.now) {
                 Reuse::WhileRevalidating
-                    if !is_head && object.is_complete() && object.usage.claim_refresh(self.now) =>
+                    if !is_head
+                        && !directives.only_if_cached
+                        && object.is_complete()
+                        && object.state.claim_refresh(self.now) =>
                 {
                     return self.fetch(|fetch| fetch.is_background = true);
                 }
@@ -210,7 +214,7 @@ impl Search<'_> {
         if CONDITIONS.into_iter().any(|header| fields.has(header)) {
             self.state.request.copy_headers(self.edited);
         }
-        self.state.entry.iter().for_each(|entry| entry.object.usage.count_hit());
+        self.state.entry.iter().for_each(|entry| entry.object.state.count_hit());
         Decision::Serve
     }
 
@@ -229,10 +233,9 @@ impl Search<'_> {
             Some(Grant::Failed) => return self.fetch(|_| {}),
             _ => {}
         }
-        if self.state.entry.is_none()
-            && self.cache.tables().is_uncacheable(self.mark(variant), self.now)
-        {
-            return self.fetch(|fetch| fetch.is_unconditional = false);
+        if self.cache.tables().is_uncacheable(self.mark(variant), self.now) {
+            let can_validate = self.state.entry.is_some();
+            return self.fetch(|fetch| fetch.is_unconditional = can_validate);
         }
         let wants_own = directives.no_cache || directives.max_age == Some(0);
         if !is_shareable || wants_own || self.state.waits == MAX_WAITS {
@@ -264,7 +267,7 @@ impl Search<'_> {
             is_background: false,
         };
         adjust(&mut fetch);
-        self.state.mark = self.mark(self.variant_hash());
+        self.state.uncacheable_key = self.mark(self.variant_hash());
         self.state.role = Role::Fetch(fetch);
         Decision::Forward
     }

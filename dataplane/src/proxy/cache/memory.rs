@@ -11,6 +11,8 @@ pub(super) struct Memory {
     pub(super) limit: AtomicUsize,
     /// Bytes of all responses, including evicted ones that a client still reads.
     used: AtomicUsize,
+    /// The length of the longest body so far, for which eviction keeps room.
+    longest: AtomicUsize,
     /// Bytes of the responses that their homes have indexed.
     pub(super) stored: AtomicUsize,
     pub(super) entries: AtomicUsize,
@@ -58,7 +60,14 @@ impl Memory {
 
     /// The size above which responses are evicted. The rest of the limit is room for new ones.
     pub(super) fn target(&self) -> usize {
-        self.limit.load(Relaxed) / 8 * 7
+        let limit = self.limit.load(Relaxed);
+        limit - (limit / 8).max(limit / 16 + self.longest.load(Relaxed).min(limit / 4))
+    }
+
+    pub(super) fn note_body(&self, bytes: usize) {
+        if bytes > self.longest.load(Relaxed) {
+            self.longest.fetch_max(bytes, Relaxed);
+        }
     }
 
     pub(super) fn is_above_target(&self) -> bool {

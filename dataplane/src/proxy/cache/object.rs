@@ -1,4 +1,4 @@
-//! A stored response. All shards share it, and only its usage changes.
+//! A stored response. All shards share it, and only its [`ObjectState`] changes.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -53,7 +53,7 @@ pub(super) struct Object {
     pub(super) tags: Box<[u8]>,
     pub(super) freshness: Freshness,
     pub(super) content: Arc<Content>,
-    pub(super) usage: Usage,
+    pub(super) state: ObjectState,
     reservation: Reservation,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Content {
 
 /// The mutable state of an [`Object`].
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct ObjectState {
     /// Recent hits, for eviction. The count saturates, so hits on a hot response do not write it.
     pub(super) frequency: AtomicU8,
     is_removed: AtomicBool,
@@ -163,7 +163,7 @@ impl Object {
             tags: tags.into(),
             freshness,
             content,
-            usage: Usage::default(),
+            state: ObjectState::default(),
             reservation: memory.overdraw(bytes + overhead),
         })
     }
@@ -192,11 +192,11 @@ impl Object {
     /// Whether the response may still be served from the cache.
     #[inline]
     pub(super) fn is_live(&self) -> bool {
-        !self.usage.is_removed.load(Acquire) && self.content.identity.progress.is_storable()
+        !self.state.is_removed.load(Acquire) && self.content.identity.progress.is_storable()
     }
 }
 
-impl Usage {
+impl ObjectState {
     #[inline]
     pub(super) fn count_hit(&self) {
         let frequency = self.frequency.load(Relaxed);

@@ -67,7 +67,7 @@ impl Queues {
     pub(super) fn insert(&mut self, object: Arc<Object>, predecessor: Option<Slot>) -> Slot {
         let mut is_main = self.ghosts.get(object.id as usize % GHOSTS) == Some(&object.id);
         if let Some(old) = predecessor.map(|slot| self.node(slot)) {
-            object.usage.frequency.store(old.object.usage.frequency.load(Relaxed).max(1), Relaxed);
+            object.state.frequency.store(old.object.state.frequency.load(Relaxed).max(1), Relaxed);
             is_main |= old.is_main;
         }
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -102,7 +102,7 @@ impl Queues {
         let is_main = self.lists[0].bytes * SMALL_SHARE <= self.bytes();
         let slot = self.lists[usize::from(is_main)].oldest?;
         let object = self.node(slot).object.clone();
-        let frequency = object.usage.frequency.load(Relaxed);
+        let frequency = object.state.frequency.load(Relaxed);
         if frequency == 0 {
             if !is_main {
                 self.ghosts.resize(GHOSTS, 0);
@@ -110,7 +110,7 @@ impl Queues {
             }
             return Some(object);
         }
-        object.usage.frequency.store(frequency - u8::from(is_main), Relaxed);
+        object.state.frequency.store(frequency - u8::from(is_main), Relaxed);
         self.unlink(slot);
         self.node(slot).is_main = true;
         self.link(slot);

@@ -133,21 +133,21 @@ impl Exchange {
         let (object, is_get) = (&*entry.object, self.request.head.method == Method::Get);
         let (len, extra) =
             (object.content.identity.progress.len(), &mut self.response.extra_headers);
-        let (status, body) = match conditions::select(state.cache.request.headers(), object, is_get)
-        {
-            Selection::Whole | Selection::PreconditionFailed => {
-                (object.status, Some(entry.read(None)))
-            }
-            Selection::NotModified => (304, None),
-            Selection::Partial(range) => {
-                push_content_range(extra, Some(&range), len?);
-                (206, Some(entry.read(Some(range))))
-            }
-            Selection::Unsatisfiable => {
-                push_content_range(extra, None, len?);
-                (416, None)
-            }
-        };
+        let (status, body) =
+            match conditions::select(state.cache.request.headers(), object, len, is_get) {
+                Selection::Whole | Selection::PreconditionFailed => {
+                    (object.status, Some(entry.read(None)))
+                }
+                Selection::NotModified => (304, None),
+                Selection::Partial(range) => {
+                    push_content_range(extra, Some(&range), len?);
+                    (206, Some(entry.read(Some(range))))
+                }
+                Selection::Unsatisfiable => {
+                    push_content_range(extra, None, len?);
+                    (416, None)
+                }
+            };
         let mut reply = Reply {
             status,
             len: body.as_ref().map_or(Some(0), Reader::remaining),

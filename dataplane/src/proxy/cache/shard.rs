@@ -83,7 +83,9 @@ pub(super) struct Transfers {
     pub(super) written: Vec<Arc<Progress>>,
     /// Bodies whose followers on this shard can continue.
     pub(super) readable: Vec<Arc<Progress>>,
-    /// Fills that no one may need, or that may have to pause: each turn looks at them.
+    /// The number of exchanges without a client.
+    pub(super) fills: usize,
+    /// Fills that each turn checks, since they may have to end or pause.
     pub(super) watched: Vec<ExchangeId>,
     pub(super) next_poll: Option<Nanos>,
 }

@@ -5,13 +5,22 @@
 
 use std::mem::{swap, take};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use shards::time::Nanos;
 
 use super::body::Progress;
+use super::fill::NotStored;
 use super::state::{Fetch, Role, State};
 use crate::proxy::HttpProxy;
 use crate::proxy::downstream::Backlog;
 use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId};
 use crate::proxy::filter::Filtering;
+
+/// Fills of a shard above which none continues without a client that reads it.
+const MAX_FILLS: usize = 256;
+/// The age of a request after which its fill does not continue without a client that reads it.
+const MAX_UNREAD_AGE: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl HttpProxy {
     /// Turns an exchange into a fill with this role. Returns the new exchange of its client, or
@@ -29,6 +38,7 @@ impl HttpProxy {
         let peer = exchange.peer.clone();
         let (new, _) = self.exchanges.open(Downstream::CacheFill, peer);
         let [fill, client] = self.exchanges.get_both(id, new)?;
+        self.cache.transfers.fills += 1;
         swap(fill, client);
         move_attempt(client, fill, role);
         client.deadlines.last_progress = self.now.mono;
@@ -48,7 +58,8 @@ impl HttpProxy {
     /// that the caller must end.
     #[inline]
     pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
-        let is_wanted = |fetch: &Fetch| fetch.claim.is_some();
+        let has_room = self.cache.transfers.fills < MAX_FILLS;
+        let is_wanted = |fetch: &Fetch| has_room && fetch.claim.is_some();
         self.take_fetch(id, is_wanted).and_then(|role| self.split(id, role)).unwrap_or(id)
     }
 
@@ -75,7 +86,9 @@ impl HttpProxy {
 
     /// Writes a piece of a fill's body into the cache.
     pub(in crate::proxy) fn fill_data(&mut self, id: ExchangeId, data: &[u8]) {
-        let Some(state) = self.exchanges.get(id).and_then(Exchange::cache_state) else { return };
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let is_old = self.now.mono.since(exchange.deadlines.started) > MAX_UNREAD_AGE;
+        let Some(state) = exchange.cache_state() else { return };
         let Role::Fill(writer) = &mut state.role else { return };
         let was_oversized = writer.progress.is_oversized();
         writer.write(data);
@@ -83,9 +96,16 @@ impl HttpProxy {
         if !transfers.written.last().is_some_and(|last| Arc::ptr_eq(last, &writer.progress)) {
             transfers.written.push(writer.progress.clone());
         }
-        if writer.progress.is_oversized() && !was_oversized {
+        let is_oversized = writer.progress.is_oversized();
+        let is_unwanted =
+            (is_old || transfers.fills > MAX_FILLS) && writer.progress.followers.load(Relaxed) == 0;
+        if (is_oversized || is_unwanted) && !transfers.watched.contains(&id) {
             transfers.watched.push(id);
-            self.cache.report_oversized(state, self.now.mono);
+        }
+        if is_oversized && !was_oversized {
+            let reason =
+                if writer.is_too_long() { NotStored::Uncacheable } else { NotStored::NoRoom };
+            self.cache.report_oversized(state, reason, self.now.mono);
         }
     }
 
@@ -115,8 +135,9 @@ impl HttpProxy {
 
     /// Ends a fill. Only the circuit breaker learns of it, since its client was logged separately.
     pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
-        if let Some(attempt) = self.exchanges.peek(id).map(|exchange| &exchange.attempt)
-            && let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
+        let Some(Exchange { attempt, .. }) = self.exchanges.peek(id) else { return };
+        self.cache.transfers.fills -= 1;
+        if let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
             && !(has_failed && attempt.is_exempt)
         {
             self.served.get().note_outcome(target, has_failed, self.now.mono);
@@ -130,6 +151,7 @@ impl HttpProxy {
 fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
     fill.attempt = take(&mut client.attempt);
     fill.routing.ticket = client.routing.ticket.take();
+    fill.routing.late_charges = client.routing.late_charges.take();
     (fill.request.head, fill.request.is_complete) = (client.request.head, true);
     fill.response.status = take(&mut client.response.status);
     fill.deadlines = Deadlines { ..client.deadlines };
@@ -138,10 +160,15 @@ fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
         (client.attempt.target, client.attempt.count) = (fill.attempt.target, fill.attempt.count);
     }
     fill.routing.filters = client.routing.filters.as_ref().map(|own| {
-        let State { request, entry, mark, .. } = &own.state.cache;
+        let State { request, entry, uncacheable_key, .. } = &own.state.cache;
         let entry = entry.clone().filter(|_| matches!(role, Role::Fetch(_)));
-        let cache =
-            State { request: request.clone(), role, entry, mark: *mark, ..State::default() };
+        let cache = State {
+            request: request.clone(),
+            role,
+            entry,
+            uncacheable_key: *uncacheable_key,
+            ..State::default()
+        };
         let mut filtering = Box::new(Filtering::new(own.plan.clone(), own.backend));
         filtering.state.cache = cache;
         filtering

@@ -37,7 +37,7 @@ pub(in crate::proxy) struct State {
     /// How often the request has waited for the home.
     pub(super) waits: u8,
     /// The hash under which the request is remembered if its response is uncacheable.
-    pub(super) mark: u64,
+    pub(super) uncacheable_key: u64,
 }
 
 /// What the cache does with the backend's response to a request.

@@ -142,6 +142,11 @@ impl FilterPlan {
             .last()
     }
 
+    /// A number that is the same for all backends with the same filters.
+    pub(in crate::proxy) fn backend_group(&self, backend: Option<usize>) -> usize {
+        backend.and_then(|position| self.backends.get(position)).map_or(0, |it| it.group)
+    }
+
     pub(in crate::proxy) fn compression(&self, backend: Option<usize>) -> Option<&Compression> {
         self.chain(backend)
             .find_map(|it| if let Filter::Compression(it) = it { Some(it) } else { None })

@@ -312,7 +312,7 @@ impl Builder {
         };
         let filters = match &rule.filters {
             Some(filters) => {
-                self.config.filters.push(filters.clone());
+                self.config.filters.push(filters.for_matches(&rule.matches));
                 self.config.filters.len() as u32 - 1
             }
             None => NONE,

@@ -42,6 +42,9 @@ pub struct Cache {
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
     pub ignored_query: IgnoredQuery,
+    /// Describes the rule's matches, so that a changed rule does not inherit stored responses. Set
+    /// when the configuration is compiled.
+    pub rule_matches: String,
 }
 
 /// The query parameters that are not part of a cache key.
@@ -59,6 +62,7 @@ impl Default for Cache {
             default_ttl_ms: None,
             max_object_bytes: 16 << 20,
             ignored_query: IgnoredQuery::Names(Vec::new()),
+            rule_matches: String::new(),
         }
     }
 }

@@ -79,6 +79,17 @@ impl Filters {
         self.list.iter_mut().chain(self.backends.iter_mut().flatten())
     }
 
+    /// A copy whose Cache filters know the matches of their rule.
+    pub(super) fn for_matches(&self, matches: &[super::input::Match]) -> Self {
+        let mut filters = self.clone();
+        for filter in filters.all_mut() {
+            if let Filter::Cache(cache) = filter {
+                cache.rule_matches = format!("{matches:?}");
+            }
+        }
+        filters
+    }
+
     /// Adds a Compression filter with the default settings, unless there is one.
     pub fn add_default_compression(&mut self) {
         if !self.all().any(|filter| matches!(filter, Filter::Compression(_))) {

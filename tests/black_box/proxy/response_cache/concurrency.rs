@@ -70,6 +70,16 @@ fn uncacheable_responses_are_neither_shared_nor_queued() {
 }
 
 #[test]
+fn users_do_not_queue_behind_a_stale_shared_response() {
+    let site = Site::new();
+    site.get("/", "X-Reply: Cache-Control: max-age=60|Age: 59\n");
+    eventually("it is stale", LIMIT, || status(&site.get("/", "Cookie: a\n")) == "fwd=stale");
+    let _clients = site.begin(8, "/", "Cookie: a\nX-Hold: head\n");
+    site.await_backend_requests(10);
+    site.release();
+}
+
+#[test]
 fn waiters_get_their_own_variant() {
     let site = Site::new();
     let begin = |name| {

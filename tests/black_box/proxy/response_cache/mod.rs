@@ -89,6 +89,7 @@ impl Site {
 
     fn with(options: Options, filters: &str) -> Self {
         let (dir, server) = (Folder::new(), start_backend());
+        let options = options.arg("--data-dir").arg(dir.path("data").display().to_string());
         let file = dir.write("a.yaml", &Self::documents(&server, filters));
         Self {
             node: Node::start_with(configured(options.arg("--shards").arg("4"), &file)),

@@ -59,6 +59,7 @@ fn a_purge_covers_responses_in_flight() {
             &format!("X-Reply: Cache-Control: max-age=99|Cache-Tag: t\nX-Hold: {hold}\n"),
         );
         site.await_backend_requests(1);
+        eventually("the body is in flight", LIMIT, || hold == "head" || site.gauge("entries") == 1);
         must(site.node.admin, &args);
         let during = serial(&site.get("/", ""));
         site.release();

@@ -51,7 +51,6 @@ fn one_users_response_never_reaches_another() {
         ("Vary: X-A", "X-A:\n", "", false),
         ("Vary: X-A", "X-A: 1\nConnection: X-A\n", "X-A: 1\n", false),
         ("Vary: X-Request-Id", "", "", false),
-        (fresh, "X-Forwarded-Prefix: /evil\n", "", false),
         (fresh, "X-Original-URL: /evil\n", "", false),
         (fresh, "X-Forwarded-For: 192.0.2.1\nX-Request-Id: a\n", "", true),
     ]
@@ -75,6 +74,7 @@ fn the_key_has_what_a_trusted_proxy_forwards() {
     for header in [
         "X-Forwarded-Host: a",
         "X-Forwarded-Port: 1",
+        "X-Forwarded-Prefix: /a",
         "X-Forwarded-Proto: https",
         "Forwarded: host=a",
     ] {
@@ -127,6 +127,10 @@ fn stale_responses_are_validated_or_served_as_allowed() {
             (200, [Some("\"a\""), Some("new")], &body(10))
         );
     }
+
+    stale("/other", "");
+    site.get("/other", "X-Status: 304\nX-Reply: Cache-Control: max-age=99|ETag: \"b\"\n");
+    assert_eq!(status(&site.get("/other", "")), "fwd=uri-miss");
 
     let old = serial(&stale("/error", ", stale-if-error=999"));
     stale("/strict", ", stale-if-error=999, must-revalidate");

@@ -114,7 +114,7 @@ impl Peer {
         let (head, rest) = match rng.below(10) {
             0 if has_faults => ("503 X\r\nContent-Length: 0".into(), Vec::new()),
             0..5 if header(request, "if-none-match").is_some() => {
-                (format!("304 X\r\n{common}"), Vec::new())
+                (format!("304 X\r\nX-Fetch: {n}\r\n{caching}"), Vec::new())
             }
             0..8 => (format!("200 X\r\n{common}\r\nContent-Length: {}", data.len()), data),
             _ => {
