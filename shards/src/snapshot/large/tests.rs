@@ -53,7 +53,9 @@ fn content(store: &Store) -> Content {
                 });
                 items.sort();
             }
-            Some(StoredCollection::Sketch(..)) => unreachable!("the test creates no sketch"),
+            Some(StoredCollection::Sketch(..) | StoredCollection::Json(_)) => {
+                unreachable!("the test creates no sketch or document")
+            }
             Some(StoredCollection::Stream(view)) => {
                 view.stream().export(None, usize::MAX, &mut |op| {
                     let mut bytes = Vec::new();

@@ -103,7 +103,7 @@ fn no_transition_refills_a_quota() {
                 }
             }
             world.run(rng.between(700, 1_500) as u64, &LOAD);
-            assert_eq!(world.total(), QUOTA.into(), "seed {seed}: {steps:?}");
+            assert_eq!(world.total(), u64::from(QUOTA), "seed {seed}: {steps:?}");
         }
         world.assert_all_answered();
     }
@@ -123,7 +123,7 @@ fn members_that_leave_together_hand_all_buckets_over() {
         world.run(2_500, &LOAD);
         world.nodes[..3].iter_mut().for_each(|node| node.is_running = false);
         world.run(1_000, &LOAD);
-        assert_eq!(world.total(), QUOTA.into(), "seed {seed}");
+        assert_eq!(world.total(), u64::from(QUOTA), "seed {seed}");
         world.assert_all_answered();
     }
 }
