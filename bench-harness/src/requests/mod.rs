@@ -42,7 +42,11 @@ fn split_url(url: &str) -> Option<(Option<&str>, String)> {
     let (scheme, rest) = url.split_once("://")?;
     let path = &rest[rest.find(['/', '?']).unwrap_or(rest.len())..];
     let is_http = ["http", "https"].iter().any(|known| scheme.eq_ignore_ascii_case(known));
-    let has_host = rest.len() > path.len() && !rest[..rest.len() - path.len()].contains(' ');
+    let host = rest[..rest.len() - path.len()].rsplit('@').next()?;
+    let port = host.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.ends_with(']'));
+    let has_host = !host.is_empty()
+        && !host.contains(' ')
+        && port.is_none_or(|port| port.parse::<u16>().is_ok());
     let slash = if path.starts_with('/') { "" } else { "/" };
     (is_http && has_host).then(|| (Some(&url[..url.len() - path.len()]), format!("{slash}{path}")))
 }

@@ -48,44 +48,47 @@ fn parse(
     {
         return parse_json(text);
     }
-    let mut entries = Vec::new();
-    for (line, number) in text.lines().map(str::trim).zip(1..).filter(|(line, _)| is_content(line))
-    {
-        parse_line(line, &mut entries, defaults, &read_body)
-            .map_err(|reason| LineError { line: number, reason })?;
+    let (mut entries, mut is_in_block) = (Vec::new(), false);
+    for (line, number) in text.lines().map(str::trim).zip(1..) {
+        is_in_block &= !line.is_empty();
+        if is_content(&line) {
+            is_in_block = parse_line(line, &mut entries, is_in_block, defaults, &read_body)
+                .map_err(|reason| LineError { line: number, reason })?;
+        }
     }
     Ok(entries)
 }
 
 /// Parses a request line, a bare URL, or a header or `@FILE` of the previous request.
+/// Headers and bodies need `is_in_block`: a request line above, and no blank line since. Returns
+/// that state for the next line.
 fn parse_line(
     line: &str,
     entries: &mut Vec<Entry>,
+    is_in_block: bool,
     defaults: &Request,
     read_body: impl Fn(&str) -> Result<Vec<u8>, String>,
-) -> Result<(), String> {
+) -> Result<bool, String> {
     if line.contains('\u{fffd}') {
         return Err("expected text in UTF-8".into());
     }
     let (weight, rest) = units::weighted(line);
     let (first, second) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let is_header = first.split_once(':').is_some_and(|(_, value)| !value.starts_with("//"));
-    let entry = match (entries.last_mut(), line.strip_prefix('@')) {
+    let is_bare_url = split_url(first).is_some();
+    let entry = match (entries.last_mut().filter(|_| is_in_block), line.strip_prefix('@')) {
         (Some(previous), Some(file)) => {
             previous.request.body = read_body(file.trim())?;
-            return Ok(());
+            return Ok(true);
         }
-        _ if split_url(first).is_some() => {
+        _ if is_bare_url => {
             let mut entry = Entry::new(&defaults.method, rest)?;
             entry.request.body.clone_from(&defaults.body);
             entry
         }
         (Some(previous), _) if is_header => {
-            if line.split_once(':').is_some_and(|(_, port)| is_port_and_path(port)) {
-                return Err(format!("expected http:// or https:// before {:?}", excerpt(line)));
-            }
             previous.request.headers.push(line.into());
-            return previous.request.validate();
+            return previous.request.validate().map(|()| true);
         }
         _ if !second.is_empty() && !is_header => {
             let url = second.trim().trim_end_matches(" HTTP/1.1");
@@ -99,12 +102,7 @@ fn parse_line(
         }
     };
     entries.push(validate(Entry { weight, ..entry })?);
-    Ok(())
-}
-
-/// Whether the text after a colon looks like `8080/path`, the rest of a URL without a scheme.
-fn is_port_and_path(text: &str) -> bool {
-    text.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok())
+    Ok(!is_bare_url)
 }
 
 fn validate(entry: Entry) -> Result<Entry, String> {
@@ -211,9 +209,18 @@ mod tests {
 
     #[test]
     fn a_malformed_line_is_named() {
-        for bad in
-            ["GET", "GET ftp://h/", "not a url", "ftp://h/", "h:80/a", "/a b", "0=/", "http://"]
-        {
+        for bad in [
+            "GET",
+            "GET ftp://h/",
+            "not a url",
+            "ftp://h/",
+            "h:80/a",
+            "http://h:x/",
+            "A: b",
+            "/a b",
+            "0=/",
+            "http://",
+        ] {
             let error = describe(&format!("/\n\n{bad}\n/")).unwrap_err();
             assert!(error.starts_with("line 3: "), "{bad}: {error}");
         }
