@@ -11,8 +11,9 @@ use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, Lane};
 use crate::clients::{self, Weighted, memcached, redis};
+use crate::interrupt::Interrupt;
 use crate::options::{Dialect, Driver, LoadOptions, Role};
-use crate::record::Window;
+use crate::record::{UNBOUNDED, Window};
 use crate::requests::Entry;
 use crate::requests::replay::Skipped;
 use crate::script::Script;
@@ -42,6 +43,11 @@ pub(crate) struct Plan {
     pub(crate) duration: Nanos,
     /// The maximum number of measured requests, if `--count` or a replay limits it.
     pub(crate) count: Option<u64>,
+    /// Time from the start up to which a run with a `count` sends requests that fell behind the
+    /// schedule. 0 without a count.
+    pub(crate) send_deadline: Nanos,
+    /// Aborts `--fill` when set.
+    pub(crate) fill_interrupt: Interrupt,
     /// The changing rate of steps, a ramp or a replay.
     pub(crate) shape: Option<Shape>,
     /// The share of the schedule that this process sends.
@@ -114,6 +120,11 @@ impl Plan {
         }
         let seed = count("--seed", &options.seed, 1, 0..=u64::MAX)?;
         let schedule = Schedule::new(options, seed, replay.as_mut())?;
+        let send_deadline = match (schedule.count, &options.duration) {
+            (None, _) => Nanos(0),
+            (Some(_), None) => UNBOUNDED,
+            (Some(_), Some(text)) => schedule.warmup.after(units::time("--duration", text)?),
+        };
         let (listed, skipped) =
             replay.map_or((listed, None), |replay| (replay.entries, Some(replay.skipped)));
         let (work, names, servers) = workload(options, &target, &url, listed)?;
@@ -142,6 +153,8 @@ impl Plan {
             warmup: schedule.warmup,
             duration: schedule.duration,
             count: schedule.count,
+            send_deadline,
+            fill_interrupt: Interrupt::default(),
             shape: schedule.shape,
             lane,
             connections: connections as usize,

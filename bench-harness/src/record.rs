@@ -1,7 +1,7 @@
 //! Records the results of a run: latency histograms over time, and counters.
 //!
-//! A request's latency is attributed to the time it was due. Recording allocates only for the
-//! first occurrence of a status or a `Server-Timing` name, and memory does not grow with the run.
+//! A request's latency is attributed to the time it was due. Recording allocates a histogram only
+//! for a new status or `Server-Timing` name, and memory does not grow with the run.
 
 mod breakdown;
 mod counts;
@@ -56,7 +56,7 @@ impl Window {
     }
 }
 
-/// A request that has got its reply, or will get none.
+/// A request that has completed or failed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Finished<'a> {
     /// Due time, relative to the start of the run.
@@ -81,6 +81,9 @@ pub(crate) struct Record {
     pub(crate) slice: Nanos,
     /// The requests that were due in each slice of the measured time.
     pub(crate) slices: Vec<Row>,
+    /// Former slices that still have to be merged into the slice at the given index.
+    #[serde(skip)]
+    unmerged: Vec<(usize, Row)>,
     /// Delay from due time to send, for requests that found a free connection.
     pub(crate) lateness: Latencies,
     /// Latencies from the actual send time, as a closed-loop tool would report them.
@@ -123,6 +126,7 @@ impl Record {
             counts_late_replies: false,
             slice: Nanos(slice),
             slices: vec![Row::default(); count as usize],
+            unmerged: Vec::new(),
             lateness: Latencies::default(),
             uncorrected: Latencies::default(),
             replies: vec![vec![0; count as usize]],
@@ -153,21 +157,42 @@ impl Record {
             if index < self.slices.len() {
                 return index;
             }
-            self.double_slices();
+            if !self.merge_one_slice() {
+                self.double_slices();
+            }
         }
     }
 
-    /// Merges neighboring slices, to make room in a run of unknown length.
+    /// Doubles the slice length, to make room in a run of unknown length. Merging all histograms at
+    /// once would pause the load, so every second one is set aside for [`Self::merge_one_slice`].
     fn double_slices(&mut self) {
         self.slice = Nanos(2 * self.slice.0);
-        for index in 1..self.slices.len() {
-            let row = std::mem::take(&mut self.slices[index]);
-            self.slices[index / 2].merge(&row);
+        for (index, row) in std::mem::take(&mut self.slices).into_iter().enumerate() {
+            match index % 2 {
+                0 => self.slices.push(row),
+                _ => self.unmerged.push((index / 2, row)),
+            }
             for thread in &mut self.replies {
                 let replies = std::mem::take(&mut thread[index]);
                 thread[index / 2] += replies;
             }
         }
+    }
+
+    /// Merges one slice that was set aside, and reuses its histogram as a new last slice. Returns
+    /// `false` if there is none.
+    fn merge_one_slice(&mut self) -> bool {
+        let Some((index, mut row)) = self.unmerged.pop() else { return false };
+        self.slices[index].merge(&row);
+        row.latency.reset();
+        row.errors = 0;
+        self.slices.push(row);
+        true
+    }
+
+    /// Merges all slices that were set aside. Required before the slices are read.
+    pub(crate) fn finish_merging(&mut self) {
+        while self.merge_one_slice() {}
     }
 
     /// Counts a reply that arrived at time `at`.
@@ -267,7 +292,12 @@ impl Record {
     /// Merges the record of another thread of the same run.
     pub(crate) fn absorb(&mut self, mut other: Self) {
         assert_eq!(self.measured, other.measured, "threads of one run");
-        while self.slice != other.slice {
+        loop {
+            self.finish_merging();
+            other.finish_merging();
+            if self.slice == other.slice {
+                break;
+            }
             if self.slice < other.slice { self.double_slices() } else { other.double_slices() }
         }
         self.slices.iter_mut().zip(&other.slices).for_each(|(ours, theirs)| ours.merge(theirs));

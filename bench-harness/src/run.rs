@@ -103,7 +103,7 @@ pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
         Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
         Work::Memcached(work) if work.fill == 0 => Ok(()),
-        Work::Memcached(work) => work.fill(&plan.target, plan.seed),
+        Work::Memcached(work) => work.fill(&plan.target, plan.seed, &plan.fill_interrupt),
         Work::Redis { work, fill } if work.is_cluster => {
             BlockingClient::fill_cluster(plan, work, *fill)
         }

@@ -182,6 +182,12 @@ impl Thresholds {
         })
     }
 
+    /// Whether any threshold names a request.
+    pub(crate) fn has_named_limits(&self) -> bool {
+        self.options.max_p99.iter().any(|limit| limit.name.is_some())
+            || self.options.max_error_rate.iter().any(|limit| limit.name.is_some())
+    }
+
     /// Whether failed requests are checked against a threshold, instead of invalidating the run.
     pub(crate) fn judges_errors(&self, outcome: &Outcome) -> bool {
         let has_limit = |name| Limit::find(&self.options.max_error_rate, name).is_some();

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -114,6 +114,7 @@ impl Agent {
         loop {
             match self.running.try_lock() {
                 Ok(guard) => return Ok(guard),
+                Err(TryLockError::Poisoned(poisoned)) => return Ok(poisoned.into_inner()),
                 Err(_) if Instant::now() > deadline => {
                     return Err("it is busy with another run".into());
                 }
@@ -136,7 +137,8 @@ impl Agent {
         let files: Result<_, base64::DecodeError> = job.files.into_iter().map(decode).collect();
         let files = Files::sealed(files.map_err(|error| error.to_string())?);
         let (dialect, role) = (job.dialect, Role::Agent(job.lane));
-        let plan = Plan::new(&LoadOptions { dialect, role, files, ..job.options })?;
+        let mut plan = Plan::new(&LoadOptions { dialect, role, files, ..job.options })?;
+        plan.fill_interrupt = supervisor.interrupt.clone();
         if job.lane.index == 0 {
             run::prepare(&plan)?;
         }

@@ -69,6 +69,8 @@ enum AgentError {
     Lost(String),
     /// The agent has rejected the token or the job.
     Rejected(String),
+    /// The coordinator has withdrawn the job before the start.
+    Cancelled,
 }
 
 impl From<ChannelError> for AgentError {
@@ -146,7 +148,7 @@ impl Coordinator {
                 let job = Job { lane: Lane::WHOLE.divide(index, states.len()), ..job.clone() };
                 let sender = sender.clone();
                 scope.spawn(move || {
-                    sender.send((index, AgentState::Ended(self.drive(job, &sender)))).is_ok()
+                    sender.send((index, AgentState::Ended(self.run_agent(job, &sender)))).is_ok()
                 });
             }
             drop(sender);
@@ -157,7 +159,7 @@ impl Coordinator {
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => break,
                 }
-                if self.steer(&states, interrupt) {
+                if self.start_or_stop_agents(&states, interrupt) {
                     began = SystemTime::now() + Duration::from_nanos(START_DELAY.0);
                     progress.restart();
                 }
@@ -178,7 +180,7 @@ impl Coordinator {
 
     /// Stops the agents after an interrupt or a rejected job, and starts them once all reachable
     /// ones are ready. Returns whether it has started them.
-    fn steer(&self, states: &[AgentState], interrupt: &Interrupt) -> bool {
+    fn start_or_stop_agents(&self, states: &[AgentState], interrupt: &Interrupt) -> bool {
         let is_waiting = self.start.get().is_none();
         let has_rejected =
             |state: &AgentState| matches!(state, AgentState::Ended(Err(AgentError::Rejected(_))));
@@ -196,9 +198,7 @@ impl Coordinator {
             return "interrupted before the agents started".into();
         }
         let errors = self.addresses.iter().zip(states).filter_map(|(address, state)| match state {
-            AgentState::Ended(Err(AgentError::Rejected(reason) | AgentError::Lost(reason)))
-                if !reason.is_empty() =>
-            {
+            AgentState::Ended(Err(AgentError::Rejected(reason) | AgentError::Lost(reason))) => {
                 Some(format!("agent {address}: {reason}"))
             }
             _ => None,
@@ -207,7 +207,7 @@ impl Coordinator {
     }
 
     /// Leads one agent through its job, and passes its states to `updates`.
-    fn drive(
+    fn run_agent(
         &self,
         job: Job,
         updates: &Sender<(usize, AgentState)>,
@@ -233,8 +233,8 @@ impl Coordinator {
                 Some(start) if !std::mem::replace(&mut is_started, true) => {
                     Request::Start { at_ns: start.0.wrapping_add(offset) }
                 }
-                // Closing the connection cancels the job. The reason is another agent's.
-                None if self.stop.is_set() => return Err(AgentError::Lost(String::new())),
+                // Closing the connection cancels the job.
+                None if self.stop.is_set() => return Err(AgentError::Cancelled),
                 _ if self.stop.is_set() => Request::Stop,
                 _ => Request::Poll,
             };
@@ -312,4 +312,40 @@ fn merge(outcome: &mut Outcome, address: &str, state: AgentState) {
     outcome.lost.waited = outcome.lost.waited.after(Nanos(result.waited_ns));
     outcome.lost.stolen = outcome.lost.stolen.after(Nanos(result.stolen_ns));
     outcome.measured = outcome.measured.max(Nanos(result.measured_ns));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_and_silent_agents_are_named_and_the_results_are_kept() {
+        let options = LoadOptions { duration: Some("100ms".into()), ..LoadOptions::default() };
+        let plan = Plan::new(&options).unwrap();
+        let result = |late_ns: u64, send_delay: Nanos| {
+            let mut record = Outcome::empty(&plan).record;
+            record.note_latency(plan.warmup, Nanos(1_000));
+            record.note_lateness(plan.warmup, send_delay);
+            AgentState::Ended(Ok(Box::new(AgentResult {
+                record,
+                cpu_ns: 0,
+                wall_ns: 0,
+                waited_ns: 0,
+                stolen_ns: 0,
+                measured_ns: 0,
+                late_ns,
+                threads: 1,
+                driver: String::new(),
+                environment: Value::Null,
+            })))
+        };
+        let mut outcome = Outcome::empty(&plan);
+        merge(&mut outcome, "punctual", result(0, Nanos(1)));
+        merge(&mut outcome, "late start", result(1, Nanos(1)));
+        merge(&mut outcome, "paused", result(0, Nanos::SECOND));
+        merge(&mut outcome, "silent", AgentState::Ended(Err(ChannelError::Timeout.into())));
+        let problems: Vec<_> = outcome.agents.iter().map(|agent| agent.problem.is_some()).collect();
+        assert_eq!(problems, [false, true, true, true]);
+        assert_eq!(outcome.latency().len(), 3);
+    }
 }

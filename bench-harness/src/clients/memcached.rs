@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::redis::{KeyPrefix, Keys, Sizes, Values};
 use super::{Client, Completed, ProtocolError, Verdict, Weighted};
+use crate::interrupt::Interrupt;
 use crate::script::ScriptError;
 use crate::target::{Target, connect_blocking};
 
@@ -63,12 +64,15 @@ pub(crate) struct Workload {
 
 impl Workload {
     /// Sets the first `self.fill` keys.
-    pub(crate) fn fill(&self, target: &Target, seed: u64) -> io::Result<()> {
+    pub(crate) fn fill(&self, target: &Target, seed: u64, interrupt: &Interrupt) -> io::Result<()> {
         let mut stream =
             connect_blocking(target.address, target.unix_socket.as_deref(), FILL_TIMEOUT)?;
         let (mut client, mut request) = (Memcached::new(self.clone(), seed), Vec::new());
         let mut writer = BufWriter::new(&mut stream);
         for key in 0..self.fill {
+            if interrupt.is_set() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
             request.clear();
             client.write_set(key, " noreply", &mut request);
             writer.write_all(&request)?;

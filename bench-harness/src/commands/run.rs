@@ -48,6 +48,9 @@ impl RunOptions {
         self.outputs.reserve_stdout(&mut plan);
         let thresholds = Thresholds::new(self.thresholds, &plan)?;
         let disturb = self.disturb.validate(&mut plan)?;
+        if disturb.is_some() && thresholds.has_named_limits() {
+            return Err("--disturb: thresholds cannot name a command".into());
+        }
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let outcome = match coordinator {
             Some(coordinator) => coordinator.run(&load, &plan, &interrupt, self.outputs.quiet)?,

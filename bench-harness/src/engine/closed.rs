@@ -22,16 +22,15 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         (self.start, self.last_sent) = (start, start);
         let (end, measured_from) = (start.after(span), start.after(self.record.measured.from));
         let (mut events, mut idle) = (Vec::new(), Vec::new());
-        let (mut left, mut give_up) = (count.unwrap_or(u64::MAX), None);
+        let (mut left, mut drain_deadline) = (count.unwrap_or(u64::MAX), None);
         loop {
             let now = clock::monotonic();
-            let is_stalled =
-                self.outstanding == 0 && now > self.last_sent.after(self.share.timeout);
-            if count.is_some() && is_stalled && give_up.is_none() {
+            if count.is_some() && drain_deadline.is_none() && self.is_stalled(now) {
                 self.record.counts.unsent += std::mem::take(&mut left);
             }
             let wake_at = if self.stopped() || now >= end || left == 0 {
-                let deadline = *give_up.get_or_insert(now.min(end).after(self.share.timeout));
+                let deadline =
+                    *drain_deadline.get_or_insert(now.min(end).after(self.share.timeout));
                 if self.outstanding == 0 || now > deadline {
                     return Ok(self.finish());
                 }

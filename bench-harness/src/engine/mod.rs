@@ -52,6 +52,8 @@ pub(crate) struct ThreadLoad {
     pub(crate) depth: Option<usize>,
     /// Timeout of a reply.
     pub(crate) timeout: Nanos,
+    /// Time from the start up to which requests that fell behind the schedule are still sent.
+    pub(crate) send_deadline: Nanos,
     /// Whether a timeout closes the connection. Otherwise it is only counted.
     pub(crate) closes_on_timeout: bool,
     /// Whether the thread has a core of its own, and may poll instead of sleeping.
@@ -209,6 +211,13 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
 
+    /// Whether nothing was sent or answered for so long that even a request that timed out, and the
+    /// reconnect after it, cannot explain the pause.
+    fn is_stalled(&self, now: Nanos) -> bool {
+        let last_progress = self.last_sent.max(self.start.after(self.record.last_reply));
+        now.since(last_progress) > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)
+    }
+
     /// Converts a clock time to an offset from the start of the run.
     fn since_start(&self, at: Nanos) -> Nanos {
         at.since(self.start)
@@ -329,6 +338,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             }
             self.driver.close(link.key);
         }
+        self.record.finish_merging();
         self.record
     }
 }

@@ -38,7 +38,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             let stopped = self.stopped();
             // A run of a fixed request count sends all of them, as long as it makes progress.
             let is_progressing =
-                self.record.counts_late_replies && now <= self.last_sent.after(self.share.timeout);
+                now < start.after(self.share.send_deadline) && !self.is_stalled(now);
             let over = stopped || (now > end.after(GRACE) && !is_progressing);
             if !over {
                 self.send_due(&mut times, now)?;

@@ -62,8 +62,12 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
     let defaults = request(options, &RequestOptions::default(), "/")?;
     let mut entries = targets::read(&options.files, path, &defaults)?;
     if let Some(url) = &options.url {
-        let is_elsewhere =
-            |entry: &Entry| entry.origin.as_ref().is_some_and(|to| !url.starts_with(to));
+        let is_elsewhere = |entry: &Entry| {
+            entry
+                .origin
+                .as_ref()
+                .is_some_and(|to| !format!("{url}/").starts_with(&format!("{to}/")))
+        };
         if entries.iter().any(is_elsewhere) && !matches!(options.role, Role::Agent(_)) {
             eprintln!(
                 "corelane-bench: all targets go to {}, not to their own servers",

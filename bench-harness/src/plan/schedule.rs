@@ -72,8 +72,8 @@ impl Schedule {
         let mut steps = steps(options, duration)?;
         // The warmup runs at the initial rate.
         match options.ramp {
-            Some(_) => steps.insert(0, Step::constant(steps[0].rate, warmup)),
-            None => steps[0].duration = steps[0].duration.after(warmup),
+            Some(_) if warmup.0 > 0 => steps.insert(0, Step::constant(steps[0].rate, warmup)),
+            _ => steps[0].duration = steps[0].duration.after(warmup),
         }
         let spread = options.arrivals.unwrap_or_default();
         let mut arrivals = Arrivals { spread, steps, seed, recorded: None };

@@ -36,6 +36,10 @@ impl Latencies {
         self.0.add(&other.0).expect("all have the same bounds");
     }
 
+    pub(super) fn reset(&mut self) {
+        self.0.reset();
+    }
+
     pub(super) fn into_histogram(self) -> Histogram<u64> {
         self.0
     }

@@ -6,9 +6,9 @@ use super::log::parse_time;
 use super::replay::{Logged, Skip};
 use super::{Entry, split_url};
 
-/// Headers that are not replayed: those of the recorded connection and message framing, and the
-/// credentials of the recorded site.
-const DROPPED_HEADERS: [&str; 12] = [
+/// Headers that are not replayed: those of the recorded connection and message framing, the usual
+/// credentials of the recorded site, and overrides that could make a safe method unsafe.
+const DROPPED_HEADERS: [&str; 18] = [
     "authorization",
     "connection",
     "content-length",
@@ -21,6 +21,12 @@ const DROPPED_HEADERS: [&str; 12] = [
     "te",
     "transfer-encoding",
     "upgrade",
+    "x-api-key",
+    "x-auth-token",
+    "x-csrf-token",
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
 ];
 
 /// Whether `text` is meant as a HAR file, rather than as JSON lines.
@@ -28,7 +34,7 @@ pub(super) fn is_har(text: &str) -> bool {
     let first_line = text.trim_start().lines().next().unwrap_or_default();
     let Some(rest) = text.trim_start().strip_prefix('{') else { return false };
     rest.trim_start().starts_with("\"log\"")
-        || first_line.contains("\"entries\"")
+        || (first_line.contains("\"log\"") && first_line.contains("\"entries\""))
         || first_line.trim() == "{"
 }
 

@@ -54,7 +54,7 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     }
     // Corelane writes each byte beyond ASCII as the character with that number.
     let restore = |c: char| match u32::from(c) {
-        byte @ 0x80..=0xff => format!("%{byte:02X}"),
+        byte @ 0x80..=0xff if fields.get("path").is_some() => format!("%{byte:02X}"),
         _ => c.into(),
     };
     logged(time, &method, &path.chars().map(restore).collect::<String>(), status)

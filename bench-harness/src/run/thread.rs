@@ -54,7 +54,7 @@ impl LoadThread<'_> {
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
         if !self.shared.plan.shares_cores && !core_affinity::set_for_current(core) {
-            eprintln!("corelane-bench: not pinned to core {}; figures may be noisy", core.id);
+            eprintln!("corelane-bench: not pinned to core {}; results may be noisy", core.id);
         }
         let result = match self.shared.plan.driver.kind {
             DriverKind::Uring => self.with_driver(Uring::new),
@@ -133,6 +133,7 @@ impl LoadThread<'_> {
             batch_latency: plan.batch_latency,
             depth: plan.depth,
             timeout: plan.timeout,
+            send_deadline: plan.send_deadline,
             name_rows: name_rows.clone(),
         };
         let record = new_record(plan, shared.keep);

@@ -61,6 +61,7 @@ fn agents_send_each_request_of_one_schedule_once() {
 #[test]
 fn agents_need_the_token() {
     let output = bench().arg("agent").env_remove("CORELANE_BENCH_TOKEN").output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("need a token"));
     let (server, (_agent, address)) = (Recorder::start(), agent());
     let message = error_of(&[&server.url, "--agents", &address, "--token=other"]);

@@ -50,6 +50,20 @@ fn malformed_responses_are_counted_by_kind() {
 }
 
 #[test]
+fn a_timeout_does_not_end_a_run_of_a_fixed_count() {
+    for model in ["--closed", "-R1k"] {
+        let served = Arc::new(AtomicUsize::new(0));
+        let server = web(move |_| match served.fetch_add(1, Ordering::Relaxed) {
+            1 => String::new(),
+            _ => OK.into(),
+        });
+        let (_, document) = run(&[&format!("http://{server}/"), model, "-n5", "-c1", "-T3s"]);
+        assert_eq!(document["latency"]["requests"], 5, "{model}: {document}");
+        assert_eq!(document["unsent"], 0, "{model}: {document}");
+    }
+}
+
+#[test]
 fn quoted_arguments_are_sent_and_the_error_text_is_shown() {
     const REQUEST: &[u8] = b"*3\r\n$5\r\nRPUSH\r\n$5\r\n{a}:b\r\n$11\r\nhello world\r\n";
     let server = serve(|mut stream| {

@@ -4,9 +4,14 @@ use super::support::{LONG_TIMEOUT, Recorder, answered, bench, row, run};
 
 #[test]
 fn a_count_is_exact_in_each_load_model() {
-    for model in
-        [&["-R500"][..], &["--closed"], &["--closed", "-P4"], &["-D", "exp"], &["--ramp", "900..0"]]
-    {
+    for model in [
+        &["-R500"][..],
+        &["--closed"],
+        &["--closed", "-P4"],
+        &["-D", "exp"],
+        &["--ramp", "900..0"],
+        &["--ramp", "100..900", "-D", "exp"],
+    ] {
         let server = Recorder::start();
         let (_, document) =
             run(&[&[&server.url, "-n101", "-c4", "-t2", LONG_TIMEOUT], model].concat());

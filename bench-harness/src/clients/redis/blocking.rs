@@ -8,6 +8,7 @@ use shards::slot::slot_of;
 
 use super::super::Client;
 use super::{KeyPrefix, Redis, Scanner, Sizes, Topology, Values, Workload, request};
+use crate::interrupt::Interrupt;
 use crate::plan::Plan;
 use crate::target::{Stream, connect_blocking};
 
@@ -36,6 +37,7 @@ pub(crate) struct BlockingClient {
     scanner: Scanner,
     buffer: Vec<u8>,
     prefix: KeyPrefix,
+    fill_interrupt: Interrupt,
 }
 
 impl BlockingClient {
@@ -71,6 +73,7 @@ impl BlockingClient {
             scanner: Scanner::default(),
             buffer: vec![0; 1 << 16],
             prefix: KeyPrefix::default(),
+            fill_interrupt: Interrupt::default(),
         }
     }
 
@@ -86,7 +89,11 @@ impl BlockingClient {
             Some(tls) => Box::new(tls.wrap(stream)?),
             None => stream,
         };
-        let mut client = Self { prefix: work.prefix.clone(), ..Self::over(stream) };
+        let mut client = Self {
+            prefix: work.prefix.clone(),
+            fill_interrupt: plan.fill_interrupt.clone(),
+            ..Self::over(stream)
+        };
         let mut out = Vec::new();
         let handshakes = Redis::new(work.clone(), 0).write_handshake(&mut out).len();
         client.pipeline(&out, handshakes as u64)?;
@@ -124,6 +131,9 @@ impl BlockingClient {
         let (mut out, mut unread) = (Vec::new(), 0);
         self.await_loaded(first, values.value(first, sizes.pick(&mut rng.clone())))?;
         while let Some(key) = keys.next() {
+            if self.fill_interrupt.is_set() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
             let len = sizes.pick(&mut rng);
             request(&mut out, &[b"SET", &self.prefix.name(key), values.value(key, len)]);
             unread += 1;
