@@ -156,6 +156,11 @@ impl Persistence {
         }
     }
 
+    /// Number of snapshots that have ended, stored or not.
+    pub(crate) fn ended(&self) -> u64 {
+        ended(self.state.load(Ordering::Acquire))
+    }
+
     /// Whether the snapshot of this number has ended.
     pub fn has_ended(&self, number: u64) -> bool {
         ended(self.state.load(Ordering::Acquire)) >= number

@@ -339,6 +339,11 @@ pub enum MemcachedStat {
 pub struct MemcachedStats([Counter; MemcachedStat::BytesWritten as usize + 1]);
 
 impl MemcachedStats {
+    /// Sets all values to 0, for `stats reset`.
+    pub(crate) fn reset(&self) {
+        self.0.iter().for_each(|counter| counter.set(0));
+    }
+
     /// The counter of one statistic.
     #[inline]
     pub fn of(&self, stat: MemcachedStat) -> &Counter {

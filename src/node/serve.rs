@@ -113,8 +113,9 @@ fn serve(
     let import = inherited.stand_by(&shards.handles, &mut storage);
     let server = options.redis_server.as_deref();
     let loads_files = server.filter(|_| !inherited.has_predecessor());
-    let redis_keys =
-        loads_files.map(|it| first_start::prepare(it, &mut storage, cores.len())).transpose()?;
+    let redis_keys = loads_files
+        .map(|it| first_start::prepare(it, &mut storage, &shards.handles))
+        .transpose()?;
     let snapshots = storage.shards.first().map(|shard| shard.snapshots.persistence());
     if addresses.resp.is_some() {
         crate::node::cluster::scheduler::check_memory_limit(shards.settings.maxmemory);
@@ -175,7 +176,7 @@ fn serve(
         None => None,
     };
     import.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
-    redis_keys.flatten().map_or(Ok(()), first_start::PendingKeys::load)?;
+    redis_keys.flatten().map_or(Ok(()), |keys| keys.load(&shards))?;
     keyspace::show_loaded_databases(&shards.settings, (&shards.handles, &shards.wakers))?;
     let pid_file = server.map(|server| server.start(&shards, snapshots)).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.

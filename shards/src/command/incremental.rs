@@ -46,6 +46,8 @@ enum Work {
     Walk(Box<Walk>),
     /// Waits for the snapshot with this number.
     Save(u64),
+    /// Waits for the save of SHUTDOWN SAVE, which replies only if it has failed.
+    FinalSave(u64),
     /// Waits for replicas to acknowledge.
     Wait(Box<ReplicaWait>),
     /// The client has turned replies off (CLIENT REPLY).
@@ -199,6 +201,11 @@ impl IncrementalOp {
         Self(Work::Save(number))
     }
 
+    /// SHUTDOWN SAVE: waits for the save with this number, after which the node closes its clients.
+    pub(super) fn final_save(number: u64) -> Self {
+        Self(Work::FinalSave(number))
+    }
+
     /// WAIT: waits for replicas to acknowledge.
     pub(super) fn wait(wait: ReplicaWait) -> Self {
         Self(Work::Wait(Box::new(wait)))
@@ -213,7 +220,7 @@ impl IncrementalOp {
 
     /// Whether the operation only waits, so that its shard may sleep.
     pub fn only_waits(&self) -> bool {
-        matches!(self.0, Work::Save(_) | Work::Wait(_))
+        matches!(self.0, Work::Save(_) | Work::FinalSave(_) | Work::Wait(_))
     }
 
     /// Cancels the operation for a client with replies turned off. The next step completes it
@@ -227,6 +234,13 @@ impl IncrementalOp {
         let walk = match &mut self.0 {
             Work::Walk(walk) => walk,
             Work::Save(number) => return save_on(shard, *number, reply),
+            Work::FinalSave(number) => {
+                let has_ended = shard.saves().has_ended(*number);
+                if has_ended && shard.saves().has_failed() {
+                    reply.error(b"ERR Errors trying to SHUTDOWN. Check logs.");
+                }
+                return has_ended;
+            }
             Work::Wait(wait) => return wait.step(shard, now, reply),
             Work::Silenced => return true,
         };

@@ -64,6 +64,7 @@ fn long_commands_are_those_that_walk_over_keys_or_wait() {
         "scan",
         "cl.export",
         "save",
+        "shutdown",
         "sync",
         "wait",
         "waitaof",

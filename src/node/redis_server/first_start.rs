@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use dataplane::shard::UpgradePhase;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{JOURNAL, has_keys};
 use dataplane::storage::disk::RealDisk;
@@ -20,6 +21,7 @@ use shards::rdb::aof::{AofError, CommandReader, parse_manifest};
 
 use super::offline_shard::OfflineShard;
 use super::{DataFiles, RedisServerSetup, originals};
+use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{NodeStorage, now};
 use crate::restore::words::is;
 
@@ -28,9 +30,14 @@ pub(crate) struct PendingKeys(File, LoadRouter);
 
 impl PendingKeys {
     /// Sends the keys to the shards.
-    pub(crate) fn load(self) -> Result<(), String> {
+    pub(crate) fn load(self, shards: &ShardThreads) -> Result<(), String> {
         transfer::import(vec![self.0], self.1)
-            .map_err(|error| format!("cannot load the keys: {error}"))
+            .map_err(|error| format!("cannot load the keys: {error}"))?;
+        for (shard, waker) in shards.handles.iter().zip(&shards.wakers) {
+            shard.upgrade.set_phase(UpgradePhase::Serve);
+            waker.wake();
+        }
+        Ok(())
     }
 }
 
@@ -41,7 +48,7 @@ impl PendingKeys {
 pub(crate) fn prepare(
     setup: &RedisServerSetup,
     storage: &mut NodeStorage,
-    shards: usize,
+    shards: &[std::sync::Arc<dataplane::shard::ShardHandle>],
 ) -> Result<Option<PendingKeys>, String> {
     let (files, directory) = (&setup.files, storage.keys.as_ref().map(|keys| keys.directory()));
     if let Some(path) = directory.map(|it| it.path()).filter(|path| is_used(path)) {
@@ -75,7 +82,9 @@ pub(crate) fn prepare(
                 memfd_create("keys", MemfdFlags::CLOEXEC).map_err(|it| failed(it.into()))?,
             );
             transfer::export(&shard.shard, &file).map_err(failed)?;
-            Ok(storage.prepare_import(shards).map(|homes| PendingKeys(file, homes)))
+            // Shards import keys only in this phase, in which clients wait in the backlog.
+            shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
+            Ok(storage.prepare_import(shards.len()).map(|homes| PendingKeys(file, homes)))
         }
     }
 }

@@ -72,6 +72,14 @@ impl Parameters {
         let class = value.split(' ').next().unwrap_or_default().to_lowercase();
         match name {
             "client-output-buffer-limit" if matches!(&*class, "replica" | "slave") => return Ok(()),
+            "replicaof" | "slaveof" => return Ok(()), // all values but `no one` have been rejected
+            "proto-max-bulk-len"
+                if crate::node::options::bytes(&value.to_lowercase())
+                    .is_ok_and(|bytes| bytes > 512 << 20) =>
+            {
+                self.ignored.insert("proto-max-bulk-len above 512mb".into());
+                value = "512mb".into();
+            }
             // The journal is synced every second at least, which is safer.
             "appendfsync" if value.eq_ignore_ascii_case("no") => value = "everysec".into(),
             "databases" if value.parse::<u32>().is_ok_and(|count| count > u8::MAX.into()) => {

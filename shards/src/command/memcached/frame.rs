@@ -125,7 +125,7 @@ impl Framer {
             return Frame::owned(Call::Stats, args);
         }
         (self.continuation, *at) = (Continuation::Stats, start);
-        Frame::owned(Call::Gauges, &[b""])
+        Frame::owned(Call::Gauges, args)
     }
 
     fn text(

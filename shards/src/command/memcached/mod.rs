@@ -41,7 +41,8 @@ fn parse<T: std::str::FromStr>(token: &[u8]) -> Option<T> {
 }
 
 fn has_noreply(line: &[u8]) -> bool {
-    tokens(line).next_back() == Some(b"noreply")
+    // As the only argument of `delete`, the word is a key.
+    tokens(line).next_back() == Some(b"noreply") && !tokens(line).eq([&b"delete"[..], b"noreply"])
 }
 
 /// What follows an error that did not come from the request's handler. The connection closes if the

@@ -68,6 +68,9 @@ pub(crate) fn gauges(c: &mut Context<'_>) -> Done {
     let mut clients = u64::from(!c.session.is_remote);
     c.each_client(&mut |session, _| clients += u64::from(session.protocol.is_memcached()));
     let (stats, traffic) = (&c.shard.stats.memcached, c.node.traffic());
+    if c.args.at(1) == b"reset" {
+        stats.reset();
+    }
     stats.of(Stat::Clients).set(clients);
     stats.of(Stat::Keys).set(c.shard.store.len(c.session.db) as u64);
     stats.of(Stat::Bytes).set(c.shard.store.memory_used() as u64);
@@ -85,7 +88,8 @@ pub(crate) fn stats(c: &mut Context<'_>) -> Done {
             ("active_slabs", number(0)),
             ("total_malloced", number(total(c, |it| it.memcached.of(Stat::Bytes)))),
         ]),
-        b"items" | b"conns" => Some(Vec::new()),
+        b"reset" if binary_request(c).is_none() => return text::respond(c, Ok("RESET")),
+        b"items" | b"conns" | b"reset" => Some(Vec::new()),
         b"sizes" => Some(vec![("sizes_status", "disabled".into())]),
         _ => None,
     };

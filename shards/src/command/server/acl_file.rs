@@ -44,9 +44,16 @@ pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// A user's line in an ACL file. It omits `alldbs`, which is the default and which Redis rejects.
+fn file_line(description: &[u8]) -> Vec<u8> {
+    let words = description.split(|byte| *byte == b' ').enumerate();
+    let kept = words.filter(|(number, word)| *number < 2 || *word != b"alldbs");
+    [Vec::from_iter(kept.map(|(_, word)| word)).join(&b' '), vec![b'\n']].concat()
+}
+
 pub(crate) fn save(c: &mut Context<'_>) -> Result<(), CommandError> {
     let path = acl_file(c)?;
-    let lines = c.shard.users.all().into_iter().map(|user| [user.describe(), vec![b'\n']].concat());
+    let lines = c.shard.users.all().into_iter().map(|user| file_line(&user.describe()));
     c.node.replace_file(&path, &lines.collect::<Vec<_>>().concat()).map_err(|error| {
         CommandError::Other(format!("ERR There was an error trying to save the ACLs: {error}"))
     })?;

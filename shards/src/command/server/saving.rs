@@ -92,8 +92,9 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
     }
     if let Some(server) = c.shard.settings.redis_server.as_ref().filter(|_| save == Some(true)) {
         server.dump_file.shuts_down.store(true, Ordering::Release);
-        server.dump_file.saves.request_truncation(); // follows a running save
-        c.flow = Flow::Close;
+        let ended = server.dump_file.saves.ended();
+        let is_next = server.dump_file.saves.request_truncation() == Truncation::Scheduled;
+        c.go_on(IncrementalOp::final_save(ended + 1 + u64::from(is_next)));
         return Ok(());
     }
     if save == Some(true) && !force {

@@ -231,7 +231,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.8.4", "O(N) in the number of nodes", "Tells Sentinel clients where the primary of a \
             replicated cache is. Its name is `default`."),
     command("shutdown", -1, "[ ABORT | ( [ NOSAVE | SAVE ] [ NOW ] [ FORCE ] [ SAFE ] ) ]", saving::shutdown)
-        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::NO_MULTI, Flags::ALLOW_BUSY], Keys::NONE)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::NO_MULTI, Flags::ALLOW_BUSY, Flags::INCREMENTAL], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of connections", "Ends the node like SIGTERM. Stored keys are \
             on the disk then."),
     command("slaveof", 3, "NO ONE", config::replicaof)

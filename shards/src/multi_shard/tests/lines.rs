@@ -139,7 +139,7 @@ pub(super) const LINES: &[&str] = &[
     "DELEX <k> IFNE <v>",
     "DIGEST <k>",
     "CL.GETMETA <k>",
-    "CL.SETMETA <k> x",
+    "CL.SETMETA <k> 5 0 0",
     "GETEX <k> EX 777",
     "GETRANGE <k> <i> <i>",
     "LCS <k> <k>",
