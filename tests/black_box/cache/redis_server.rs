@@ -126,3 +126,15 @@ fn the_first_start_loads_append_only_files() {
     client.call("SELECT 3");
     assert!(client.call("TTL ttl").int() > 0);
 }
+
+#[test]
+fn a_server_without_a_journal_loads_and_writes_its_dump() {
+    let dir = Folder::new();
+    Server::valkey(&dir, &[]).run(&["SET old 1", "SAVE"]);
+    let mut server = Server::corelane(&dir, &["--save", ""]);
+    server.run(&["SET new 1"]);
+    server.client.send(b"SHUTDOWN SAVE\r\n");
+    assert_eq!(server.client.until_closed(), b"");
+    assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS old new").int(), 2);
+    assert!(dir.path("corelane-data/dump.rdb.original").exists());
+}

@@ -9,6 +9,7 @@ pub(crate) mod metrics_page;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
+mod released_switching;
 pub(crate) mod scaling;
 pub(crate) mod startup;
 pub(crate) mod upgrade;
