@@ -88,7 +88,11 @@ async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, 
     let mut retry_delay: Option<Duration> = None;
     let mut was_empty = false;
     while store.strong_count() > 0 {
+        let was_requested = is_requested(&store);
         let fetched = timeout(FETCH_TIMEOUT, fetch(&issuer, &trusted)).await;
+        if !was_requested && is_requested(&store) {
+            continue; // the token that has asked meanwhile may be newer than this response
+        }
         let (keys, delay) = match fetched.unwrap_or(Err(FetchError::Timeout)) {
             Ok((keys, max_age)) => {
                 if !std::mem::replace(&mut was_empty, keys.is_empty()) && was_empty {
@@ -119,6 +123,11 @@ async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, 
         }
         let _ = timeout(delay, requested.notified()).await;
     }
+}
+
+/// Whether tokens wait for a fetch of the store's keys.
+fn is_requested(store: &Weak<KeyStore>) -> bool {
+    store.upgrade().is_some_and(|store| store.is_fetching())
 }
 
 /// Returns the issuer's keys, and how long they may be cached.

@@ -134,9 +134,11 @@ impl Watch {
                         {
                             return;
                         }
-                        // Policies that name a Secret then accept no credentials.
+                        // Without a first list, policies that name a Secret accept no credentials.
                         Some(FORBIDDEN) if kind == Kind::OpaqueSecret => {
-                            if !self.is_listed {
+                            if self.is_listed {
+                                self.client.report("watch the Secrets of AuthPolicies", &error);
+                            } else {
                                 tracing::warn!(
                                     "AuthPolicies cannot use Secrets; upgrade the chart: {error}"
                                 );

@@ -19,7 +19,7 @@ use crate::driver::Driver;
 use crate::http::Method;
 use crate::shard::Context;
 
-/// The rule of subrequests, which none has, so that no setting of the parent's rule applies to them.
+/// An ID that no rule has. Subrequests use it, so that no setting of the parent's rule applies to them.
 const NO_RULE: RuleId = RuleId(u32::MAX);
 
 /// The subrequests of a shard that need its attention.
@@ -27,7 +27,8 @@ const NO_RULE: RuleId = RuleId(u32::MAX);
 pub(super) struct Subrequests {
     /// The head of the subrequest that is opened next.
     head: Vec<u8>,
-    /// Subrequests that are sent at the end of the turn, each with its backend and that one's generation.
+    /// Subrequests that are sent at the end of the turn, each with its backend and the generation
+    /// of the configuration that the backend belongs to.
     unsent: Vec<(ExchangeId, BackendId, u64)>,
     /// Subrequests whose parents have ended.
     abandoned: Vec<ExchangeId>,

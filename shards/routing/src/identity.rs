@@ -125,6 +125,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_first_consumer_stays() {
+        let mut identity = Identity::default();
+        for consumer in ["", "ann", "ben"] {
+            identity.authenticate(consumer.as_bytes());
+        }
+        assert_eq!(identity.consumer(), b"ann");
+    }
+
+    #[test]
     fn claims_match_elements_and_scope_words() {
         let mut identity = Identity::default();
         for (name, value) in [("roles", "a"), ("roles", "b c"), ("scope", "read write")] {

@@ -16,7 +16,6 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Request, push_line};
 use crate::proxy::mesh::{self, Direction};
-use crate::proxy::peer::Peer;
 use crate::proxy::phases::{Next, Routed};
 
 /// Maximum size of the body of a response that goes to the client. A larger one is a failure.
@@ -110,7 +109,12 @@ impl RuleAuth {
     }
 }
 
-fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>, peer: &Peer) {
+fn write_subrequest(
+    out: &mut Vec<u8>,
+    forward: &Forward,
+    request: &Request<'_>,
+    routed: &Routed<'_>,
+) {
     let Request { bytes, head, fields, .. } = *request;
     let (verb, length) =
         if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
@@ -142,11 +146,14 @@ fn write_subrequest(out: &mut Vec<u8>, forward: &Forward, request: &Request<'_>,
     ] {
         push_line(out, name, value);
     }
+    let peer = routed.incoming.peer;
     if peer.direction == Some(Direction::Inbound) {
         mesh::write_client_cert(peer, out);
     }
+    // The service must judge the spelling of the path that the backend gets.
+    let path = if routed.is_path_normalized { request.path } else { head.target.path(bytes) };
     let write_target = |out: &mut Vec<u8>| {
-        out.extend_from_slice(request.path);
+        out.extend_from_slice(path);
         if let Some(query) = head.target.query {
             out.push(b'?');
             out.extend_from_slice(query.of(bytes));
@@ -176,7 +183,7 @@ impl HttpProxy {
         let (forward, backend) =
             policy.config.forward.as_ref().zip(policy.forward_backend).ok_or(failed)?;
         let request = routed.for_filters(served, &self.scratch.fields, exchange);
-        write_subrequest(self.subrequests.begin_head(), forward, &request, routed.incoming.peer);
+        write_subrequest(self.subrequests.begin_head(), forward, &request, routed);
         let sign_in_url = forward.sign_in.as_ref().map(|parts| sign_in_url(parts, &request));
         let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
         let auth = self.authentication(id).ok_or(failed)?;
@@ -258,10 +265,11 @@ impl HttpProxy {
             _ => {}
         }
         (auth.subrequest, auth.progress.outcome) = (None, Some(outcome));
-        if outcome == Outcome::Rejected(Rejection::ForwardFailed)
+        // A subrequest that a new configuration has ended has no cause.
+        let cause = error.or(auth.response.is_too_large.then_some(ProxyError::BodyTooLarge));
+        if let Some(cause) = cause.map(|error| error.label())
             && self.observers.may_warn(self.now.mono)
         {
-            let cause = error.unwrap_or(ProxyError::BodyTooLarge).label();
             tracing::warn!(cause, "a forward authentication service has failed; requests get 403");
         }
     }

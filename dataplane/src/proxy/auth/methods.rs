@@ -1,4 +1,4 @@
-//! Finds a request's credentials, and decides on them as far as that takes no time.
+//! Finds a request's credentials, and decides on those that need no worker thread or subrequest.
 
 use credentials::{
     BasicCredentials, KeyDigest, MAX_TOKEN_BYTES, TokenError, VerifiedToken, strip_scheme,
@@ -32,7 +32,7 @@ pub(in crate::proxy) enum Attempt {
     /// The credentials need a worker thread.
     Verify(Job),
     /// The forward authentication service must be asked.
-    Ask,
+    NeedsSubrequest,
 }
 
 impl Method {
@@ -61,11 +61,11 @@ impl AuthPlan {
         fields: &Fields,
     ) -> Result<Presented<'a>, Rejection> {
         let api_key = match &self.config.api_key {
-            Some(config) => only(fields.named(bytes, config.header.as_bytes()), bytes)?,
+            Some(config) => single_value(fields.named(bytes, config.header.as_bytes()), bytes)?,
             None => None,
         };
         Ok(Presented {
-            authorization: only(fields.all(KnownHeader::Authorization), bytes)?,
+            authorization: single_value(fields.all(KnownHeader::Authorization), bytes)?,
             api_key,
         })
     }
@@ -89,7 +89,7 @@ impl AuthPlan {
             Method::Basic if self.config.basic.is_some() => {
                 authorization("Basic").map(|encoded| self.check_password(encoded, identity))
             }
-            Method::Forward if self.config.forward.is_some() => Some(Attempt::Ask),
+            Method::Forward if self.config.forward.is_some() => Some(Attempt::NeedsSubrequest),
             _ => None,
         };
         attempt.unwrap_or(Attempt::Decided(Outcome::Absent))
@@ -152,7 +152,9 @@ pub(super) fn accept_token(
         return Outcome::Rejected(Rejection::Token(error));
     }
     identity.authenticate(&token.subject);
-    identity.claims.copy_from(&token.claims);
+    if identity.claims.bytes() == 0 {
+        identity.claims.copy_from(&token.claims);
+    }
     Outcome::Accepted
 }
 
@@ -166,7 +168,10 @@ fn rejected(rejection: Rejection) -> Attempt {
 }
 
 /// The value of a header that may occur once. An empty one counts as absent.
-fn only(mut lines: impl Iterator<Item = Span>, bytes: &[u8]) -> Result<Option<&[u8]>, Rejection> {
+fn single_value(
+    mut lines: impl Iterator<Item = Span>,
+    bytes: &[u8],
+) -> Result<Option<&[u8]>, Rejection> {
     let first = lines.next().filter(|value| !value.is_empty()).map(|value| value.of(bytes));
     if lines.next().is_some() { Err(Rejection::Repeated) } else { Ok(first) }
 }

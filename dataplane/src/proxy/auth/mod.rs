@@ -50,7 +50,7 @@ pub(super) struct Authentication {
     identity: Identity,
     /// How many policies have accepted the request.
     passed: usize,
-    progress: Progress,
+    progress: MethodProgress,
     /// Whether the request is a CORS preflight that a filter will answer. Browsers send no
     /// credentials with it.
     is_preflight: bool,
@@ -67,7 +67,7 @@ pub(super) struct Authentication {
 
 /// The progress of a request through the methods of one policy.
 #[derive(Debug, Default)]
-struct Progress {
+struct MethodProgress {
     /// How many methods have not accepted the request.
     tried: usize,
     /// The outcome of the method that the request has waited for.

@@ -3,8 +3,10 @@
 use credentials::TokenError;
 use shards::time::Nanos;
 
-use super::workers::{Done, Job};
-use super::{Attempt, AuthPlan, Authentication, Method, Outcome, Progress, Rejection, RuleAuth};
+use super::workers::{Job, VerificationResult};
+use super::{
+    Attempt, AuthPlan, Authentication, Method, MethodProgress, Outcome, Rejection, RuleAuth,
+};
 use crate::driver::Driver;
 use crate::http::{self, Fields};
 use crate::proxy::HttpProxy;
@@ -18,10 +20,10 @@ const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const KEYS_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 
 /// Why a request does not leave the phase yet, or not at all.
-enum Stop {
+enum AuthInterrupt {
     Wait(Wait),
     /// The forward authentication service of the current policy must be asked.
-    Ask,
+    NeedsSubrequest,
     /// The request is rejected for this reason, or for having no credentials.
     Reject(Option<Rejection>),
 }
@@ -67,23 +69,27 @@ impl HttpProxy {
         };
         let auth = exchange.routing.auth.insert(auth);
         if self.observers.log.is_on() {
-            let denier =
-                rule.policies.get(auth.passed).filter(|_| matches!(stop, Some(Stop::Reject(_))));
+            let denier = rule
+                .policies
+                .get(auth.passed)
+                .filter(|_| matches!(stop, Some(AuthInterrupt::Reject(_))));
             auth.write_log_fields(&rule.logged_claims, denier);
         }
         let Some(stop) = stop else { return Ok(None) };
         exchange.deadlines.apply(served.rule_plans[routed.rule.0 as usize].timeouts);
         let (policy, headers) = (&rule.policies[auth.passed], &mut exchange.response.extra_headers);
         match stop {
-            Stop::Wait(wait) => Ok(Some(Next::Wait(wait))),
-            Stop::Ask => self.ask_forward_service(routed).map(|()| Some(Next::Wait(Wait::Filter))),
-            Stop::Reject(Some(Rejection::Forward)) => {
+            AuthInterrupt::Wait(wait) => Ok(Some(Next::Wait(wait))),
+            AuthInterrupt::NeedsSubrequest => {
+                self.ask_forward_service(routed).map(|()| Some(Next::Wait(Wait::Filter)))
+            }
+            AuthInterrupt::Reject(Some(Rejection::Forward)) => {
                 if auth.response.lacks_challenge() {
                     policy.write_challenges(None, headers);
                 }
                 self.relay_forward_response(routed).map(Some)
             }
-            Stop::Reject(rejection) => {
+            AuthInterrupt::Reject(rejection) => {
                 let error = rejection.map_or(ProxyError::NoCredentials, Rejection::error);
                 if error.status() == 401 {
                     policy.write_challenges(rejection, headers);
@@ -95,11 +101,16 @@ impl HttpProxy {
 
     /// Continues with the first method that the request has not tried.
     #[inline]
-    fn try_policies(&mut self, routed: &Routed<'_>, auth: &mut Authentication) -> Result<(), Stop> {
+    fn try_policies(
+        &mut self,
+        routed: &Routed<'_>,
+        auth: &mut Authentication,
+    ) -> Result<(), AuthInterrupt> {
         let policies = self.served.get().auth(routed.rule).map_or(&[][..], |rule| &rule.policies);
         while let Some(policy) = policies.get(auth.passed) {
             let presented = policy.presented(routed.incoming.bytes, &self.scratch.fields);
-            let presented = presented.map_err(|rejection| Stop::Reject(Some(rejection)))?;
+            let presented =
+                presented.map_err(|rejection| AuthInterrupt::Reject(Some(rejection)))?;
             let attempt = match (auth.progress.outcome.take(), Method::ALL.get(auth.progress.tried))
             {
                 (Some(outcome), _) => Attempt::Decided(outcome),
@@ -110,11 +121,11 @@ impl HttpProxy {
                 (None, None) if policy.config.is_optional && auth.progress.rejection.is_none() => {
                     Attempt::Decided(Outcome::Accepted)
                 }
-                (None, None) => return Err(Stop::Reject(auth.progress.rejection)),
+                (None, None) => return Err(AuthInterrupt::Reject(auth.progress.rejection)),
             };
             let outcome = match attempt {
                 Attempt::Decided(outcome) => outcome,
-                Attempt::Ask => return Err(Stop::Ask),
+                Attempt::NeedsSubrequest => return Err(AuthInterrupt::NeedsSubrequest),
                 Attempt::Verify(mut job) => {
                     let (id, now) = (routed.incoming.id, self.now.mono);
                     auth.progress.await_keys(&mut job, now)?;
@@ -122,7 +133,7 @@ impl HttpProxy {
                         self.exchanges.peek(id).map_or(routed.incoming.peer.ip, |it| it.client_ip);
                     if self.auth.workers.enqueue(id, &job, client, now) {
                         auth.job = Some(job);
-                        return Err(Stop::Wait(Wait::Filter));
+                        return Err(AuthInterrupt::Wait(Wait::Filter));
                     }
                     Outcome::Rejected(Rejection::Busy)
                 }
@@ -151,7 +162,7 @@ impl HttpProxy {
                     outcome => auth.progress.outcome = Some(outcome),
                 }
             }
-            if let Done::Token { verifier, token, content: Ok(content) } = done {
+            if let VerificationResult::Token { verifier, token, content: Ok(content) } = done {
                 self.auth.tokens.insert(verifier, token, content, now.wall_us);
             }
             self.resume_request(cx, id, Wait::Filter, Resume::Start);
@@ -181,10 +192,10 @@ impl HttpProxy {
 impl Authentication {
     /// Moves on to the next policy or to the next method.
     #[inline]
-    fn record(&mut self, policy: &AuthPlan, outcome: Outcome) -> Result<(), Stop> {
+    fn record(&mut self, policy: &AuthPlan, outcome: Outcome) -> Result<(), AuthInterrupt> {
         match outcome {
             Outcome::Accepted => {
-                (self.passed, self.progress) = (self.passed + 1, Progress::default())
+                (self.passed, self.progress) = (self.passed + 1, MethodProgress::default())
             }
             Outcome::Absent => self.progress.tried += 1,
             Outcome::Rejected(Rejection::Forward)
@@ -193,7 +204,7 @@ impl Authentication {
                 self.progress.tried += 1;
             }
             Outcome::Rejected(last @ (Rejection::Forward | Rejection::ForwardFailed)) => {
-                return Err(Stop::Reject(Some(last)));
+                return Err(AuthInterrupt::Reject(Some(last)));
             }
             Outcome::Rejected(rejection) => {
                 self.progress.rejection.get_or_insert(rejection);
@@ -204,14 +215,14 @@ impl Authentication {
     }
 }
 
-impl Progress {
+impl MethodProgress {
     /// Delays a token whose key was unknown until the fetch of keys is over. It then gets one more try.
-    fn await_keys(&self, job: &mut Job, now: Nanos) -> Result<(), Stop> {
+    fn await_keys(&self, job: &mut Job, now: Nanos) -> Result<(), AuthInterrupt> {
         if let (Some(deadline), Job::Token { verifier, may_refetch, .. }) =
             (self.keys_deadline, job)
         {
             if verifier.keys().is_fetching() && now < deadline {
-                return Err(Stop::Wait(Wait::Delay(now.after(KEYS_POLL_INTERVAL))));
+                return Err(AuthInterrupt::Wait(Wait::Delay(now.after(KEYS_POLL_INTERVAL))));
             }
             *may_refetch = false;
         }

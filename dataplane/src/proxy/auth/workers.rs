@@ -23,6 +23,8 @@ use crate::proxy::exchange::ExchangeId;
 
 /// Queues of one thread. Clients whose hashes collide share one.
 const QUEUES: usize = 256;
+/// Queues among which the users of one client address are spread, which bounds its share of the turns.
+const QUEUES_PER_CLIENT: u64 = 32;
 /// A request that has waited this long is rejected.
 const MAX_WAIT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
@@ -49,7 +51,7 @@ pub(in crate::proxy) enum Job {
 }
 
 /// The result of a [`Job`].
-pub(in crate::proxy) enum Done {
+pub(in crate::proxy) enum VerificationResult {
     Token {
         verifier: u64,
         token: Box<[u8]>,
@@ -85,13 +87,13 @@ struct Lane {
     queues: Vec<VecDeque<(ExchangeId, Nanos)>>,
     /// The queues that are not empty, in the order of their turns.
     turns: VecDeque<usize>,
-    thread: Option<Thread>,
+    thread: Option<VerifierThread>,
     abandoned: Vec<ExchangeId>,
 }
 
-struct Thread {
+struct VerifierThread {
     jobs: Sender<(ExchangeId, Job)>,
-    done: Receiver<(ExchangeId, Done)>,
+    done: Receiver<(ExchangeId, VerificationResult)>,
     outstanding: usize,
     signal: Arc<(EventFd, AtomicBool)>,
 }
@@ -106,21 +108,21 @@ impl Job {
     }
 
     /// Verifies the credentials. Blocks for up to seconds.
-    pub(in crate::proxy) fn run(self) -> Done {
+    pub(in crate::proxy) fn run(self) -> VerificationResult {
         match self {
-            Self::Token { verifier, token, may_refetch } => Done::Token {
+            Self::Token { verifier, token, may_refetch } => VerificationResult::Token {
                 verifier: verifier.id(),
                 content: verifier.verify(&token, may_refetch),
                 token,
             },
-            Self::Password { user, credentials } => {
-                Done::Password(user.verify(credentials.password()).then_some(credentials))
-            }
+            Self::Password { user, credentials } => VerificationResult::Password(
+                user.verify(credentials.password()).then_some(credentials),
+            ),
         }
     }
 }
 
-impl Done {
+impl VerificationResult {
     /// The decision of the job's method. Fills `identity` if it accepts the request.
     pub(in crate::proxy) fn outcome(&self, unix_us: u64, identity: &mut Identity) -> Outcome {
         match self {
@@ -161,7 +163,8 @@ impl Workers {
             IpAddr::V4(ip) => ip.to_bits().into(),
             IpAddr::V6(ip) => ip.to_bits() >> 64,
         };
-        let index = self.hasher.hash_one((network, user)) as usize % QUEUES;
+        let group = self.hasher.hash_one(user) % QUEUES_PER_CLIENT;
+        let index = self.hasher.hash_one((network, group)) as usize % QUEUES;
         let queue = &mut lane.queues[index];
         if queue.len() == lane.settings.max_queued {
             if !lane.settings.is_lifo {
@@ -186,7 +189,7 @@ impl Workers {
     ) {
         for lane in self.lanes.iter_mut().filter(|lane| !lane.turns.is_empty()) {
             if lane.thread.is_none() {
-                lane.thread = Thread::start(lane.settings, driver.waker()).ok();
+                lane.thread = VerifierThread::start(lane.settings, driver.waker()).ok();
             }
             while lane.has_room()
                 && let Some(id) = lane.next(now)
@@ -207,14 +210,14 @@ impl Workers {
         })
     }
 
-    pub(super) fn pop_done(&mut self) -> Option<(ExchangeId, Done)> {
+    pub(super) fn pop_done(&mut self) -> Option<(ExchangeId, VerificationResult)> {
         self.lanes.iter_mut().find_map(|lane| {
             let from_thread = lane.thread.as_mut().and_then(|thread| {
                 let done = thread.done.pop()?;
                 thread.outstanding -= 1;
                 Some(*done)
             });
-            from_thread.or_else(|| Some((lane.abandoned.pop()?, Done::Abandoned)))
+            from_thread.or_else(|| Some((lane.abandoned.pop()?, VerificationResult::Abandoned)))
         })
     }
 }
@@ -243,7 +246,7 @@ impl Lane {
     }
 }
 
-impl Thread {
+impl VerifierThread {
     fn start(settings: &'static LaneSettings, waker: Waker) -> io::Result<Self> {
         let capacity = settings.max_outstanding.max(2);
         let ((jobs, mut inbox), (mut outbox, done)) = (ring::<(_, Job)>(capacity), ring(capacity));
@@ -282,7 +285,7 @@ fn yield_to_shards(nice: i32) {
     let _ = rustix::process::nice(nice);
 }
 
-impl Drop for Thread {
+impl Drop for VerifierThread {
     fn drop(&mut self) {
         self.signal.1.store(true, Ordering::Release);
         self.signal.0.ring();

@@ -59,7 +59,7 @@ impl Walk<'_> {
                     Attempt::Verify(job) => {
                         job.without_refetch().run().outcome(unix_us, &mut self.identity)
                     }
-                    Attempt::Ask => {
+                    Attempt::NeedsSubrequest => {
                         let forward = policy.config.forward.clone().unwrap_or_default();
                         self.identity.authenticate(b"");
                         self.is_consumer_unknown |= forward.consumer_header.is_some()

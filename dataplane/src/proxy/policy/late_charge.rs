@@ -17,12 +17,12 @@ use crate::proxy::exchange::Exchange;
 /// The limits of one request that wait for its response.
 #[derive(Debug)]
 pub(in crate::proxy) struct LateCharges {
-    pending: Vec<Pending>,
+    pending: Vec<PendingCharge>,
     releases: Releases,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingCharge {
     bucket: Vec<u8>,
     source: Arc<LateCharge>,
     body: JsonField,
@@ -44,7 +44,7 @@ impl LateCharges {
     }
 
     pub(super) fn add(&mut self, bucket: &[u8], source: &Arc<LateCharge>) {
-        self.pending.push(Pending {
+        self.pending.push(PendingCharge {
             bucket: bucket.into(),
             source: source.clone(),
             body: JsonField::default(),
@@ -68,7 +68,7 @@ impl LateCharges {
 
     /// Reads a piece of the response's body.
     pub(in crate::proxy) fn read_body(&mut self, data: &[u8]) {
-        for Pending { source, body, .. } in &mut self.pending {
+        for PendingCharge { source, body, .. } in &mut self.pending {
             if let LateCharge::JsonField(path) = &**source {
                 body.read(path, data);
             }
@@ -87,7 +87,7 @@ impl LateCharges {
 
     /// Submits the charges of the limits for whose header `tokens_in` has a number.
     fn charge_headers(&mut self, tokens_in: impl Fn(&[u8]) -> Option<u32>) {
-        self.pending.retain_mut(|Pending { bucket, source, .. }| {
+        self.pending.retain_mut(|PendingCharge { bucket, source, .. }| {
             let LateCharge::Header(name) = &**source else { return true };
             let tokens = tokens_in(name.as_bytes());
             charge(&self.releases, bucket, tokens);
@@ -98,7 +98,7 @@ impl LateCharges {
 
 impl Drop for LateCharges {
     fn drop(&mut self) {
-        for Pending { bucket, body, .. } in &mut self.pending {
+        for PendingCharge { bucket, body, .. } in &mut self.pending {
             charge(&self.releases, bucket, body.value());
         }
     }
