@@ -63,6 +63,8 @@ pub struct AwaitedKeys {
     pub kind: Kind,
     /// The consumer group of an XREADGROUP.
     pub group: Option<Box<[u8]>>,
+    /// The CLAIM option of an XREADGROUP, in milliseconds.
+    pub min_idle: Option<u64>,
 }
 
 /// The consumer group of a valid XREADGROUP call, or `None` for any other command.
@@ -79,7 +81,51 @@ pub fn consumer_group<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8
     group
 }
 
+/// The CLAIM option of a valid XREADGROUP call, in milliseconds.
+pub fn claim_min_idle(spec: &CommandSpec, args: &Args<'_>) -> Option<u64> {
+    let (mut min_idle, mut n) = (None, 1);
+    while spec.name == "xreadgroup" && !args.get(n)?.eq_ignore_ascii_case(b"streams") {
+        let is = |option: &[u8]| args.at(n).eq_ignore_ascii_case(option);
+        let values = if is(b"group") { 2 } else { usize::from(!is(b"noack")) };
+        if is(b"claim") {
+            min_idle = u64::try_from(crate::number::integer(args.get(n + 1)?)?).ok();
+        }
+        n += 1 + values;
+    }
+    min_idle
+}
+
 impl Shard {
+    /// Whether a group has an entry that has been pending for `min_idle` ms. If not, the key's
+    /// waiters are retried when it may have one.
+    pub fn has_claimable_entry(
+        &mut self,
+        db: DbId,
+        key: &[u8],
+        group: &[u8],
+        min_idle: u64,
+        now: Now,
+    ) -> bool {
+        /// Minimum delay before a group without pending entries is examined again.
+        const MIN_RETRY_MS: u64 = 100;
+        let key = self.hasher().key(key);
+        let Some(view) = self.store.peek::<Stream>(db, key, now) else { return false };
+        let stream = view.stream();
+        let Some(group) = stream.groups.get(group) else { return false };
+        let mut delay = min_idle.max(MIN_RETRY_MS);
+        for (id, entry) in &group.pending {
+            let left = min_idle.saturating_sub(now.unix_ms().0.saturating_sub(entry.delivery.at));
+            if left < delay && stream.entries.get(*id).is_some() {
+                delay = left;
+            }
+        }
+        if delay > 0 {
+            let at = now.mono.0.saturating_add(delay.saturating_mul(Nanos::MILLISECOND.0));
+            self.store.watches.retry_at((db, key.at.short()), Nanos(at));
+        }
+        delay == 0
+    }
+
     /// Whether a blocked XREADGROUP on `key` would end now: with new entries, or with an error
     /// because the stream or the group is gone.
     pub fn unblocks_group_reader(&self, db: DbId, key: &[u8], group: &[u8], now: Now) -> bool {

@@ -202,7 +202,7 @@ impl WatchTable {
     }
 
     /// Schedules a retry of the key's waiters for the time `at`, unless an earlier one is due.
-    pub(crate) fn retry_at(&mut self, key: AwaitedKey, at: Nanos) {
+    pub fn retry_at(&mut self, key: AwaitedKey, at: Nanos) {
         self.retries.entry(key).and_modify(|due| *due = at.min(*due)).or_insert(at);
         self.next_retry = Some(self.next_retry.map_or(at, |next| next.min(at)));
     }

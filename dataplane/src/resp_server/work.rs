@@ -96,7 +96,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         cx.shard.store.watches.start_due_retries(cx.now.mono);
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
-        self.next_retry = cx.shard.store.watches.next_retry();
+
         self.advance(cx);
         self.check_pause(cx); // a transaction over several shards may have ended it
         self.send_broadcasts(cx);
@@ -106,6 +106,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.post_messages(cx);
         let is_locked = self.cross.as_ref().is_some_and(|cross| cross.home.is_all_locked());
         self.lock_timer.sample(is_locked, cx.now.mono, &cx.shard.stats.all_slots_locked_ns);
+        self.next_retry = cx.shard.store.watches.next_retry();
         write_log(cx);
         Ok(())
     }

@@ -74,7 +74,30 @@ pub(super) enum Waiter {
     },
 }
 
+/// Whether a blocked XREADGROUP on `key` would end now. `min_idle` is its CLAIM option.
+fn wakes_group_reader<D: Driver>(
+    cx: &mut Context<'_, D>,
+    db: DbId,
+    key: &[u8],
+    group: &[u8],
+    min_idle: Option<u64>,
+) -> bool {
+    let now = cx.now;
+    cx.shard.unblocks_group_reader(db, key, group, now)
+        || min_idle.is_some_and(|ms| cx.shard.has_claimable_entry(db, key, group, ms, now))
+}
+
 impl Waiter {
+    /// The CLAIM option of an XREADGROUP.
+    fn min_idle(&self) -> Option<u64> {
+        match self {
+            Self::Command { command, .. } => {
+                shards::blocking::claim_min_idle(command.spec, &command.args.as_args())
+            }
+            Self::Elsewhere { awaited, .. } => awaited.min_idle,
+        }
+    }
+
     fn is_group_reader(&self) -> bool {
         matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
     }
@@ -213,10 +236,15 @@ impl RespServer {
         waiter: Waiter,
     ) {
         cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
+        let claims = waiter.min_idle().is_some();
         let is_group_reader = waiter.is_group_reader();
         self.blocked.queue.insert(number, db, &keys, (client, waiter));
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
+            if claims {
+                // The first retry finds out when an entry can be claimed.
+                cx.shard.store.watches.retry_at(*key, cx.now.mono);
+            }
             if is_group_reader {
                 cx.shard.store.watches.add_group_reader(*key);
             }
@@ -303,7 +331,7 @@ impl RespServer {
                     if let Some(group) = &awaited.group {
                         let mut keys = awaited.keys.iter();
                         if keys.any(|key| {
-                            cx.shard.unblocks_group_reader(awaited.db, key, group, cx.now)
+                            wakes_group_reader(cx, awaited.db, key, group, awaited.min_idle)
                         }) {
                             offered_groups.push(group.clone());
                             self.offer(cx, client, number);
@@ -328,10 +356,10 @@ impl RespServer {
                         return false;
                     }
                     let keys = || awaited_keys(spec, &args).map(|n| args.at(n));
-                    let (db, now) = (command.db, cx.now);
+                    let (db, min_idle) = (command.db, waiter.min_idle());
                     let is_ready = match consumer_group(spec, &args) {
                         Some(group) => {
-                            keys().any(|key| cx.shard.unblocks_group_reader(db, key, group, now))
+                            keys().any(|key| wakes_group_reader(cx, db, key, group, min_idle))
                         }
                         None => has_any(cx, db, keys(), awaited_kind(spec)),
                     };

@@ -102,7 +102,9 @@ impl WaitAcross {
                 None => {
                     let (db, kind) = (self.db, awaited_kind(self.spec));
                     let group = consumer_group(self.spec, &args).map(Box::from);
-                    places.push((home, AwaitedKeys { db, keys: vec![name.into()], kind, group }));
+                    let min_idle = shards::blocking::claim_min_idle(self.spec, &args);
+                    let keys = vec![name.into()];
+                    places.push((home, AwaitedKeys { db, keys, kind, group, min_idle }));
                 }
             }
         }

@@ -302,9 +302,6 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
         c.reply.simple(&ids.collect::<Vec<_>>().join(" "));
         return Ok(());
     }
-    if let (Some(caller), Some(min_idle)) = (request.caller, request.min_idle) {
-        request.keys.clone().for_each(|n| claim::retry_when_idle(c, n, caller, min_idle));
-    }
     c.wait_or(deadline, Reply::null_array);
     if !c.in_exec
         && !c.resumed
