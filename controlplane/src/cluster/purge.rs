@@ -51,6 +51,11 @@ impl Member {
 }
 
 impl Cluster {
+    /// Whether Raft has loaded a membership that includes this node.
+    pub(crate) fn knows_members(&self) -> bool {
+        self.member.group.status().members.contains_key(&self.member.id())
+    }
+
     /// Purges the response caches of all other members, and returns the results by their names.
     pub(crate) fn purge_others(&self, request: &PurgeRequest) -> BTreeMap<String, Purged> {
         let purge = async |(node, address): (NodeId, String)| {

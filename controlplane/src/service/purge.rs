@@ -1,10 +1,16 @@
 //! Purges the HTTP response cache of this node, and those of its cluster.
 
+use std::time::{Duration, Instant};
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::ControlPlane;
-use crate::cluster::{PurgeFailure, PurgeRequest};
+use crate::cluster::{Cluster, PurgeFailure, PurgeRequest};
+
+/// How long a purge waits for a starting node to reach its cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a purge that has reached all nodes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
@@ -16,8 +22,22 @@ pub struct PurgeReport {
 }
 
 impl ControlPlane {
+    /// Waits until a starting member of a cluster knows the other members.
+    fn await_members(&self) -> Result<(), PurgeFailure> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        while !self.cluster().is_ok_and(|cluster| cluster.is_none_or(Cluster::knows_members)) {
+            if Instant::now() > deadline {
+                let text = "not purged: this node does not know the members of its cluster yet";
+                return Err(PurgeFailure::Unavailable(text.into()));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
     /// Purges all reachable nodes. The error names the others.
     pub(crate) fn purge(&self, request: &PurgeRequest) -> Result<PurgeReport, PurgeFailure> {
+        self.await_members()?;
         let own = self.peer.data_plane.as_ref().map_or(Ok(0), |it| it.purge_responses(request));
         if let Err(invalid @ PurgeFailure::Invalid(_)) = own {
             return Err(invalid);

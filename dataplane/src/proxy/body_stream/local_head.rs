@@ -77,6 +77,7 @@ impl HttpProxy {
 pub(in crate::proxy) fn write_framing(out: &mut Vec<u8>, status: u16, framing: Framing) {
     match framing {
         _ if matches!(status, 204 | 304) => {}
+        Framing::UntilClose => {}
         Framing::Length(length) => {
             out.extend_from_slice(b"Content-Length: ");
             decimal(out, length);

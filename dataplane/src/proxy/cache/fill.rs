@@ -282,13 +282,13 @@ impl ShardCache {
             self.fail_fetch(state, fetch, now);
             return Disposal::Forward;
         }
-        if fetch.is_unconditional || !is_conditional_status(status) {
+        let has_fresh = state.entry.as_ref().is_some_and(|it| it.object.freshness.is_fresh(now));
+        if !has_fresh && (fetch.is_unconditional || !is_conditional_status(status)) {
             self.tables().mark_uncacheable(state.uncacheable_key, reason.seconds(), now);
         }
         // A user's own response or error says nothing about the one that others share.
         if let Some(old) = state.entry.as_ref().filter(|_| state.request.credentials.is_anonymous())
             && matches!(status, ..400 | 404 | 410)
-            && !old.object.freshness.is_fresh(now)
         {
             old.object.state.remove();
             self.report_change(state.request.url_hash);
@@ -300,7 +300,8 @@ impl ShardCache {
     }
 
     fn fail_fetch(&mut self, state: &State, fetch: &Fetch, now: Nanos) {
-        if state.entry.is_none() {
+        // One failure does not stop collapsing, since the backend may just be recovering.
+        if state.entry.is_none() && fetch.claim.is_none() {
             self.tables().mark_uncacheable(state.uncacheable_key, ERROR_SECONDS, now);
         }
         self.end_fetch(state, fetch, Grant::Failed, now);

@@ -103,11 +103,15 @@ impl ShardCache {
     /// Handles a miss of shard `from`. The first request for a claim fetches, and the others wait.
     pub(super) fn home_lookup(&mut self, from: ShardId, lookup: Lookup) {
         let Lookup { url_hash, version, claim, exchange } = lookup;
-        if self.home.urls.get(&url_hash).map_or(0, |variants| variants.version) != version {
+        let is_current = self.home.urls.get(&url_hash).map_or(0, |it| it.version) == version;
+        if !is_current {
             self.home.add_holder(url_hash, from);
             self.send_variants(url_hash, from);
-            self.post(from, Message::Resume(exchange, Grant::Retry));
-        } else if let Some(waiters) = self.home.claims.get_mut(&claim) {
+        }
+        let Some(claim) = claim.filter(|_| is_current) else {
+            return self.post(from, Message::Resume(exchange, Grant::Retry));
+        };
+        if let Some(waiters) = self.home.claims.get_mut(&claim) {
             waiters.push((from, exchange));
         } else {
             self.home.claims.insert(claim, Vec::new());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shards::time::Nanos;
 
 use super::freshness::Reuse;
-use super::key::{CacheRequest, CacheRule, EditedRequest};
+use super::key::{CacheRule, EditedRequest};
 use super::mix;
 use super::object::Object;
 use super::reader::Entry;
@@ -140,6 +140,14 @@ impl Search<'_> {
             }
         }
         self.state.status.forward = Some(forward);
+        // These requests wait for no fetch, but the home may have responses that this shard lacks.
+        let is_known = self.cache.local.contains_key(&self.state.request.url_hash);
+        if (is_head || directives.only_if_cached || directives.no_cache)
+            && !is_known
+            && self.state.waits == 0
+        {
+            return self.ask_home(None);
+        }
         if directives.only_if_cached {
             return Decision::Reject;
         }
@@ -220,7 +228,7 @@ impl Search<'_> {
 
     /// Makes the request wait for the home, unless no other request could share its response.
     fn miss(&mut self) -> Decision {
-        let CacheRequest { url_hash, directives, .. } = self.state.request;
+        let directives = self.state.request.directives;
         let is_shareable =
             self.state.entry.as_ref().is_none_or(|it| it.object.freshness.is_shareable());
         // A body that is still arriving can be neither validated nor a fallback.
@@ -237,14 +245,21 @@ impl Search<'_> {
             let can_validate = self.state.entry.is_some();
             return self.fetch(|fetch| fetch.is_unconditional = can_validate);
         }
-        let wants_own = directives.no_cache || directives.max_age == Some(0);
+        let wants_own =
+            directives.no_cache || directives.max_age == Some(0) && self.state.entry.is_some();
         if !is_shareable || wants_own || self.state.waits == MAX_WAITS {
             return self.fetch(|_| {});
         }
+
+        // A request must not share a fetch that began before a purge which preceded the request.
+        self.ask_home(Some(mix(mix(variant, stamp.purges), stamp.invalidations.into())))
+    }
+
+    /// Reports the miss to the home, and continues at once if that is this shard.
+    fn ask_home(&mut self, claim: Option<u64>) -> Decision {
+        let url_hash = self.state.request.url_hash;
         self.state.waits += 1;
         self.state.request.copy_headers(self.edited);
-        // A request must not share a fetch that began before a purge which preceded the request.
-        let claim = mix(mix(variant, stamp.purges), stamp.invalidations.into());
         let version = self.cache.local.get(&url_hash).map_or(0, |variants| variants.version);
         let lookup = Lookup { url_hash, version, claim, exchange: self.exchange };
         self.cache.tell_home(url_hash, Message::Lookup(lookup));

@@ -49,8 +49,9 @@ pub(super) struct Lookup {
     pub(super) url_hash: u64,
     /// The version of the URL's responses that the sender has searched.
     pub(super) version: u64,
-    /// A hash that is the same for all requests that one fetch can serve.
-    pub(super) claim: u64,
+    /// A hash that is the same for all requests that one fetch can serve. `None` if the request
+    /// only asks for the current responses.
+    pub(super) claim: Option<u64>,
     pub(super) exchange: ExchangeId,
 }
 

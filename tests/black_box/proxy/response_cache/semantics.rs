@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use support::http_client::difference;
+use support::http_client::{HttpClient, difference};
 use support::http_node::{counter, flags};
 use support::{Node, Options, eventually, tools};
 
@@ -147,6 +147,31 @@ fn stale_responses_are_validated_or_served_as_allowed() {
     site.release();
     eventually("the response is refreshed", LIMIT, || serial(&site.get("/while", "")) != old);
     assert_eq!(site.server.requests(), before + 1);
+}
+
+#[test]
+fn all_shards_know_a_stored_response() {
+    let site = Site::new();
+    for (n, (method, headers)) in
+        [("HEAD", ""), ("GET", "Cache-Control: only-if-cached\n")].into_iter().enumerate()
+    {
+        site.get(&format!("/{n}"), FRESH);
+        eventually("it is stored", LIMIT, || site.gauge("entries") == n as u64 + 1);
+        let _other_shards = site.begin(3, "/other", "");
+        for _ in 0..8 {
+            assert_eq!(status(&request(&site.node, method, &format!("/{n}"), headers)), "hit");
+        }
+    }
+    site.get("/0", "Cache-Control: no-cache\nX-Status: 404\n");
+    assert_eq!(status(&site.get("/0", "")), "fwd=uri-miss");
+}
+
+#[test]
+fn a_growing_body_is_not_chunked_for_http_1_0() {
+    let site = Site::new();
+    let mut client = HttpClient::connect(site.node.http[0]);
+    client.send(format!("GET / HTTP/1.0\r\nX-Framing: chunked\r\n{}\r\n\r\n", FRESH.trim_end()));
+    assert_eq!(client.response().body, body(10));
 }
 
 #[test]
