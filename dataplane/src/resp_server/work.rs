@@ -96,7 +96,6 @@ impl<D: Driver> Protocol<D> for RespServer {
         cx.shard.store.watches.start_due_retries(cx.now.mono);
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
-
         self.advance(cx);
         self.check_pause(cx); // a transaction over several shards may have ended it
         self.send_broadcasts(cx);

@@ -19,6 +19,7 @@ pub(super) const LINES: &[&str] = &[
     "JSON.FORGET <k>",
     "JSON.CLEAR <k> $.a",
     "JSON.TYPE <k>",
+    "JSON.DEBUG MEMORY <k>",
     "JSON.RESP <k>",
     "JSON.TOGGLE <k> $.b",
     "JSON.NUMINCRBY <k> $.n 1",
