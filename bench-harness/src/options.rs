@@ -233,7 +233,7 @@ pub(crate) struct LoadOptions {
     pub(crate) files: Files,
 }
 
-/// The part that this process plays in a run.
+/// The role of this process in a run: standalone, coordinator or agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     /// The process sends the whole load.

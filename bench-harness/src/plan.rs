@@ -61,7 +61,7 @@ pub(crate) struct Plan {
     /// The servers of a targets file that names several. They replace `target`, `tls` and `work`,
     /// and each load thread serves one of them.
     pub(crate) servers: Option<Weighted<Server>>,
-    /// The lines that a replay leaves out.
+    /// The log lines that a replay skips.
     pub(crate) skipped: Option<Skipped>,
     pub(crate) seed: u64,
     /// The core of each load thread. Cores repeat if there are more threads than cores.
@@ -184,8 +184,8 @@ fn resolve(options: &LoadOptions, url: &str) -> Result<Target, String> {
     Ok(Target { unix_socket: options.unix_socket.clone(), ..Target::parse_unresolved(url)? })
 }
 
-/// Builds the requests, their names and, for a targets file, their several servers. `listed` are
-/// the requests of a file.
+/// Builds the workload's requests and their names, plus the servers if a targets file names
+/// several. `listed` holds the requests read from a file.
 fn workload(
     options: &LoadOptions,
     target: &Target,

@@ -49,7 +49,7 @@ impl<T: Copy> Limit<T> {
         Ok(Self { name, value: parse_value(value)? })
     }
 
-    /// The last of the limits that are given for `name`, or for the whole run.
+    /// The last limit in `limits` that applies to `name`, or to the whole run if `name` is `None`.
     fn find(limits: &[Self], name: Option<&str>) -> Option<T> {
         limits.iter().rfind(|limit| limit.name.as_deref() == name).map(|limit| limit.value)
     }

@@ -19,10 +19,11 @@ use crate::runtime::start_runtime;
 
 /// Timeout of one fetch, including discovery.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bounds of the time between two fetches. Within them, the key set's `max-age` decides.
+/// Minimum interval between two fetches of a key set. Between this minimum and the maximum, the key
+/// set's `max-age` sets the interval.
 const MIN_REFRESH: Duration = Duration::from_secs(5);
 const MAX_REFRESH: Duration = Duration::from_secs(300);
-/// Bounds of the delay after a failed fetch, which doubles each time.
+/// Initial delay after a failed fetch. The delay doubles with each failure, up to a maximum.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_BODY_BYTES: usize = 1 << 20;

@@ -207,7 +207,7 @@ pub struct JournalProgress {
 }
 
 impl JournalProgress {
-    /// Takes the request for a sample, if there is one.
+    /// Takes the pending request for a journal progress sample. Returns whether there was one.
     #[inline]
     pub fn take_request(&mut self) -> bool {
         self.is_wanted.take()

@@ -140,10 +140,10 @@ pub struct Settings {
     pub unused: [u32; UNUSED.len()],
     /// Number of logical databases; fixed while the node runs.
     pub databases: u8,
-    /// Databases that each store must have. A raise sets this before `databases`, so that no client
-    /// selects a database that a shard lacks.
+    /// Number of databases that each store must have. When the count grows, this is raised before
+    /// `databases`, so that no client selects a database that a shard lacks.
     pub allocated_databases: u8,
-    /// The flags, document and stored values from which the lasting settings come.
+    /// The sources of the persistent settings: flags, the configuration document and stored values.
     pub sources: lasting::Sources,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,

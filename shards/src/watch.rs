@@ -35,7 +35,7 @@ pub struct WatchTable {
     ready: ReadyKeys,
     /// The times at which the waiters of keys are retried although the key has not changed.
     retries: BTreeMap<AwaitedKey, Nanos>,
-    /// No later than the first time in `retries`.
+    /// A lower bound of the earliest time in `retries`.
     next_retry: Option<Nanos>,
 }
 
@@ -213,7 +213,7 @@ impl WatchTable {
         self.next_retry
     }
 
-    /// Makes the keys ready whose retry is due.
+    /// Marks the keys whose retry is due as ready.
     #[inline]
     pub fn start_due_retries(&mut self, now: Nanos) {
         if self.next_retry.is_some_and(|at| at <= now) {

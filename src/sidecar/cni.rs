@@ -32,7 +32,7 @@ const SOCKET_NAME: &str = "corelane.dev/cni";
 /// The agent's response if the namespace has its rules. Any other response is an error message.
 const INSTALLED: &str = "installed";
 const MAX_MESSAGE_BYTES: u64 = 64 << 10;
-/// Interval at which the agent looks for new namespaces, and a pod for the agent.
+/// Interval at which the agent polls for new namespaces, and a pod polls for the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a pod waits for the agent. The kubelet then shows the error, and restarts the container.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -135,7 +135,8 @@ fn is_pod_namespace(name: &str) -> bool {
         && groups().flat_map(str::bytes).all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The agent's listener in one pod. Dropping it ends its thread, which keeps the namespace alive.
+/// The agent's listener in one pod. Dropping it ends its thread, which would otherwise keep the
+/// network namespace alive.
 struct PodSocket(Arc<UnixListener>);
 
 impl PodSocket {

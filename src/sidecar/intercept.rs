@@ -115,7 +115,7 @@ fn has_route(address: IpAddr) -> bool {
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect((address, 9))).is_ok()
 }
 
-/// The table in the syntax of `nft -f`; `None` without a user.
+/// The redirect table in the syntax of `nft -f`; `None` if `options` has no user.
 fn table(options: &Rules, name_servers: &[IpAddr]) -> Option<String> {
     let mut output = vec![format!("meta skuid {} return", options.user?)];
     for server in name_servers {

@@ -1,4 +1,5 @@
-//! What the replicas of one Deployment share: the gateway's quotas, and the mesh's service graph.
+//! Tests of the state that the replicas of one Deployment share: the gateway's quotas and the
+//! mesh's service graph.
 
 use std::collections::BTreeSet;
 

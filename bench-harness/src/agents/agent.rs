@@ -22,7 +22,7 @@ use crate::plan::Plan;
 use crate::progress::{LiveCounts, Snapshot};
 use crate::run::{self, Supervisor};
 
-/// Silence after which the coordinator counts as gone, and the load stops.
+/// Time without a message after which the agent considers the coordinator lost and stops the load.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a job waits for the previous one to end.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -190,7 +190,7 @@ struct RemoteSupervisor<'a> {
     start: Receiver<Nanos>,
     states: Sender<Reply>,
     interrupt: &'a Interrupt,
-    /// Time by which the start time arrived too late.
+    /// How long after the scheduled start the agent received its start time.
     late: Nanos,
 }
 

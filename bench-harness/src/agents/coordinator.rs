@@ -23,10 +23,11 @@ use crate::progress::{Progress, Snapshot};
 use crate::run::Outcome;
 use crate::units::show_ns;
 
-/// Silence after which an agent counts as lost.
+/// Time without a reply after which the coordinator considers an agent lost.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time from the last agent being ready to the start, in which all must learn the start time.
+/// Delay between the last agent becoming ready and the start of the load. Every agent must receive
+/// the start time within this delay.
 const START_DELAY: Nanos = Nanos(700_000_000);
 /// Send delay from which an agent counts as late, even if few requests were affected.
 const MAX_SEND_DELAY: Nanos = Nanos(250_000_000);

@@ -113,7 +113,7 @@ struct AgentResult {
     waited_ns: u64,
     stolen_ns: u64,
     measured_ns: u64,
-    /// Time by which the agent learned its start time too late.
+    /// How long after the scheduled start the agent received its start time, in nanoseconds.
     late_ns: u64,
     threads: usize,
     driver: String,

@@ -41,7 +41,7 @@ impl Operation {
         }
     }
 
-    /// The name of the operation in reports, which is that of its Redis counterpart.
+    /// The name of the operation in reports: the name of the equivalent Redis command.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Get(1) => "GET",

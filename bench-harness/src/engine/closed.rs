@@ -50,8 +50,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
     }
 
-    /// Sends up to `limit` requests on the connections that have their replies, and returns how
-    /// many. `idle` is a reused buffer.
+    /// Sends up to `limit` requests on the connections that have no outstanding replies, and
+    /// returns the number sent. `idle` is a reused buffer.
     fn refill(&mut self, batch: usize, limit: u64, idle: &mut Vec<usize>) -> Result<u64, String> {
         let mut sent = 0;
         if self.client.router().is_some() {

@@ -1,4 +1,4 @@
-//! Records the result of each request: its reply, or that it will get none.
+//! Records the result of each request: a reply, or a failure without a reply.
 
 use dataplane::driver::{Driver, clock};
 use shards::time::Nanos;

@@ -84,7 +84,7 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
     Ok((entries, None))
 }
 
-/// Returns the requests of the load: those of a file if there are any, or else those of the options.
+/// Returns the requests of the load: from the input file if it has any, otherwise from the options.
 pub(super) fn entries(
     options: &LoadOptions,
     target: &Target,

@@ -16,7 +16,7 @@ const MAX_STEPS: usize = 1_000;
 /// Number of equal parts in which a ramp is reported.
 const RAMP_PARTS: u64 = 10;
 
-/// When the requests of a run are sent.
+/// The timing of a run's requests.
 pub(super) struct Schedule {
     pub(super) pace: Pace,
     pub(super) warmup: Nanos,

@@ -1,4 +1,4 @@
-//! Where the time went: the phases that the client sees, and those that the server reports.
+//! Latency by phase: the phases that the client measures, and the `Server-Timing` metrics.
 
 use serde::{Deserialize, Serialize};
 use shards::time::Nanos;

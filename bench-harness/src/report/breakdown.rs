@@ -16,9 +16,9 @@ use crate::units::{show_ns, show_rate};
 const MAX_NAME_WIDTH: usize = 48;
 const COLUMNS: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)];
 
-/// Latencies under several names.
+/// A report table with one row of latencies per name.
 struct Table<'a> {
-    /// The field in the JSON document.
+    /// The name of the table's field in the JSON document.
     field: &'static str,
     title: &'static str,
     lines: Vec<Line<'a>>,

@@ -13,11 +13,12 @@ use crate::units::MAX_TIME;
 
 /// The methods that do not change a server's state (RFC 9110 section 9.2.1).
 const SAFE_METHODS: [&str; 4] = ["GET", "HEAD", "OPTIONS", "TRACE"];
-/// Maximum number of malformed lines that are named. All are counted.
+/// Maximum number of malformed lines that are reported individually. All malformed lines are
+/// counted.
 const MAX_NAMED_LINES: usize = 20;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
-/// A request of a log.
+/// A request parsed from an access log or a HAR file.
 pub(super) struct Logged {
     /// Time of the request in microseconds since 1970.
     pub(super) time_us: i64,

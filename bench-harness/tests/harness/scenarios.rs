@@ -1,4 +1,4 @@
-//! `--targets` and `--replay`.
+//! Tests of loads read from files with `--targets` and `--replay`.
 
 use super::support::{LONG_TIMEOUT, Recorder, error_of, file, row, run};
 

@@ -50,8 +50,8 @@ impl AcmeSettings {
             && name.parse::<IpAddr>().is_err()
     }
 
-    /// The challenge for the next order of `name`. It begins with the one that was `passed` last, and
-    /// each failed validation moves on to another kind.
+    /// The challenge type for the next order of `name`. The first attempt uses the type that
+    /// `passed` last, and each failed validation moves on to another type.
     pub(crate) fn challenge_kind(
         &self,
         name: &str,

@@ -42,7 +42,7 @@ pub struct Certificate {
     pub(crate) directory: String,
     pub(crate) received: u64,
     pub(crate) not_after: u64,
-    /// The challenge that was passed for this certificate, with which its renewal begins.
+    /// The challenge type that validated this certificate. Renewal tries this type first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) challenge: Option<ChallengeKind>,
 }

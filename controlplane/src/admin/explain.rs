@@ -54,7 +54,7 @@ pub struct ExplanationStep {
 
 /// A [`RequestToExplain`] as a client would send it.
 pub struct RequestHead {
-    /// The head in HTTP/1.1.
+    /// The request head, serialized as HTTP/1.1.
     pub text: String,
     /// The URL's port, or the default of its scheme.
     pub port: u16,
@@ -67,13 +67,13 @@ pub struct RequestHead {
 /// Why a request cannot be explained. The messages contain no header value.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidRequest {
-    /// The method is no token.
+    /// The method is not a valid HTTP token.
     #[error("expected a method such as GET")]
     Method,
     /// The URL is malformed or relative.
     #[error("expected a URL as in http://example.com/path, without credentials")]
     Url,
-    /// The header at this position, from 1, is malformed.
+    /// The header at this 1-based position is malformed.
     #[error("header {0}: expected 'Name: value'")]
     Header(usize),
     /// The proxy's parser rejects the request.
@@ -81,7 +81,7 @@ pub enum InvalidRequest {
     Rejected(String),
 }
 
-/// The node's proxy. The call may block.
+/// Explains how the node's proxy would handle a request. Calls may block.
 pub trait ExplainsRequests: Send + Sync + 'static {
     /// Explains a request without sending it.
     ///
@@ -124,7 +124,7 @@ impl RequestToExplain {
     }
 }
 
-/// Builds the route.
+/// Builds the router that serves [`EXPLAIN_REQUEST`].
 pub fn router(proxy: Arc<dyn ExplainsRequests>) -> Router {
     let explain = move |Extension(visitor): Extension<Visitor>, headers: HeaderMap, body: Bytes| {
         response(move || {

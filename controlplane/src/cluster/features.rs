@@ -40,7 +40,8 @@ pub(crate) struct Feature {
 /// related requests and log records.
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
-/// Lists of items, sensors, volumes, workspaces, the options of webhooks, reruns and queued runs.
+/// The feature that covers job item lists, sensors, volumes, workspaces, webhook options, reruns
+/// and queued runs.
 pub(crate) const JOB_PIPELINES: Feature =
     Feature { name: "this option of job pipelines", level: 4 };
 

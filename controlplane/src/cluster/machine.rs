@@ -40,7 +40,7 @@ pub(super) enum Command {
     Mesh(MeshCommand),
     /// A change of the certificates and challenges of `--acme`.
     Acme(AcmeChange),
-    /// Sets the secret that signs session cookies, unless there is one.
+    /// Sets the secret that signs session cookies, unless a secret is already set.
     SessionKey(Secret),
 }
 

@@ -303,7 +303,8 @@ impl Cluster {
         self.runtime.block_on(self.member.commit_with_retry(&Command::Record(entry))).map(drop)
     }
 
-    /// Commits the secret for session cookies. Does nothing while a member is too old for it.
+    /// Commits the secret that signs session cookies. Does nothing while any member's release is
+    /// too old to support the secret.
     pub(crate) fn offer_session_key(&self, key: Secret) -> Result<(), ClusterError> {
         let feature = features::Feature { name: "a secret for session cookies", level: 4 };
         if self.require_feature(feature, false).is_err() {

@@ -1,4 +1,5 @@
-//! Resolves the targets and Secrets of AuthPolicies, and collects what they need besides the archive.
+//! Resolves the targets and Secrets of AuthPolicies, and collects the credentials, issuers and TLS
+//! settings that the policies need besides the configuration archive.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

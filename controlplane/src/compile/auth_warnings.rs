@@ -1,4 +1,5 @@
-//! Warnings about AuthPolicies that are valid, but leave open what users expect them to protect.
+//! Warnings about AuthPolicies that are valid, but leave traffic unprotected that users would
+//! expect them to cover.
 
 use super::mesh_warnings::Ineffective;
 use crate::resources::model::{AuthPolicy, GatewayRef, Model, TcpRoute};

@@ -19,7 +19,7 @@ use crate::resources::{Diagnostic, Known};
 pub(crate) struct ListenerPolicies<'p> {
     pub(crate) auth: Vec<&'p Auth>,
     pub(crate) access: Vec<&'p Access>,
-    /// Positions in the configuration's list of limits.
+    /// Indexes of the listener's rate limits in the configuration's list of limits.
     pub(crate) limits: Vec<usize>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct ListenerPolicies<'p> {
 pub(crate) struct GatewayPolicies<'p>(pub(crate) BTreeMap<usize, ListenerPolicies<'p>>);
 
 impl ListenerPolicies<'_> {
-    /// Adds the policies that the rule does not have yet.
+    /// Adds the listener's policies to `rule`, skipping any that the rule already has.
     pub(crate) fn apply(&self, rule: &mut Rule) {
         rule.limits.extend(&self.limits);
         rule.limits.sort_unstable();

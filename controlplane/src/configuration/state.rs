@@ -30,7 +30,7 @@ pub struct ConfigState {
     session_key: Option<Secret>,
 }
 
-/// A random key, which `Debug` does not print.
+/// A random 32-byte secret key, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Secret([u8; 32]);
 
@@ -132,7 +132,7 @@ impl ConfigState {
         self.session_key.as_ref().map(|key| &key.0[..])
     }
 
-    /// Stores the secret for session cookies, unless there is one.
+    /// Stores the secret for session cookies, unless a secret is already stored.
     pub(crate) fn offer_session_key(&mut self, key: Secret) {
         self.session_key.get_or_insert(key);
     }

@@ -144,7 +144,7 @@ pub enum JobRequest {
 }
 
 impl JobRequest {
-    /// The feature level from which nodes know the request and its log records.
+    /// The minimum feature level at which nodes support this request and its log records.
     pub(crate) fn feature_level(&self) -> u32 {
         match self {
             Self::Queue { .. } | Self::Rerun { .. } => 4,

@@ -41,7 +41,8 @@ pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
 pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
 /// Maximum total size of all keys and values in [`AttemptResult::outputs`].
 pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
-/// Maximum size of the values in [`StepContext::lists`], which count separately.
+/// Maximum size of the output values named in [`StepContext::lists`]. These values do not count
+/// toward the limit of other outputs.
 pub(super) const MAX_LISTS_BYTES: usize = 2 << 20;
 /// Timeout of an HTTP job's whole exchange, if the job sets none.
 pub(super) const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,7 +141,7 @@ pub(super) struct Heartbeat {
     /// When opening a channel: all runs whose output the worker stores.
     #[serde(rename = "kept")]
     pub(super) stored_runs: Vec<RunId>,
-    /// When opening a channel: all graph runs whose workspace the worker has.
+    /// The graph runs that have a workspace on the worker. Sent when the worker opens a channel.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) workspaces: Vec<RunId>,
     #[serde(rename = "reports")]

@@ -58,7 +58,8 @@ pub struct Options {
     pub kubeconfig: Option<PathBuf>,
     /// The Service in front of the replicas. The Lease has the same name and namespace.
     pub service: Option<Id>,
-    /// The connections to the other pods of `service`. Without them, each replica works alone.
+    /// Settings for the connections to the other pods of `service`. If `None`, each replica works
+    /// alone.
     pub replicas: Option<ReplicaOptions>,
     /// Whether the controller runs a gateway or the mesh control plane.
     pub role: Role,

@@ -17,7 +17,7 @@ use crate::resources::model::Id;
 pub(super) struct Attachment<'s> {
     pub(super) object: &'s Object,
     pub(super) policy: &'s Policy,
-    /// One rule of a route, one listener of a Gateway, or one port of a Service.
+    /// The targeted section: a route rule, a Gateway listener, or a Service port.
     pub(super) section: Option<&'s str>,
     /// The position of a RateLimitPolicy's first limit in [`Policies::limits`].
     first_limit: usize,

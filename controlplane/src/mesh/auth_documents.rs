@@ -14,7 +14,7 @@ use super::ViewDocument;
 use crate::resources::model::Id;
 use crate::resources::{Key, has_identity_fields};
 
-/// The annotation with the real policy.
+/// The annotation of a stand-in AccessPolicy that holds the actual policy.
 const WRAPPED: &str = "corelane.dev/policy";
 
 /// The parts of a Secret that policies use.

@@ -27,7 +27,7 @@ const MAX_REDIRECTS: usize = 10;
 /// The probes of a pod by their IDs.
 pub type ProbeTable = BTreeMap<String, ProbeTarget>;
 
-/// The probes of a pod, and the means to run them.
+/// The probes of a pod, with the TLS settings needed to run them.
 #[derive(Debug)]
 pub struct Prober {
     /// The probes by their IDs.

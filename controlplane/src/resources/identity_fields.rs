@@ -1,4 +1,4 @@
-//! Recognises the fields that came with authentication and plans, which earlier releases reject.
+//! Detects the document fields for authentication and plans, which earlier releases reject.
 
 use serde_json::Value;
 

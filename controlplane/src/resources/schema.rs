@@ -81,7 +81,7 @@ pub enum FieldType {
     Object(&'static [Field]),
     /// A map with these fields and any others.
     Open(&'static [Field]),
-    /// A single value of the first type, or a map of the second.
+    /// A field that accepts either a single value of the first type or a map of the second type.
     Either(&'static FieldType, &'static FieldType),
     /// A map of strings to strings.
     Texts,

@@ -34,7 +34,7 @@ pub struct Webhook {
 pub struct WebhookOptions {
     /// Headers from Secrets of the job's namespace.
     pub headers_from: Vec<SecretValue>,
-    /// The form of the body.
+    /// The format of the notification body.
     pub format: MessageFormat,
 }
 
@@ -48,12 +48,12 @@ impl WebhookOptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MessageFormat {
-    /// The fields of the event, and a message for Slack and Discord.
+    /// A JSON body with the event's fields, plus a message for Slack and Discord.
     #[default]
     Json,
-    /// Only the message for Slack.
+    /// A body that contains only a Slack message.
     Slack,
-    /// Only the message for Discord.
+    /// A body that contains only a Discord message.
     Discord,
     /// An Adaptive Card for Microsoft Teams.
     Teams,

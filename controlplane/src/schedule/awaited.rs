@@ -6,7 +6,8 @@ use jiff::{SignedDuration, Timestamp};
 use super::launch::{just_before, latest};
 use super::recurrence::Schedule;
 
-/// How far back the search for an earlier instant goes. It covers a schedule for leap days.
+/// How far back to search for an earlier instant of the awaited schedule. Long enough for a
+/// schedule that fires only on leap days.
 const MAX_LOOKBACK: SignedDuration = SignedDuration::from_hours(9 * 366 * 24);
 
 /// The runs of an awaited job that satisfy one waiting run, by their scheduled times.

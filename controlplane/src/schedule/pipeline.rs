@@ -15,20 +15,20 @@ const MAX_ITEM_BYTES: usize = 4_096;
 /// The pipeline settings of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pipeline {
-    /// `withItemsFrom`.
+    /// The source of the job's items (`withItemsFrom`).
     pub items_from: Option<ItemSource>,
-    /// `waitFor`.
+    /// The conditions that each run waits for (`waitFor`).
     pub wait_for: Option<WaitFor>,
-    /// Whether the steps of each run share a directory. Only the first job of a graph has this.
+    /// Whether the steps of each graph run share a directory. Set only on the first job of a graph.
     pub has_workspace: bool,
 }
 
-/// The value of an upstream step that has a job's items, as a JSON array.
+/// The upstream output value that holds a job's items as a JSON array.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ItemSource {
     /// The upstream step.
     pub job: JobName,
-    /// The key in that step's `CORELANE_OUTPUT`.
+    /// The key in the upstream step's `CORELANE_OUTPUT`.
     pub value: String,
 }
 
@@ -37,7 +37,8 @@ pub struct ItemSource {
 pub struct WaitFor {
     /// Jobs of other schedules whose matching runs must succeed before the first attempt.
     pub jobs: Vec<JobName>,
-    /// The pause after each failed check. `None` if the job's action is no check, and runs once.
+    /// The delay after each failed check. `None` if the job is not a sensor, so that its action
+    /// runs once.
     pub interval: Option<Duration>,
     /// The time after which a run that still waits ends as `TimedOut`.
     pub timeout: Duration,

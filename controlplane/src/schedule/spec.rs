@@ -129,7 +129,7 @@ pub struct CommandSpec {
     /// Arguments for a container command: appended to `argv`, or passed to the image's entrypoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub args: Vec<String>,
-    /// With an image: the files that are mounted in the container.
+    /// The volumes mounted in the container. Applies only to commands with an image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<Volume>,
 }

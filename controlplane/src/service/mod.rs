@@ -126,7 +126,8 @@ pub struct ControlPlane {
     /// A lock that is held while a committed configuration is published to the data path.
     following: Mutex<()>,
     cluster: OnceLock<Cluster>,
-    /// Replaces the cluster's service graph on a control plane of the mesh in Kubernetes.
+    /// The service graph of a Kubernetes mesh control plane, used instead of the cluster's own
+    /// graph.
     service_graph: OnceLock<Box<dyn ServiceGraph>>,
     /// Whether this node belongs to a cluster whose Raft group it has not started yet.
     is_starting: AtomicBool,

@@ -1,4 +1,4 @@
-//! Purges the HTTP response cache of this node, and those of its cluster.
+//! Purges the HTTP response caches of this node and of the other cluster members.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,8 @@ impl ControlPlane {
         Ok(())
     }
 
-    /// Purges all reachable nodes. The error names the others.
+    /// Purges the response caches of all reachable nodes. The error names the nodes that were not
+    /// purged.
     pub(crate) fn purge(&self, request: &PurgeRequest) -> Result<PurgeReport, PurgeFailure> {
         self.await_members()?;
         let own = self.peer.data_plane.as_ref().map_or(Ok(0), |it| it.purge_responses(request));

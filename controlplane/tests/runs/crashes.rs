@@ -46,7 +46,7 @@ pub(super) struct World {
     latest: Timestamp,
     jobs: Vec<Arc<JobSpec>>,
     pub(super) disk: Vec<Change>,
-    /// All effects that have reached a worker, each with the length that `disk` had then.
+    /// All effects delivered to workers, each with the length of `disk` at the time of delivery.
     pub(super) effects: Vec<(usize, Effect)>,
     /// Returns the values that an attempt writes to `CORELANE_OUTPUT`.
     pub(super) outputs: fn(FencingToken) -> Variables,
@@ -228,7 +228,7 @@ impl World {
         self.scheduler.join(id, &hello, self.now);
     }
 
-    /// Runs with faults, and then without them until the remaining work is done.
+    /// Runs the simulation with faults, and then without faults until the remaining work is done.
     pub(super) fn run(&mut self) {
         for _ in 0..200 {
             self.turn();

@@ -59,7 +59,8 @@ fn steps<'a>(runs: &'a Runs, job: &'a str, first: RunId) -> impl Iterator<Item =
     later.filter(move |run| *run.job == *job && run.cause == Cause::After(first))
 }
 
-/// The items are those of one attempt of `list`, and `sum` gets exactly these.
+/// Checks that the items come from a single attempt of `list`, and that `sum` gets exactly those
+/// items.
 fn check_items(world: &World, runs: &Runs) {
     let items =
         |first| steps(runs, "each", first).filter_map(|run| run.item.clone()).collect::<Vec<_>>();
@@ -84,7 +85,8 @@ fn check_items(world: &World, runs: &Runs) {
     assert!(collected > 2, "the simulation reaches the last step");
 }
 
-/// A failed check never fails its run, and `report` starts only after the `sum` of its instant.
+/// Checks that a failed sensor check never fails its run, and that `report` starts only after the
+/// `sum` of its instant.
 fn check_waits(world: &World, runs: &Runs) {
     assert!(runs.values().all(|run| *run.job != *"sensor" || run.ending != Some(Ending::Failed)));
     for (position, launch) in launches(world).filter(|(_, launch)| *launch.spec.name == *"report") {
@@ -106,7 +108,8 @@ fn check_waits(world: &World, runs: &Runs) {
     }
 }
 
-/// A workspace stays on one worker, and is released once and only after its last attempt has started.
+/// Checks that a workspace stays on one worker, and is released once, after its last attempt has
+/// started.
 fn check_workspaces(world: &World, runs: &Runs) {
     let (mut workers, mut removed) = (HashMap::new(), HashSet::new());
     for (_, effect) in &world.effects {

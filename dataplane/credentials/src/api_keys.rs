@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use crate::EntryError;
 
-/// Marks a Secret's value as the digest of a key.
+/// The prefix that marks a Secret's value as the SHA-256 digest of an API key.
 const DIGEST_PREFIX: &str = "sha256:";
 
 /// The SHA-256 digest of an API key. Comparing digests reveals nothing about a key through timing.

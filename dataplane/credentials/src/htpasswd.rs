@@ -12,11 +12,12 @@ use sha2::{Digest, Sha256};
 
 use crate::EntryError;
 
-/// The costs that `htpasswd -B -C` offers. The highest takes about ten seconds.
+/// The bcrypt costs that `htpasswd -B -C` accepts. A hash with the highest cost takes about ten
+/// seconds.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=17;
 const BCRYPT_BASE64: GeneralPurpose =
     GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
-/// bcrypt ignores the rest of a longer password.
+/// Maximum password length that bcrypt uses. Further bytes are ignored.
 const BCRYPT_KEY_BYTES: usize = 72;
 const APR1: &str = "$apr1$";
 /// Maximum length of `user:password`.
@@ -28,10 +29,10 @@ pub struct Users(BTreeMap<Box<str>, Arc<User>>);
 
 /// One user with the hash of its password.
 pub struct User {
-    /// The hash as it is written in the file.
+    /// The password hash as written in the htpasswd file.
     text: Box<str>,
     hash: PasswordHash,
-    /// A fast digest of the password, once a client has sent the right one.
+    /// A fast digest of the password, cached after the first successful verification.
     verified: OnceLock<[u8; 32]>,
 }
 
@@ -109,7 +110,7 @@ impl Users {
         (users, errors)
     }
 
-    /// Adds a user. Returns `false` if `text` is no supported hash.
+    /// Adds a user. Returns `false` if `text` is not a supported password hash.
     pub(crate) fn insert(&mut self, name: &str, text: &str) -> bool {
         let Some(hash) = PasswordHash::parse(text).filter(|_| !name.is_empty()) else {
             return false;
@@ -128,7 +129,8 @@ impl User {
         known.is_some_and(|known| verify_slices_are_equal(known, &self.digest(password)).is_ok())
     }
 
-    /// Whether the password is right. Takes milliseconds to seconds, unless it is known already.
+    /// Whether `password` matches the user's hash. Takes milliseconds to seconds, unless the
+    /// password has been verified before.
     #[must_use]
     pub fn verify(&self, password: &[u8]) -> bool {
         let is_right = self.is_verified(password) || self.hash.matches(password);

@@ -14,11 +14,11 @@ const RSA_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
 #[derive(Debug, Default)]
 pub struct KeySet {
     keys: Vec<Jwk>,
-    /// The text of the set; `None` in the empty set that stands for one that has never been fetched.
+    /// The key set's JSON; `None` for the empty placeholder that is used until the first fetch.
     pub(crate) json: Option<String>,
 }
 
-/// Why a text is no key set.
+/// Error for a text that is not a JSON Web Key Set.
 #[derive(Debug, thiserror::Error)]
 #[error("expected a JSON object with the list \"keys\"")]
 pub struct KeySetError;
@@ -38,7 +38,7 @@ enum Material {
         modulus: Vec<u8>,
         exponent: Vec<u8>,
     },
-    /// A point on a curve, with the only algorithm of that curve.
+    /// An elliptic curve public key, with the signature algorithm of its curve.
     Point(Algorithm, Vec<u8>),
 }
 

@@ -28,10 +28,10 @@ pub enum TokenError {
     /// The token exceeds [`MAX_TOKEN_BYTES`], or has too many claims.
     #[error("the token is too large")]
     TooLarge,
-    /// The token is no signed JWT, or a registered claim has the wrong type.
+    /// The token is not a signed JWT, or a registered claim has the wrong type.
     #[error("the token is malformed")]
     Malformed,
-    /// `alg` is `none`, an HMAC, unknown, or not one of the key.
+    /// The token's `alg` is `none`, an HMAC, unknown, or not allowed for the key.
     #[error("the algorithm of the token is not allowed")]
     Algorithm,
     /// `iss` is not the policy's issuer.
@@ -52,10 +52,10 @@ pub enum TokenError {
     /// The signature is wrong.
     #[error("the signature of the token is invalid")]
     Signature,
-    /// `exp` has passed.
+    /// The token has expired (`exp`).
     #[error("the token has expired")]
     Expired,
-    /// `nbf` has not come.
+    /// The token is not valid yet (`nbf`).
     #[error("the token is not valid yet")]
     NotYetValid,
 }
@@ -68,7 +68,7 @@ pub struct TokenVerifier {
     id: u64,
 }
 
-/// The content of a token whose signature, issuer and audience are right.
+/// The claims of a token whose signature, issuer and audience have been verified.
 #[derive(Clone, Debug)]
 pub struct VerifiedToken {
     /// The `sub` claim; empty if there is none.
@@ -95,7 +95,7 @@ impl VerifiedToken {
 }
 
 impl TokenVerifier {
-    /// Creates a verifier. `keys` are those of the issuer in `settings`.
+    /// Creates a verifier. `keys` is the key store of the issuer in `settings`.
     #[must_use]
     pub fn new(settings: Jwt, keys: Arc<KeyStore>) -> Self {
         let Jwt { issuer, audiences, clock_skew_us, .. } = &settings;
@@ -104,7 +104,7 @@ impl TokenVerifier {
         Self { settings, keys, id }
     }
 
-    /// A number that is equal for verifiers that accept the same tokens.
+    /// The verifier's ID, which is equal for verifiers that accept the same tokens.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id

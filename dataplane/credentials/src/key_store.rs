@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 
 use crate::KeySet;
 
-/// Tokens with unknown keys cause one fetch in this time, after a burst of [`REFETCH_BURST`].
+/// Minimum interval between refetches triggered by tokens with unknown keys, after a burst of
+/// [`REFETCH_BURST`].
 const REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 const REFETCH_BURST: u32 = 2;
-/// A wrong signature causes a fetch only if the keys are older than this. Some issuers reuse a key's ID.
+/// Minimum age of a key set before an invalid signature triggers a refetch. Some issuers reuse a
+/// key ID for a new key.
 const RECENT: Duration = Duration::from_secs(15);
 
-/// The source of epochs, so that no two stores have the same one.
+/// Global epoch counter, so that no two key stores share an epoch.
 static NEXT_EPOCH: AtomicU64 = AtomicU64::new(0);
 
 /// The last key set that was fetched from an issuer.
@@ -34,7 +36,8 @@ struct State {
 }
 
 impl KeyStore {
-    /// A store without keys whose first fetch has begun. `wake_fetcher` asks for another fetch.
+    /// Creates an empty key store whose first fetch is in progress. `wake_fetcher` requests another
+    /// fetch.
     pub fn new(wake_fetcher: impl Fn() + Send + Sync + 'static) -> Self {
         let now = Instant::now();
         Self {
@@ -99,7 +102,8 @@ impl KeyStore {
         (state.keys.clone(), self.epoch())
     }
 
-    /// Asks for newer keys than `outdated`, at a bounded rate. Returns whether there are or will be any.
+    /// Requests a key set newer than `outdated`, at a bounded rate. Returns whether a newer set
+    /// exists or is being fetched.
     pub(crate) fn refetch(&self, outdated: &Arc<KeySet>) -> bool {
         let (mut state, now) = (self.state(), Instant::now());
         if self.is_fetching() || !Arc::ptr_eq(&state.keys, outdated) {

@@ -32,7 +32,7 @@ pub type SecretsByName = HashMap<String, Arc<Credentials>>;
 /// The parts of a configuration's AuthPolicies that are kept outside its archive.
 #[derive(Clone, Debug, Default)]
 pub struct AuthInputs {
-    /// The Secrets that policies name. A missing one accepts no credentials.
+    /// The Secrets that the policies refer to. A missing Secret accepts no credentials.
     pub secrets: SecretsByName,
     /// The public keys of each issuer of tokens.
     pub key_stores: HashMap<Issuer, Arc<KeyStore>>,
@@ -43,7 +43,7 @@ fn without_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
-/// The rest of an `Authorization` value with this scheme (RFC 9110 section 11.4).
+/// The credentials that follow `scheme` in an `Authorization` value (RFC 9110 section 11.4).
 #[must_use]
 pub fn strip_scheme<'a>(value: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
     let (own, rest) = value.split_at_checked(scheme.len())?;

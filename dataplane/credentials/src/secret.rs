@@ -29,7 +29,7 @@ pub enum EntryError {
     /// This consumer's value is empty.
     #[error("the key of {} is empty", .0.escape_debug())]
     EmptyKey(String),
-    /// This consumer's value begins with `sha256:` and is no digest.
+    /// This consumer's value begins with `sha256:` but is not a valid digest.
     #[error("the key of {}: expected 64 hexadecimal digits after sha256:", .0.escape_debug())]
     Digest(String),
     /// The entry of `data` with this name cannot be decoded.

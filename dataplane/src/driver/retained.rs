@@ -19,7 +19,7 @@ pub struct RetainedBuffer {
     range: Range<usize>,
 }
 
-/// Memory that several connections send from. Bytes that it has returned never change or move.
+/// Memory that several connections send from. The bytes that it returns never change or move.
 pub(crate) trait SharedBytes: std::fmt::Debug {
     fn bytes(&self) -> &[u8];
 }

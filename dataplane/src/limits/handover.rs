@@ -25,7 +25,8 @@ pub(super) struct Handover {
     /// Encoded token charges, written together with the next bucket records, which already include
     /// them.
     charges: Vec<u8>,
-    /// The size limit of the file. The first write, which may have all buckets, comes on top.
+    /// The size limit of the handover file, not counting the first write, which may contain all
+    /// buckets.
     max_len: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The thread of the limit service, and the handle that the rest of the node has to it.
+//! The limit service's thread, and the handle through which the rest of the node uses the service.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +22,7 @@ use crate::driver::{Wait, Waker};
 use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::{Publisher, Subscriber};
 
-/// Batches or commands in each ring.
+/// Capacity of each ring between a shard and the limit service, in batches or commands.
 const RING_CAPACITY: usize = 1_024;
 /// Maximum number of incoming links that may wait for the thread.
 const WAITING_LINKS: usize = 256;
@@ -42,7 +42,7 @@ pub struct LimitServiceSetup {
     pub shards: usize,
     /// Maximum number of buckets (`--limit-buckets`).
     pub max_buckets: u32,
-    /// The configuration, for its limits.
+    /// The source of the active configuration's limits.
     pub config: Box<dyn PolicySource>,
     /// The members of the cluster.
     pub directory: Publisher<PeerDirectory>,
@@ -61,7 +61,7 @@ enum UpgradeStep {
 #[derive(Default)]
 struct Shared {
     is_closing: AtomicBool,
-    /// The next step, and the channel that reports its end.
+    /// The next upgrade step for the service's thread, and the channel that reports its completion.
     upgrade_step: Mutex<Option<(UpgradeStep, mpsc::Sender<()>)>>,
     round_trip_ns: AtomicU64,
     delegation: Arc<Delegation>,
@@ -117,14 +117,15 @@ impl LimitService {
         Ok((Self { shared, waker, incoming, commands, thread }, ports))
     }
 
-    /// Takes a data link of another node. It is closed if too many are waiting.
+    /// Accepts a data link from another node, or closes the link if too many are already waiting.
     pub fn accept(&self, link: IncomingLink) {
         if self.incoming.try_send(link).is_ok() {
             self.waker.wake();
         }
     }
 
-    /// Passes the operations of limits with `scope: cluster` to the returned value from now on.
+    /// Returns a [`Delegate`] that from now on receives the operations of limits with
+    /// `scope: cluster`.
     pub fn delegate(&self) -> Delegate {
         self.shared.delegation.begin(self.waker.clone())
     }
@@ -142,7 +143,8 @@ impl LimitService {
         Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
     }
 
-    /// Saves the quotas, and leaves their file and the node's place in the cluster to a new process.
+    /// Saves the quotas, and hands the quota file and the node's cluster role over to a new
+    /// process.
     ///
     /// The members then decide cluster limits for this process. The usage of its other quotas goes
     /// to the memory file `handover`, for [`Self::inherit`].
@@ -150,8 +152,8 @@ impl LimitService {
         self.perform(UpgradeStep::Detach(Handover::new(handover)));
     }
 
-    /// Adds the usage that the previous process has counted since its [`Self::detach`], and goes on
-    /// doing so until that process ends.
+    /// Adds the usage that the previous process has counted since its [`Self::detach`], and keeps
+    /// adding new usage until that process exits.
     pub fn inherit(&self, handover: Arc<File>) {
         self.perform(UpgradeStep::Inherit(handover));
     }
@@ -186,7 +188,8 @@ struct Lane {
 }
 
 struct Worker {
-    /// The coordinator of cluster-wide limits. Tags are the number of the shard and its caller.
+    /// The coordinator of cluster-wide limits. Each operation is tagged with its shard's index and
+    /// its caller.
     coordinator: Coordinator<(usize, Caller)>,
     lanes: Vec<Lane>,
     links: Links,
@@ -195,7 +198,7 @@ struct Worker {
     directory: Subscriber<PeerDirectory>,
     members: Vec<MemberId>,
     file: Option<QuotaFile>,
-    /// Replaces `file` after [`LimitService::detach`].
+    /// The handover file, which replaces `file` after [`LimitService::detach`].
     handover: Option<Handover>,
     /// The previous process, while it drains.
     predecessor: Option<Predecessor>,

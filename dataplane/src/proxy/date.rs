@@ -45,7 +45,8 @@ pub(super) fn parse(text: &[u8]) -> Option<u64> {
     (imf_fixdate(second)[3..] == text[3..]).then_some(second)
 }
 
-/// Parses all three formats of RFC 9110 section 5.6.7, ignoring case (RFC 9111 section 4.2).
+/// Parses an HTTP date in any of the three formats of RFC 9110 section 5.6.7, ignoring case (RFC
+/// 9111 section 4.2).
 pub(super) fn parse_any(text: &[u8]) -> Option<u64> {
     let mut fixed = imf_fixdate(0);
     let (weekday, rest) = text.split_at(text.iter().position(|byte| b", ".contains(byte))?);

@@ -22,7 +22,7 @@ use crate::shard::Context;
 /// An ID that no rule has. Subrequests use it, so that no setting of the parent's rule applies to them.
 const NO_RULE: RuleId = RuleId(u32::MAX);
 
-/// The subrequests of a shard that need its attention.
+/// A shard's subrequests that are waiting to be sent, cancelled or completed.
 #[derive(Debug, Default)]
 pub(super) struct Subrequests {
     /// The head of the subrequest that is opened next.

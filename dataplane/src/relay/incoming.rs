@@ -28,7 +28,7 @@ pub(crate) struct RelayedClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientKind {
     Redis,
-    /// `skips_auth` is `--memcached-no-auth` of the relaying node.
+    /// A client of the memcached port. `skips_auth` is `--memcached-no-auth` of the relaying node.
     Memcached {
         skips_auth: bool,
     },

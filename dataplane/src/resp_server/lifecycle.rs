@@ -232,7 +232,8 @@ const PROTECTED_MODE: &[u8] = b"-DENIED Redis is running in protected mode becau
     may connect. Set a password with requirepass, or turn the protection off with \
     `--protected-mode no` or `CONFIG SET protected-mode no`.\r\n";
 
-/// The rejection of a client of another machine, if its port needs a password and there is none.
+/// The error with which to reject a non-local client, if its port requires a password and none is
+/// set.
 fn protection(shard: &Shard, socket: &Socket, service: Service) -> Option<&'static [u8]> {
     let settings = &shard.settings;
     let rejection: &[u8] = match service {
@@ -248,7 +249,7 @@ fn protection(shard: &Shard, socket: &Socket, service: Service) -> Option<&'stat
     (shard.users.default_user().has_no_password() && is_remote()).then_some(rejection)
 }
 
-/// Turns a new session into that of a memcached client.
+/// Switches a new session to the memcached protocol.
 pub(super) fn speak_memcached(shard: &Shard, session: &mut Session, skips_auth: bool) {
     session.protocol = Protocol::Memcached;
     session.authenticated |= skips_auth;

@@ -1,5 +1,5 @@
 //! One shard's part in rebalancing, which changes the number of shards that own keys.
-//! `shard::rebalance` has the state of the node.
+//! `shard::rebalance` holds the node-wide state.
 //!
 //! ```text
 //! Open -> Draining: hold new commands, finish earlier ones -> Switched: send and receive keys -> Open
@@ -279,7 +279,8 @@ impl RespServer {
         Attempt { has_joined: true, reported: pending, has_ended_phase, ..attempt }
     }
 
-    /// Whether any work was routed by the current key shards and is unfinished, except blocked commands.
+    /// Whether any unfinished work, other than blocked commands, was routed by the current key
+    /// layout.
     fn is_using_keys<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
         cx.is_loading()
             || !self.batch.entries.is_empty()

@@ -1,4 +1,4 @@
-//! Begins changes of the key shards on the first shard, and retries those that are aborted.
+//! Starts key rebalances from the first shard, and retries aborted ones.
 
 #![forbid(unsafe_code)]
 
@@ -8,24 +8,26 @@ use super::rebalance::{Phase, PortFallback, SharedRebalance};
 use super::{Context, RunState, UpgradePhase};
 use crate::driver::Driver;
 
-/// How long the first attempt may hold commands. The timeout doubles with each further one.
+/// How long the first rebalance attempt may hold commands. The timeout doubles with each retry.
 const MIN_DRAIN_TIMEOUT: Nanos = Nanos(4 * Nanos::MILLISECOND.0);
 const MAX_DRAIN_TIMEOUT: Nanos = Nanos(128 * Nanos::MILLISECOND.0);
-/// The maximum for a change to fewer key shards. It must outlast a long queue of scripts that lock all
-/// slots, whose clients wait as long anyway.
+/// Maximum drain timeout when the number of key shards shrinks. It must outlast a long queue of
+/// scripts that lock all slots, whose clients wait as long anyway.
 const MAX_SHRINK_TIMEOUT: Nanos = Nanos(512 * Nanos::MILLISECOND.0);
 /// The delay before a retry, in drain timeouts. It bounds the share of time lost to failing attempts.
 const RETRY_FACTOR: u64 = 8;
-/// How long clients of cluster ports wait for a change whose drains fail, before their commands are forwarded.
+/// How long clients of cluster ports wait for a rebalance that fails to drain, before their
+/// commands are forwarded.
 const FORWARD_AFTER: Nanos = Nanos::SECOND;
-/// The same while the key shards are frozen. It outlasts the pin of one replication command.
+/// How long clients of cluster ports wait while the key shards are frozen, before their commands
+/// are forwarded. Outlasts the pin held by one replication command.
 const FORWARD_AFTER_IF_FROZEN: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
-/// How long a frozen change is retried at `FAST_POLL`, and from then on at `SLOW_POLL`.
+/// How long a frozen rebalance is retried at `FAST_POLL`, before it slows to `SLOW_POLL`.
 const FAST_POLL_PERIOD: Nanos = Nanos(3 * Nanos::SECOND.0);
 const FAST_POLL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 const SLOW_POLL: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
-/// A change of the key shards that is wanted and has not happened yet.
+/// A requested change of the number of key shards that has not happened yet.
 pub(super) struct PendingChange {
     pub(super) target: u16,
     since: Nanos,
@@ -38,12 +40,12 @@ impl PendingChange {
         Self { target, since: now, next_attempt: now, drain_timeout: MIN_DRAIN_TIMEOUT }
     }
 
-    /// The change after startup, which may have to wait for threads that are still starting.
+    /// Creates the initial rebalance, which may have to wait for threads that are still starting.
     pub(super) fn at_startup(target: u16, now: Nanos) -> Self {
         Self { drain_timeout: MAX_DRAIN_TIMEOUT, ..Self::new(target, now) }
     }
 
-    /// Makes the next attempt, if it is due.
+    /// Starts the next rebalance attempt, if it is due.
     pub(super) fn attempt<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let (shared, now) = (cx.rebalance(), cx.now.mono);
         if now < self.next_attempt {
@@ -71,7 +73,7 @@ impl PendingChange {
 }
 
 impl<'a, D: Driver> Context<'a, D> {
-    /// The node's state of changes of the key shards.
+    /// The node-wide rebalance state.
     #[inline]
     pub(crate) fn rebalance(&self) -> &'a SharedRebalance {
         &self.node[0].rebalance
@@ -82,7 +84,8 @@ impl<'a, D: Driver> Context<'a, D> {
         self.commit.is_loading()
     }
 
-    /// Whether long-running work depends on the shard's range of slots, so that it must not change.
+    /// Whether long-running work depends on the shard's slot range, so that the key shards must not
+    /// change.
     pub(crate) fn are_key_shards_frozen(&self) -> bool {
         let handle = &self.node[usize::from(self.shard.id.0)];
         self.rebalance().is_pinned()

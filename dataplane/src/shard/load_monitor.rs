@@ -128,7 +128,8 @@ impl LoadMonitor {
         }
     }
 
-    /// The machine's idle cores since the previous window, if a shard was saturated in both.
+    /// The number of idle cores since the previous window, if a shard was saturated in both
+    /// windows.
     fn measure_idle_cores(&mut self, load: Load, driver: &impl Driver, now: Nanos) -> Option<f64> {
         let previous = self.idle_sample.take();
         let can_grow = self.scaler.level() != self.scaler.bounds().max;

@@ -1,4 +1,5 @@
-//! The node-wide state of a change of the key shards, in one atomic word.
+//! The node-wide state of a key rebalance, which changes the number of key shards, in one atomic
+//! word.
 //!
 //! ```text
 //! Stable --begin--> Draining --all joined, nothing pending--> Switching --the same again--> Stable
@@ -20,17 +21,18 @@ use shards::time::Nanos;
 
 const SHARD_BITS: u32 = MAX_SHARDS.ilog2() + 1;
 const ATTEMPT_BITS: u32 = 9;
-/// The sum of pending work wraps at about a million, far above what the rings can hold.
+/// Width of the pending-work counter. It wraps at about a million, far above what the rings can
+/// hold.
 const PENDING_BITS: u32 = u64::BITS - 2 - ATTEMPT_BITS - 3 * SHARD_BITS;
 
-/// The phase of a change of the key shards.
+/// The phase of a key rebalance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Commands run.
+    /// No rebalance is in progress, and commands run normally.
     Stable,
     /// New commands are held while earlier ones finish. The change can still be aborted.
     Draining,
-    /// Keys and waiters travel to their new homes.
+    /// Keys and blocked commands are moving to their new shards.
     Switching,
 }
 
@@ -38,7 +40,8 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RebalanceState {
     pub(crate) phase: Phase,
-    /// Numbers the attempts, so that late reports about an aborted one are ignored.
+    /// The sequence number of the rebalance attempt, so that late reports about an aborted attempt
+    /// are ignored.
     pub(crate) attempt: u32,
     /// The number of key shards for the next command. 0 until the first change.
     pub(crate) key_shards: u16,
@@ -82,13 +85,14 @@ impl RebalanceState {
     }
 }
 
-/// A shard's progress in the current phase.
+/// A shard's progress report for the current rebalance phase.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) attempt: u32,
     /// Whether this is the shard's first report in the phase.
     pub(crate) joins: bool,
-    /// The wrapping difference to the pending work of its last report in this attempt.
+    /// The change in the shard's pending work since its last report in this attempt, with wrapping
+    /// arithmetic.
     pub(crate) pending: u32,
 }
 
@@ -107,10 +111,10 @@ pub(crate) struct SharedRebalance {
 /// The treatment of commands on cluster ports while the shards do not own the slots of their ports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PortFallback {
-    /// Commands that use keys wait for the change.
+    /// Commands that use keys wait for the rebalance.
     #[default]
     Wait,
-    /// Commands run at the shard that has the slots of their port.
+    /// Commands are forwarded to the shard that owns the slots of their port.
     Forward,
 }
 
@@ -143,7 +147,8 @@ impl SharedRebalance {
         before.is_ok_and(|word| RebalanceState::decode(word).phase != phase)
     }
 
-    /// Begins a change, unless one is in progress. The caller wakes all shards.
+    /// Begins a rebalance to `target` key shards, unless one is in progress. The caller must wake
+    /// all shards.
     pub(crate) fn begin(&self, target: u16, drain_timeout: Nanos) {
         self.drain_timeout_ns.store(drain_timeout.0, SeqCst);
         self.update(|state| {
@@ -192,7 +197,8 @@ impl SharedRebalance {
         self.pins.load(SeqCst) > 0
     }
 
-    /// Prevents changes without waiting: aborts one that drains, and adopts the result of one that switches.
+    /// Pins the number of key shards without waiting. Aborts a rebalance that is draining, and
+    /// adopts the result of one that is switching.
     pub(crate) fn pin(self: &Arc<Self>) -> KeyShardPin {
         self.pins.fetch_add(1, SeqCst);
         // Shards notice the abort when they are woken for the pinned work, or at their deadline.
@@ -204,7 +210,7 @@ impl SharedRebalance {
 /// Keeps the number of key shards constant while another thread has work for specific shards.
 #[derive(Debug)]
 pub(crate) struct KeyShardPin {
-    /// See [`RebalanceState::key_shards`].
+    /// The pinned number of key shards; see [`RebalanceState::key_shards`].
     pub(crate) key_shards: u16,
     shared: Arc<SharedRebalance>,
 }

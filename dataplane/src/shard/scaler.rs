@@ -28,9 +28,11 @@ const MAX_SERIAL: f64 = 0.1;
 /// each further round.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);
 const MAX_RETRY_DELAY: Nanos = Nanos(64 * Nanos::SECOND.0);
-/// The idle cores that a trial needs. With less, more shards only take time from the clients.
+/// Idle cores needed to try more shards. With fewer, additional shards only take CPU time from the
+/// clients.
 const MIN_IDLE: f64 = 0.5;
-/// How long a trial waits for an idle core. More threads can still win time from other programs.
+/// How long a scaling trial waits for an idle core before it starts anyway. More threads can still
+/// win CPU time from other programs.
 const MAX_IDLE_WAIT: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 /// The load of the node during one window.
@@ -113,7 +115,7 @@ pub(super) struct Scaler {
     failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
-    /// Since when a due trial has been waiting for an idle core.
+    /// The time since which a due scaling trial has been waiting for an idle core.
     waiting_since: Option<Nanos>,
 }
 

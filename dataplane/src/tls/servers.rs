@@ -38,7 +38,7 @@ pub(super) struct KnownServers {
     /// instead of the server name.
     alternatives: Vec<Alternative>,
     provider: Arc<CryptoProvider>,
-    /// The session cache, which is told the expiry of each accepted certificate.
+    /// The session cache, which is notified of the expiry of each accepted certificate.
     pub(super) sessions: Arc<BackendSessions>,
 }
 

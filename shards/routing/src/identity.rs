@@ -24,7 +24,8 @@ pub struct Identity {
     pub headers: Pairs,
 }
 
-/// A list of names and values in one buffer. Each text follows its 32-bit length.
+/// A list of name-value pairs in one buffer. Each name and value is prefixed with its 32-bit
+/// length.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pairs(Vec<u8>);
 
@@ -41,8 +42,8 @@ impl Identity {
         &self.consumer
     }
 
-    /// Records a successful authentication. The first consumer stays, so that further credentials
-    /// cannot evade a limit that counts the first.
+    /// Records a successful authentication. The first consumer name is kept, so that further
+    /// credentials cannot evade a limit on that consumer.
     pub fn authenticate(&mut self, consumer: &[u8]) {
         self.is_authenticated = true;
         if self.consumer.is_empty() {

@@ -103,7 +103,7 @@ impl ConfiguredUsers {
         }
     }
 
-    /// The default user, if it is one of these.
+    /// The default user, if the configuration defines it.
     pub(crate) fn default_user(&self) -> Option<User> {
         User::decode(DEFAULT_USER, self.0.get(DEFAULT_USER)?).ok()
     }

@@ -1,4 +1,5 @@
-//! The slots of cluster ports. Clients cache them, so they stay the same while the key shards change.
+//! The slots of cluster ports. Clients cache the assignment, so it stays the same while the key
+//! shards change.
 //!
 //! While the keys are not spread over all shards, a port's commands run at the one shard that has its
 //! slots, and cover only these.
@@ -57,7 +58,7 @@ impl Shard {
         Some(ClusterPort { home: self.partition.home(first), first, last })
     }
 
-    /// The slots of a client's cluster port, if this shard also owns those of other ports.
+    /// The slots of a client's cluster port, if this shard also owns the slots of other ports.
     pub(crate) fn shared_port_slots(&self, session: &Session) -> Option<SlotRange> {
         self.cluster_port(session)
             .filter(|_| self.lacks_port_slots(session))

@@ -83,7 +83,8 @@ pub struct Shard {
     pub(super) catalog_changes: CatalogChanges,
     /// Whether the running command has expired hash fields, for its keyspace events.
     pub(super) has_expired_fields: bool,
-    /// Whether the configured users of `corelane redis-server` wait for the stored ones to be loaded.
+    /// Whether the configured users of `corelane redis-server` are waiting to be applied until the
+    /// stored users have been loaded.
     pub(super) has_unapplied_users: bool,
     /// Whether a change of the document has replaced a value that CONFIG REWRITE stored.
     pub(super) has_outdated_settings: bool,

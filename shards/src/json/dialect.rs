@@ -1,4 +1,4 @@
-//! Rewrites the JSONPath of Redis as that of RFC 9535.
+//! Rewrites the JSONPath dialect of Redis into RFC 9535 syntax.
 //!
 //! Redis also accepts any name after a dot (`$.first-name`), a dot before a bracket (`$.[0]`), and
 //! `VALUE =~ PATTERN` in filters.

@@ -14,7 +14,7 @@ use super::{Json, JsonError};
 
 /// Maximum memory of a compiled regular expression.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
-/// Steps that compiling a regular expression costs.
+/// The cost of compiling a regular expression, in steps of the query's work budget.
 const PATTERN_COST: usize = 16 << 10;
 const CACHED_PATTERNS: usize = 8;
 

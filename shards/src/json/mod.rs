@@ -28,7 +28,7 @@ pub const MAX_BYTES: usize = 128 << 20;
 /// Maximum length of the text that one command returns.
 pub const MAX_TEXT_BYTES: usize = 512 << 20;
 
-/// Memory of an object without members, and of one member without its name and its value's content.
+/// Memory of an empty JSON object.
 const OBJECT_BYTES: usize = size_of::<Members>() + 64;
 const MEMBER_BYTES: usize = size_of::<(u64, Box<str>, Json)>() + 16;
 
@@ -50,7 +50,7 @@ pub enum Json {
     Integer(i64),
     /// An integer above `i64::MAX`.
     Unsigned(u64),
-    /// Any other number. It is finite.
+    /// A finite number that is not a 64-bit integer.
     Float(f64),
     /// A string.
     String(String),

@@ -5,9 +5,10 @@ use regex::Regex;
 
 use super::{Json, JsonError, Location};
 
-/// Steps that a query may take on any document. It gets one more for each byte of the document.
+/// The base work budget of a query, in steps. Each byte of the document adds one step.
 const BASE_BUDGET: usize = 1 << 20;
-/// Steps that a match costs besides the length of its location, for its memory.
+/// The budget steps charged for the memory of each match, in addition to the length of its
+/// location.
 const MATCH_COST: usize = 4;
 
 /// A value that a path selects.

@@ -9,17 +9,17 @@ use super::{Json, JsonError, MAX_BYTES, MAX_TEXT_BYTES, Members, member_bytes};
 /// The white space of JSON.GET's options INDENT, NEWLINE and SPACE.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Style<'a> {
-    /// Written once for each level at the start of a line.
+    /// The indentation, written once per nesting level at the start of a line.
     pub indent: &'a [u8],
-    /// Written at the end of a line.
+    /// The text written at the end of each line.
     pub newline: &'a [u8],
-    /// Written after the colon of a member.
+    /// The text written after the colon of an object member.
     pub space: &'a [u8],
 }
 
 /// Builds a value from the events of `serde_json`.
 struct Builder<'a> {
-    /// The text from the end of the last float on.
+    /// The JSON text that follows the last parsed float.
     rest: &'a [u8],
     /// Integers that `serde_json` has reported since the last float.
     integers: usize,
@@ -138,7 +138,7 @@ impl Json {
     }
 }
 
-/// Writes JSON text, also of arrays and objects that only refer to their values.
+/// Writes JSON text, including arrays and objects assembled from borrowed values.
 pub(crate) struct TextWriter<'a> {
     pub(crate) out: Vec<u8>,
     style: Style<'a>,

@@ -100,7 +100,8 @@ pub struct LimitRule {
     /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
     /// excess becomes debt.
     pub has_overdraft: bool,
-    /// Whether responses report the cost (`chargeAfter`). A request without a cost then needs a token left.
+    /// Whether responses report the cost (`chargeAfter`). A request with zero cost then requires at
+    /// least one token in the bucket.
     pub has_late_charge: bool,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,

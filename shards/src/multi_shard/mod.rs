@@ -57,8 +57,8 @@ use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
-/// One shard's step in an operation: lock, run commands in order, release. It gets one reply,
-/// unless it only releases.
+/// One shard's step in an operation: lock, run commands in order, release. The shard sends one
+/// reply, unless the task only releases.
 #[derive(Debug)]
 pub struct ShardTask {
     /// The operation that the task belongs to.
@@ -78,7 +78,8 @@ pub struct ShardTask {
     /// Whether the task's journal records are returned with its reply, to form one batch with those
     /// of the other shards.
     pub grouped: bool,
-    /// Whether the lock waits for reservations of blocked clients. Only an operation's first lock may.
+    /// Whether the lock waits for the reservations of blocked clients. Allowed only for an
+    /// operation's first lock.
     pub yields_to_waiters: bool,
     /// The lock that the task has asked for, once it has been submitted.
     held: Option<LockRequest>,
@@ -172,8 +173,8 @@ pub struct MultiShardOp {
     refused: Option<CommandError>,
     closes: bool,
     items: Vec<OpCommand>,
-    /// The protocol of each command's reply. A HELLO in a transaction changes it for later
-    /// commands.
+    /// The protocol of each command's reply. A HELLO in a transaction changes the protocol for
+    /// later commands.
     protocols: Vec<Protocol>,
     /// Number of commands started so far.
     started: usize,
@@ -263,7 +264,7 @@ impl MultiShardOp {
     }
 
     /// Starts an operation for EXEC, and ends the session's transaction and watches. If `refused`
-    /// is set, nothing runs, and it is the reply unless a watch is broken.
+    /// is set, no command runs and `refused` is the reply, unless a watched key has changed.
     pub fn from_exec(
         start: OpStart<'_>,
         session: &mut Session,
@@ -399,7 +400,8 @@ impl MultiShardOp {
         self.id
     }
 
-    /// The locks held by the operation's script. Empty if it has none, or is still locking.
+    /// The locks held by the operation's script. Empty if the operation has no script, or is still
+    /// acquiring locks.
     pub fn held_by_script(&self) -> &[(ShardId, LockRequest)] {
         let runs = self.granted == self.locks.len() && self.items.iter().any(OpCommand::is_script);
         if runs { &self.locks } else { &[] }
@@ -579,7 +581,8 @@ impl MultiShardOp {
         stage
     }
 
-    /// Sends a stage. If it is the `last`, shards release their locks with it where possible.
+    /// Sends the sub-commands of a stage. In the `last` stage, the tasks also release their shards'
+    /// locks where possible.
     fn send(&mut self, stage: Stage, last: bool) -> Step {
         let last = last && !self.grouped;
         let mut tasks: Tasks = Vec::new();

@@ -67,12 +67,12 @@ pub enum Work {
     },
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
-    /// Reads a key's entry. The key remains until `Remove`. Handing over a large value leaves it
-    /// empty, which the lock hides.
+    /// Reads a key's entry. The key remains until `Remove`. Handing over a large value leaves the
+    /// key empty, but the lock hides this from other clients.
     Take {
         /// The key whose entry is read.
         key: Box<[u8]>,
-        /// Whether a long value is handed over, rather than copied.
+        /// Whether a large value is moved instead of copied.
         hand_over: bool,
     },
     /// Undoes a `Take`, without allocating.
@@ -100,7 +100,8 @@ pub enum Work {
         /// The modified entry.
         entry: Box<MovedEntry>,
     },
-    /// Checks that none of the client's watched keys here has changed, and removes its watches.
+    /// Checks that none of the client's watched keys on this shard has changed, and removes the
+    /// client's watches.
     WatchesUnbroken,
     /// Begins a dump for the client, and counts the hashes with fields that expire.
     BeginDump(Option<ClusterPort>),
@@ -135,15 +136,17 @@ pub enum SubReply {
     Reply(Reply),
     /// A command's reply, after which the client's connection is to be closed.
     Closing(Reply),
-    /// For `Pipeline`: the concatenated replies, and the request list with their end offsets.
+    /// The result of `Pipeline`: the concatenated replies, and the request list with their end
+    /// offsets.
     Pipeline(Reply, RequestList),
     /// The reply of a gathered command, and the moved keys, each with whether it has changed.
     Gather(Reply, Vec<(bool, Visitor)>),
     /// The result of a check, or the completion of work without a reply.
     Flag(bool),
-    /// For `Take`: the entry, `None` if the key does not exist, or an error if the copy failed.
+    /// The result of `Take`: the entry, `None` if the key does not exist, or an error if the copy
+    /// failed.
     Taken(Result<Option<Box<MovedEntry>>, OutOfMemory>),
-    /// For `Put` and `Return`. The error returns the entry if an allocation failed.
+    /// The result of `Put` and `Return`. If an allocation failed, the error returns the entry.
     Put(Result<(), Box<MovedEntry>>),
     /// Nothing ran, because a busy script holds the slots.
     Busy,

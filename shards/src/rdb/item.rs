@@ -6,7 +6,8 @@ use crate::store::ItemMeta;
 
 pub(super) const FIELD: &[u8] = b"corelane-item";
 
-/// Appends the auxiliary field for the next key, unless that is an ordinary string.
+/// Appends the auxiliary field with the next key's memcached metadata, unless the metadata is
+/// empty.
 pub(crate) fn put_meta(out: &mut Vec<u8>, meta: ItemMeta) {
     if !meta.is_empty() {
         out.push(mark::NOTE);

@@ -1,4 +1,5 @@
-//! JSON documents in RDB data: values of the module `ReJSON-RL`, so that Redis can load ours.
+//! JSON documents in RDB data, encoded as values of the module `ReJSON-RL` so that Redis can load
+//! them.
 //!
 //! Versions 2 and 3 of the module's encoding hold the text, and version 4 holds CBOR.
 

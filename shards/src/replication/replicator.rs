@@ -387,7 +387,8 @@ impl Replicator {
         self.cx.incarnation
     }
 
-    /// Whether a node of the cluster runs a release that cannot read all records of this one.
+    /// Whether a node of the cluster runs an older release that cannot read all journal records of
+    /// this release.
     pub fn has_old_nodes(&self) -> bool {
         self.cx.view.nodes.iter().any(|node| self.cx.peers.is_old(*node))
     }

@@ -48,7 +48,8 @@ pub struct Topology {
     pub sentinels: Vec<Endpoint>,
     /// Nodes that have stopped sending messages. Client connections that they relay are closed.
     pub silent_nodes: Vec<MemberId>,
-    /// Whether a node of the cluster runs a release that cannot read all records of this one.
+    /// Whether a node of the cluster runs an older release that cannot read all journal records of
+    /// this release.
     pub has_old_nodes: bool,
 }
 
@@ -81,7 +82,7 @@ pub struct ConfirmedPositions {
     pub durable: ReplicaPositions,
 }
 
-/// A journal position for each in-sync replica, stored plus one.
+/// The journal position of each in-sync replica, stored as the position plus one.
 #[derive(Debug, Default)]
 pub struct ReplicaPositions([AtomicU64; MAX_REPLICAS]);
 

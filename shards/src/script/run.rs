@@ -83,7 +83,8 @@ struct Call {
 /// One execution of a script, driven by [`ScriptRun::advance`].
 #[derive(Debug)]
 pub struct ScriptRun {
-    /// Set until the first `advance`, so that a script holds no Lua state while it waits for locks.
+    /// The script's call, kept until the first `advance` so that a script holds no Lua state while
+    /// it waits for locks.
     unstarted: Option<Call>,
     /// The reply of a script for which no Lua state could be created.
     start_error: Option<CommandError>,

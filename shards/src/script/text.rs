@@ -41,7 +41,7 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
-    /// Whether the code names a command that needs shards without keys, or has called one.
+    /// Whether the script mentions or has called a command that needs the shards without keys.
     pub(super) needs_other_shards: AtomicBool,
 }
 
@@ -89,7 +89,8 @@ impl Script {
             || self.reach == Reach::Anything && args.from(3).any(names_throttle)
     }
 
-    /// Records that the script has built the name of CL.THROTTLE, so that later calls are routed for it.
+    /// Records that the script has called CL.THROTTLE through a computed name, so that later calls
+    /// are routed to the shards that the command needs.
     pub(crate) fn require_other_shards(&self) {
         self.library.as_deref().unwrap_or(self).needs_other_shards.store(true, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Settings that outlast a restart: those of flags, of a document, and of CONFIG REWRITE.
+//! Settings that persist across restarts: from flags, from a document, and from CONFIG REWRITE.
 //!
 //! A flag always wins. A value of CONFIG REWRITE is stored together with the document's value at
 //! that time, so it is the later change for as long as the document still has that value.
@@ -72,7 +72,7 @@ impl StoredSetting {
     }
 }
 
-/// The origins of a node's lasting settings.
+/// The sources of a node's persistent settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
     /// Defaults of this node that differ from [`Settings::default`].
@@ -179,7 +179,8 @@ impl Settings {
         [defaults, document, flags].iter().flat_map(Values::keys).for_each(|it| self.restore(it));
     }
 
-    /// Applies the values in which `document` differs from its predecessor, except `databases`.
+    /// Applies the values in which `document` differs from the previous document, except
+    /// `databases`.
     pub fn change_document(&mut self, document: Values) {
         let old = std::mem::replace(&mut self.sources.document, document);
         for name in names() {
@@ -202,7 +203,7 @@ impl Settings {
         }
     }
 
-    /// Makes the current values the stored ones, where a restart would give others.
+    /// Stores the current value of each parameter that a restart would otherwise change.
     pub(crate) fn store_current(&mut self) {
         for name in names() {
             let (value, sources) = (get(self, name), &mut self.sources);

@@ -96,7 +96,7 @@ impl Database {
         }
     }
 
-    /// Adds an empty partition for each one that only `other` has.
+    /// Adds an empty partition for each partition that exists only in `other`.
     pub(super) fn add_partitions_of(&mut self, other: &Self) {
         for (number, partition) in other.emptied().partitions.into_iter().enumerate() {
             partition

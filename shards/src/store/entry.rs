@@ -27,7 +27,7 @@ const VALUE_BITS: u32 = 14;
 const USES_SHIFT: u32 = 14;
 const HAS_FLAGS: u64 = 1 << 22;
 const HAS_CAS: u64 = 1 << 23;
-/// A memcached client has read the value.
+/// Header bit that is set once a memcached client has read the value.
 const FETCHED: u64 = 1 << 24;
 const FLAGS_BYTES: usize = 4;
 const CAS_BYTES: usize = 9;

@@ -23,12 +23,12 @@ pub struct ItemMeta {
 }
 
 impl ItemMeta {
-    /// The item has been invalidated, and is served until it is replaced.
+    /// State flag: the item has been invalidated, but is served until it is replaced.
     pub const STALE: u8 = 1;
-    /// A client has been told to compute the item again.
+    /// State flag: a client has won the right to recompute the item.
     pub const WON: u8 = 2;
 
-    /// Whether the string is an ordinary Redis string.
+    /// Whether the metadata is empty, as for an ordinary Redis string.
     pub fn is_empty(self) -> bool {
         self.flags == 0 && self.cas == 0
     }
@@ -118,7 +118,8 @@ impl Store {
         self.db_mut(db, key.at.slot).item(key, now, is_fetch)
     }
 
-    /// Replaces the metadata of a string. Clients that watch or cache the key are not told.
+    /// Replaces the memcached metadata of a string. Clients that watch or cache the key are not
+    /// notified.
     ///
     /// # Errors
     /// Fails without a change if memory is exhausted.

@@ -1,4 +1,5 @@
-//! Counts, samples and removes the keys of some slots, for a cluster port whose shard has more.
+//! Counts, samples and removes the keys of a slot range, for a cluster port whose shard also owns
+//! other slots.
 
 #![forbid(unsafe_code)]
 

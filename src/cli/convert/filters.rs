@@ -149,7 +149,8 @@ fn header_template(value: &Text) -> String {
     }
 }
 
-/// The modifier with the constant changes, and the templates that set and that add a header.
+/// Converts header changes into a modifier for the constant values, and the templates that set and
+/// that add headers.
 fn header_changes(changes: &[HeaderChange]) -> (String, String, String) {
     let [mut set, mut add, mut remove, mut set_templates, mut add_templates] =
         [const { Vec::new() }; 5];

@@ -7,8 +7,8 @@ use credentials::AuthInputs;
 
 use crate::node::config::upstream_tls::trusted;
 
-/// The inputs for `sources`. Issuers of the `previous` configuration keep their keys. `upstream_ca` has
-/// further CAs for the issuers' servers.
+/// Builds the authentication inputs for `sources`. Issuers of the `previous` configuration keep
+/// their keys. `upstream_ca` has additional CAs for the issuers' servers.
 pub(crate) fn inputs(
     sources: &AuthSources,
     previous: &AuthInputs,

@@ -7,7 +7,7 @@ use crate::node::options::ServeOptions;
 
 const MIN_BYTES: usize = 16;
 
-/// The secret of `--session-key-file`, or else that of the applied configuration.
+/// Reads the session secret from `--session-key-file`, or else from the applied configuration.
 pub(crate) fn read(
     options: &ServeOptions,
     applied: Option<&ConfigState>,

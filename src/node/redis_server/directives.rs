@@ -41,7 +41,7 @@ impl Directive {
         }
     }
 
-    /// The only argument.
+    /// The directive's argument. Fails unless there is exactly one.
     pub(super) fn value(&self) -> Result<&[u8], String> {
         match &self.args[..] {
             [value] => Ok(value),

@@ -96,7 +96,8 @@ fn is_used(directory: &Path) -> bool {
 }
 
 impl DataFiles {
-    /// The files that hold the keys, in order. As in Redis, `appendonly` decides between both kinds.
+    /// The files from which to load keys, in order. As in Redis, `appendonly` selects the
+    /// append-only files or the RDB file.
     fn to_load(&self, appendonly: bool) -> Result<Vec<PathBuf>, String> {
         let failed = |path: &Path, reason: String| format!("{}: {reason}", path.display());
         let exists =

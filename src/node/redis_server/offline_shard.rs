@@ -16,7 +16,8 @@ use crate::restore::encode::key_commands;
 use crate::restore::rewrite::client_commands;
 use crate::restore::words::Words;
 
-/// A time before all expiry times. No key may expire while a later command could still extend it.
+/// A clock reading before all expiry times, used during replay. No key may expire while a later
+/// command could still extend its TTL.
 const EPOCH: Now = Now { mono: Nanos(0), wall_us: 0 };
 
 pub(super) struct OfflineShard {

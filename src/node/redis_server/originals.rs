@@ -1,4 +1,4 @@
-//! Keeps the versions of `dbfilename` that this server has not written, before a save replaces them.
+//! Preserves a `dbfilename` file that this server has not written, before a save replaces it.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::node::startup::data_dir;
 
-/// The path of a file about `dump` in the directory of the data directories.
+/// The path of a companion file of `dump`, in the parent of the data directories.
 fn companion(dump: &Path, extension: &str) -> PathBuf {
     let name = dump.file_name().unwrap_or_default();
     dump.with_file_name(data_dir::DEFAULT).join(name).with_added_extension(extension)
@@ -21,12 +21,14 @@ fn fingerprint(dump: &Path) -> io::Result<String> {
     Ok(format!("{len}-{:016x}", u64::from_le_bytes(checksum)))
 }
 
-/// Records that the current file needs no copy. A failure only leads to a needless copy.
+/// Records that the current dump file needs no backup copy. A failure only leads to a needless
+/// copy.
 pub(super) fn mark_known(dump: &Path) {
     let _ = fingerprint(dump).and_then(|print| fs::write(companion(dump, "known"), print));
 }
 
-/// Gives the file a second name, unless it is missing or known. Returns that name.
+/// Preserves the dump file under a second name, unless the file is missing or already known to this
+/// server. Returns the new path.
 pub(super) fn keep(dump: &Path) -> io::Result<Option<PathBuf>> {
     let print = match fingerprint(dump) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -17,7 +17,7 @@ pub(crate) fn is_detached() -> bool {
     std::env::var_os(DETACHED_VARIABLE).is_some()
 }
 
-/// How the server leaves the terminal or script that has started it.
+/// How the server detaches from the terminal or script that started it.
 #[derive(Debug)]
 pub(crate) struct Detachment {
     pub(super) is_daemon: bool,

@@ -55,9 +55,9 @@ pub(crate) struct Translation {
 /// The parameters of CONFIG among the directives.
 #[derive(Default)]
 struct Parameters {
-    /// The values of the files.
+    /// The parameter values from the configuration files.
     document: Values,
-    /// The values of the command line.
+    /// The parameter values from the command line.
     flags: Values,
     ignored: BTreeSet<String>,
 }
@@ -203,8 +203,8 @@ impl Directives {
         Ok(parameters)
     }
 
-    /// The addresses of `bind`, and their text for CONFIG GET. Optional ones are omitted if this
-    /// machine lacks them.
+    /// The addresses of `bind`, and their text for CONFIG GET. Optional addresses are omitted if
+    /// this machine lacks them.
     fn addresses(&self) -> Result<(Vec<IpAddr>, String), String> {
         let (mut addresses, mut words) = (Vec::new(), Vec::new());
         let directive = self.last("bind");
@@ -301,8 +301,9 @@ impl Directives {
         })
     }
 
-    /// The data directory, which is named after the data files of Redis. If a running server with
-    /// another port has the same files, this one gets its own, and finds that again at later starts.
+    /// The data directory, which is named after the Redis data files. If a running server on
+    /// another port uses the same files, this server gets a separate directory, and reuses it on
+    /// later starts.
     fn data_dir(&self, dump: &Path) -> Result<PathBuf, String> {
         let port = self.port("port", 6379)?;
         let mut shared =

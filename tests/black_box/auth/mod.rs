@@ -28,7 +28,8 @@ struct Mock {
 }
 
 impl Mock {
-    /// `respond` turns a request's head into a whole response. An empty one closes the connection.
+    /// Starts a mock server. `respond` maps a request head to a whole response; an empty response
+    /// closes the connection.
     fn start(respond: impl Fn(&str) -> String + Send + Sync + 'static) -> Self {
         let heads = Arc::<Mutex<Vec<String>>>::default();
         let kept = heads.clone();
@@ -61,11 +62,12 @@ impl Mock {
     }
 }
 
-/// An OpenID Connect provider whose key set can be replaced. It fails while that is null.
+/// An OpenID Connect provider whose key set can be replaced. Requests fail while the key set is
+/// null.
 struct Issuer {
     server: Mock,
     keys: Arc<Mutex<Value>>,
-    /// The output of the program that has made the keys and tokens.
+    /// The output of the program that generated the keys and tokens.
     made: Value,
 }
 
@@ -171,7 +173,7 @@ pub(crate) fn send(to: SocketAddr, request: &str, headers: &[&str]) -> Response 
     client.response()
 }
 
-/// The consumer that the backend of [`route`] has been told, or else the status.
+/// The consumer name that the backend of [`route`] received, or else the response status.
 #[track_caller]
 fn consumer(node: &Node, headers: &[&str]) -> String {
     let response = send(node.http[0], "GET /", headers);

@@ -216,7 +216,8 @@ fn cluster_ports_serve_while_an_export_freezes_the_key_shards() {
     assert_eq!(client.call("DBSIZE").int(), 2, "only the keys of this port");
 }
 
-/// The first port has 8 keys with the tag `b`, and the second one `a` and `{a}x`.
+/// Checks the commands that cover all keys of a cluster port. The first port has 8 keys with the
+/// tag `b`, and the second has `a` and `{a}x`.
 fn check_commands_for_all_keys_of_a_port(node: &Node) {
     let [mut first, mut second] = [0, 1].map(|port| node.cluster_client(port));
     assert_eq!([first.call("DBSIZE").int(), second.call("DBSIZE").int()], [8, 2]);

@@ -13,7 +13,7 @@ use support::{Client, Value, eventually, tools};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// A server that runs in a folder, and a client of it.
+/// A server that runs in a temporary directory, and a client connected to it.
 struct Server {
     client: Client,
     _process: Daemon,

@@ -36,7 +36,7 @@ pub(super) fn convert(
     volumes
 }
 
-/// The entries for one mount; `None` if its volume has no equivalent.
+/// The `command.volumes` entries for one volume mount; `None` if the volume type has no equivalent.
 fn entries(volume: &Value, mount: &Value) -> Option<Vec<Value>> {
     let path = mount["mountPath"].as_str().filter(|_| mount["subPathExpr"].is_null())?;
     let sub_path = mount["subPath"].as_str().filter(|it| !it.is_empty());

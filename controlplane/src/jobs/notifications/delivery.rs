@@ -52,7 +52,7 @@ enum DeliveryError {
     Http(#[from] HttpError),
     #[error("no response within {REQUEST_TIMEOUT:?}")]
     Timeout,
-    /// An unsuccessful status, with the delay that the webhook has asked for.
+    /// The webhook responded with an unsuccessful status, and optionally a `Retry-After` delay.
     #[error("the response was {0}")]
     Status(StatusCode, Option<Duration>),
     #[error(transparent)]

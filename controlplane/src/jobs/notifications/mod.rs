@@ -54,7 +54,7 @@ pub struct Notification {
     pub url: WebhookUrl,
     /// The event to deliver.
     pub incident: Incident,
-    /// The headers and the body format. Needs feature level 4.
+    /// The webhook's headers and body format. Needs feature level 4.
     #[serde(default, skip_serializing_if = "WebhookOptions::is_default")]
     pub options: WebhookOptions,
 }
@@ -81,10 +81,10 @@ pub struct Alert {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SuccessWatch {
-    /// The time of the last success, or else the time at which the job got the field.
+    /// The time of the job's last success, or else the time at which `noSuccessWithin` was set.
     #[serde(with = "instant")]
     pub since: Timestamp,
-    /// Whether `NoSuccess` has been posted since then.
+    /// Whether `NoSuccess` has been posted for the period that began at `since`.
     pub is_reported: bool,
 }
 

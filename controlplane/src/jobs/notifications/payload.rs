@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use super::{Incident, Notification};
 use crate::schedule::{JobEvent, MessageFormat};
 
-/// Maximum length of a chat message. Discord rejects more than 2,000 UTF-16 code units, and no character
-/// has more of those than bytes.
+/// Maximum length of a chat message. Discord rejects more than 2,000 UTF-16 code units, and a text
+/// never has more UTF-16 code units than UTF-8 bytes.
 const MAX_MESSAGE_BYTES: usize = 2_000;
-/// Maximum length of the line before the output.
+/// Maximum length of a chat message's headline, which precedes the run's output.
 const MAX_HEADLINE_BYTES: usize = 1_000;
 
 pub(super) fn payload(notification: &Notification) -> Value {
@@ -61,7 +61,8 @@ fn shown_output(incident: &Incident, max_bytes: usize) -> Option<&str> {
     (incident.event == JobEvent::Failed && !tail.is_empty()).then_some(tail)
 }
 
-/// The headline, and as much of the output as fits into [`MAX_MESSAGE_BYTES`].
+/// Formats an incident as Markdown: the headline, and as much output as fits into
+/// [`MAX_MESSAGE_BYTES`].
 fn markdown(incident: &Incident) -> String {
     let (headline, fences) = (headline(incident), "\n```\n\n```".len());
     match shown_output(incident, MAX_MESSAGE_BYTES - headline.len() - fences) {

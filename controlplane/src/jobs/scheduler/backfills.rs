@@ -1,4 +1,5 @@
-//! Backfills: which instants of a past period run, and how their runs give way to all others.
+//! Backfills: selects the instants of a past period to run, and ranks their runs below regular
+//! runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -207,7 +208,8 @@ impl Scheduler {
         self.state.runs_of(job).active.len().saturating_sub(backfills)
     }
 
-    /// The active run whose batch is next if runs must not overlap: the oldest one, but backfills come last.
+    /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
+    /// or else the oldest backfill run.
     pub(super) fn next_in_turn(&self, job: &str) -> Option<RunId> {
         let (active, regular) = (&self.state.runs_of(job).active, self.regular_run_count(job));
         let first = *active.first()?;

@@ -147,8 +147,8 @@ impl Scheduler {
             && self.workers.suits_draining_node(&Demand::of(spec))
     }
 
-    /// The runs that wait only for a worker. Without any worker, due jobs get no run, so up to
-    /// 1,000 of those count, too.
+    /// The number of runs that wait only for a worker. While no worker is connected, due jobs get
+    /// no run, so up to 1,000 due jobs are counted too.
     #[must_use]
     pub fn waiting_for_workers(&self) -> usize {
         let is_due = |name: &JobName| {

@@ -17,7 +17,7 @@ use crate::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
 /// Maximum size of the file in `CORELANE_INPUTS`.
 const MAX_INPUTS_BYTES: usize = 8 << 20;
 
-/// The data of its pipeline that an attempt of a command gets.
+/// The pipeline data passed to one attempt of a command: inputs, list keys and workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StepContext {
@@ -27,7 +27,8 @@ pub struct StepContext {
     pub lists: Vec<String>,
     /// The workspace of the attempt's graph run.
     pub workspace: Option<WorkspaceUse>,
-    /// Whether the attempt is a check of a sensor, so that the output of older checks can go.
+    /// Whether the attempt is a sensor check, in which case the output of older checks can be
+    /// deleted.
     pub is_check: bool,
 }
 
@@ -37,7 +38,7 @@ impl StepContext {
     }
 }
 
-/// The values of a step's dependencies do not fit into its file.
+/// Error: the output values of a step's dependencies exceed the size limit of the inputs file.
 #[derive(Debug, thiserror::Error)]
 #[error("the values for CORELANE_INPUTS have more than {MAX_INPUTS_BYTES} bytes")]
 pub(super) struct InputsTooLarge;
@@ -55,8 +56,9 @@ pub(super) enum OutputsTooLarge {
 pub(super) type InputsCache = Option<((JobName, RunId), Arc<str>)>;
 
 impl Scheduler {
-    /// The items of a step in the graph run `first`. The lists of a source with items are concatenated.
-    /// An error has the ending and the detail of the step.
+    /// The items of a step in the graph run `first`. If the source step has items itself, their
+    /// lists are concatenated. An error holds the ending and the detail message to record for the
+    /// step.
     pub(super) fn listed_items(
         &self,
         spec: &JobSpec,
@@ -105,7 +107,8 @@ impl Scheduler {
         run
     }
 
-    /// The step whose list has made this run fail. Only repeating that step can fix the list.
+    /// The step whose invalid item list made this run fail. Only rerunning that step can fix the
+    /// list.
     pub(super) fn source_of_invalid_list(&self, id: RunId) -> Option<JobName> {
         let run = self.state.run(id)?;
         let has_failed = run.part.is_none() && run.ending() == Some(Ending::Failed);

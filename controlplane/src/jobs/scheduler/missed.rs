@@ -24,7 +24,7 @@ pub(super) fn is_new(run: &Run) -> bool {
         && run.wait.is_none()
 }
 
-/// The end of the detail of a run that was skipped in favour of a later one.
+/// The suffix of the detail message of a run that was skipped in favour of a later run.
 pub(super) const REPLACED: &str = "stands for it (missedRuns)";
 
 impl Scheduler {

@@ -219,7 +219,8 @@ pub struct Scheduler {
     waiters: Waiters,
     /// The worker of each existing workspace, by the first run of its graph run.
     workspaces: BTreeMap<RunId, WorkerId>,
-    /// The workers with workspaces that have shut down, and the time until which each may return.
+    /// The workers that have shut down while holding workspaces, each with its deadline to
+    /// reconnect.
     restarting: HashMap<WorkerId, Timestamp>,
     /// The volume paths that any worker has allowed since this scheduler started.
     offered_volumes: Vec<String>,

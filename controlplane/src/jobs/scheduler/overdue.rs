@@ -23,7 +23,7 @@ enum Subject {
     Run(RunId),
     /// A job that is due, but whose run cannot be created yet.
     Job(JobName),
-    /// A job with `noSuccessWithin`.
+    /// The `noSuccessWithin` deadline of this job.
     Success(JobName),
 }
 

@@ -17,13 +17,13 @@ use crate::jobs::state::{Change, Ending, KEPT_CHECKS, Run, RunId, Wait, WorkerId
 use crate::schedule::awaited::AwaitedPeriod;
 use crate::schedule::{Action, JobName, JobSpec, WaitFor};
 
-/// The time that a check gets even if it starts just before the timeout of `waitFor`.
+/// Minimum timeout of a sensor check, even if the check starts just before `waitFor` times out.
 const MIN_CHECK_TIME: Duration = Duration::from_secs(10);
 
 /// The runs that wait for jobs of other schedules.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
-    /// The waiting runs, by the first job that each one still lacks.
+    /// The waiting runs, indexed by the first job that each run still waits for.
     by_job: HashMap<JobName, BTreeSet<RunId>>,
     timeouts: BTreeSet<(Timestamp, RunId, JobName)>,
     /// The runs whose awaited job has ended a run since the last evaluation.
@@ -88,7 +88,8 @@ impl Scheduler {
         }
     }
 
-    /// Registers a run that lacks a run of another schedule, and returns whether it did.
+    /// Registers a run as waiting if a run of another schedule that it requires has not succeeded
+    /// yet. Returns whether the run must wait.
     pub(super) fn hold_for_other_schedules(&mut self, id: RunId, spec: &JobSpec) -> bool {
         let Some((wait_for, run)) = spec.pipeline.wait_for.as_ref().zip(self.state.run(id)) else {
             return false;
@@ -104,7 +105,7 @@ impl Scheduler {
         true
     }
 
-    /// Queues the woken runs that no longer lack anything.
+    /// Queues the woken runs whose `waitFor.jobs` conditions are now all met.
     pub(super) fn release_waiters(&mut self) {
         std::mem::take(&mut self.waiters.woken).into_iter().for_each(|id| self.enqueue(id));
     }

@@ -1,4 +1,4 @@
-//! The events `Succeeded` and `NoSuccess`, which only the webhooks that list them get.
+//! The `Succeeded` and `NoSuccess` events, which are sent only to webhooks that subscribe to them.
 
 use jiff::Timestamp;
 
@@ -9,7 +9,8 @@ use crate::jobs::state::{Cause, Change, RunId};
 use crate::schedule::{JobEvent, JobName, Webhook};
 
 impl Scheduler {
-    /// Starts or ends the watch of a new or edited job. Its time counts from now until the first success.
+    /// Starts or stops tracking `noSuccessWithin` for a new or edited job. Until the job's first
+    /// success, the period counts from now.
     pub(super) fn set_success_watch(&mut self, job: &str, is_wanted: bool, now: Timestamp) {
         if is_wanted != self.state.notifications().success_watches().contains_key(job) {
             let watch = is_wanted.then_some(SuccessWatch { since: now, is_reported: false });
@@ -17,7 +18,7 @@ impl Scheduler {
         }
     }
 
-    /// The time at which a job has gone too long without a success, unless that is reported already.
+    /// The time at which a job exceeds `noSuccessWithin`; `None` if that has already been reported.
     pub(super) fn success_deadline(&self, job: &JobName) -> Option<Timestamp> {
         let watch =
             self.state.notifications().success_watches().get(job).filter(|it| !it.is_reported)?;

@@ -129,7 +129,8 @@ impl Demand {
         }
     }
 
-    /// Adds the properties that another attempt requires of the same worker, but not its capacity.
+    /// Merges in the worker properties that another attempt requires, except for its capacity
+    /// demand.
     pub(super) fn include(&mut self, other: &Self) {
         self.needs_engine |= other.needs_engine;
         self.labels.extend(other.labels.iter().cloned());

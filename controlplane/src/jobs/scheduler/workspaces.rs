@@ -23,7 +23,8 @@ const MAX_OFFERED_VOLUMES: usize = 1_024;
 pub struct WorkspaceUse {
     /// The first run of the graph run, which names the directory.
     pub run: RunId,
-    /// Whether an earlier step has succeeded in the directory, so that a missing one is lost.
+    /// Whether an earlier step has succeeded in the workspace, in which case a missing directory
+    /// means that the workspace is lost.
     pub must_exist: bool,
 }
 
@@ -71,7 +72,8 @@ impl Scheduler {
             && self.state.run(first).is_some_and(|run| !run.open && run.ending().is_some())
     }
 
-    /// Binds the workspace of a run to a worker, unless it has one. Returns whether the run may start there.
+    /// Binds a run's workspace to `worker`, unless the workspace is already bound. Returns whether
+    /// the run may start on `worker`.
     pub(super) fn claim_workspace(&mut self, id: RunId, worker: WorkerId) -> bool {
         let Some(first) = self.workspace_owner(id) else { return true };
         if let Some(bound) = self.workspaces.get(&first) {
@@ -142,8 +144,9 @@ impl Scheduler {
         }
     }
 
-    /// Fails a waiting run if only its volumes keep it from all workers, and returns whether it did.
-    /// A run whose paths an earlier worker has allowed keeps waiting, since that worker may return.
+    /// Fails a waiting run if its volumes are the only reason why no worker can take it. Returns
+    /// whether the run was failed. A run whose paths an earlier worker has allowed keeps waiting,
+    /// since that worker may return.
     pub(super) fn end_if_volumes_refused(
         &mut self,
         id: RunId,

@@ -336,8 +336,8 @@ async fn attend(
     })
 }
 
-/// Sends SIGTERM to a command. For a container, `group` is that of the engine, which passes the
-/// signal to process 1.
+/// Sends SIGTERM to a command. For a container, `group` is the engine's process group, and the
+/// engine forwards the signal to process 1.
 fn terminate(assignment: &Assignment, tree: &str, group: Pid) {
     let is_container = matches!(&assignment.action, Action::Command(spec) if spec.image.is_some());
     let shell = is_container.then(|| ContainerShell::find(tree)).flatten();

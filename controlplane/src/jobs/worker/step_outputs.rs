@@ -20,7 +20,7 @@ use crate::schedule::CommandSpec;
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
 /// The environment variable with the path of the file that has the values of the dependencies' items.
 pub(super) const INPUTS_VARIABLE: &str = "CORELANE_INPUTS";
-/// The name of the file in its directory.
+/// The file name of a step's output file.
 pub(super) const FILE_NAME: &str = "output";
 const SHARED_MEMORY: &str = "/dev/shm";
 const PREFIX: &str = "corelane-step-";
@@ -55,7 +55,8 @@ pub(super) struct StepOutputs {
 /// An empty file in a private directory. Dropping it removes both.
 pub(super) struct OutputsFile {
     directory: PathBuf,
-    /// The directory that contains the file: `directory`, or a subdirectory that a container mounts.
+    /// The parent directory of the output file: `directory`, or a subdirectory that a container
+    /// mounts.
     parent: PathBuf,
 }
 
@@ -88,7 +89,7 @@ impl OutputsFile {
         self.parent.join(FILE_NAME)
     }
 
-    /// The directory that contains the file.
+    /// The parent directory of the output file.
     pub(super) fn parent(&self) -> &Path {
         &self.parent
     }
@@ -116,8 +117,8 @@ impl OutputsFile {
         Ok(directory)
     }
 
-    /// Parses the file. A command may have replaced it, so links are not followed and devices are
-    /// not opened.
+    /// Reads and parses the step's output file. A command may have replaced the file, so links are
+    /// not followed and devices are not opened.
     pub(super) fn read(
         &self,
         masker: &Masker,

@@ -22,7 +22,7 @@ pub(super) enum VolumeError {
     Io { volume: String, source: io::Error },
 }
 
-/// A path of the worker that a container sees.
+/// A path on the worker that is mounted into a container.
 pub(super) struct Mount {
     pub(super) source: PathBuf,
     pub(super) target: String,

@@ -83,7 +83,7 @@ impl Workspaces {
         entries.into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok())
     }
 
-    /// The graph runs that have a directory here.
+    /// The graph runs that have a workspace directory on this worker.
     pub(super) fn list(&self) -> Vec<RunId> {
         self.names().filter_map(|name| name.parse().ok().map(RunId)).collect()
     }

@@ -183,7 +183,7 @@ impl Catalog {
     }
 }
 
-/// Prepares the policies of pods for their sidecars, once for all pods with the same ones.
+/// Prepares the inbound policies of pods for their sidecars, once per distinct set of policies.
 struct InboundPolicies<'a> {
     resolver: &'a Resolver<'a>,
     head_limit: Option<ViewDocument>,

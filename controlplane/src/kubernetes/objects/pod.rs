@@ -63,7 +63,8 @@ impl Pod {
         Some((port, Probe::Http(format!("/{}", path.trim_start_matches('/')))))
     }
 
-    /// Whether the sidecar opens and accepts tunnels between pods. Those of earlier releases do not.
+    /// Whether the pod's sidecar opens and accepts tunnels between pods. Sidecars of earlier
+    /// releases do not.
     pub(in crate::kubernetes) fn has_tunnels(&self) -> bool {
         self.skipped_ports.is_some()
     }

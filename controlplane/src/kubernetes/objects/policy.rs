@@ -39,7 +39,7 @@ pub(in crate::kubernetes) enum Scope {
 pub(in crate::kubernetes) struct Target {
     pub(in crate::kubernetes) kind: Kind,
     pub(in crate::kubernetes) name: String,
-    /// One rule of a route, one listener of a Gateway, or one port of a Service.
+    /// The targeted section: a route rule, a Gateway listener, or a Service port.
     pub(in crate::kubernetes) section: Option<String>,
 }
 

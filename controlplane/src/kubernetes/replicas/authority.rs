@@ -15,7 +15,7 @@ use crate::resources::model::Id;
 
 /// The entry of the Secret that has the CA's certificate and key.
 const AUTHORITY_KEY: &str = "authority.json";
-/// Interval at which the Secret is read again. Emptying it replaces the CA.
+/// Interval at which the CA's Secret is read again. Emptying the Secret replaces the CA.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]

@@ -38,7 +38,7 @@ pub struct ReplicaOptions {
 
 /// The data plane's end of the links between replicas.
 pub trait ReplicaLinks: LinkHandler {
-    /// Sets the members. The call is repeated regularly, and must not block.
+    /// Sets the current replica membership. Called periodically; must not block.
     fn set_membership(&self, membership: &Membership);
 }
 
@@ -51,7 +51,7 @@ pub struct Replica {
     pub is_terminating: bool,
 }
 
-/// The replicas as one of them sees them.
+/// The set of replicas, as seen by one replica.
 #[derive(Clone, Debug)]
 pub struct Membership {
     /// The ID of this replica.
@@ -70,7 +70,8 @@ pub(super) struct Replicas {
     endpoint: Arc<Endpoint>,
     /// The endpoints of the published Service.
     listed: watch::Sender<BTreeMap<MemberId, Replica>>,
-    /// `None` until this replica has a certificate and has been listed.
+    /// The current membership; `None` until this replica has a certificate and is listed in an
+    /// EndpointSlice.
     membership: watch::Sender<Option<Membership>>,
     started: Instant,
 }
@@ -114,8 +115,8 @@ impl Replicas {
         self.listed.send_if_modified(|old| std::mem::replace(old, listed) != *old);
     }
 
-    /// Whether this replica may get requests. Before it knows the others, it would hand out their
-    /// used quotas again.
+    /// Whether this replica may serve requests. Before it knows the other replicas, it would grant
+    /// quota that they have already used.
     pub(super) fn has_joined(&self) -> bool {
         self.membership.borrow().is_some()
             || self.listed.borrow().is_empty()

@@ -4,7 +4,8 @@ use super::job_settings::{SECRET, SECRET_KEY};
 use crate::resources::formats::{ANY, NAME, RETENTION};
 use crate::resources::schema::{Field, FieldType, Format, optional, required, with_default};
 
-/// A path in an option of the container engine, where a colon or comma would end it.
+/// The format of a mount path. The path goes into a container engine option, where a colon or comma
+/// would act as a separator.
 static MOUNT_PATH: Format = Format {
     expect: "a path that begins with /, without .., colons and commas, as in /srv/shop",
     accepts: |text| {

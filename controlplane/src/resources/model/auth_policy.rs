@@ -11,7 +11,7 @@ use crate::resources::formats::duration;
 use crate::resources::tree::{Node, Value};
 
 const DEFAULT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// Endings of the headers in which forward authentication services name the user.
+/// Name suffixes of the headers in which forward authentication services return the user name.
 const CONSUMER_HEADERS: [&str; 4] = ["user", "username", "user-id", "email"];
 /// Headers that frame or route a request, or describe one connection.
 const RESERVED_HEADERS: [&str; 10] = [
@@ -30,7 +30,7 @@ const RESERVED_HEADERS: [&str; 10] = [
 /// An AuthPolicy: the methods that authenticate the requests of its targets.
 #[derive(Clone, Debug)]
 pub struct AuthPolicy {
-    /// Namespace and name.
+    /// The policy's namespace and name.
     pub id: Id,
     /// The routes that use the policy.
     pub targets: Vec<TargetRef>,
@@ -38,7 +38,7 @@ pub struct AuthPolicy {
     pub gateways: Vec<GatewayRef>,
     /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,
-    /// The methods.
+    /// The policy's authentication methods.
     pub auth: Auth,
     /// The policy's references to Secrets.
     pub secrets: Vec<SecretRef>,

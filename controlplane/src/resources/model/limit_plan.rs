@@ -9,7 +9,8 @@ use super::policy::key_named;
 use crate::resources::formats::LIMIT_KEY;
 use crate::resources::tree::{Entry, Node, Value, shortened};
 
-/// Reads the plan of the limit at `node`. `namespace` is that of its policy.
+/// Reads `when`, `cost` and `chargeAfter` of the limit at `node`. `namespace` is the namespace of
+/// the limit's policy.
 pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut Reader<'_>) -> Plan {
     let path = format!("{path}.when");
     let conditions = value_map(&path, node.get("when"), reader).into_iter();
@@ -28,7 +29,7 @@ pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut Reader
     }
 }
 
-/// The cost of requests whose method has none of its own.
+/// The cost of a request whose method is not listed in `cost.byMethod`.
 pub(super) fn default_cost(node: &Node) -> u32 {
     let cost = node.get("cost").map(|cost| cost.get("default").unwrap_or(cost));
     cost.and_then(tokens).unwrap_or(node.get("chargeAfter").is_none().into())

@@ -20,7 +20,7 @@ pub struct RateLimitPolicy {
     pub id: Id,
     /// The routes whose requests are rate limited.
     pub targets: Vec<TargetRef>,
-    /// The Gateways whose requests take tokens.
+    /// The Gateways whose requests the policy limits.
     pub gateways: Vec<GatewayRef>,
     /// The Services whose sidecars enforce the policy.
     pub services: Vec<ServiceRef>,

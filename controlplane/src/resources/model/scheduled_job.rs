@@ -38,7 +38,7 @@ pub struct ScheduledJob {
 pub struct JobReference {
     /// The path of the field that has the name, for messages.
     pub field: String,
-    /// The name, without its namespace.
+    /// The referenced job's name, without a namespace.
     pub name: Spanned<String>,
 }
 

@@ -30,7 +30,8 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// The Secret's API keys and users. They are hashed once for all configurations with this document.
+    /// The Secret's API keys and users, hashed once and shared by all configurations that contain
+    /// this document.
     pub(crate) fn credentials(&self) -> &Arc<Credentials> {
         self.credentials.get_or_init(|| {
             let mut credentials = Credentials::read(&self.values);

@@ -13,7 +13,7 @@ use rustix::net::addr::SocketAddrArg;
 use super::completion::{Op, error_of};
 use super::{ConnKey, Event, Uring};
 
-/// An address as the kernel reads it.
+/// A socket address in the kernel's `sockaddr` layout.
 pub(super) struct Address {
     raw: SocketAddrAny,
     /// The descriptor that the path of a Unix socket refers to.

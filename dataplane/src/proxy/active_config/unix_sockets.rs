@@ -65,9 +65,9 @@ impl SocketGuard {
         }
     }
 
-    /// Opens the socket that `address` leads to now, if the policy allows it. A connection through
-    /// the descriptor reaches this socket, whatever happens to the path. Returns `None` if the
-    /// address itself can be used.
+    /// Opens the Unix socket that `address` currently resolves to, if the path policy allows that
+    /// socket. A connection through the descriptor reaches the same socket even if the path
+    /// changes. Returns `None` if the address can be used directly.
     pub(in crate::proxy) fn pin(
         &self,
         address: EndpointAddress,

@@ -18,11 +18,13 @@ use crate::proxy::filter::{Request, push_line};
 use crate::proxy::mesh::{self, Direction};
 use crate::proxy::phases::{Next, Routed};
 
-/// Maximum size of the body of a response that goes to the client. A larger one is a failure.
+/// Maximum body size of an authentication service's response that is relayed to the client. A
+/// larger body is an error.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// Headers of the client that the service does not get: the subrequest has its own, or they are about
-/// the client's body or the requested resource. A name that ends with a dash is a prefix.
+/// Client headers that are not sent to the authentication service: the subrequest sets its own, or
+/// they describe the client's body or the requested resource. A name that ends with a dash is a
+/// prefix.
 const WITHHELD: [&str; 10] = [
     "host",
     "expect",
@@ -53,7 +55,8 @@ impl ForwardResponse {
         (200..300).contains(&self.status)
     }
 
-    /// Turns a 401 into a redirect to the sign-in page, if there is one. Only its cookies stay.
+    /// Turns a 401 into a redirect to the sign-in page, if one is configured. Of the 401's headers,
+    /// only the cookies are kept.
     fn redirect_to_sign_in(&mut self) {
         let Some(url) = self.sign_in_url.take().filter(|_| self.status == 401) else { return };
         let mut headers = Pairs::default();
@@ -91,8 +94,8 @@ fn is_withheld(name: &[u8]) -> bool {
 }
 
 impl RuleAuth {
-    /// Drops the client's copies of the headers that only an authentication service may set, and its
-    /// other spellings of those that templates replace.
+    /// Drops client-supplied headers that only an authentication service may set, and alternative
+    /// spellings of the headers that templates replace.
     #[inline]
     pub(in crate::proxy) fn omit_forged_headers(&self, fields: &mut Fields, bytes: &[u8]) {
         for own in self.template_headers.iter().map(String::as_bytes) {
@@ -196,7 +199,8 @@ impl HttpProxy {
         self.exchanges.get(id)?.routing.auth.as_deref_mut()
     }
 
-    /// Takes the final head of the service's response. Its headers are in `scratch.fields`.
+    /// Handles the final head of the authentication service's response. Its headers are in
+    /// `scratch.fields`.
     pub(in crate::proxy) fn forward_auth_head(
         &mut self,
         parent: ExchangeId,
@@ -236,7 +240,7 @@ impl HttpProxy {
         }
     }
 
-    /// Takes a piece of the body of the service's response.
+    /// Handles a chunk of the body of the authentication service's response.
     pub(in crate::proxy) fn forward_auth_data(&mut self, parent: ExchangeId, data: &[u8]) {
         let response = self.authentication(parent).map(|auth| &mut auth.response);
         if let Some(response) = response.filter(|it| !it.is_success()) {

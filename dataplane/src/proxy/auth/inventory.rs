@@ -10,7 +10,8 @@ use super::AuthPlan;
 use crate::proxy::ActiveConfig;
 
 impl ActiveConfig {
-    /// The policies of all rules. One that covers several rules is repeated.
+    /// The AuthPolicies of all rules. A policy that covers several rules appears once for each
+    /// rule.
     fn auth_policies(&self) -> impl Iterator<Item = &AuthPlan> {
         let rules = (0..self.rule_plans.len() as u32).filter_map(|rule| self.auth(RuleId(rule)));
         rules.flat_map(|rule| &rule.policies)

@@ -26,7 +26,7 @@ pub(in crate::proxy) struct Presented<'a> {
     api_key: Option<&'a [u8]>,
 }
 
-/// The first step of a method.
+/// The immediate result of trying an authentication method on the shard.
 pub(in crate::proxy) enum Attempt {
     Decided(Outcome),
     /// The credentials need a worker thread.
@@ -52,8 +52,8 @@ impl Method {
 }
 
 impl AuthPlan {
-    /// Finds the credentials for this policy. Repeated ones are rejected, since a backend might use
-    /// another line than the verified one.
+    /// Extracts the request's credentials for this policy. Repeated credential headers are
+    /// rejected, since a backend might read a line other than the verified one.
     #[inline]
     pub(in crate::proxy) fn presented<'a>(
         &self,

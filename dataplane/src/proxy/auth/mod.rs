@@ -32,7 +32,7 @@ use forward::ForwardResponse;
 use token_cache::TokenCache;
 use workers::{Job, Workers};
 
-/// Finished [`Authentication`]s that are kept for their buffers.
+/// Maximum number of finished [`Authentication`]s that are kept to reuse their buffers.
 const MAX_SPARE: usize = 1_024;
 
 /// A shard's resources for authentication.
@@ -68,7 +68,7 @@ pub(super) struct Authentication {
 /// The progress of a request through the methods of one policy.
 #[derive(Debug, Default)]
 struct MethodProgress {
-    /// How many methods have not accepted the request.
+    /// Number of methods that were tried and did not accept the request.
     tried: usize,
     /// The outcome of the method that the request has waited for.
     outcome: Option<Outcome>,
@@ -100,7 +100,8 @@ pub(super) enum Rejection {
     Repeated,
     #[error("too many credentials wait for their verification")]
     Busy,
-    /// The response for the client is in [`Authentication::response`].
+    /// The forward authentication service rejected the request. Its response is in
+    /// [`Authentication::response`].
     #[error("the authentication service has rejected the request")]
     Forward,
     #[error("the authentication service has not responded")]

@@ -15,7 +15,7 @@ use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::{Incoming, Next, Resume, Routed};
 use crate::shard::Context;
 
-/// How long a request waits for the key of its token, and how often it checks whether the fetch is over.
+/// How long a request waits for its token's signing key to be fetched.
 const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const KEYS_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 
@@ -143,7 +143,8 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// Whether a worker thread has a result, which only wakes the shard and causes no event.
+    /// Whether a worker thread has finished a verification. A result wakes the shard without
+    /// producing an event.
     #[inline]
     pub(crate) fn has_verified_credentials(&self) -> bool {
         self.auth.workers.has_done()
@@ -169,7 +170,7 @@ impl HttpProxy {
         }
     }
 
-    /// Passes the credentials of this turn to the worker threads.
+    /// Submits the credentials queued in this event loop turn to the worker threads.
     #[inline]
     pub(in crate::proxy) fn submit_verifications(&mut self, driver: &impl Driver) {
         let take_job = |id| {
@@ -190,7 +191,7 @@ impl HttpProxy {
 }
 
 impl Authentication {
-    /// Moves on to the next policy or to the next method.
+    /// Records a method's outcome, and advances to the next policy or the next method.
     #[inline]
     fn record(&mut self, policy: &AuthPlan, outcome: Outcome) -> Result<(), AuthInterrupt> {
         match outcome {

@@ -13,7 +13,7 @@ use routing::config::{BackendId, CompiledConfig, KeyPart, RuleView};
 use super::Rejection;
 use crate::proxy::filter::push_line;
 
-/// The realm of methods that have no setting for it.
+/// The `realm` parameter for authentication methods without a configurable realm.
 const REALM: &str = "realm=\"corelane\"";
 
 /// The AuthPolicies of one rule.
@@ -71,7 +71,8 @@ impl RuleAuth {
         self.policies.iter().any(|policy| policy.config.forward.is_some())
     }
 
-    /// The first of these policies that a request could evade by passing only those of `passed`.
+    /// The first policy of this rule that is not among the policies of `passed`, and that a request
+    /// could therefore evade.
     pub(in crate::proxy) fn first_missing_in(&self, passed: Option<&Self>) -> Option<&AuthPlan> {
         self.policies.iter().find(|AuthPlan { config, .. }| {
             let mut passed = passed.iter().flat_map(|it| &it.policies);

@@ -8,17 +8,18 @@ use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 
 /// Slots of one set, whose tags share a cache line.
 const WAYS: usize = 8;
-/// With 100,000 tokens, about one in 500 finds its set full.
+/// Number of slots in the token cache. With 100,000 tokens, about one in 500 finds its set full.
 const SLOTS: usize = 1 << 18;
-/// Maximum memory of the entries.
+/// Maximum memory of the token cache's entries.
 const MAX_BYTES: usize = 128 << 20;
 /// Slots that each insertion checks for entries to drop.
 const SWEEP_STEP: usize = 16;
 
-/// A per-shard cache of verified tokens. It takes no memory before the first one.
+/// A per-shard cache of verified tokens. Allocates no memory until the first insertion.
 pub(in crate::proxy) struct TokenCache {
     secrets: RapidSecrets,
-    /// Half of each slot's hash, which saves most visits to its entry.
+    /// Half of the token hash of each slot, so that a lookup can skip most entries without reading
+    /// them.
     tags: Vec<u32>,
     entries: Vec<Option<Box<Entry>>>,
     bytes: usize,
@@ -65,7 +66,7 @@ impl TokenCache {
         Some(&entry.content).filter(|content| content.epoch == verifier.keys().epoch())
     }
 
-    /// Adds a token, in place of another one if its set is full.
+    /// Caches a verified token, evicting another token if its set is full.
     pub(super) fn insert(
         &mut self,
         verifier: u64,
@@ -108,7 +109,8 @@ impl TokenCache {
         (hash as usize % (SLOTS / WAYS) * WAYS, (hash >> 32) as u32)
     }
 
-    /// Drops the expired entries among the next few, and any others while memory is scarce.
+    /// Checks the next few slots and drops expired entries, or any entries while the cache is short
+    /// of memory.
     fn sweep(&mut self, unix_us: u64) {
         for slot in self.hand..self.hand + SWEEP_STEP {
             let is_scarce = self.bytes > MAX_BYTES - MAX_BYTES / 16;

@@ -21,11 +21,11 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::exchange::ExchangeId;
 
-/// Queues of one thread. Clients whose hashes collide share one.
+/// Number of queues per worker thread. Clients whose hashes collide share a queue.
 const QUEUES: usize = 256;
 /// Queues among which the users of one client address are spread, which bounds its share of the turns.
 const QUEUES_PER_CLIENT: u64 = 32;
-/// A request that has waited this long is rejected.
+/// Maximum time that a request waits for a worker thread before it is rejected.
 const MAX_WAIT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 const TOKENS: LaneSettings = LaneSettings {
@@ -35,7 +35,8 @@ const TOKENS: LaneSettings = LaneSettings {
     is_lifo: false,
     nice: 0,
 };
-/// The newest password comes first, so that a user can log in while older guesses fill the queue.
+/// Settings of the password thread. The newest request is served first, so that a user can log in
+/// while older guesses fill the queue.
 const PASSWORDS: LaneSettings = LaneSettings {
     name: "passwords",
     max_queued: 1_024,
@@ -57,7 +58,7 @@ pub(in crate::proxy) enum VerificationResult {
         token: Box<[u8]>,
         content: Result<VerifiedToken, TokenError>,
     },
-    /// The credentials, if the password is right.
+    /// The result of a password check: the credentials, or `None` if the password is wrong.
     Password(Option<Box<BasicCredentials>>),
     /// The job has waited too long, or its thread cannot be started.
     Abandoned,
@@ -65,7 +66,7 @@ pub(in crate::proxy) enum VerificationResult {
 
 /// The threads of one shard, and the requests that wait for them.
 pub(super) struct Workers {
-    /// For tokens and for passwords; empty until the first job.
+    /// One lane for tokens and one for passwords; empty until the first job.
     lanes: Vec<Lane>,
     hasher: RandomState,
 }
@@ -74,7 +75,7 @@ struct LaneSettings {
     name: &'static str,
     /// Maximum length of each queue.
     max_queued: usize,
-    /// Maximum number of jobs at the thread.
+    /// Maximum number of jobs submitted to the thread and not yet completed.
     max_outstanding: usize,
     is_lifo: bool,
     /// How much lower the thread's priority is than that of the shard.
@@ -85,7 +86,7 @@ struct Lane {
     settings: &'static LaneSettings,
     /// The waiting requests, each with the time of its arrival. Their jobs stay in their exchanges.
     queues: Vec<VecDeque<(ExchangeId, Nanos)>>,
-    /// The queues that are not empty, in the order of their turns.
+    /// Indexes of the non-empty queues, in round-robin order.
     turns: VecDeque<usize>,
     thread: Option<VerifierThread>,
     abandoned: Vec<ExchangeId>,
@@ -99,7 +100,7 @@ struct VerifierThread {
 }
 
 impl Job {
-    /// Keeps an unknown key from causing a fetch.
+    /// Disables the key set refetch that a token with an unknown key would trigger.
     pub(in crate::proxy) fn without_refetch(mut self) -> Self {
         if let Self::Token { may_refetch, .. } = &mut self {
             *may_refetch = false;
@@ -178,8 +179,8 @@ impl Workers {
         true
     }
 
-    /// Hands jobs to the threads, as far as they have room. `take_job` returns `None` for a request
-    /// that has ended.
+    /// Submits jobs to the worker threads while they have capacity. `take_job` returns `None` for a
+    /// request that has ended.
     #[inline]
     pub(super) fn submit(
         &mut self,
@@ -232,7 +233,8 @@ impl Lane {
         self.thread.as_ref().is_none_or(|it| it.outstanding < self.settings.max_outstanding)
     }
 
-    /// Takes a request from the queue whose turn it is, and abandons that queue's overdue ones.
+    /// Takes a request from the next queue in round-robin order, and abandons that queue's
+    /// timed-out requests.
     fn next(&mut self, now: Nanos) -> Option<ExchangeId> {
         let index = self.turns.pop_front()?;
         let queue = &mut self.queues[index];
@@ -276,8 +278,8 @@ impl VerifierThread {
     }
 }
 
-/// Frees this thread from the core and the time slice that it has inherited from its shard. A failure
-/// only costs latency.
+/// Resets the CPU affinity and time slice that this thread inherited from its shard. A failure only
+/// costs latency.
 fn yield_to_shards(nice: i32) {
     crate::thread_scheduling::give_up();
     let cores = rustix::thread::sched_getaffinity(Some(rustix::process::getpid()));

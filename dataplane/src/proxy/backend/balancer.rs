@@ -26,7 +26,7 @@ impl Balancer<'_> {
         self.choose_after(to, key, Default::default())
     }
 
-    /// Selects an endpoint, and prefers those that have not `failed`.
+    /// Selects an endpoint, preferring endpoints that are not in `failed`.
     pub(super) fn choose_after(
         self,
         (rule, backend): (RuleId, BackendId),

@@ -9,9 +9,9 @@ use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::filter::{BodyFilter, Flush};
 use crate::proxy::input::BodyData;
 
-/// Bytes of one step for HTTP/1, which sends them from the cache's memory.
+/// Bytes of a cached body sent per step over HTTP/1, which sends directly from the cache's memory.
 const REFERENCE_STEP_BYTES: usize = 1 << 20;
-/// Bytes of one step for HTTP/2, which copies them into frames.
+/// Bytes of a cached body sent per step over HTTP/2, which copies them into frames.
 const COPY_STEP_BYTES: usize = 64 << 10;
 
 impl BodyStream {
@@ -47,7 +47,8 @@ impl HttpProxy {
         }
     }
 
-    /// Compresses the next piece of a cached body for the client, and keeps the result for others.
+    /// Compresses the next chunk of a cached body for the client, and caches the result for other
+    /// clients.
     pub(super) fn encoded_step(
         &mut self,
         id: ExchangeId,

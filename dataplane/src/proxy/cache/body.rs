@@ -12,7 +12,8 @@ use shards::ids::ShardId;
 use super::memory::{Memory, Reservation};
 use crate::append_buffer::AppendBuffer;
 
-/// The blocks of a body of unknown length double in size between these limits.
+/// Size of the first block of a body of unknown length. Later blocks double in size, up to a
+/// maximum.
 const MIN_BLOCK_BYTES: usize = 1 << 10;
 const MAX_BLOCK_BYTES: usize = 256 << 10;
 /// How far the backend of an oversized body may be ahead of the fastest reader.
@@ -20,16 +21,16 @@ const READ_AHEAD_BYTES: u64 = 1 << 20;
 /// How far a reader of an oversized body may fall behind the fastest one while memory is free.
 const MAX_LAG_BYTES: u64 = 32 << 20;
 
-/// A part of a body.
+/// One block in the chain that holds a cached body.
 #[derive(Debug)]
 pub(super) struct Block {
     pub(super) buffer: AppendBuffer,
-    /// Set once this block is full.
+    /// The next block of the body, set once this block is full.
     pub(super) next: OnceLock<Arc<Block>>,
     _reservation: Reservation,
 }
 
-/// A body from its first byte on.
+/// A cached response body, referenced from its first block.
 #[derive(Debug)]
 pub(super) struct Body {
     pub(super) first: Arc<Block>,
@@ -51,12 +52,12 @@ pub(super) struct Progress {
     phase: AtomicU8,
     is_oversized: AtomicBool,
     written: AtomicU64,
-    /// The capacity of all blocks.
+    /// The total capacity of the body's blocks, in bytes.
     allocated: AtomicUsize,
     /// The offset of the fastest follower, which is a reader that began before the body was complete.
     fastest: AtomicU64,
     pub(super) followers: AtomicUsize,
-    /// The shards with followers. Shard `n` has bit `n % 64`.
+    /// Bitmask of the shards that are reading the incomplete body. Shard `n` has bit `n % 64`.
     following_shards: AtomicU64,
 }
 
@@ -86,7 +87,8 @@ impl Drop for Block {
 }
 
 impl Body {
-    /// Begins a body. Returns `None` if it is too long, or the cache has no room.
+    /// Starts writing a cached body. Returns `None` if the body is too long, or the cache has no
+    /// room.
     pub(super) fn begin(
         memory: &Arc<Memory>,
         len: Option<u64>,
@@ -134,13 +136,14 @@ impl Progress {
         self.is_oversized.load(Relaxed)
     }
 
-    /// Whether the body is complete, or may still become so within its limit.
+    /// Whether the body is complete, or can still complete within its size limit.
     #[inline]
     pub(super) fn is_storable(&self) -> bool {
         self.phase() != Phase::Failed && !self.is_oversized()
     }
 
-    /// Asks the writer to wake `shard`. All that the writer has done before is visible afterwards.
+    /// Asks the body's writer to wake `shard` after each write. All earlier writes are visible
+    /// after this call.
     pub(super) fn subscribe(&self, shard: ShardId) {
         self.following_shards.fetch_or(1 << (shard.0 % 64), SeqCst);
         fence(SeqCst);
@@ -199,7 +202,7 @@ impl Writer {
         self.progress.written.load(Relaxed) > self.max_bytes
     }
 
-    /// Completes the body, unless its length is not the announced one.
+    /// Marks the body as complete, unless its length differs from the declared length.
     pub(super) fn finish(self) {
         let Progress { announced_len, written, phase, .. } = &*self.progress;
         if announced_len.is_none_or(|len| len == written.load(Relaxed)) {

@@ -2,7 +2,7 @@
 
 use super::headers::{Headers, split_list};
 
-/// The value of delta-seconds that overflow (RFC 9111 section 1.2.2).
+/// The value used for delta-seconds that overflow (RFC 9111 section 1.2.2).
 const MAX_SECONDS: u32 = 1 << 31;
 
 /// The cache directives of a request or a response. Times are seconds.
@@ -15,18 +15,19 @@ pub(super) struct Directives {
     pub(super) stale_while_revalidate: Option<u32>,
     pub(super) stale_if_error: Option<u32>,
     pub(super) no_store: bool,
-    /// `no-cache` without header names.
+    /// Whether `no-cache` is present without header names.
     pub(super) no_cache: bool,
     pub(super) private: bool,
     pub(super) public: bool,
-    /// `must-revalidate` or `proxy-revalidate`.
+    /// Whether `must-revalidate` or `proxy-revalidate` is present.
     pub(super) must_revalidate: bool,
     pub(super) must_understand: bool,
     pub(super) only_if_cached: bool,
 }
 
 impl Directives {
-    /// Of repeated times, the first one counts. An invalid one is 0 (RFC 9111 section 4.2.1).
+    /// Parses `Cache-Control` values. If a directive with a duration is repeated, the first
+    /// occurrence wins. An invalid duration counts as 0 (RFC 9111 section 4.2.1).
     pub(super) fn parse<'a>(values: impl Iterator<Item = &'a [u8]>) -> Self {
         let mut all = Self::default();
         for (name, argument) in values.flat_map(split_list).map(split_directive) {

@@ -20,19 +20,21 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId, FOREVER, Wait};
 use crate::proxy::filter::FilterState;
 
-/// Seconds for which requests skip the home after an uncacheable response, and after an error.
+/// Seconds for which requests bypass request collapsing at the home shard after an uncacheable
+/// response.
 const UNCACHEABLE_SECONDS: u64 = 120;
 const ERROR_SECONDS: u64 = 4;
 /// Minimum time between two background refreshes of one stale response.
 const REFRESH_INTERVAL: Nanos = Nanos::SECOND;
 
-/// What becomes of a backend's response.
+/// How the cache handles a backend's response.
 enum Disposal {
     /// The response goes to the client as on a route without a cache.
     Forward,
     /// The client gets [`State::entry`], and the rest of the response has this role.
     Serve(Role),
-    /// The response is uncacheable, and the client's range was left out of the request.
+    /// The request must be resent, because the response is uncacheable and the cache had removed
+    /// the client's range.
     Repeat,
 }
 
@@ -49,7 +51,7 @@ struct NewResponse {
     /// `None` after a 304 that does not allow storing. Only its own client gets the response then.
     freshness: Option<Freshness>,
     content: Arc<Content>,
-    /// What becomes of the backend's body.
+    /// How the cache handles the backend's response body.
     role: Role,
 }
 
@@ -71,8 +73,8 @@ struct Response<'a> {
 }
 
 impl HttpProxy {
-    /// Shows a backend's final head to the cache. Returns `false` if the cache has taken the
-    /// response, and the exchange has no client any more.
+    /// Passes a backend's final response head to the cache. Returns `false` if the cache has taken
+    /// over the response, so that the exchange no longer has a client.
     pub(in crate::proxy) fn cache_response(
         &mut self,
         id: ExchangeId,
@@ -120,7 +122,7 @@ impl HttpProxy {
         false
     }
 
-    /// Sends the client's own request, with its range, after all.
+    /// Resends the client's original request, including its `Range` header.
     fn repeat_request(&mut self, id: ExchangeId) {
         let Some(client) = self.split(id, Role::Discard) else { return };
         let Some(exchange) = self.exchanges.get(client) else { return };
@@ -169,8 +171,8 @@ impl State {
 }
 
 impl ShardCache {
-    /// Decides about the response to a fetch. `extra` receives the headers that only its own client
-    /// may get.
+    /// Decides how to handle the response to a cache fetch. `extra` receives the headers that only
+    /// the requesting client may get.
     fn conclude(
         &mut self,
         filters: &mut FilterState,
@@ -340,7 +342,8 @@ impl ShardCache {
         }
     }
 
-    /// Passes a claim that its request cannot use on to the waiters.
+    /// Passes a fetch claim on to the waiting requests, when the request that was granted the claim
+    /// cannot use it.
     pub(super) fn decline(&mut self, grant: &Grant) {
         if let Grant::Fetch { url_hash, claim } = *grant {
             self.tell_home(url_hash, Message::Release(claim, Grant::Retry));

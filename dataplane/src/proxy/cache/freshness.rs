@@ -17,7 +17,7 @@ pub(super) struct Credentials {
     pub(super) is_authenticated: bool,
 }
 
-/// The circumstances in which a response has arrived.
+/// The context in which a backend's response was received, used to compute its freshness.
 #[derive(Clone, Copy)]
 pub(super) struct Arrival {
     pub(super) credentials: Credentials,
@@ -33,7 +33,8 @@ pub(super) struct Freshness {
     initial_age_ms: u64,
     lifetime_ms: u64,
     directives: Directives,
-    /// Whether the backend has not said that the response is the same for all cookies.
+    /// Whether requests with cookies must not get the response, because the backend has not
+    /// declared it independent of cookies.
     excludes_cookies: bool,
 }
 
@@ -44,7 +45,7 @@ pub(super) enum Reuse {
     Direct,
     /// The response is stale, but may be served while it is refreshed.
     WhileRevalidating,
-    /// The backend must be asked first.
+    /// The response must be revalidated with the backend before it is served.
     AfterValidation,
 }
 
@@ -114,8 +115,8 @@ impl Freshness {
         self.age_ms(now) < self.lifetime_ms
     }
 
-    /// Whether the response could serve other requests when it arrived. If not, waiting for the
-    /// next one is pointless, too.
+    /// Whether the response could serve other requests when it arrived. If not, collapsing requests
+    /// onto the next fetch is pointless too.
     pub(super) fn is_shareable(&self) -> bool {
         self.reuse(&Directives::default(), self.received) != Reuse::AfterValidation
     }
@@ -170,7 +171,8 @@ pub(super) fn is_conditional_status(status: u16) -> bool {
     matches!(status, 206 | 304 | 412 | 416)
 }
 
-/// RFC 9111 section 4.2.1. An invalid or repeated `Expires` lies in the past.
+/// The freshness lifetime that a response declares (RFC 9111 section 4.2.1). An invalid or repeated
+/// `Expires` counts as already expired.
 fn explicit_lifetime_ms<'a>(
     headers: impl Headers<'a>,
     directives: &Directives,
@@ -183,7 +185,8 @@ fn explicit_lifetime_ms<'a>(
     })
 }
 
-/// The lifetime of a response that names none. `None` if nothing says that it may be stored.
+/// The freshness lifetime of a response without an explicit one. `None` if nothing allows storing
+/// the response.
 fn default_lifetime_ms<'a>(
     status: u16,
     headers: impl Headers<'a>,
@@ -201,9 +204,9 @@ fn default_lifetime_ms<'a>(
     arrival.default_ttl_ms.filter(|_| applies()).or(is_invited.then_some(0))
 }
 
-/// RFC 9111 section 4.2.3. `Date` is rounded down to seconds, so it gets the benefit of one. The
-/// response's delay only adds to the `Age` of another cache, since a slow backend would otherwise
-/// use up a short lifetime.
+/// The initial age of a response (RFC 9111 section 4.2.3). `Date` is rounded down to seconds, so
+/// one second of tolerance applies. The response delay is added only to an `Age` from another
+/// cache, since a slow backend would otherwise use up a short lifetime.
 fn initial_age_ms<'a>(headers: impl Headers<'a>, date: Option<u64>, arrival: Arrival) -> u64 {
     let now_ms = arrival.now.wall_us / 1_000;
     let apparent_ms = date.map_or(0, |date| now_ms.saturating_sub((date + 1) * 1_000));

@@ -16,11 +16,11 @@ use crate::proxy::exchange::ExchangeId;
 
 /// Maximum number of responses for one URL.
 const MAX_VARIANTS: usize = 64;
-/// Responses that eviction looks at in one step, and slots that a purge scans in one.
+/// Number of responses that one eviction step examines.
 const EVICTION_STEP: usize = 32;
 const PURGE_STEP: Slot = 512;
 
-/// The responses and pending misses of the URLs whose home a shard is.
+/// The stored responses and pending misses of the URLs for which this shard is the home shard.
 #[derive(Debug)]
 pub(super) struct Home {
     urls: HashedMap<Variants>,
@@ -35,11 +35,11 @@ pub(super) struct Home {
 /// The responses of one URL.
 #[derive(Debug, Default)]
 struct Variants {
-    /// Changes with `slots`. 0 stands for a URL without responses.
+    /// The version of `slots`, updated on each change. 0 means that the URL has no responses.
     version: u64,
-    /// The oldest response comes first.
+    /// The slots of the URL's responses, oldest first.
     slots: Vec<Slot>,
-    /// The shards that have references to the responses, and get each change.
+    /// The shards that hold references to the URL's responses, and are notified of each change.
     holders: Vec<ShardId>,
 }
 
@@ -100,7 +100,8 @@ impl Home {
 }
 
 impl ShardCache {
-    /// Handles a miss of shard `from`. The first request for a claim fetches, and the others wait.
+    /// Handles a cache miss from shard `from`. The first request for a claim fetches the response,
+    /// and later requests wait for that fetch.
     pub(super) fn home_lookup(&mut self, from: ShardId, lookup: Lookup) {
         let Lookup { url_hash, version, claim, exchange } = lookup;
         let is_current = self.home.urls.get(&url_hash).map_or(0, |it| it.version) == version;
@@ -152,8 +153,8 @@ impl ShardCache {
         self.settle(url_hash, false);
     }
 
-    /// Drops the dead responses of a URL, updates the sizes of the others, and tells the holders if
-    /// the list `has_grown` or shrinks.
+    /// Drops the dead responses of a URL and updates the sizes of the rest. Notifies the shards
+    /// that hold references if the list `has_grown` or shrinks.
     pub(super) fn settle(&mut self, url_hash: u64, has_grown: bool) {
         let (home, memory) = (&mut self.home, &self.shared.memory);
         let old_bytes = home.queues.bytes();
@@ -182,7 +183,7 @@ impl ShardCache {
         self.post(to, Message::Variants { url_hash, version, objects });
     }
 
-    /// Whether the cache is too large, and this home has more than its share of it.
+    /// Whether the cache exceeds its target size, and this home shard holds more than its share.
     #[inline]
     pub(super) fn must_evict(&self) -> bool {
         let (own, memory) = (self.home.queues.bytes(), &self.shared.memory);
@@ -191,7 +192,8 @@ impl ShardCache {
             && own > memory.target() / usize::from(self.shards)
     }
 
-    /// Starts evicting after this home has grown. If it is within its share, the others must evict.
+    /// Starts eviction after this home shard has grown. If this shard is within its share, the
+    /// other shards are asked to evict.
     pub(super) fn make_room(&mut self) {
         self.is_evicting = true;
         if self.shared.memory.is_above_target() && !self.must_evict() {

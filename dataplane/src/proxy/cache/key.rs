@@ -112,7 +112,7 @@ pub(super) fn push_query(out: &mut Vec<u8>, query: Option<&[u8]>, ignored: &Igno
     }
 }
 
-/// What the cache needs of a request, also after its head is gone.
+/// The request data that the cache needs, kept after the request head has been released.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CacheRequest {
     pub(super) key: Vec<u8>,

@@ -20,7 +20,8 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
 use crate::proxy::phases::{Incoming, Next, Routed};
 
-/// Waits for the home after which a request goes to the backend on its own.
+/// Maximum number of times that a request waits for the home shard before it goes directly to the
+/// backend.
 const MAX_WAITS: u8 = 8;
 
 /// The result of a lookup.
@@ -44,7 +45,8 @@ struct Search<'a> {
 }
 
 impl HttpProxy {
-    /// Looks the request up, if its rule has a cache. Returns `None` if it goes on to a backend.
+    /// Looks the request up in the response cache, if its rule has a Cache filter. Returns `None`
+    /// if the request continues to a backend.
     pub(in crate::proxy) fn consult_cache(
         &mut self,
         routed: &Routed<'_>,
@@ -202,7 +204,7 @@ impl Search<'_> {
         forward
     }
 
-    /// Takes the response that the request has waited for, if it fits.
+    /// Adopts the response that the request was waiting for, if that response matches the request.
     fn join(&mut self, object: Arc<Object>) -> bool {
         let (request, variant) = (&self.state.request, &mut self.cache.variant);
         request.write_variant(&object.vary, variant);
@@ -226,7 +228,8 @@ impl Search<'_> {
         Decision::Serve
     }
 
-    /// Makes the request wait for the home, unless no other request could share its response.
+    /// Handles a cache miss: the request waits for the home shard, unless no other request could
+    /// share its response.
     fn miss(&mut self) -> Decision {
         let directives = self.state.request.directives;
         let is_shareable =
@@ -293,7 +296,8 @@ impl Search<'_> {
         mix(tables.hash(&self.state.request.key), tables.hash(&self.cache.variant))
     }
 
-    /// Users with credentials often get uncacheable responses where anonymous ones do not.
+    /// The hash under which the request's key is marked as uncacheable. Depends on the credentials,
+    /// since authenticated users often get uncacheable responses where anonymous users do not.
     fn mark(&self, variant_hash: u64) -> u64 {
         let credentials = self.state.request.credentials;
         mix(

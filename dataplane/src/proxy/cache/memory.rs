@@ -13,7 +13,7 @@ pub(super) struct Memory {
     used: AtomicUsize,
     /// The length of the longest body so far, for which eviction keeps room.
     longest: AtomicUsize,
-    /// Bytes of the responses that their homes have indexed.
+    /// Bytes of the responses that are indexed by their home shards.
     pub(super) stored: AtomicUsize,
     pub(super) entries: AtomicUsize,
     pub(super) evictions: AtomicU64,
@@ -58,7 +58,8 @@ impl Memory {
         self.used.load(Relaxed) > self.limit.load(Relaxed)
     }
 
-    /// The size above which responses are evicted. The rest of the limit is room for new ones.
+    /// The cache size above which responses are evicted. The rest of the memory limit is headroom
+    /// for new responses.
     pub(super) fn target(&self) -> usize {
         let limit = self.limit.load(Relaxed);
         limit - (limit / 8).max(limit / 16 + self.longest.load(Relaxed).min(limit / 4))
@@ -74,7 +75,7 @@ impl Memory {
         self.stored.load(Relaxed) > self.target()
     }
 
-    /// The most that one response, or all variants of one URL, may take.
+    /// Maximum bytes of one response, or of all variants of one URL together.
     pub(super) fn max_url_bytes(&self) -> usize {
         self.limit.load(Relaxed) / 4
     }

@@ -54,7 +54,8 @@ pub use status::CacheOutcome;
 /// A map whose keys are seeded hashes already.
 type HashedMap<V> = HashMap<u64, V, BuildHasherDefault<Remix>>;
 
-/// Spreads the bits of a hash again, since all keys of one home agree in some of them.
+/// A hasher that remixes a precomputed hash, since all keys of one home shard have some bits in
+/// common.
 #[derive(Default)]
 struct Remix(u64);
 

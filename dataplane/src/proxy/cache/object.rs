@@ -19,13 +19,14 @@ use super::state::Fetch;
 use crate::http::write::ResponseRewrite;
 use crate::http::{self, Fields, Framing, ResponseHead, Version};
 
-/// Estimated memory of a response besides its bytes: at its home, and on each shard.
+/// Estimated memory overhead of a stored response on its home shard.
 const HOME_OVERHEAD_BYTES: usize = 1_024;
 const SHARD_OVERHEAD_BYTES: usize = 256;
 const MAX_FREQUENCY: u8 = 3;
-/// Headers that only the client whose request has caused the response gets.
+/// Response headers that are sent only to the client whose request fetched the response.
 const PERSONAL_HEADERS: [&str; 3] = ["authentication-info", "set-cookie", "set-cookie2"];
-/// Headers that are written anew for each client, or not at all (RFC 9111 section 3.1).
+/// Headers that are not stored: they are regenerated for each client, or dropped (RFC 9111 section
+/// 3.1).
 const UNSTORED_HEADERS: [&str; 5] =
     ["age", "connection", "content-length", "proxy-authentication-info", "upgrade"];
 /// Headers that describe the stored bytes, and which a 304 cannot change (RFC 9111 section 3.2).
@@ -39,7 +40,7 @@ pub(super) struct Object {
     pub(super) key: Box<[u8]>,
     url_len: usize,
     pub(super) url_hash: u64,
-    /// The names in `Vary`, and the original request's values of these headers.
+    /// The header names in the response's `Vary`.
     pub(super) vary: Box<[u8]>,
     pub(super) variant: Box<[u8]>,
     /// A hash of the key and the variant. A newer response with the same ID replaces this one.
@@ -57,7 +58,7 @@ pub(super) struct Object {
     reservation: Reservation,
 }
 
-/// The body of a response with its compressed forms. A revalidated response keeps it.
+/// The body of a stored response with its compressed variants. Revalidation keeps the content.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) identity: Body,
@@ -114,7 +115,7 @@ impl NewHead {
         split_head(&self.text).1
     }
 
-    /// Whether a header is only for the client whose request has caused the response.
+    /// Whether a header is sent only to the client whose request fetched the response.
     pub(super) fn is_personal(&self, name: &[u8]) -> bool {
         is_any(name, &PERSONAL_HEADERS)
             || unreusable_headers(self.headers()).any(|other| other.eq_ignore_ascii_case(name))
@@ -168,7 +169,7 @@ impl Object {
         })
     }
 
-    /// The host, path and keyed query.
+    /// The response's URL: the host, the path, and the query parameters in the cache key.
     pub(super) fn url(&self) -> &[u8] {
         &self.key[..self.url_len]
     }
@@ -210,7 +211,7 @@ impl ObjectState {
         self.is_removed.store(true, Release);
     }
 
-    /// Takes the right to refresh the response in the background. Only one request gets it.
+    /// Claims the background refresh of the response. Only one request succeeds.
     pub(super) fn claim_refresh(&self, now: Nanos) -> bool {
         let claim = |next: u64| (next <= now.0).then_some(u64::MAX);
         self.next_refresh.fetch_update(Relaxed, Relaxed, claim).is_ok()

@@ -1,4 +1,5 @@
-//! Purges: which responses they match, and their way from a control thread to all shards.
+//! Cache purges: which responses they match, and how they are delivered from a control thread to
+//! all shards.
 //!
 //! The orders form a list that only grows at its end, so shards follow it without a lock.
 
@@ -14,7 +15,8 @@ use super::object::Object;
 /// How long a purge waits for the shards.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// Purges that a shard remembers. A response whose request preceded them is not stored.
+/// Number of purges that a shard remembers. A response whose request is older than all remembered
+/// purges is not stored.
 const MAX_REMEMBERED: usize = 1_024;
 
 /// A selection of cached responses.
@@ -23,7 +25,7 @@ pub struct Purge(Selector);
 
 #[derive(Clone, Debug)]
 enum Selector {
-    /// The host and path, and the query.
+    /// Selects one URL, given as its host and path, and its query.
     Url(Vec<u8>, Option<Vec<u8>>),
     Prefix(Vec<u8>),
     Tag(Vec<u8>),
@@ -107,12 +109,12 @@ fn parse(text: &str) -> Result<(Vec<u8>, Option<Vec<u8>>), PurgeError> {
     Ok((resource, url.ok_or(PurgeError::InvalidUrl(text.into()))?.query.map(Vec::from)))
 }
 
-/// One purge on its way through the shards.
+/// A purge that is queued for all shards.
 #[derive(Debug, Default)]
 pub struct PurgeOrder {
     /// The number of purges up to and including this one.
     pub(super) number: u64,
-    /// `None` for the head of the list.
+    /// The responses to purge; `None` for the head of the list.
     purge: Option<Purge>,
     next: OnceLock<Arc<PurgeOrder>>,
     finished_shards: AtomicUsize,
@@ -122,7 +124,7 @@ pub struct PurgeOrder {
 /// The end of the list of purges.
 #[derive(Debug, Default)]
 pub(super) struct PurgeQueue {
-    /// Locked by control threads, and by a shard only while it starts.
+    /// The newest purge order. Locked by control threads, and by a shard only while it starts.
     last: Mutex<Arc<PurgeOrder>>,
     count: AtomicU64,
 }
@@ -135,7 +137,8 @@ pub(super) struct PurgeLog {
 }
 
 impl PurgeOrder {
-    /// Whether the purge outdates a response: it matches, and came after the response's request.
+    /// Whether the purge invalidates `object`: the selector matches, and the purge was issued after
+    /// the object's request.
     pub(super) fn covers(&self, object: &Object) -> bool {
         object.stamp.purges < self.number
             && self.purge.as_ref().is_some_and(|it| it.matches(object))
@@ -200,7 +203,7 @@ impl PurgeLog {
         Some(self.last.clone())
     }
 
-    /// Whether a purge that the shard has taken may outdate a new response.
+    /// Whether a purge that this shard has already seen may invalidate a new response.
     pub(super) fn covers(&self, object: &Object) -> bool {
         let missed = self.last.number.saturating_sub(object.stamp.purges) as usize;
         missed > self.recent.len()

@@ -17,7 +17,7 @@ const GHOSTS: usize = 1 << 14;
 /// The position of a response in [`Queues`]. It stays the same until the response is removed.
 pub(super) type Slot = u32;
 
-/// The responses of one home, in the order of their eviction.
+/// The responses of one home shard, in eviction order.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     nodes: Vec<Option<Node>>,
@@ -63,7 +63,7 @@ impl Queues {
         self.nodes[slot as usize].as_mut().expect("only occupied slots are linked")
     }
 
-    /// Adds a response. It inherits the popularity of the one in `predecessor`.
+    /// Adds a response, which inherits the hit frequency of the response in slot `predecessor`.
     pub(super) fn insert(&mut self, object: Arc<Object>, predecessor: Option<Slot>) -> Slot {
         let mut is_main = self.ghosts.get(object.id as usize % GHOSTS) == Some(&object.id);
         if let Some(old) = predecessor.map(|slot| self.node(slot)) {
@@ -86,7 +86,7 @@ impl Queues {
         self.free.push(slot);
     }
 
-    /// Updates the size of a response that has grown, and returns it.
+    /// Updates the recorded size of a response that has grown, and returns the size.
     pub(super) fn resize(&mut self, slot: Slot) -> usize {
         let node = self.node(slot);
         let (new, is_main) = (node.object.size(), node.is_main);
@@ -96,8 +96,8 @@ impl Queues {
         new
     }
 
-    /// Looks at the oldest response of the queue that is due. Returns it if it is to be evicted,
-    /// and otherwise gives it another round in the main queue.
+    /// Examines the oldest response of the queue that is due for eviction. Returns the response if
+    /// it is to be evicted, and otherwise reinserts it into the main queue.
     pub(super) fn next_victim(&mut self) -> Option<Arc<Object>> {
         let is_main = self.lists[0].bytes * SMALL_SHARE <= self.bytes();
         let slot = self.lists[usize::from(is_main)].oldest?;

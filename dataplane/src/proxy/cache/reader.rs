@@ -49,7 +49,7 @@ struct Follower {
     offset: u64,
 }
 
-/// The compressed form of a body, which is kept as it is sent for the first time.
+/// The compressed copy of a body, recorded while the body is first sent compressed.
 #[derive(Debug)]
 pub(super) struct EncodedCopy {
     pub(super) content: Arc<Content>,
@@ -65,7 +65,7 @@ pub(in crate::proxy) enum Piece {
     /// The next bytes have not arrived yet.
     Pending,
     End,
-    /// The backend has cut the body off.
+    /// The backend's response ended before the body was complete.
     Truncated,
 }
 
@@ -134,7 +134,7 @@ impl Reader {
         self.left
     }
 
-    /// The rest of the body, if it has arrived and is in one piece.
+    /// The rest of the body, if all of it has arrived and is contiguous in memory.
     #[inline]
     pub(super) fn contiguous(&self) -> Option<&[u8]> {
         self.block.bytes().get(self.at..self.at + self.left? as usize)

@@ -39,7 +39,7 @@ const UNSATISFIABLE_HEADERS: [&str; 2] = ["date", "via"];
 /// The form in which one client gets a stored response.
 struct Reply {
     status: u16,
-    /// The length in the head. `None` if it is not known yet.
+    /// The body length to declare in the response head; `None` if not known yet.
     len: Option<u64>,
     body: Option<Reader>,
     encoder: Option<BodyFilter>,
@@ -175,7 +175,7 @@ impl Exchange {
         Some(reply)
     }
 
-    /// Writes the status line and all headers but those of the connection and the framing.
+    /// Writes the status line and all stored headers, except connection and framing headers.
     fn write_stored_headers(&self, out: &mut Vec<u8>, entry: &Entry, status: u16, now: Nanos) {
         let (object, Some(filters)) = (&*entry.object, &self.routing.filters) else { return };
         let (edits, State { status: cache_status, .. }) =

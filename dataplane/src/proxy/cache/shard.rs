@@ -23,27 +23,29 @@ pub struct CacheMessage(Message);
 
 #[derive(Debug)]
 pub(super) enum Message {
-    /// Reports a miss to the URL's home, which replies with [`Message::Resume`].
+    /// Reports a cache miss to the URL's home shard, which replies with [`Message::Resume`].
     Lookup(Lookup),
-    /// Gives a new response to its home, while its body may still be arriving.
+    /// Passes a new response to its home shard. The body may still be arriving.
     Store(Arc<Object>),
-    /// Ends a claim at its home, and says how its waiters continue.
+    /// Releases a fetch claim at its home shard. The [`Grant`] says how the waiting requests
+    /// continue.
     Release(u64, Grant),
-    /// Tells a URL's home that one of its responses has grown, failed or been removed.
+    /// Notifies a URL's home shard that one of the URL's responses has grown, failed or been
+    /// removed.
     Changed(u64),
-    /// Asks a URL's home to remove its responses.
+    /// Asks a URL's home shard to remove the URL's responses.
     Invalidate(u64),
-    /// Asks a home to evict, if it has more than its share.
+    /// Asks a shard to evict responses if it holds more than its share of the cache.
     Evict,
     /// Replaces a shard's references to the responses of a URL.
     Variants { url_hash: u64, version: u64, objects: Vec<Arc<Object>> },
-    /// Continues a request that has waited for the home.
+    /// Resumes a request that was waiting for the URL's home shard.
     Resume(ExchangeId, Grant),
-    /// Tells a shard with followers that a body has grown or ended.
+    /// Notifies a shard that a body which it is reading has grown or ended.
     Progressed(Arc<Progress>),
 }
 
-/// A miss, as its home sees it.
+/// A cache miss, as reported to the URL's home shard.
 #[derive(Debug)]
 pub(super) struct Lookup {
     pub(super) url_hash: u64,
@@ -55,7 +57,7 @@ pub(super) struct Lookup {
     pub(super) exchange: ExchangeId,
 }
 
-/// How a request continues after it has waited for the home.
+/// How a request continues after waiting for its URL's home shard.
 #[derive(Clone, Debug)]
 pub(super) enum Grant {
     /// The request fetches the response, and must release the claim.
@@ -82,7 +84,7 @@ pub(super) struct Transfers {
     pub(super) followers: HashedMap<Vec<ExchangeId>>,
     /// Bodies that this shard has written to in this turn.
     pub(super) written: Vec<Arc<Progress>>,
-    /// Bodies whose followers on this shard can continue.
+    /// Incomplete bodies that have new data for their readers on this shard.
     pub(super) readable: Vec<Arc<Progress>>,
     /// The number of exchanges without a client.
     pub(super) fills: usize,
@@ -91,7 +93,7 @@ pub(super) struct Transfers {
     pub(super) next_poll: Option<Nanos>,
 }
 
-/// The response cache's part of a shard.
+/// The per-shard state of the response cache.
 #[derive(Debug)]
 pub(crate) struct ShardCache {
     pub(super) shared: Arc<ResponseCache>,
@@ -110,7 +112,7 @@ pub(crate) struct ShardCache {
 }
 
 impl ShardCache {
-    /// Creates the part of shard `id`, one of `shards`.
+    /// Creates the response cache state of shard `id`, one of `shards`.
     pub(crate) fn new(shared: Arc<ResponseCache>, id: ShardId, shards: u16, seed: u64) -> Self {
         let (local, inbox, outbox, resumed, transfers, variant) = Default::default();
         let home = Home::new(shared.purges.subscribe());
@@ -143,13 +145,13 @@ impl ShardCache {
         }
     }
 
-    /// Sends a message to the home of a URL. If that is this shard, it is handled at once.
+    /// Sends a message to a URL's home shard. A message to this shard is handled immediately.
     pub(super) fn tell_home(&mut self, url_hash: u64, message: Message) {
         self.post(ShardId((stripe_of(url_hash) % usize::from(self.shards)) as u16), message);
         self.handle_own_messages();
     }
 
-    /// Tells a URL's home that one of its responses has changed its size or state.
+    /// Notifies a URL's home shard that one of the URL's responses has changed in size or state.
     pub(in crate::proxy) fn report_change(&mut self, url_hash: u64) {
         self.tell_home(url_hash, Message::Changed(url_hash));
     }
@@ -219,7 +221,7 @@ impl ShardCache {
             || self.has_new_purge()
     }
 
-    /// When a paused fill is looked at again.
+    /// The time at which paused cache fills are next checked.
     pub(in crate::proxy) fn next_poll(&self) -> Option<Nanos> {
         self.transfers.next_poll
     }

@@ -13,7 +13,8 @@ use crate::driver::Waker;
 
 /// The default memory limit of the response cache.
 const DEFAULT_CACHE_BYTES: usize = 256 << 20;
-/// Number of groups into which URLs are hashed. A group has one home and one invalidation counter.
+/// Number of stripes into which URLs are hashed. Each stripe has one home shard and one
+/// invalidation counter.
 const STRIPES: usize = 1 << 14;
 /// Number of uncacheable keys that are remembered.
 const MARKS: usize = 1 << 16;
@@ -26,7 +27,7 @@ const EXPIRY_BITS: u64 = u32::MAX as u64;
 pub struct ResponseCache {
     pub(super) memory: Arc<Memory>,
     pub(super) purges: PurgeQueue,
-    /// Allocated by the first request that uses the cache.
+    /// The cache's shared tables, allocated by the first request that uses the cache.
     tables: OnceLock<Tables>,
 }
 
@@ -41,11 +42,12 @@ pub(super) struct Tables {
 #[derive(Debug, Default)]
 pub(super) struct Stripe {
     begun: AtomicU32,
-    /// The invalidations that the home has applied.
+    /// Number of invalidations that the stripe's home shard has applied.
     done: AtomicU32,
 }
 
-/// The purges and invalidations that preceded a request. Later ones may outdate its response.
+/// The purge and invalidation counts at the start of a request. Later purges and invalidations may
+/// invalidate its response.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stamp {
     pub(super) purges: u64,
@@ -72,8 +74,8 @@ impl ResponseCache {
         self.memory.usage()
     }
 
-    /// Removes the matching responses, including those still being fetched, and returns their
-    /// number. Blocks until all shards, whose `wakers` these are, have done so.
+    /// Removes the matching responses, including responses still being fetched, and returns their
+    /// number. Wakes the shards through `wakers`, and blocks until all have finished.
     ///
     /// # Errors
     /// If a shard does not respond in time. It still purges when it continues.
@@ -145,7 +147,7 @@ impl Tables {
 }
 
 impl Stripe {
-    /// The number of invalidations so far, and whether the home has applied all of them.
+    /// The stripe's number of invalidations, and whether its home shard has applied all of them.
     #[inline]
     pub(super) fn invalidations(&self) -> (u32, bool) {
         let done = self.done.load(Acquire);

@@ -54,8 +54,8 @@ impl HttpProxy {
         Some(new)
     }
 
-    /// Lets the fetch of a departing client continue for the other requests. Returns the exchange
-    /// that the caller must end.
+    /// Keeps the fetch of a disconnecting client running for the other waiting requests. Returns
+    /// the exchange that the caller must end.
     #[inline]
     pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
         let has_room = self.cache.transfers.fills < MAX_FILLS;
@@ -127,13 +127,15 @@ impl HttpProxy {
         }
     }
 
-    /// A fill only has a backlog while its oversized body is far ahead of all readers.
+    /// The backlog of a cache fill. Non-zero only while its oversized body is far ahead of all
+    /// readers.
     pub(in crate::proxy) fn fill_backlog(&self, id: ExchangeId) -> Backlog {
         let is_full = self.fill_progress(id).is_some_and(Progress::is_ahead);
         Backlog { bytes: is_full.into(), is_full }
     }
 
-    /// Ends a fill. Only the circuit breaker learns of it, since its client was logged separately.
+    /// Ends a cache fill. The result is reported only to the circuit breaker, since the client's
+    /// request was logged separately.
     pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
         let Some(Exchange { attempt, .. }) = self.exchanges.peek(id) else { return };
         self.cache.transfers.fills -= 1;
@@ -147,7 +149,7 @@ impl HttpProxy {
     }
 }
 
-/// Gives `fill` the backend's side of `client`, with all that a retry needs.
+/// Moves the backend attempt from `client` to `fill`, including the state needed for a retry.
 fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
     fill.attempt = take(&mut client.attempt);
     fill.routing.ticket = client.routing.ticket.take();

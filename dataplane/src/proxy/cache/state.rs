@@ -16,7 +16,7 @@ use crate::http::{Fields, KnownHeader};
 use crate::proxy::exchange::Exchange;
 use crate::proxy::filter::push_line;
 
-/// The headers with which a client asks for less than the whole response.
+/// The conditional and range request headers.
 pub(super) const CONDITIONS: [KnownHeader; 4] = [
     KnownHeader::IfNoneMatch,
     KnownHeader::IfModifiedSince,
@@ -32,9 +32,9 @@ pub(in crate::proxy) struct State {
     pub(super) role: Role,
     /// The stored response that the request gets, validates, or falls back on.
     pub(super) entry: Option<Rc<Entry>>,
-    /// The home's reply, until the request has looked at it.
+    /// The reply from the URL's home shard, until the request has processed it.
     pub(super) grant: Option<Grant>,
-    /// How often the request has waited for the home.
+    /// Number of times that the request has waited for its URL's home shard.
     pub(super) waits: u8,
     /// The hash under which the request is remembered if its response is uncacheable.
     pub(super) uncacheable_key: u64,
@@ -46,7 +46,7 @@ pub(super) enum Role {
     /// The request has not been forwarded, or its rule has no cache.
     #[default]
     None,
-    /// The response only gets `Cache-Status`.
+    /// The response is passed through, with only `Cache-Status` added.
     Pass,
     /// A successful response invalidates the request's URL.
     Invalidate(Arc<CacheRule>),
@@ -54,7 +54,7 @@ pub(super) enum Role {
     Fetch(Fetch),
     /// The exchange has no client, and writes a body into the cache.
     Fill(Writer),
-    /// The exchange has no client, and no use for the rest of its response.
+    /// The exchange has no client, and discards the rest of its response.
     Discard,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Fetch {
     pub(super) rule: Arc<CacheRule>,
     pub(super) stamp: Stamp,
     pub(super) started: Nanos,
-    /// The claim at the home, for which other requests may wait.
+    /// The fetch claim held at the URL's home shard, for which other requests may wait.
     pub(super) claim: Option<u64>,
     /// Whether the cache's validators replace the client's preconditions and range.
     pub(super) is_unconditional: bool,
@@ -73,7 +73,7 @@ pub(super) struct Fetch {
 }
 
 impl State {
-    /// The buffers of this state, for another request.
+    /// Resets this state for another request, keeping its buffers.
     pub(in crate::proxy) fn recycled(self) -> Self {
         let mut request = self.request;
         request.clear();

@@ -11,7 +11,7 @@ pub enum CacheOutcome {
     Stale,
     /// A stored response was served after the backend had confirmed it.
     Revalidated,
-    /// The request has shared the response to another request.
+    /// The request was served with the response fetched for another request.
     Collapsed,
     /// The response came from the backend.
     Miss,
@@ -44,9 +44,9 @@ pub(super) enum Forward {
 /// The parameters of the cache's entry in `Cache-Status`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CacheStatus {
-    /// `None` for a hit.
+    /// Why the request was forwarded to the backend; `None` for a cache hit.
     pub(super) forward: Option<Forward>,
-    /// The backend's status, if the client gets another one.
+    /// The backend's response status, if it differs from the status sent to the client.
     pub(super) forward_status: Option<u16>,
     pub(super) is_stored: bool,
     pub(super) is_collapsed: bool,

@@ -15,7 +15,7 @@ use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// Waiting requests that are resumed in one turn.
+/// Maximum number of waiting requests that are resumed in one event loop turn.
 const MAX_RESUMED_PER_TURN: usize = 64;
 /// How often a paused fill checks whether its readers, on any shard, have caught up.
 const POLL_INTERVAL: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
@@ -25,7 +25,7 @@ fn address(progress: &Arc<Progress>) -> u64 {
 }
 
 impl ShardCache {
-    /// Has an exchange scheduled whenever the body that it reads grows or ends.
+    /// Registers an exchange to be scheduled whenever the body that it reads grows or ends.
     pub(super) fn follow(&mut self, id: ExchangeId, progress: &Arc<Progress>) {
         progress.subscribe(self.id);
         if progress.phase() == Phase::Filling {
@@ -90,7 +90,8 @@ impl HttpProxy {
         }
     }
 
-    /// Ends the fills whose bodies nobody needs, and resumes those whose readers have caught up.
+    /// Ends the cache fills whose bodies are no longer needed, and resumes the fills whose readers
+    /// have caught up.
     fn watch_fills<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.cache.transfers.next_poll = None;
         for id in take(&mut self.cache.transfers.watched) {

@@ -45,9 +45,11 @@ pub(super) enum Downstream {
     HealthCheck(CheckKind),
     /// The copy of a mirrored request. Its response is dropped.
     Mirror,
-    /// A request of the proxy on behalf of this exchange, which waits for its end.
+    /// A subrequest that the proxy makes on behalf of the given exchange, which waits for it to
+    /// complete.
     Subrequest(ExchangeId),
-    /// A request whose client has left it. Its response goes into the response cache.
+    /// A backend request that is detached from its client. Its response is written into the
+    /// response cache.
     CacheFill,
 }
 
@@ -134,7 +136,7 @@ pub(super) struct Routing {
     pub(super) limits_generation: u64,
     /// Rate limit tokens that the request has reserved. They are returned when the request ends.
     pub(super) reservation: Option<Box<Reservation>>,
-    /// The limits that take the cost which the response reports.
+    /// The rate limits to charge with the cost that the response reports (`chargeAfter`).
     pub(super) late_charges: Option<Box<LateCharges>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,

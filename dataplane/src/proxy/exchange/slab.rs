@@ -79,7 +79,7 @@ impl Exchanges {
         (entry.generation == id.generation).then_some(&entry.exchange)
     }
 
-    /// Two different open exchanges.
+    /// Borrows two distinct open exchanges at once.
     pub(in crate::proxy) fn get_both(
         &mut self,
         a: ExchangeId,

@@ -9,7 +9,8 @@ use crate::http::Method;
 use crate::proxy::ProxyError;
 
 impl Walk<'_> {
-    /// Returns whether the request passes the filters on its way to a backend.
+    /// Lists the rule's filters in the explanation. Returns whether the request passes them and
+    /// continues to a backend.
     pub(super) fn list_filters(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
         let mut filters = self.served.config.rule(rule).filters().unwrap_or_default().list;
         if filters.is_empty() {

@@ -41,7 +41,7 @@ pub struct Explanation {
     pub steps: Vec<(&'static str, String)>,
     /// The status of the response, if the proxy would respond itself.
     pub status: Option<u16>,
-    /// The end of the request, in one sentence.
+    /// The final outcome of the request, in one sentence.
     pub result: String,
 }
 
@@ -56,7 +56,8 @@ pub enum ExplainError {
     Incomplete,
 }
 
-/// A request on its way through the phases. Each phase fails with the proxy's response.
+/// The state of a request that is being explained, phase by phase. A phase's error is the response
+/// that the proxy would send.
 struct Walk<'a> {
     served: &'a ActiveConfig,
     request: &'a ExplainedRequest<'a>,
@@ -129,7 +130,8 @@ impl Walk<'_> {
         route::find_match(&self.served.config, &self.served.patterns, port, query, &headers)
     }
 
-    /// The listener on the URL's port. A load balancer may map ports, so any other is the second choice.
+    /// Chooses the listener on the URL's port, or else any other listener, since a load balancer
+    /// may map ports.
     fn choose_listener(&mut self) -> Result<PortId, ProxyError> {
         let (served, request) = (self.served, self.request);
         let all = served

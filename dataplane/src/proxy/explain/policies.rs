@@ -16,7 +16,8 @@ const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
 
 impl Walk<'_> {
-    /// Returns whether the request is a CORS preflight that needs no credentials.
+    /// Explains the `authenticate` phase. Returns whether the request is a CORS preflight that
+    /// needs no credentials.
     pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
         let Some(auth) = self.served.auth(rule) else {
             self.step("authentication", "no AuthPolicy");
@@ -134,7 +135,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether the request passes a policy with this reading of its path, and why.
+    /// Whether the request passes an AccessPolicy with this interpretation of its path, and why.
     fn decide_access(&self, access: &Access, path: &[u8]) -> (bool, String) {
         let mut consumers = access.rules.iter().flat_map(|rule| &rule.consumers);
         if self.is_consumer_unknown && consumers.any(|name| name != "*") {

@@ -11,7 +11,7 @@ use rustix::io::{ReadWriteFlags, preadv2};
 
 use crate::proxy::error::ProxyError;
 
-/// Number and size of the blocks that stand for a file's content in its fingerprint.
+/// Number of blocks that are sampled for a file's fingerprint.
 const SAMPLES: u64 = 8;
 const SAMPLE_BYTES: usize = 4 << 10;
 

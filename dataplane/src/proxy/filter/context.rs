@@ -85,7 +85,8 @@ pub(in crate::proxy) struct FilterState {
     pub(in crate::proxy) session: Session,
     pub(in crate::proxy) cache: cache::State,
     pub(in crate::proxy) files: static_files::State,
-    /// Another path of the file that StaticFiles is about to serve, such as that of an index file.
+    /// An alternative path of the file that StaticFiles is about to serve, such as the path of a
+    /// directory's index file.
     pub(in crate::proxy) file_path: Vec<u8>,
     pub(super) compression: compression::State,
 }

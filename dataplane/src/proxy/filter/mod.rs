@@ -52,7 +52,8 @@ use super::error::ProxyError;
 pub(super) enum Filter {
     /// Placeholder for a filter that could not be built. Fails every request with this error.
     Invalid(ProxyError),
-    /// Has no hooks: the `cache` phase follows all filters, and sees the request as they leave it.
+    /// The Cache filter. It has no hooks: the `cache` phase runs after all filters, and sees the
+    /// request with their changes.
     Cache(Arc<CacheRule>),
     Compression(compression::Compression),
     Cors(cors::Cors),
@@ -195,7 +196,7 @@ impl Filter {
 }
 
 impl BodyFilter {
-    /// Whether the client can decode all input so far.
+    /// Whether the encoder is flushed, so that the client can decode all input so far.
     pub(super) fn is_flushed(&self) -> bool {
         match self {
             Self::Compress(encoder) => encoder.is_flushed(),

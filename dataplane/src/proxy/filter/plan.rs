@@ -135,7 +135,8 @@ impl FilterPlan {
         self.filters.iter().chain(own.map_or(&[][..], |backend| &backend.filters))
     }
 
-    /// The Cache filter for the backend at this position. The backend's own one has precedence.
+    /// The Cache filter for the backend at this position. The backend's filter takes precedence
+    /// over the rule's.
     pub(in crate::proxy) fn cache(&self, backend: Option<usize>) -> Option<&Arc<CacheRule>> {
         self.chain(backend)
             .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })

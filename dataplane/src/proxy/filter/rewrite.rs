@@ -10,7 +10,8 @@ use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
 
-/// Length at which replacing all matches fails, since each one can multiply the path.
+/// Maximum path length when a rewrite replaces all matches, since each replacement can grow the
+/// path.
 const MAX_PATH_BYTES: usize = 16 << 10;
 
 /// Replaces the host, the path or its prefix.

@@ -35,7 +35,7 @@ pub(in crate::proxy) struct Record {
     has_route: bool,
     /// Whether `faultInjection` has aborted the request.
     pub(in crate::proxy) is_injected_abort: bool,
-    /// The response cache's part in the request, if its rule has a Cache filter.
+    /// How the response cache handled the request, if its rule has a Cache filter.
     pub(in crate::proxy) cache: Option<CacheOutcome>,
     pub(in crate::proxy) denied_by: Option<PolicyRef>,
     /// The first policy with `dryRun` that would have denied the request.

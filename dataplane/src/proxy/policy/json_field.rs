@@ -20,7 +20,7 @@ pub(super) struct JsonField {
 /// A position in a line of an event stream (HTML section 9.2.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
-    /// This many bytes of [`DATA_FIELD`] have been read.
+    /// In the field name, of which this many bytes match [`DATA_FIELD`] so far.
     Name(usize),
     Data,
     OtherField,
@@ -30,12 +30,12 @@ enum Line {
 
 #[derive(Debug, Default)]
 struct Document {
-    /// The number of open objects and arrays, and how many of them are objects on the path.
+    /// The number of open objects and arrays.
     depth: usize,
     depth_on_path: usize,
     /// Whether a string here is the name of a member, if the innermost container is an object.
     expects_name: bool,
-    /// Whether the last name is the next one of the path.
+    /// Whether the last member name matches the next segment of the path.
     is_name_on_path: bool,
     token: Token,
 }
@@ -44,7 +44,8 @@ struct Document {
 enum Token {
     #[default]
     None,
-    /// `matched` counts the bytes of a name that equal the path's, and is `None` for any other string.
+    /// Inside a string. `matched` counts the bytes of a member name that match the path's segment,
+    /// and is `None` for any other string.
     Text { matched: Option<usize>, is_escaped: bool },
     /// The number at the end of the path.
     Number { text: [u8; MAX_NUMBER_BYTES], len: usize },

@@ -85,7 +85,7 @@ impl LateCharges {
         });
     }
 
-    /// Submits the charges of the limits for whose header `tokens_in` has a number.
+    /// Charges each limit for whose header `tokens_in` returns a token count.
     fn charge_headers(&mut self, tokens_in: impl Fn(&[u8]) -> Option<u32>) {
         self.pending.retain_mut(|PendingCharge { bucket, source, .. }| {
             let LateCharge::Header(name) = &**source else { return true };

@@ -18,7 +18,8 @@ use crate::http::Fields;
 pub(crate) struct LimitPlan {
     conditions: Vec<Condition>,
     method_costs: Vec<(String, u32)>,
-    /// Shared with the requests that wait for their responses.
+    /// Where a response reports its cost (`chargeAfter`). Shared with the requests that wait for
+    /// their responses.
     pub(in crate::proxy) late_charge: Option<Arc<LateCharge>>,
 }
 
@@ -43,7 +44,7 @@ impl LimitPlan {
         })
     }
 
-    /// The cost of a method, if it has one of its own.
+    /// The cost of a request method, if `cost.byMethod` lists the method.
     pub(in crate::proxy) fn method_cost(&self, method: &[u8]) -> Option<u32> {
         // Some backends accept methods in any case.
         let own =

@@ -23,7 +23,7 @@ type Release = (Vec<u8>, Operation);
 pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
 impl Releases {
-    /// Queues an operation that nobody waits for.
+    /// Queues a limit operation whose result no request waits for.
     pub(super) fn push(&self, bucket: Vec<u8>, operation: Operation) {
         self.0.borrow_mut().push((bucket, operation));
     }

@@ -24,7 +24,8 @@ use crate::proxy::observe::request_id::digits;
 /// A token with an idle timeout is renewed after this fraction of the timeout.
 const RENEWALS_PER_IDLE_TIMEOUT: u64 = 8;
 
-/// The secret that signs session tokens. With the empty default, they depend on public names only.
+/// The secret that signs session tokens. With the empty default, signatures depend only on public
+/// names.
 #[derive(Clone, Default)]
 pub struct SessionKey(pub Vec<u8>);
 

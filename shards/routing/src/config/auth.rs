@@ -13,13 +13,13 @@ pub struct Auth {
     pub policy: String,
     /// Whether requests without credentials pass anonymously.
     pub is_optional: bool,
-    /// Bearer tokens.
+    /// The settings of JWT bearer authentication.
     pub jwt: Option<Jwt>,
-    /// API keys.
+    /// The settings of API key authentication.
     pub api_key: Option<ApiKey>,
-    /// User names and passwords.
+    /// The settings of Basic authentication.
     pub basic: Option<Basic>,
-    /// An external service that decides.
+    /// The settings of forward authentication by an external service.
     pub forward: Option<Forward>,
 }
 
@@ -28,7 +28,8 @@ pub struct Auth {
 pub struct Jwt {
     /// The token's required `iss`, and the location of its keys.
     pub issuer: Issuer,
-    /// The token's `aud` must have one of these. Empty for any audience.
+    /// The accepted audiences, one of which must be in the token's `aud`. Empty to accept any
+    /// audience.
     pub audiences: Vec<String>,
     /// Tolerance for `exp` and `nbf`, in microseconds.
     pub clock_skew_us: u64,
@@ -91,7 +92,7 @@ pub struct Forward {
 pub enum UrlPart {
     /// Fixed text.
     Text(String),
-    /// `http` or `https`.
+    /// The request's scheme: `http` or `https`.
     Scheme,
     /// The request's authority.
     Host,

@@ -36,7 +36,7 @@ impl Encoding {
 /// Stores responses in the node's response cache.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Cache {
-    /// The freshness lifetime of responses that name none.
+    /// The freshness lifetime of responses without an explicit one, in milliseconds.
     pub default_ttl_ms: Option<u64>,
     /// Maximum length of a stored body.
     pub max_object_bytes: u64,

@@ -22,7 +22,7 @@ pub struct Filters {
     pub backends: Vec<Vec<Filter>>,
     /// AccessPolicies, all of which must allow the request.
     pub access: Vec<Access>,
-    /// AuthPolicies, all of which must accept the request. A Gateway's come first.
+    /// The AuthPolicies, all of which must accept the request. The Gateway's policies come first.
     pub auth: Vec<Auth>,
     /// Injected faults, by backend index.
     pub faults: Vec<(u32, Fault)>,

@@ -102,7 +102,7 @@ pub enum Condition {
 pub enum LateCharge {
     /// A header or trailer with this name.
     Header(String),
-    /// A number in the JSON body, by the names that lead to it.
+    /// A number in the JSON body, identified by its path of member names.
     JsonField(Vec<String>),
 }
 

@@ -126,8 +126,8 @@ impl Request<'_> {
         [&cas.to_be_bytes(), extras, key].into_iter().for_each(|part| reply.raw(part));
     }
 
-    /// Appends a response with only a value, which by default describes the status. A quiet request
-    /// gets none if it has succeeded.
+    /// Appends a response with only a value, which by default describes the status. A successful
+    /// quiet request gets no response.
     pub(super) fn respond(self, reply: &mut Reply, status: Status, cas: u64, value: &[u8]) {
         if status != Status::Ok || !self.is_quiet() {
             let value = if value.is_empty() { status.message().as_bytes() } else { value };
@@ -169,7 +169,7 @@ pub(crate) fn execute(c: &mut Context<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// The variants of GET and GAT, and TOUCH, which returns no value.
+/// Executes the variants of GET and GAT, and TOUCH, which returns no value.
 fn get(
     c: &mut Context<'_>,
     request: Request<'_>,

@@ -18,12 +18,13 @@ const MAX_RETRIEVAL_BYTES: usize = 1 << 20;
 /// Maximum size of the credentials of a client.
 pub(super) const MAX_CREDENTIALS_BYTES: usize = 4 << 10;
 
-/// The next step in a client's input.
+/// The result of framing the next request in a memcached client's input.
 #[derive(Debug)]
 pub enum Frame {
     /// The input ends within a request.
     Incomplete,
-    /// A command whose arguments are the first spans, of the input.
+    /// A command whose arguments are spans of the input. The last field is the number of spans in
+    /// use.
     Borrowed(&'static CommandSpec, [Span; 3], usize),
     /// A command whose arguments are spans of a new buffer.
     Owned(&'static CommandSpec, Vec<u8>, Vec<Span>),
@@ -119,7 +120,7 @@ impl Framer {
         (*at, self.skip) = (*at + len, self.skip - len as u32);
     }
 
-    /// Returns the first of the two commands of `stats` and then the second, which ends the request.
+    /// Frames `stats` as two commands, one per call. The second command consumes the request.
     pub(super) fn stats(&mut self, args: &[&[u8]], at: &mut usize, start: usize) -> Frame {
         if std::mem::take(&mut self.continuation) == Continuation::Stats {
             return Frame::owned(Call::Stats, args);
@@ -258,8 +259,8 @@ impl Framer {
         }
     }
 
-    /// Frames a request with a value of `len` bytes at `at`. One that is too large reaches its command
-    /// without the value.
+    /// Frames a request with a value of `len` bytes at `at`. If the value is too large, the command
+    /// is framed without it.
     fn with_value(
         &mut self,
         input: &[u8],

@@ -68,7 +68,7 @@ pub(super) fn next(
     }
 }
 
-/// Whether the lengths of the parts of a request are those that its opcode needs.
+/// Whether a request's extras, key and value have the lengths that its opcode requires.
 fn has_shape(op: Op, extras: usize, key: usize, value: usize) -> bool {
     let (key_only, is_keyless) = (key > 0 && value == 0, key == 0 && value == 0);
     match op {

@@ -8,14 +8,14 @@ use crate::stats::MemcachedStat;
 use crate::store::{Expiry, Item, ItemMeta, Key, NewValue, OutOfMemory};
 use crate::time::UnixMs;
 
-/// Larger expiry times are Unix times instead of seconds from now.
+/// Maximum `exptime` that counts as seconds from now. Larger values are Unix times.
 const MAX_RELATIVE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
-/// Why an operation has changed nothing.
+/// Why a memcached operation failed without changing anything.
 #[derive(Debug)]
 pub(super) enum Failure {
     NotFound,
-    /// The item has another CAS token.
+    /// The item's CAS token does not match the request's.
     Exists,
     /// The condition of the storage mode does not hold.
     NotStored,
@@ -58,7 +58,7 @@ impl Mode {
 /// The CAS token that a write gives its item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewCas {
-    /// No token, until a client asks for one.
+    /// The item gets no CAS token until a client requests one.
     Lazy,
     Fresh,
     Given(u64),
@@ -73,7 +73,8 @@ pub(super) struct Storage {
     /// The CAS token that the item must have.
     pub(super) compare: Option<u64>,
     pub(super) cas: NewCas,
-    /// The length that the client has announced. A value that is too large does not arrive.
+    /// The value length that the client declared. A value that is too large is discarded before it
+    /// reaches the command.
     pub(super) len: usize,
 }
 
@@ -88,7 +89,8 @@ pub(super) struct Arithmetic {
     pub(super) cas: NewCas,
 }
 
-/// Compares CAS tokens. An item without one has been written since any client got one.
+/// Compares an item's CAS token with `compare`. An item without a token has been modified since any
+/// client last read its token.
 fn check_cas(meta: ItemMeta, compare: Option<u64>) -> Result<(), Failure> {
     if compare.is_some_and(|cas| cas != meta.cas || cas == 0) {
         Err(Failure::Exists)
@@ -334,7 +336,7 @@ impl Context<'_> {
     }
 }
 
-/// CL.GETMETA.
+/// Executes CL.GETMETA, which reads a string's memcached metadata.
 pub(crate) fn getmeta(c: &mut Context<'_>) -> Result<(), CommandError> {
     let (key, db) = (c.key(1), c.session.db);
     c.shard.store.get(db, key, c.now, false)?;
@@ -349,7 +351,7 @@ pub(crate) fn getmeta(c: &mut Context<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// CL.SETMETA.
+/// Executes CL.SETMETA, which sets a string's memcached metadata.
 pub(crate) fn setmeta(c: &mut Context<'_>) -> Result<(), CommandError> {
     let meta = || {
         Some(ItemMeta {

@@ -41,7 +41,7 @@ pub(crate) fn execute(c: &mut Context<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Appends a response without a value. The `q` flag suppresses that of a successful write.
+/// Appends a response without a value. The `q` flag suppresses the response to a successful write.
 fn respond(
     c: &mut Context<'_>,
     code: &str,

@@ -12,7 +12,7 @@ const BAD_TOKEN: &str = "CLIENT_ERROR bad token in command line format";
 #[derive(Clone, Copy)]
 pub(super) struct MetaFlags<'a> {
     line: &'a [u8],
-    /// Words of the line before the flags.
+    /// Number of words in the request line before the flags.
     skipped: usize,
     /// One bit for each ASCII letter that is present.
     present: u128,
@@ -50,7 +50,7 @@ impl ItemInfo {
 }
 
 impl<'a> MetaFlags<'a> {
-    /// Parses the words after the first `skipped` ones. The error is the response.
+    /// Parses the flags that follow the first `skipped` words. An error holds the response to send.
     pub(super) fn parse(line: &'a [u8], skipped: usize) -> Result<Self, &'static str> {
         let mut present = 0;
         for flag in tokens(line).skip(skipped) {

@@ -15,7 +15,7 @@ fn binary_request<'a>(c: &Context<'a>) -> Option<Request<'a>> {
     (c.reply.protocol == Protocol::MemcachedBinary).then(|| Request(c.args.at(0)))
 }
 
-/// Sends a response that the framer has encoded, after those of all earlier requests.
+/// Sends a response that the framer has encoded, after the responses to all earlier requests.
 pub(crate) fn respond(c: &mut Context<'_>) -> Done {
     c.reply.raw(c.args.at(0));
     Ok(())
@@ -26,8 +26,8 @@ pub(crate) fn quit(c: &mut Context<'_>) -> Done {
     respond(c)
 }
 
-/// Checks `USER PASSWORD` of the text protocol, or the message of SASL PLAIN. Clients always need a
-/// name, so one that no ACL user has stands for the default user.
+/// Checks `USER PASSWORD` of the text protocol, or a SASL PLAIN message. Clients must always send a
+/// name, so a name that matches no ACL user selects the default user.
 pub(crate) fn auth(c: &mut Context<'_>) -> Done {
     let (request, credentials) = (binary_request(c), c.args.at(1));
     let mut parts = match request {

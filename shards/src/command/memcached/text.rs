@@ -20,7 +20,8 @@ pub(super) struct StorageLine<'a> {
 }
 
 impl<'a> StorageLine<'a> {
-    /// Parses `COMMAND KEY FLAGS EXPTIME BYTES [CAS] [noreply]`. The error is the response.
+    /// Parses `COMMAND KEY FLAGS EXPTIME BYTES [CAS] [noreply]`. An error holds the response to
+    /// send.
     pub(super) fn parse(line: &'a [u8]) -> Result<Self, &'static str> {
         let mut words = tokens(line);
         let mut next = || words.next().ok_or("ERROR");
@@ -147,7 +148,7 @@ pub(crate) fn gat(c: &mut Context<'_>) -> Done {
     end_retrieval(c, outcome)
 }
 
-/// `set`, `add`, `replace`, `append`, `prepend` and `cas`.
+/// Executes `set`, `add`, `replace`, `append`, `prepend` and `cas`.
 pub(crate) fn store(c: &mut Context<'_>) -> Done {
     let StorageLine { mode, flags, exptime, len, compare, .. } =
         StorageLine::parse(c.args.at(0)).map_err(CommandError::Text)?;
@@ -157,7 +158,7 @@ pub(crate) fn store(c: &mut Context<'_>) -> Done {
     respond(c, outcome.map(|_| "STORED"))
 }
 
-/// `delete`, `touch`, `incr` and `decr`.
+/// Executes `delete`, `touch`, `incr` and `decr`.
 pub(crate) fn change(c: &mut Context<'_>) -> Done {
     let (key, mut words) = (c.key(1), tokens(c.args.at(0)));
     let number;

@@ -104,7 +104,7 @@ pub(crate) struct ReplicaWait {
     /// position only when the next batch ends.
     batch_ends: u64,
     position: Option<Position>,
-    /// Set for WAITAOF, which counts the copies on disks.
+    /// The state of a WAITAOF, which counts the copies on disk; `None` for WAIT.
     disks: Option<DiskWait>,
 }
 

@@ -68,8 +68,9 @@ impl Shard {
         self.has_outdated_settings || !self.store.catalog.changed_settings.is_empty()
     }
 
-    /// Publishes the stored settings that have changed in the catalog. If `may_write` is set, it
-    /// also removes those that a change of the document has replaced.
+    /// Publishes the stored settings that have changed in the catalog. If `may_write` is set, also
+    /// removes the stored settings that a later change of the configuration document has
+    /// superseded.
     pub fn follow_stored_settings(&mut self, node: &mut dyn NodeApi, may_write: bool) {
         let may_write = may_write && self.id == ShardId(0) && self.check_writable().is_ok();
         if std::mem::take(&mut self.has_outdated_settings) && may_write {

@@ -28,7 +28,7 @@ enum Aggregate {
     Sum,
     Min,
     Max,
-    /// The sum of the weights; the scores are ignored.
+    /// Aggregates to the sum of the weights, ignoring the scores.
     Count,
 }
 

@@ -1,4 +1,4 @@
-//! Several shards that take a quota's tokens in advance from one store.
+//! Tests of several shards that take a quota's tokens in advance from one store.
 
 use std::sync::Arc;
 

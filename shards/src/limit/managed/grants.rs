@@ -15,10 +15,10 @@ use crate::time::Nanos;
 pub(super) const BUSY_DECISIONS: u32 = 2_000;
 /// Quota decisions per second below which a shard returns its grants.
 const CALM_DECISIONS: u32 = BUSY_DECISIONS / 4;
-/// A grant is at most the quota divided by this.
+/// Divisor of the quota that gives the maximum size of a grant.
 const QUOTA_DIVISOR: u32 = 1_024;
-/// A grant is at most the bucket's remaining tokens divided by this, so grants shrink to nothing as
-/// a quota runs out.
+/// Divisor of a bucket's remaining tokens that caps a grant, so that grants shrink to nothing as a
+/// quota runs out.
 pub(super) const REMAINDER_DIVISOR: u32 = 64;
 /// Requests that the smallest worthwhile grant pays for.
 const MIN_REQUESTS: u32 = 4;
@@ -26,20 +26,22 @@ const MIN_REQUESTS: u32 = 4;
 const FIRST_REQUESTS: u32 = 64;
 /// Requests that the largest grant pays for.
 const MAX_REQUESTS: u32 = 65_536;
-/// A grant that has not been used for this long is returned.
+/// How long an unused grant is kept before its tokens are returned.
 const UNUSED_KEPT: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long before the end of its window a grant expires. It covers the time that the grant took
 /// to arrive.
 const WINDOW_MARGIN: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 const SETS: usize = 1 << 16;
-/// Grants per set, which then fills one cache line.
+/// Grants per set of the table, chosen so that a set fills one cache line.
 const WAYS: usize = 6;
 /// Sets that one sweep of a busy shard visits, and the pause after it: one pass in 16 seconds.
 const BUSY_SWEEP: (usize, Nanos) = (64, Nanos(16 * Nanos::MILLISECOND.0));
-/// The same for a shard that is returning all of its grants.
+/// Sets that one sweep visits, and the pause after it, while a shard is returning all of its
+/// grants.
 const CALM_SWEEP: (usize, Nanos) = (1_024, Nanos::MILLISECOND);
-/// Grants after which a sweep stops, so that returns do not crowd out requests at the service.
+/// Maximum number of grants returned in one sweep, so that returns do not crowd out requests at the
+/// limit service.
 const RETURNS_PER_SWEEP: usize = 32;
 
 impl LimitRule {
@@ -60,9 +62,9 @@ struct Grant {
     tokens: u32,
     /// Number of tokens left at which the next grant is prefetched.
     low_water: u32,
-    /// The bucket's own tokens when the grant was made.
+    /// The tokens remaining in the bucket when the grant was made.
     remaining: u32,
-    /// Tokens that were last asked for, and when.
+    /// The size and the time of the last request for tokens.
     asked: (u32, Nanos),
     is_pending: bool,
     /// The quota and period under which the tokens were granted.
@@ -77,8 +79,8 @@ impl Grant {
         now.after(WINDOW_MARGIN) >= self.window_ends
     }
 
-    /// Begins to ask for more tokens, and returns how many. The number doubles while a grant lasts
-    /// less than a second.
+    /// Starts a request for more tokens, and returns the number to request. The number doubles
+    /// while a grant lasts less than a second.
     fn ask(&mut self, quota: Quota, cost: u32, now: Nanos) -> u32 {
         if self.is_pending || (self.is_window_ending(now) && now < self.window_ends) {
             return 0;
@@ -219,7 +221,8 @@ impl Grants {
         Taken { outcome: Some(outcome), operation }
     }
 
-    /// Tokens to ask for along with a request that is being submitted. The rule must have grants.
+    /// The number of tokens to request as a grant along with a request that is being submitted. The
+    /// rule must allow grants.
     pub(super) fn begin(&mut self, rule: &LimitRule, name: &[u8], cost: u32) -> u32 {
         let now = self.load.latest;
         let quota = rule.quota_of(name).filter(|quota| is_worthwhile(*quota, cost));
@@ -251,7 +254,8 @@ impl Grants {
         Some(grant.tokens)
     }
 
-    /// Removes the next grants that are no longer needed, and passes their returns to `submit`.
+    /// Removes the next batch of unneeded grants, and passes the operations that return their
+    /// tokens to `submit`.
     pub(super) fn sweep(&mut self, now: Nanos, mut submit: impl FnMut(&[u8], Operation)) {
         self.load.add(0, now);
         if self.count == 0 {
@@ -287,7 +291,7 @@ impl Grants {
         self.next_set = (self.next_set + 1) % SETS;
     }
 
-    /// Passes the returns of all grants to `submit`, and takes no new ones.
+    /// Returns the tokens of all grants through `submit`, and stops accepting new grants.
     pub(super) fn close(&mut self, mut submit: impl FnMut(&[u8], Operation)) {
         if !std::mem::replace(&mut self.is_closed, true) {
             for _ in 0..self.sets.len() {

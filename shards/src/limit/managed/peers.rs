@@ -35,7 +35,8 @@ enum Health {
 enum Departure {
     /// The member copies its buckets, and remains their home until this time.
     HandingOver { until: Nanos },
-    /// The member is a home only while no staying member is usable.
+    /// The member has handed over its buckets, and owns buckets only while no staying member is
+    /// usable.
     Retired,
 }
 

@@ -191,7 +191,7 @@ impl Limiter {
         self.return_grants(|grants, submit| grants.close(submit));
     }
 
-    /// Queues the returns that `select` passes to its second argument.
+    /// Queues the token-return operations that `select` passes to its callback.
     fn return_grants(
         &mut self,
         select: impl FnOnce(&mut Grants, &mut dyn FnMut(&[u8], Operation)),

@@ -51,7 +51,7 @@ pub(super) struct Node {
     /// The sender and receiver of the currently stalled queue.
     slow: (usize, usize),
     turns: usize,
-    /// Whether locks are respected: without them the checks of isolation must fail.
+    /// Whether the simulation enforces locks. Without locks, the isolation checks must fail.
     pub(super) holds: bool,
     /// The node's journal, if it has one.
     pub(super) journal: Option<Journal>,
@@ -257,8 +257,8 @@ impl Node {
         }
     }
 
-    /// Runs a command on its home shard, or parks it while a slot is locked. One that needs its
-    /// session becomes an operation.
+    /// Runs a command on its home shard, or parks the command while a slot is locked. A command
+    /// that needs its session becomes an operation.
     fn arrive(&mut self, at: ShardId, single: Single<OwnedArgs>) {
         let seat = &mut self.seats[usize::from(at.0)];
         let client = &self.clients[single.client.0];

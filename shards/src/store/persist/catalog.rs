@@ -35,8 +35,8 @@ type DefinitionId = (Section, Box<[u8]>);
 pub struct Catalog {
     definitions: BTreeMap<DefinitionId, Box<[u8]>>,
     changed: BTreeSet<DefinitionId>,
-    /// Names in [`Section::Setting`] whose changes the node's settings lack. Unlike users, settings
-    /// also take effect on replicas.
+    /// Names in [`Section::Setting`] whose changes have not yet been applied to the node's
+    /// settings. Unlike users, settings also take effect on replicas.
     pub(crate) changed_settings: BTreeSet<Box<[u8]>>,
 }
 

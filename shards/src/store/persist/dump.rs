@@ -67,7 +67,7 @@ pub(in crate::store) struct Dump {
 }
 
 impl Dump {
-    /// Ignores a database that the store has got after the start of the dump.
+    /// Makes the dump skip a database that was added to the store after the dump started.
     pub(in crate::store) fn add_database(&mut self) {
         self.origins.push(None);
     }

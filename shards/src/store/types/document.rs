@@ -10,13 +10,13 @@ use super::object::{Collection, Kind, in_object};
 use crate::journal::{Bytes, Part, put_string, take_string};
 use crate::json::{Json, MAX_DEPTH, allocation, cbor, member_bytes};
 
-/// Values that one step frees.
+/// Number of JSON values freed in one incremental step.
 const FREED_PER_STEP: usize = 256;
 
-/// The value of a key with JSON.
+/// A JSON document stored under a key.
 #[derive(Clone, Debug)]
 pub struct Document {
-    /// `None` before the first edit, and after the removal of the root.
+    /// The root value; `None` before the first edit, and after the root has been removed.
     root: Option<Json>,
     /// The heap memory of `root`.
     content_bytes: usize,
@@ -96,7 +96,7 @@ impl<'a> Edit<'a> {
         })
     }
 
-    /// The nesting that the edit puts at its location.
+    /// The nesting depth of the values that the edit inserts.
     pub(crate) fn depth(&self) -> usize {
         match self {
             Self::Set(value) => value.depth(),

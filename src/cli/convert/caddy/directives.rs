@@ -63,9 +63,9 @@ pub(super) struct State<'a> {
     pub(super) root: String,
     /// The last candidate of `try_files`.
     pub(super) fallback: Option<String>,
-    /// Whether `try_files` takes a directory for a missing file.
+    /// Whether `try_files` treats a directory as a missing file.
     pub(super) skips_directories: bool,
-    /// The regular expression for the path whose groups placeholders refer to.
+    /// The path regular expression whose capture groups the placeholders refer to.
     pub(super) captures: Option<String>,
 }
 

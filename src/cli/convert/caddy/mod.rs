@@ -71,7 +71,8 @@ struct Address<'a> {
     host: Option<String>,
     port: u16,
     is_tls: bool,
-    /// For a wildcard host: the address that gets the names with more labels.
+    /// For a wildcard host: the site address that serves host names with more labels than the
+    /// wildcard matches.
     outer: Option<Box<Address<'a>>>,
 }
 

@@ -317,7 +317,8 @@ fn condition(
     Ok(condition.negated_if(operator.starts_with('!')))
 }
 
-/// A query parameter has `value`. nginx ignores the case of its name.
+/// The condition that the query parameter `name` has `value`. nginx matches the name
+/// case-insensitively.
 fn any_case(name: &str, value: &str) -> Result<Condition, Unsupported> {
     let (lower, upper) = (name.to_ascii_lowercase(), name.to_ascii_uppercase());
     let capitalized = upper.chars().take(1).chain(lower.chars().skip(1)).collect();

@@ -1,4 +1,5 @@
-//! Stampedes, slow and vanishing clients, and bodies that are cut off or too long.
+//! Tests of the response cache with stampedes, slow and disconnecting clients, and truncated or
+//! oversized bodies.
 
 use std::process::Command;
 

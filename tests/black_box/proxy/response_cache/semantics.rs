@@ -1,4 +1,4 @@
-//! What is stored, and who gets it (RFC 9111).
+//! Tests of which responses the cache stores, and which requests they may serve (RFC 9111).
 
 use std::process::Command;
 

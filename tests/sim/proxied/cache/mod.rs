@@ -73,7 +73,7 @@ impl World {
         Self { node, rng, model, clients, backends, purges, step: 0, has_faults, has_removals }
     }
 
-    /// Lets one random part of the world act.
+    /// Runs one step of a randomly chosen part of the simulation.
     fn act(&mut self) {
         self.step += 1;
         let (net, pick) = (self.node.net.clone(), self.rng.below(1 << 20));
@@ -187,7 +187,7 @@ impl World {
     }
 }
 
-/// Returns the number of shared responses.
+/// Runs the simulation for one seed, and returns the number of shared responses.
 fn run(seed: u64, _: &mut Trace) -> Result<u64, String> {
     let mut world = World::new(seed);
     while world.model.requests.len() < REQUESTS || world.clients.iter().any(|it| it.open.is_some())

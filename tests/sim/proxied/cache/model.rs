@@ -28,7 +28,7 @@ pub(super) struct Request {
 /// A request that has reached the backend.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fetch {
-    /// The index of the client's request that has caused it.
+    /// The index of the client request that caused the fetch.
     pub(super) request: usize,
     pub(super) step: u64,
     /// When the backend has sent the end of the response's head.
@@ -49,7 +49,7 @@ pub(super) struct Model {
     pub(super) requests: Vec<Request>,
     pub(super) fetches: Vec<Fetch>,
     pub(super) removals: Vec<Removal>,
-    /// Responses that another client's request has fetched.
+    /// Number of responses that were served from another client's fetch.
     pub(super) shared: u64,
 }
 
@@ -63,8 +63,8 @@ pub(super) fn number(head: &str, name: &str) -> Option<usize> {
 }
 
 impl Model {
-    /// Checks a complete 200 response. `X-Fetch` names the fetch that has last confirmed it, and
-    /// `ETag` the one that has brought its body.
+    /// Checks a complete 200 response. `X-Fetch` names the fetch that last validated the response,
+    /// and `ETag` the fetch that delivered its body.
     pub(super) fn check(&mut self, own: usize, head: &str, received: &[u8], step: u64) {
         let (request, fetch) = (self.requests[own], self.fetches[number(head, "x-fetch").unwrap()]);
         let (cause, source) = (self.requests[fetch.request], number(head, "etag").unwrap());

@@ -32,8 +32,8 @@ pub(super) fn is_supported(annotations: &Annotations<'_>, name: &str) -> bool {
         || is_forward && annotations.get("auth-url").is_some()
 }
 
-/// The policies for the paths of `host`, all of which must accept a request.
-/// An error describes an annotation that cannot be served as written.
+/// The authentication policies for the paths of `host`, all of which must accept a request. An
+/// error describes an annotation that cannot be served as written.
 pub(super) fn policies(
     id: &Id,
     host: Option<&str>,
@@ -100,7 +100,8 @@ fn forward(
     Ok(Forward { is_post, sign_in, passes_cookies: true, ..forward })
 }
 
-/// Parses `auth-signin`. Unless its query has `parameter`, that is added with the request's URL.
+/// Parses `auth-signin`. If the query lacks `parameter`, the parameter is added with the request's
+/// URL as its value.
 fn sign_in_url(url: &str, parameter: &str) -> Result<Vec<UrlPart>, String> {
     let query = url.split_once('?').map(|(_, query)| query);
     let is_set = |pair: &str| pair.split('=').next() == Some(parameter);

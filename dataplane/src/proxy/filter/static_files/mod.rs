@@ -32,7 +32,8 @@ pub(in crate::proxy) struct State {
     pub(in crate::proxy) lookup: Option<Lookup>,
     /// Whether the requested file is missing, and the lookup is that of the fallback.
     is_fallback: bool,
-    /// Whether the AccessPolicies have allowed the other path of the file.
+    /// Whether the AccessPolicies have allowed the file's alternative path, such as that of an
+    /// index file.
     is_checked: bool,
 }
 

@@ -163,7 +163,8 @@ impl<'a> Query<'a> {
         Ok(self.collect(set, shape.score_ranges(center), distance))
     }
 
-    /// The members in `ranges` that have a `distance`, in the order and number of the query.
+    /// The members in `ranges` for which `distance` returns a value, sorted and limited as the
+    /// query requests.
     fn collect<'s>(
         &self,
         set: View<'s, SortedSet>,

@@ -10,7 +10,7 @@ use crate::store::{Document, Edit, Key};
 
 const NOT_AT_ROOT: CommandError = CommandError::Text("ERR new objects must be created at the root");
 
-/// Writes the first match if `is_single`, or else an array of all.
+/// Writes the first match if `is_single`, or else an array of all matches.
 fn write_matches(
     writer: &mut TextWriter<'_>,
     matches: &[Match<'_>],

@@ -37,7 +37,7 @@ fn edit_each<'e, T>(
     Ok(results)
 }
 
-/// Replies with the last result for a legacy path, and otherwise with all.
+/// Replies with the last result for a legacy path, and otherwise with all results.
 fn reply_each<T>(
     reply: &mut Reply,
     path: &Path<'_>,
@@ -58,7 +58,7 @@ fn reply_each<T>(
     Ok(())
 }
 
-/// JSON.NUMINCRBY, JSON.NUMMULTBY and JSON.NUMPOWBY.
+/// Executes JSON.NUMINCRBY, JSON.NUMMULTBY and JSON.NUMPOWBY.
 pub(crate) fn arithmetic(c: &mut Context<'_>) -> Done {
     type Operation = (fn(i64, i64) -> Option<i64>, fn(f64, f64) -> f64);
     let (exact, rounded): Operation = match c.spec.name {
@@ -142,7 +142,8 @@ pub(crate) fn arrinsert(c: &mut Context<'_>) -> Done {
     insert(c, Some(c.integer(3)?), 4)
 }
 
-/// The position of an index in an array that is not empty. One outside of it is the nearest end.
+/// Converts an index into a position in a non-empty array. An out-of-range index is clamped to the
+/// nearest end.
 pub(super) fn clamp(index: i64, len: usize) -> usize {
     (if index < 0 { index + len as i64 } else { index }).clamp(0, len as i64 - 1) as usize
 }

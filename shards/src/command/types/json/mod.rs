@@ -74,7 +74,8 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Replaces the removals from each array or object by one edit, which moves the rest only once.
+    /// Merges the removals from each array or object into one edit, so that the remaining elements
+    /// move only once.
     fn join_removals(&mut self) {
         let mut parents = std::collections::BTreeMap::<Location, Vec<u32>>::new();
         self.edits.retain(|(location, edit)| match (edit, location.split_last()) {

@@ -176,7 +176,7 @@ pub(crate) fn resp(c: &mut Context<'_>) -> Done {
     )
 }
 
-/// JSON.DEBUG MEMORY.
+/// Executes JSON.DEBUG MEMORY.
 pub(crate) fn memory(c: &mut Context<'_>) -> Done {
     c.limit_json_arguments(4)?;
     let path = c.json_path(3)?;

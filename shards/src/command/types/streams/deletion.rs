@@ -75,7 +75,8 @@ fn parse_options(
     Ok((references.unwrap_or_default(), ids))
 }
 
-/// Deletes the entries of a command. With a `group`, only those that it can acknowledge.
+/// Deletes the entries that the command names. With a `group`, deletes only the entries that the
+/// group can acknowledge.
 fn delete_entries(c: &mut Context<'_>, group: Option<&[u8]>) -> Done {
     let key = c.key(1);
     let has_target = match group {

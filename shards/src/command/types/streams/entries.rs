@@ -60,7 +60,8 @@ impl Trim {
         before - change.stream().entries.len()
     }
 
-    /// Trims up to `last` for DELREF and ACKED. An exact MAXLEN goes on past the entries that stay.
+    /// Trims the stream up to `last` for DELREF and ACKED. An exact MAXLEN continues past the
+    /// entries that must be kept.
     fn delete_one_by_one(self, change: &mut StreamChange<'_>, last: StreamId) {
         let stream = change.stream();
         let (counters, len) = (stream.counters, stream.entries.len());

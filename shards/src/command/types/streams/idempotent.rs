@@ -12,7 +12,8 @@ use super::{Done, StreamChange};
 #[derive(Clone, Copy)]
 pub(super) struct Producer {
     name: u128,
-    /// The hash of the message's name; `None` if its fields identify it.
+    /// The hash of the message's idempotent ID; `None` if the message is identified by its fields
+    /// (IDMPAUTO).
     message: Option<u128>,
 }
 

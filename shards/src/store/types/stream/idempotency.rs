@@ -7,7 +7,8 @@ use super::{StreamId, StreamOp};
 /// Estimated memory of one remembered message in the three indexes.
 const MESSAGE_BYTES: usize = 220;
 
-/// A message of an idempotent producer. Both parts are 128-bit XXH3 hashes of the names.
+/// Identifies a message of an idempotent producer by the 128-bit XXH3 hashes of the producer's and
+/// the message's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MessageKey {
     pub(crate) producer: u128,
@@ -27,7 +28,8 @@ impl Default for Retention {
     }
 }
 
-/// The remembered messages of one stream. Their age is the time in the ID of their entry.
+/// The idempotent messages that one stream remembers. A message's age comes from the timestamp in
+/// its entry ID.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Idempotency {
     pub(crate) retention: Retention,

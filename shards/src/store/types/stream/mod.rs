@@ -43,7 +43,7 @@ pub struct Stream {
     pub(crate) counters: Counters,
     pub(crate) groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
     group_bytes: usize,
-    /// Set once a client has used IDMP, IDMPAUTO or XCFGSET.
+    /// The state of idempotent producers, created once a client uses IDMP, IDMPAUTO or XCFGSET.
     pub(crate) idempotency: Option<Box<Idempotency>>,
     /// Whether the stream has been changed at least once. A failed command therefore creates no
     /// key.
