@@ -157,7 +157,7 @@ fn missed_thresholds_have_their_own_exit_status() {
             "valid": true, "connections": connections, "error_rate": error_rate,
             "requests_per_second": rate, "latency": {"p50_us": 0.001, "p99_us": 0.001},
         });
-        file("baseline.json", &format!("\u{feff}{saved}"))
+        file("baseline.json", format!("\u{feff}{saved}"))
     };
     assert!(with(&["--baseline", &baseline(100, 10, 0.0)], 3).contains("above the baseline's"));
     assert!(with(&["--baseline", &baseline(200, 10, 0.0)], 1).contains("another load"));
