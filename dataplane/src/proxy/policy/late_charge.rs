@@ -76,7 +76,7 @@ impl LateCharges {
     }
 
     /// Reads the response's trailer section, and submits all charges.
-    pub(in crate::proxy) fn finish(mut self: Box<Self>, trailers: &[u8]) {
+    pub(in crate::proxy) fn finish(mut self, trailers: &[u8]) {
         self.charge_headers(|name| {
             trailers.split(|byte| *byte == b'\n').find_map(|line| {
                 let (own, rest) = line.split_at_checked(name.len())?;
