@@ -95,6 +95,7 @@ const BACK: SignedDuration = SignedDuration::from_secs(1);
 
 /// An order for a worker, to be sent once the changes are committed.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most effects are launches")]
 pub enum Effect {
     /// Starts an attempt.
     Launch(WorkerId, Launch),
