@@ -14,7 +14,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW update"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries from the pending entries of a group."),
-        command("xackdel", -6, "<key> <group> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xackdel)
+    command("xackdel", -6, "<key> <group> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xackdel)
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW update delete"])
         .doc("8.2.0", "O(log N) for each ID and group", "Acknowledges pending entries of a group, and deletes them."),
@@ -26,11 +26,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW access delete"])
         .doc("6.2.0", "O(N) in the number of entries examined", "Transfers idle pending entries to a consumer, and returns a cursor."),
-        command("xcfgset", -2, "<key> [ IDMP-DURATION <seconds> ] [ IDMP-MAXSIZE <count> ]", idempotent::xcfgset)
+    command("xcfgset", -2, "<key> [ IDMP-DURATION <seconds> ] [ IDMP-MAXSIZE <count> ]", idempotent::xcfgset)
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW update"])
         .doc("8.6.0", "O(1)", "Sets how long and how many messages of each idempotent producer are remembered."),
-command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
+    command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE <ms> ] [ TIME <unix-time-milliseconds> ] [ RETRYCOUNT <count> ] [ FORCE ] [ JUSTID ] [ LASTID <lastid> ]", pending::xclaim)
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW access update"])
         .doc("5.0.0", "O(log N) for each ID", "Transfers pending entries to a consumer."),
@@ -38,11 +38,11 @@ command("xclaim", -6, "<key> <group> <consumer> <min-idle-time> <id> ... [ IDLE 
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW delete"])
         .doc("5.0.0", "O(log N) for each ID", "Removes entries."),
-        command("xdelex", -5, "<key> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xdelex)
+    command("xdelex", -5, "<key> [ KEEPREF | DELREF | ACKED ] IDS <numids> <id> ...", deletion::xdelex)
         .is(Group::Stream, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW delete"])
         .doc("8.2.0", "O(log N) for each ID and group", "Deletes entries, with a rule for the groups that still need them."),
-command("xgroup", -2, "", introspect::help)
+    command("xgroup", -2, "", introspect::help)
         .is(Group::Stream, &[Flags::CONTAINER], Keys::NONE)
         .doc("5.0.0", "Depends on the subcommand", "Manages consumer groups."),
     command("xgroup|create", -5, "<key> <group> ( <id> | $ ) [ MKSTREAM ] [ ENTRIESREAD <entries-read> ]", groups::create)

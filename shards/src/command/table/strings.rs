@@ -37,11 +37,11 @@ pub(super) const ALL: &[CommandSpec] = &[
         .key_access(&["RW access update"])
         .doc("1.0.0", "O(1)", "Decrements the integer value of a key by a number. A missing key \
             counts as 0."),
-        command("delex", -2, "<key> [ IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest> ]", comparison::delex)
+    command("delex", -2, "<key> [ IFEQ <value> | IFNE <value> | IFDEQ <digest> | IFDNE <digest> ]", comparison::delex)
         .is(Group::String, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RW delete"])
         .doc("8.4.0", "O(N) in the length of the value", "Deletes a key if its value or digest meets a condition."),
-command("delifeq", 3, "<key> <value>", strings::delifeq)
+    command("delifeq", 3, "<key> <value>", strings::delifeq)
         .is(Group::String, &[Flags::WRITE, Flags::FAST], Keys::ONE)
         .key_access(&["RM delete"])
         .doc("9.0.0", "O(N) in the length of the value", "Deletes a key if it has this value."),
