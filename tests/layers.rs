@@ -38,10 +38,10 @@ const ALLOWED: [(&str, &[&str]); 15] = [
 
 const SHARDS: &[&str] = &[
     "ids link partition replica_map rng slot slot_map stripes swar time timer_wheel",
-    "config_text counter fault glob lock_table notify number pause persistence simd",
+    "config_text counter fault glob lock_table notify number pause simd",
     "latency",
     "stats",
-    "fetch_leases journal json rdb sketch snapshot store watch",
+    "fetch_leases journal json persistence rdb sketch snapshot store watch",
     "limit memory_budget reply",
     "pubsub reply_queue",
     "acl blocking command effects multi_shard replication script session settings slow_log tracking",
