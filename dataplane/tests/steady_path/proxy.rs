@@ -33,9 +33,10 @@ fn long() -> Vec<u8> {
     [head.as_bytes(), &vec![b'.'; LONG - 5], b"hello"].concat()
 }
 
+/// Adds a lifetime that is long enough for the old `Date` of these responses.
 fn cacheable(response: &[u8]) -> Vec<u8> {
     let (status_line, rest) = response.split_at(b"HTTP/1.1 200 OK\r\n".len());
-    [status_line, b"Cache-Control: max-age=9999\r\nVary: Accept\r\n", rest].concat()
+    [status_line, b"Cache-Control: max-age=2147483647\r\nVary: Accept\r\n", rest].concat()
 }
 
 /// Runs a backend that responds by path. A request body, if there is one, must end with `!`.

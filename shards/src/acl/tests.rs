@@ -84,7 +84,8 @@ fn module_categories_cover_their_commands() {
     let loaded = User::decode(b"u", &user.encode()).unwrap();
     assert!(loaded.describe().ends_with(b"+@bloom +@cms -@search +@json -json.set -cms.merge"));
     for (spec, is_allowed) in crate::command::COMMANDS.iter().zip(&loaded.selectors[0].commands) {
-        let is_sketch = spec.name.starts_with("bf.") || spec.name.starts_with("cms.");
-        assert_eq!(*is_allowed, is_sketch && spec.name != "cms.merge", "{}", spec.name);
+        let is_in_category = ["bf.", "cms.", "json."].iter().any(|it| spec.name.starts_with(it));
+        let is_excluded = ["cms.merge", "json.set"].contains(&spec.name);
+        assert_eq!(*is_allowed, is_in_category && !is_excluded, "{}", spec.name);
     }
 }

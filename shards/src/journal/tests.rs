@@ -91,7 +91,7 @@ fn unknown_kinds_types_and_flags_are_rejected() {
     let mut bytes = Vec::new();
     let (db, slot, key) = (DbId(0), slot(7), &b"k"[..]);
     Record::Set { db, slot, key, value: b"v", expires: None, modified: false }.encode(&mut bytes);
-    for (at, byte) in [(4, 200), (12, 8), (13, 4), (14, 1)] {
+    for (at, byte) in [(4, 200), (12, 200), (13, 4), (14, 1)] {
         let mut newer = bytes.clone();
         newer[at] = byte;
         let error = Record::next(&mut &newer[..]).unwrap_err();

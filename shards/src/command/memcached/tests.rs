@@ -41,7 +41,7 @@ fn requests_are_the_same_however_they_arrive() {
         "store set k 0 0 2|k|hi",
         "store set k 0 0 5|k|",
         "meta-read mg aGk= b|hi|",
-        "gauges ",
+        "gauges stats|",
         "stats stats|",
     ];
     (1..=input.len()).for_each(|piece| assert_eq!(calls(input, piece), expected, "{piece}"));
