@@ -1,6 +1,7 @@
 //! Tests `corelane convert` by sending the same requests to the real nginx or Caddy and to a node
 //! with the converted configuration. The files in `tests/convert` list the requests in comments.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -58,13 +59,16 @@ fn observe(server: SocketAddr, request: &str) -> String {
         "{method} {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n{header}\r\n\r\n"
     ));
     let response = client.try_answer(method == "HEAD").expect("a response");
-    let headers = COMPARED_HEADERS.iter().filter_map(|name| Some((name, response.field(name)?)));
-    let headers = headers.filter(|(_, value)| response.status < 400 || *value != "no-store");
+    let lines = response.head.lines().filter_map(|line| line.split_once(": "));
+    let headers =
+        lines.map(|(name, value)| (name.to_ascii_lowercase(), value)).filter(|(name, value)| {
+            COMPARED_HEADERS.contains(&&**name) && (response.status < 400 || *value != "no-store")
+        });
     let text = String::from_utf8_lossy(&response.body);
     let is_compared = response.status < 300 && response.field("content-encoding").is_none()
         || text.starts_with("error.html");
     let body = if is_compared { &*text } else { "" };
-    format!("{} {:?} {body:.200}", response.status, headers.collect::<Vec<_>>())
+    format!("{} {:?} {body:.200}", response.status, headers.collect::<BTreeSet<_>>())
 }
 
 fn convert(server: &str, file: &Path) -> Output {

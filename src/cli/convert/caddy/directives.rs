@@ -60,6 +60,8 @@ pub(super) struct State<'a> {
     pub(super) definitions: Vec<&'a Directive>,
     /// The action accumulated from the directives evaluated so far.
     pub(super) action: Action,
+    /// The response headers that are set before the handler runs, in lower case. A backend adds to them.
+    pub(super) early_headers: Vec<String>,
     pub(super) root: String,
     /// The last candidate of `try_files`.
     pub(super) fallback: Option<String>,
@@ -112,6 +114,7 @@ impl Converter<'_> {
             address,
             definitions,
             action: Action::default(),
+            early_headers: Vec::new(),
             root: ".".into(),
             fallback: None,
             skips_directories: false,

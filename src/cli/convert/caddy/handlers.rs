@@ -66,8 +66,13 @@ impl State<'_> {
         }
     }
 
-    fn response_header(&mut self, words: &[&str]) -> Result<(), Unsupported> {
+    /// Changes a response header. A deferred change also applies to the headers of a backend.
+    fn response_header(&mut self, words: &[&str], is_deferred: bool) -> Result<(), Unsupported> {
         let change = self.header(words)?;
+        if let HeaderChange::Set(name, _) = &change {
+            self.early_headers.retain(|it| !it.eq_ignore_ascii_case(name));
+            self.early_headers.extend((!is_deferred).then(|| name.to_ascii_lowercase()));
+        }
         response_header(&mut self.action, change)
     }
 }
@@ -129,13 +134,20 @@ impl Converter<'_> {
             ("try_files", _) => try_files(args, state),
             ("request_header", _) => state.request_header(args),
             ("header", _) => {
+                // One such line defers the whole directive until the response is written.
+                let mut names =
+                    directive.block.iter().map(|it| &*it.name).chain(args.first().copied());
+                let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>', '?']));
                 for line in directive.block.iter().filter(|it| it.name != "defer") {
                     self.report.check(
                         line,
-                        state.response_header(&[vec![&*line.name], line.args()].concat()),
+                        state.response_header(
+                            &[vec![&*line.name], line.args()].concat(),
+                            is_deferred,
+                        ),
                     );
                 }
-                if args.is_empty() { Ok(()) } else { state.response_header(args) }
+                if args.is_empty() { Ok(()) } else { state.response_header(args, is_deferred) }
             }
             ("encode", _) => {
                 let names: Vec<&str> = args
@@ -245,7 +257,7 @@ impl Converter<'_> {
             match (&*option.name, &words[..]) {
                 ("to" | "transport", _) => {}
                 ("header_up", _) => state.request_header(&words)?,
-                ("header_down", _) => state.response_header(&words)?,
+                ("header_down", _) => state.response_header(&words, true)?,
                 ("trusted_proxies", _) => self.trust(option, &words),
                 ("health_uri" | "health_path", [path]) => {
                     backend.health_path = Some((*path).into())
@@ -269,7 +281,15 @@ impl Converter<'_> {
         if state.fallback.is_some() {
             self.report.error(directive, "try_files before a backend has no counterpart");
         }
-        Ok(Action { handler: Handler::Proxy(backend), ..state.action.clone() })
+        let mut action = Action { handler: Handler::Proxy(backend), ..state.action.clone() };
+        for change in &mut action.response_headers {
+            if let HeaderChange::Set(name, value) = change
+                && state.early_headers.contains(&name.to_ascii_lowercase())
+            {
+                *change = HeaderChange::Add(name.clone(), value.clone());
+            }
+        }
+        Ok(action)
     }
 
     fn file_server(

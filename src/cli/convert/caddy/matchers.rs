@@ -4,7 +4,7 @@ use super::directives::State;
 use crate::cli::convert::conditions::{Condition, METHODS};
 use crate::cli::convert::model::{PathChange, Piece, Text};
 use crate::cli::convert::path_set::{PathSet, encode, escape};
-use crate::cli::convert::regex::{anchored, group_number};
+use crate::cli::convert::regex::{anchored, group_number, with_slash_aliases};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 use crate::cli::convert::{is_hostname, network};
 
@@ -40,12 +40,16 @@ fn wildcards(value: &str) -> String {
     value.split('*').map(escape).collect::<Vec<_>>().join(".*")
 }
 
+/// The characters of one segment. Caddy matches the decoded path, in which `%2F` ends a segment.
+const WITHIN_SEGMENT: &str = "(?:[^/%]|%[^2]|%2[^F])*";
+
 /// A regular expression for the argument of `path`. A wildcard in the middle stays within a segment.
 fn path_regex(path: &str) -> String {
     let (path, end) = path.strip_suffix('*').map_or((path, ""), |rest| (rest, ".*"));
     let (start, path) = path.strip_prefix('*').map_or(("", path), |rest| (".*", rest));
     let middle: Vec<_> = path.split('*').map(|part| escape(&encode(part))).collect();
-    format!("{start}{}{end}", middle.join("[^/]*"))
+    let regex = format!("{start}{}{end}", middle.join(WITHIN_SEGMENT));
+    if start.is_empty() && middle.len() == 1 { regex } else { with_slash_aliases(&regex) }
 }
 
 impl State<'_> {
