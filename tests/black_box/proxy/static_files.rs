@@ -188,12 +188,13 @@ fn a_response_never_mixes_two_versions_of_a_file(driver: &str) {
         client
     };
     let open = |name: &str| File::options().write(true).open(dir.path(name)).expect("open");
-    let intact = ["replaced", "appended", "moved"].map(begin);
+    let intact = ["replaced", "appended", "moved", "touched"].map(begin);
     let mixed = ["overwritten", "grown", "backdated"].map(begin);
     dir.write("replaced", "new");
     open("appended").write_all_at(b"more", LEN as u64).expect("append");
     fs::rename(dir.path("moved"), dir.path("moved.1")).expect("rename");
     open("overwritten").write_all_at(b"new", 12_345_678).expect("write");
+    tools::must(Command::new("touch").args(["touched", "overwritten"]).current_dir(&dir.0), LIMIT);
     open("grown").write_all_at(b"more", LEN as u64 - 1).expect("write");
     let backdated = open("backdated");
     backdated.write_all_at(b"new", LEN as u64 - 3).expect("write");

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use rustix::fs::{AtFlags, StatxFlags, StatxTimestamp, fstatfs, statx};
 use rustix::io::{ReadWriteFlags, preadv2};
 
+use super::changes::Watch;
 use crate::proxy::error::ProxyError;
 
 /// Number of blocks that are sampled for a file's fingerprint.
@@ -22,6 +23,7 @@ pub(in crate::proxy) struct OpenFile {
     pub(super) version: Version,
     /// A hash of samples of the content, which tells an append or a rename from an overwrite.
     fingerprint: Option<u64>,
+    watch: Option<Watch>,
     /// Whether the file is on a tmpfs, which has no disk and may not support `RWF_NOWAIT`.
     is_in_memory: bool,
 }
@@ -45,7 +47,18 @@ impl OpenFile {
             changed: (metadata.ctime(), metadata.ctime_nsec()),
         };
         let is_in_memory = fstatfs(&file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
-        Self { fingerprint: fingerprint(&file, version.len), file, version, is_in_memory }
+        let mut open = Self {
+            fingerprint: fingerprint(&file, version.len),
+            watch: Watch::new(&file),
+            file,
+            version,
+            is_in_memory,
+        };
+        // The watch has missed a write since `metadata`.
+        if open.is_modified() {
+            open.watch = None;
+        }
+        open
     }
 
     pub(in crate::proxy) fn fd(&self) -> BorrowedFd<'_> {
@@ -89,7 +102,9 @@ impl OpenFile {
     fn is_intact(&self) -> bool {
         let (old, new) = (self.version, self.current_version());
         // A write that keeps the size may lie between the samples.
-        let may_be_intact = new.len > old.len || (new.len, new.modified) == (old.len, old.modified);
+        let is_touched = || self.watch.as_ref().is_some_and(Watch::is_only_touched);
+        let may_be_intact = new.len > old.len
+            || new.len == old.len && (new.modified == old.modified || is_touched());
         new == old || may_be_intact && fingerprint(&self.file, old.len) == self.fingerprint
     }
 
