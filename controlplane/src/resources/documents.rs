@@ -54,6 +54,8 @@ pub(crate) struct Documents {
     pub(crate) known: Known,
     /// Every document as it was written.
     pub(crate) listed: Vec<ListedDocument>,
+    /// Whether `listed` stays empty, since nothing will display the documents.
+    pub(super) skips_listing: bool,
     /// Names of the files read so far, in order.
     pub(crate) files: Vec<Arc<str>>,
     /// Number of documents read.
@@ -167,6 +169,7 @@ impl Documents {
     /// and a name.
     pub(crate) fn read_to_store(&mut self, file: &str, text: &str) -> Vec<Document> {
         let mut stored = Vec::new();
+        self.skips_listing = true;
         self.read_and(file, text, &mut |document| stored.extend(to_store(document)));
         stored
     }
@@ -264,7 +267,9 @@ impl Documents {
                 _ => location(file, document.at),
             };
             self.count += 1;
-            self.listed.push(ListedDocument::new(source, document));
+            if !self.skips_listing {
+                self.listed.push(ListedDocument::new(source, document));
+            }
             self.document(file, document);
             see(document);
         }

@@ -116,7 +116,7 @@ struct Open {
     anchor: usize,
     /// For a map: the key that awaits its value.
     key: Option<(String, Mark)>,
-    keys: HashMap<String, Mark>,
+    keys: HashMap<String, Mark, rapidhash::fast::RandomState>,
     /// The number of values read so far when this collection was opened.
     before: usize,
 }
@@ -232,7 +232,7 @@ impl Reader {
             let text = format!("more than {MAX_DEPTH} maps and lists within each other");
             return Err(SyntaxError { at: node.at, text });
         }
-        let (key, keys, before) = (None, HashMap::new(), self.nodes);
+        let (key, keys, before) = (None, HashMap::default(), self.nodes);
         self.open.push(Open { node, anchor, key, keys, before });
         Ok(())
     }

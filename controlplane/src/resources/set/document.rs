@@ -95,7 +95,7 @@ impl Document {
             }
         }
         let key = Key { kind: kind.into(), namespace: id.namespace, name: id.name };
-        Self { key, seen, text: escaped(&json.to_string()).into() }
+        Self { key, seen, text: escaped(json.to_string()).into() }
     }
 }
 
@@ -120,7 +120,10 @@ fn to_json(node: &Node) -> Json {
 }
 
 /// Escapes the characters that YAML forbids. In JSON they can occur only inside strings.
-fn escaped(json: &str) -> String {
+fn escaped(json: String) -> String {
+    if json.is_ascii() && !json.contains('\u{7f}') {
+        return json;
+    }
     let mut text = String::with_capacity(json.len());
     for letter in json.chars() {
         match letter {
