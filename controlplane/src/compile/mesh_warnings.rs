@@ -25,7 +25,7 @@ impl Ineffective {
 pub(super) fn ineffective(model: &Model) -> Vec<Ineffective> {
     let mut found = on_tcp_ports(model);
     found.extend(denied_workloads(model));
-    found.extend(super::auth_warnings::unprotected(model));
+    found.extend(super::auth_warnings::anonymous_limits(model));
     found
 }
 
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_auth_policy_on_listed_endpoints_gets_a_warning() {
+    fn an_auth_policy_that_cannot_be_enforced_is_rejected() {
         let auth = policy(
             "AuthPolicy",
             "targetRefs: [{kind: Service, name: api}], forward: {url: 'http://auth/'}",
@@ -131,9 +131,31 @@ mod tests {
         let slice = "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\naddressType: IPv4\n\
              metadata: {name: api, labels: {kubernetes.io/service-name: api}}\n\
              ports: [{port: 80}]\nendpoints: [{addresses: [192.0.2.1]}]\n";
+        assert!(apply("port: 80", &[&auth, slice]).unwrap_err().contains("only sidecars enforce"));
+        assert!(apply("port: 80", &[&auth]).is_ok());
+
+        let gateway = "apiVersion: gateway.networking.k8s.io/v1\nkind: Gateway\nmetadata: {name: api}\n\
+             spec: {gatewayClassName: corelane, listeners: [{name: web, port: 80, protocol: HTTP}, \
+             {name: db, port: 81, protocol: TCP}]}\n";
+        let tcp = ROUTE
+            .replace("HTTPRoute", "TCPRoute")
+            .replace("{rules", "{parentRefs: [{name: api}], rules");
+        let on_gateway = |target: &str| {
+            apply("port: 80", &[gateway, &tcp, &auth.replace("kind: Service", target)])
+        };
+        assert!(on_gateway("kind: Gateway").unwrap_err().contains("cannot protect TCPRoute"));
+        assert!(on_gateway("kind: Gateway, sectionName: web").is_ok());
+    }
+
+    #[test]
+    fn a_limit_by_consumer_without_authentication_gets_a_warning() {
+        let target = "targetRefs: [{kind: HTTPRoute, name: api}]";
+        let limits = format!("{target}, limits: [{{name: a, rate: 1, key: [client.consumer]}}]");
+        let limit = policy("RateLimitPolicy", &limits);
+        let auth = policy("AuthPolicy", &format!("{target}, forward: {{url: 'http://auth/'}}"));
         let warns =
-            |documents: &[&str]| apply("port: 80", documents).unwrap().contains("does not protect");
-        assert!(warns(&[&auth, slice]) && !warns(&[&auth]));
+            |documents: &[&str]| apply("port: 80", documents).unwrap().contains("anonymous");
+        assert!(warns(&[ROUTE, &limit]) && !warns(&[ROUTE, &limit, &auth]));
     }
 
     #[test]

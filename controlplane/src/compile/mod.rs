@@ -7,6 +7,7 @@
 
 mod access;
 mod auth;
+mod auth_gaps;
 mod auth_warnings;
 mod backend_tls;
 mod backends;
@@ -94,6 +95,7 @@ pub(crate) fn compile(
     }
     check_size(model, &routes, &mut faults);
     mesh::check(model, known, &mut faults);
+    auth_gaps::check(model, &mut faults);
     url_backends::check_mesh(model, &mut faults);
     // Routes of Services are checked here, and applied by sidecars.
     let mut documents = model.routes.iter();
