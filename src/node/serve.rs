@@ -311,6 +311,8 @@ impl Prepared {
         let shared =
             sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
         load::refuse_own(&loaded, &sockets.http)?;
+        let session_key =
+            crate::node::config::session_key::read(options, &loaded, applied.as_deref())?;
         let are_from_files = applied.is_none();
         certificates.follow(sockets.http.tls_ports(), loaded.certificates, are_from_files)?;
         let wanted = dns::of(&loaded.config);
@@ -328,7 +330,7 @@ impl Prepared {
             acme: certificates.plan_acme(&loaded.config, &sockets.http),
             compresses: options.compress,
             auth: auth::inputs(&loaded.auth, &Default::default(), options.upstream_ca.as_deref()),
-            session_key: crate::node::config::session_key::read(options, applied.as_deref())?,
+            session_key,
         };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         // As in Valkey, port 0 means that the listener is off.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use routing::config::access::Access;
 use routing::config::auth::Auth;
+use routing::config::filters::Filters;
 use routing::config::input::{Route, Rule};
 
 use super::listeners::Listeners;
@@ -28,6 +29,18 @@ pub(crate) struct ListenerPolicies<'p> {
 pub(crate) struct GatewayPolicies<'p>(pub(crate) BTreeMap<usize, ListenerPolicies<'p>>);
 
 impl ListenerPolicies<'_> {
+    /// Whether the policies reject a request without credentials. An invalid AuthPolicy is among the
+    /// AccessPolicies, and denies all requests.
+    pub(crate) fn needs_credentials(&self) -> bool {
+        !self.access.is_empty() || self.auth.iter().any(|auth| !auth.is_optional)
+    }
+
+    /// Adds the AuthPolicies and AccessPolicies after those of `filters`, skipping any that it has.
+    pub(crate) fn append_to(&self, filters: &mut Filters) {
+        append_missing(&mut filters.auth, &self.auth);
+        append_missing(&mut filters.access, &self.access);
+    }
+
     /// Adds the listener's policies to `rule`, skipping any that the rule already has.
     pub(crate) fn apply(&self, rule: &mut Rule) {
         rule.limits.extend(&self.limits);
@@ -37,6 +50,14 @@ impl ListenerPolicies<'_> {
             let filters = rule.filters.get_or_insert_default();
             prepend_missing(&mut filters.auth, &self.auth);
             prepend_missing(&mut filters.access, &self.access);
+        }
+    }
+}
+
+fn append_missing<T: Clone + PartialEq>(own: &mut Vec<T>, shared: &[&T]) {
+    for policy in shared {
+        if !own.contains(policy) {
+            own.push((*policy).clone());
         }
     }
 }

@@ -75,6 +75,8 @@ pub struct Loaded {
     pub backend_tls: Vec<BackendTls>,
     /// The Secrets and issuers of the AuthPolicies.
     pub auth: AuthSources,
+    /// A value that signs session cookies on all replicas of a Kubernetes gateway; otherwise empty.
+    pub session_key: String,
     /// The ports of listeners with `tls.mode: Passthrough`.
     pub passthrough_ports: Vec<u16>,
     /// All documents from files, for `/config` and `corelane get`.
@@ -98,6 +100,7 @@ impl Loaded {
             certificates: Vec::new(),
             backend_tls: Vec::new(),
             auth: AuthSources::default(),
+            session_key: String::new(),
             passthrough_ports: Vec::new(),
             listed: Vec::new(),
         }
@@ -295,6 +298,7 @@ pub(crate) fn finish(
                 listeners.filter(|it| it.is_passthrough).map(|it| it.port.value).collect();
             Ok(Loaded {
                 config,
+                session_key: String::new(),
                 passthrough_ports,
                 example,
                 proxy_settings,

@@ -52,12 +52,17 @@ impl<'s> Policies<'s> {
             // The mesh knows no Gateways, and leaves the status of their policies to a gateway.
             let is_known = resolver.store.watches(Kind::Gateway)
                 || policy.targets.iter().all(|target| target.kind != Kind::Gateway);
+            // Nor can it judge Secrets that its role may not read.
+            let unusable = check_secrets(resolver, policy).err();
+            let is_known = is_known
+                && (resolver.store.watches(Kind::Gateway)
+                    || unusable.is_none()
+                    || resolver.store.all(Kind::OpaqueSecret).next().is_some());
             if object.kind != Kind::BackendTlsPolicy && is_known {
                 let invalid = policy.error.as_ref().map(|error| Problem::new("Invalid", error));
                 let missing = || {
                     policy.targets.iter().find_map(|it| check_target(resolver, object, it).err())
                 };
-                let unusable = check_secrets(resolver, policy).err();
                 let problem = invalid.or(conflict).or(unusable).or_else(missing);
                 policies.reports.push(Report::accepted(object, problem));
             }
@@ -123,6 +128,14 @@ impl<'s> Policies<'s> {
     /// The policies that name this target, oldest first.
     pub(super) fn of(&self, kind: Kind, id: &Id) -> &[Attachment<'s>] {
         self.by_target.get(&(kind, id.clone())).map_or(&[], Vec::as_slice)
+    }
+
+    /// The AuthPolicies of one port of a Service, or of one listener of a Gateway.
+    pub(super) fn auth_of(&self, kind: Kind, id: &Id, section: &str) -> ListenerPolicies<'s> {
+        let mut policies = ListenerPolicies::default();
+        let attached = self.of(kind, id).iter().filter(|it| it.object.kind == Kind::AuthPolicy);
+        attached.for_each(|it| it.add_to(&mut policies, Some(section)));
+        policies
     }
 
     /// The AccessPolicies of a whole namespace.

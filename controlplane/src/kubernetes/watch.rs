@@ -1,6 +1,6 @@
 //! Lists and watches one kind of object for as long as the process lives.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use kube::api::{Api, ApiResource, DynamicObject};
@@ -17,6 +17,10 @@ use crate::runtime::random;
 /// Number of discovery rounds without a CRD after which its objects count as deleted. A starting
 /// API server can report an existing CRD as missing, which must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
+
+/// Time without access to Secrets after which their keys and users count as removed. A starting API
+/// server can deny a request that its roles allow.
+const FORBIDDEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes the fields of an object before it is read.
 pub(super) type Prepare = fn(&mut serde_json::Value);
@@ -60,6 +64,13 @@ struct Watch {
     missing_rounds: u32,
 }
 
+/// A period in which the API server denies access to Secrets.
+struct Denial {
+    since: Instant,
+    /// Whether the store has got the empty list.
+    has_emptied: bool,
+}
+
 impl Watch {
     /// Whether discovery lists the kind in this version. Waits until the API server has responded.
     async fn is_served(&self, version: &str) -> bool {
@@ -91,20 +102,20 @@ impl Watch {
             plural: resource.plural.into(),
         };
         let api = Api::<DynamicObject>::all_with(self.client.kube.clone(), &resource);
-        let mut stream = Box::pin(watcher(api, selection(kind)));
+        let mut stream = Box::pin(watcher(api.clone(), selection(kind)));
         let prepare = self.prepare;
         let read = |mut raw: DynamicObject| {
             prepare.into_iter().for_each(|prepare| prepare(&mut raw.data));
             Object::read(kind, version, raw)
         };
         // A new list replaces the old one only when it is complete.
-        let mut list = Vec::new();
+        let (mut list, mut denial) = (Vec::new(), None);
         while let Some(event) = stream.next().await {
             match event {
                 Ok(watcher::Event::Init) => list.clear(),
                 Ok(watcher::Event::InitApply(raw)) => list.push(read(raw)),
                 Ok(watcher::Event::InitDone) => {
-                    self.missing_rounds = 0;
+                    (self.missing_rounds, denial) = (0, None);
                     self.send_list(std::mem::take(&mut list)).await;
                 }
                 Ok(watcher::Event::Apply(raw)) => {
@@ -134,16 +145,11 @@ impl Watch {
                         {
                             return;
                         }
-                        // Without a first list, policies that name a Secret accept no credentials.
                         Some(FORBIDDEN) if kind == Kind::OpaqueSecret => {
-                            if self.is_listed {
-                                self.client.report("watch the Secrets of AuthPolicies", &error);
-                            } else {
-                                tracing::warn!(
-                                    "AuthPolicies cannot use Secrets; upgrade the chart: {error}"
-                                );
-                                self.send_list(Vec::new()).await;
-                            }
+                            let new = Denial { since: Instant::now(), has_emptied: false };
+                            self.lose_secrets(denial.get_or_insert(new), &error).await;
+                            // Only a new list shows that the access is back.
+                            stream = Box::pin(watcher(api.clone(), selection(kind)));
                             tokio::time::sleep(RETRY_INTERVAL).await;
                         }
                         _ => self.client.report(&format!("watch {}", resource.plural), &error),
@@ -153,6 +159,22 @@ impl Watch {
                 }
             }
         }
+    }
+
+    /// Handles a denied request for Secrets. Their removed keys must not stay valid for ever.
+    async fn lose_secrets(&mut self, denial: &mut Denial, error: &ApiError) {
+        if denial.has_emptied {
+            return;
+        }
+        if self.is_listed && denial.since.elapsed() < FORBIDDEN_TIMEOUT {
+            return self.client.report("watch the Secrets of AuthPolicies", error);
+        }
+        tracing::warn!(
+            "AuthPolicies accept no API keys and passwords, since the role may not read Secrets; \
+             upgrade the chart, and see its value mesh.readSecrets: {error}"
+        );
+        denial.has_emptied = true;
+        self.send_list(Vec::new()).await;
     }
 
     async fn send_list(&mut self, objects: Vec<Object>) {

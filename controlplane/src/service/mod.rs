@@ -379,7 +379,10 @@ impl ControlPlane {
         change: Change,
         first_set: Option<ReplicaSet>,
     ) -> Result<Option<u64>, WriteError> {
-        let mut texts = change.documents.iter().filter_map(|document| document.text.as_ref());
+        // Stored routes count, too: an earlier release has created no secret for them.
+        let stored = state.documents().others().filter(|(key, _)| key.kind.ends_with("Route"));
+        let written = change.documents.iter().filter_map(|document| document.text.as_ref());
+        let mut texts = written.chain(stored.map(|(_, document)| &document.text));
         let needs_key =
             state.session_key().is_none() && texts.any(|it| it.contains("\"sessionPersistence\""));
         let session_key = needs_key.then(Secret::generate).flatten();

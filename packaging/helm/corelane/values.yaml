@@ -78,6 +78,9 @@ mesh:
   protocolFromPortNames: false
   # Sidecars run plain HTTP probes, too. Otherwise any pod may request the path of such a probe.
   rewriteHTTPProbes: false
+  # The control plane may read all Secrets, for the API keys and passwords of AuthPolicies on Services. With false it
+  # reads only its own, and sidecars reject those credentials. Tokens and forward authentication still work.
+  readSecrets: true
   # The CNI mode: a DaemonSet redirects the connections of pods, which then need no privileges and fit the
   # Pod Security level baseline. The release's own namespace needs the level privileged.
   cni:

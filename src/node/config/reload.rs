@@ -256,7 +256,8 @@ impl Reload {
         load::refuse_own(&loaded, &listeners)?;
         replication::refuse_in_files(&self.options, &loaded.keyspace)?;
         keyspace::values(&loaded.keyspace)?;
-        let session_key = super::session_key::read(&self.options, applied.map(|state| &**state))?;
+        let session_key =
+            super::session_key::read(&self.options, &loaded, applied.map(|state| &**state))?;
         // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;

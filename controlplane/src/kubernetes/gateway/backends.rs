@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use routing::config::filters::Fault;
-use routing::config::input::Backend;
+use routing::config::input::{Backend, Rule};
 
-use super::{Endpoint, EndpointSecurity, Endpoints, Proxy};
-use crate::compile::{BackendTls, backend};
+use super::{Endpoint, EndpointSecurity, Endpoints, GatewayOptions, Proxy};
+use crate::compile::{BackendTls, ListenerPolicies, backend};
 use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
 use crate::kubernetes::objects::{
     BackendTransport, Content, Object, Policy, PolicyRules, Reference, Route, Service,
@@ -27,6 +27,8 @@ struct BackendPort {
     /// used for its connections.
     is_plain: bool,
     is_unverified_tls: bool,
+    /// Whether only endpoints with a sidecar get requests, since sidecars enforce an AuthPolicy.
+    needs_sidecar: bool,
 }
 
 /// The backends of each Service.
@@ -58,10 +60,11 @@ impl BackendPorts {
                         None if port.is_unverified_tls => EndpointSecurity::UnverifiedTls,
                         None => EndpointSecurity::OfBackend,
                     };
-                    Endpoint { address, security }
+                    (peer.is_some() || !port.needs_sidecar)
+                        .then_some(Endpoint { address, security })
                 };
                 let addresses = addresses(store, service, &port.port_name).into_iter();
-                all.insert(port.backend.clone(), addresses.map(endpoint).collect());
+                all.insert(port.backend.clone(), addresses.filter_map(endpoint).collect());
             }
         }
         all
@@ -132,6 +135,10 @@ pub(super) struct Backends<'a, 's> {
     positions: HashMap<(&'s Id, u16, bool), Position>,
     /// The Gateways whose routes use the Service of a BackendTLSPolicy, by the policy's name.
     ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
+    /// Whether the gateway knows which pods have sidecars.
+    is_in_mesh: bool,
+    /// The AuthPolicies of Services that the gateway enforces in place of sidecars, by backend index.
+    service_auth: HashMap<usize, ListenerPolicies<'s>>,
     pub(super) inputs: Vec<Backend>,
     pub(super) tls: Vec<BackendTls>,
     pub(super) ports: BackendPorts,
@@ -141,10 +148,37 @@ impl<'a, 's> Backends<'a, 's> {
     pub(super) fn new(
         resolver: &'a Resolver<'s>,
         policies: &'a Policies<'s>,
-        proxy: &'a dyn Proxy,
+        options: &'a GatewayOptions,
     ) -> Self {
-        let (positions, ancestors, inputs, tls, ports) = Default::default();
-        Self { resolver, policies, proxy, positions, ancestors, inputs, tls, ports }
+        let (proxy, is_in_mesh) = (&*options.proxy, options.mesh.is_some());
+        let (positions, ancestors, service_auth, inputs, tls, ports) = Default::default();
+        Self {
+            resolver,
+            policies,
+            proxy,
+            positions,
+            ancestors,
+            is_in_mesh,
+            service_auth,
+            inputs,
+            tls,
+            ports,
+        }
+    }
+
+    /// Adds the AuthPolicies of a rule's Services after its own. A TCP rule has no credentials, so it
+    /// loses such backends.
+    pub(super) fn enforce_service_auth(&self, rule: &mut Rule, is_tcp: bool) {
+        for (_, backend) in &mut rule.backends {
+            let Some(policies) = backend.and_then(|it| self.service_auth.get(&it)) else {
+                continue;
+            };
+            if is_tcp {
+                backend.take_if(|_| policies.needs_credentials());
+            } else {
+                policies.append_to(rule.filters.get_or_insert_default());
+            }
+        }
     }
 
     /// Adds the backend of a route that is attached to `gateways`. Returns `None` if the backend
@@ -215,6 +249,11 @@ impl<'a, 's> Backends<'a, 's> {
             Some(PolicyRules::Traffic(policy)) => Some(&**policy),
             _ => None,
         });
+        let auth = self.policies.auth_of(Kind::Service, &service.model.id, &port.name);
+        let needs_sidecar = self.is_in_mesh && auth.needs_credentials();
+        if !self.is_in_mesh && auth != ListenerPolicies::default() {
+            self.service_auth.insert(self.inputs.len(), auth);
+        }
         let ports = self.ports.0.entry(service.model.id.clone()).or_default();
         let is_plain = !is_unverified_tls
             && self.tls.last().is_none_or(|tls| tls.backend != name)
@@ -224,6 +263,7 @@ impl<'a, 's> Backends<'a, 's> {
             port_name: port.name.clone(),
             is_plain,
             is_unverified_tls,
+            needs_sidecar,
         });
         let (is_http2, balance) = (port.is_http2, service.model.balance);
         self.inputs.push(Backend { is_http2, balance, ..backend(name, traffic) });

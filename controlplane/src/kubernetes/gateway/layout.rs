@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use routing::config::ProxySettings;
 use routing::config::input::ConfigInput;
+use routing::config::{Protocol, ProxySettings};
 
 use super::backends::{BackendPorts, Backends};
 use super::ingresses::add_ingresses;
@@ -30,6 +30,7 @@ pub(super) struct Layout<'s> {
     auth: AuthSources,
     pub(super) backend_ports: BackendPorts,
     proxy_settings: ProxySettings,
+    session_key: String,
     /// The served routes and all valid policies and filters.
     documents: Arc<[Arc<ViewDocument>]>,
     /// The status of everything except Gateways.
@@ -42,14 +43,19 @@ impl<'s> Layout<'s> {
         let mut reports = std::mem::take(&mut policies.reports);
         let limits = std::mem::take(&mut policies.limits);
         let mut listeners = Listeners::new(resolver, settings, &mut reports);
-        let backends = Backends::new(resolver, &policies, &*settings.options.proxy);
+        let backends = Backends::new(resolver, &policies, &settings.options);
         let mut routes = Routes::new(resolver, &policies, backends);
         for route in store.oldest_first(&Kind::ROUTES) {
             reports.extend(routes.add(route, &mut listeners));
         }
         reports.extend(add_ingresses(&mut routes, &mut listeners, settings));
         reports.extend(routes.backends.reports());
-        let Routes { mut backends, inputs, served, tcp_backends, .. } = routes;
+        let Routes { mut backends, mut inputs, served, tcp_backends, .. } = routes;
+        for route in &mut inputs {
+            let is_tcp =
+                route.listeners.iter().any(|it| listeners.inputs[*it].protocol != Protocol::Http);
+            route.rules.iter_mut().for_each(|rule| backends.enforce_service_auth(rule, is_tcp));
+        }
         // Only TCP connections get a PROXY header, so the health checks of other backends send none.
         for (position, backend) in backends.inputs.iter_mut().enumerate() {
             backend.announces.take_if(|_| !tcp_backends.contains(&position));
@@ -78,6 +84,7 @@ impl<'s> Layout<'s> {
             auth,
             backend_ports: backends.ports,
             proxy_settings: proxy_settings(store, &settings.namespace, &mut reports),
+            session_key: session_key(resolver, &settings.namespace).unwrap_or_default(),
             documents: listed.filter_map(|object| object.document.clone()).collect(),
             reports,
         }
@@ -101,6 +108,7 @@ impl<'s> Layout<'s> {
             certificates: self.listeners.certificates.clone(),
             backend_tls: std::mem::take(&mut self.backend_tls),
             auth: std::mem::take(&mut self.auth),
+            session_key: std::mem::take(&mut self.session_key),
             passthrough_ports: std::mem::take(&mut self.listeners.passthrough_ports),
             ..Loaded::of(config)
         };
@@ -129,4 +137,13 @@ fn proxy_settings(store: &Store, namespace: &str, reports: &mut Vec<Report>) -> 
     };
     reports.push(Report::accepted(object, problem));
     settings
+}
+
+/// The UID of the gateway's namespace: a random value that all replicas know, and no client does.
+fn session_key(resolver: &Resolver<'_>, namespace: &str) -> Option<String> {
+    let id = Id { namespace: String::new(), name: namespace.into() };
+    let Content::Namespace { uid, .. } = &resolver.get(Kind::Namespace, &id)?.content else {
+        return None;
+    };
+    Some(uid.clone())
 }

@@ -149,7 +149,7 @@ impl<'s> ListenerState<'s> {
         let is_selected = || {
             let id = Id { namespace: String::new(), name: route.id.namespace.clone() };
             let content = resolver.get(Kind::Namespace, &id).map(|object| &object.content);
-            matches!((selector, content), (Some(selector), Some(Content::Namespace(labels))) if selector.matches(labels))
+            matches!((selector, content), (Some(selector), Some(Content::Namespace { labels, .. })) if selector.matches(labels))
         };
         self.route_kinds.contains(&route.kind)
             && match from.as_str() {

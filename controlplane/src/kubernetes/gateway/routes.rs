@@ -152,6 +152,15 @@ impl<'a, 's> Routes<'a, 's> {
                 "no listener has this sectionName and port",
             ));
         }
+        if matches!(route.rules, RouteRules::Tcp(_)) {
+            let auth = |name: &str| self.policies.auth_of(Kind::Gateway, &gateway.object.id, name);
+            selected.retain(|(_, it)| !auth(&it.spec.name).needs_credentials());
+            if selected.is_empty() {
+                let message = "an AuthPolicy covers the listener, and cannot check TCP connections; \
+                    name each HTTP listener in its sectionName";
+                return Err(Problem::new("NotAllowedByListeners", message));
+            }
+        }
         selected.retain(|(_, it)| it.allows(object, &gateway.object.id.namespace, self.resolver));
         if selected.is_empty() {
             let (kind, namespace) = (object.kind.name(), &object.id.namespace);

@@ -358,3 +358,39 @@ fn a_policy_for_the_sidecars_of_a_namespace_leaves_its_routes_open() {
     };
     assert_eq!([has_policy("ns"), has_policy("misspelt")], [false, true]);
 }
+
+#[test]
+fn no_request_passes_an_auth_policy_that_nothing_enforces() {
+    let policy = |kind: &str, name: &str| json!({"spec": {"targetRefs": [{"kind": kind, "name": name}], "forward": {"url": "http://auth/"}}});
+    let enforced = |fixture: &Fixture| {
+        fixture.config().rule(RuleId(0)).filters().map_or(0, |it| it.auth.len())
+    };
+    let mut fixture = Fixture::new();
+    fixture.slice(json!([{"addresses": ["10.0.0.1"]}]));
+    fixture.apply(Kind::AuthPolicy, "login", policy("Service", "shop"));
+    assert_eq!((enforced(&fixture), fixture.endpoints().len()), (1, 1));
+
+    let http = json!({"name": "http", "port": 80, "protocol": "HTTP"});
+    fixture.gateway("web", json!([http, {"name": "tcp", "port": 81, "protocol": "TCP"}]));
+    fixture.apply(Kind::TcpRoute, "db", route());
+    assert_eq!(fixture.accepted(Kind::TcpRoute, "db"), ["Accepted"]);
+    fixture.apply(Kind::AuthPolicy, "login", policy("Gateway", "web"));
+    assert_eq!(fixture.accepted(Kind::TcpRoute, "db"), ["NotAllowedByListeners"]);
+
+    let (service, (address, token_file)) =
+        (MemberName::new("ns", "mesh").unwrap(), Default::default());
+    fixture.gateways.settings.options.mesh =
+        Some(MeshAccess { service, address, token_file, traffic: Arc::new(Default::default) });
+    fixture.gateways.mesh = Some(View::default());
+    fixture.apply(Kind::AuthPolicy, "login", policy("Service", "shop"));
+    assert_eq!((enforced(&fixture), fixture.endpoints().len()), (0, 0));
+}
+
+#[test]
+fn replicas_sign_sessions_with_the_uid_of_their_namespace() {
+    let mut fixture = Fixture::new();
+    fixture.apply(Kind::Namespace, "/ns", json!({"metadata": {"uid": "random"}}));
+    let resolver = Resolver::new(&fixture.store);
+    let mut layout = Layout::new(&resolver, &fixture.gateways.settings);
+    assert_eq!(layout.compile().unwrap().0.session_key, "random");
+}

@@ -68,7 +68,10 @@ pub(super) enum Content {
     ProxySettings(Box<ProxySettings>),
     Grant(ReferenceGrant),
     Filter(Box<Filter>),
-    Namespace(Labels),
+    Namespace {
+        labels: Labels,
+        uid: String,
+    },
     Service(Box<Service>),
     EndpointSlice(EndpointSlice),
     /// `tls.crt` and `tls.key` of a Secret.
@@ -167,7 +170,7 @@ impl Object {
             }
             Kind::ProxySettings => read_settings(&data["spec"]),
             Kind::ReferenceGrant => Content::Grant(read_grant(id.clone(), &data["spec"])),
-            Kind::Namespace => Content::Namespace(labels),
+            Kind::Namespace => Content::Namespace { labels, uid: metadata.uid.unwrap_or_default() },
             Kind::Service => {
                 Service::read(&data, annotations.remove(service::BALANCE), &mut reader)
             }

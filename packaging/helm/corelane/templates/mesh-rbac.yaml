@@ -27,10 +27,12 @@ rules:
 - apiGroups: [corelane.dev]
   resources: [accesspolicies/status, authpolicies/status, ratelimitpolicies/status, trafficpolicies/status]
   verbs: [patch]
+{{- if ne (toString .Values.mesh.readSecrets) "false" }}
 # For the API keys and users of AuthPolicies. Only their hashes are kept.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [list, watch]
+{{- end }}
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
   verbs: [create]
