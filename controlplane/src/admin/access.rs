@@ -69,6 +69,11 @@ impl Access {
         access.entries()?.into_iter().collect::<Result<Vec<_>, _>>().map(|_| access)
     }
 
+    /// Whether any client can have a role. A node without a data directory has no token of its own.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.own.is_some() || self.file.is_some()
+    }
+
     /// The node's own token.
     pub(super) fn own(&self) -> Option<&AdminToken> {
         self.own.as_ref()

@@ -50,6 +50,8 @@ pub(crate) struct Visitor {
     has_token: bool,
     /// Whether the client has connected from a loopback address.
     pub(crate) is_on_loopback: bool,
+    /// Whether the client is on loopback, and the node has neither a token nor users.
+    pub(crate) is_local_to_tokenless_node: bool,
 }
 
 impl Visitor {
@@ -158,7 +160,14 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     }
     let writer = Writer { name, from: remote.address.ip().to_string() };
     let is_on_loopback = remote.address.ip().to_canonical().is_loopback();
-    Visitor { writer, role, has_token: presented.is_some(), is_on_loopback }
+    let is_local_to_tokenless_node = is_on_loopback && !access.has_credentials();
+    Visitor {
+        writer,
+        role,
+        has_token: presented.is_some(),
+        is_on_loopback,
+        is_local_to_tokenless_node,
+    }
 }
 
 #[cfg(test)]

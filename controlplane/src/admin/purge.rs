@@ -39,8 +39,14 @@ pub(super) async fn purge(
     body: Bytes,
 ) -> Response {
     response(move || {
-        require(&visitor, Role::Write)?;
-        let request = parse(&headers, &body)?;
+        if !visitor.is_local_to_tokenless_node {
+            require(&visitor, Role::Write)?;
+        }
+        let request = serde_json::from_value(parse(&headers, &body)?).map_err(|_| {
+            let text =
+                "the body: expected exactly one of url, prefix and tag, as in {\"tag\": \"a\"}";
+            rejection(StatusCode::BAD_REQUEST, text.into())
+        })?;
         let report = control.purge(&request);
         if !matches!(report, Err(PurgeFailure::Invalid(_))) {
             control.record_request(&visitor.writer, &audit_text(&request));

@@ -494,7 +494,7 @@ impl Member {
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),
             RENEW_LEASES => written(&self.renew_leases(&read::<Vec<u64>>(body)?)?),
-            _ => Err(format!("there is no call {call} in this version")),
+            _ => Err(unknown_call(call)),
         }
     }
 
@@ -555,6 +555,12 @@ impl Service for Member {
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         async move { self.answer_call(caller, call, &body).await }.boxed()
     }
+}
+
+/// The error for a call that this version lacks. Newer members recognize older ones by this text, so
+/// it must not change.
+pub(super) fn unknown_call(call: u8) -> String {
+    format!("there is no call {call} in this version")
 }
 
 fn encoded(command: &Command) -> Result<Vec<u8>, ProposeError> {

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
-use super::member::{Member, PURGE};
+use super::member::{Member, PURGE, unknown_call};
 
 /// How long another node may take for a purge.
 const TIMEOUT: Duration = Duration::from_secs(12);
@@ -62,7 +62,7 @@ impl Cluster {
             let purged = match self.member.ask((node, &address), PURGE, request, TIMEOUT).await {
                 Ok(purged) => purged,
                 // An older version has no response cache.
-                Err(error) if error.contains(&format!("there is no call {PURGE}")) => Ok(0),
+                Err(error) if error.contains(&unknown_call(PURGE)) => Ok(0),
                 Err(error) => Err(PurgeFailure::Unavailable(error)),
             };
             (format!("{node} at {address}"), purged)
