@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::limits::{parse, require};
 use super::routes::{Routes, json_text, rejection, response};
 use super::{Role, Visitor};
+use crate::api::Item;
+use crate::service::ControlPlane;
 
 /// Path of the route that explains a request.
 pub const EXPLAIN_REQUEST: &str = "/api/v1/requests/explain";
@@ -41,12 +43,15 @@ pub struct RequestExplanation {
     pub status: Option<u16>,
     /// The end of the request, in one sentence.
     pub result: String,
+    /// The backends that the request may go to, each as `namespace/name:port`.
+    #[serde(skip)]
+    pub backends: Vec<String>,
 }
 
 /// One decision about a request.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ExplanationStep {
-    /// listener, route, authentication, access, limits, filters or backend.
+    /// listener, route, authentication, access, limits, filters, backend or sidecar.
     pub phase: String,
     /// The decision with its reason.
     pub text: String,
@@ -124,9 +129,34 @@ impl RequestToExplain {
     }
 }
 
+impl RequestExplanation {
+    /// Names the policies that target the Services of the backends, whose sidecars enforce them.
+    fn add_sidecar_policies(&mut self, policies: &[Item]) {
+        let own_steps = self.steps.len();
+        for (service, _) in self.backends.iter().filter_map(|name| name.rsplit_once(':')) {
+            for Item { key, document, .. } in policies {
+                let mut targets = document["spec"]["targetRefs"].as_array().into_iter().flatten();
+                let name = service.strip_prefix(&key.namespace).and_then(|it| it.strip_prefix('/'));
+                let target =
+                    targets.find(|it| it["kind"] == "Service" && it["name"].as_str() == name);
+                let Some(port) = target.map(|it| it["sectionName"].as_str()) else { continue };
+                let port = port.map_or_else(String::new, |name| format!(" on its port {name}"));
+                let text = format!("the sidecars of {service} enforce {key}{port}");
+                self.steps.push(ExplanationStep { phase: "sidecar".into(), text });
+            }
+        }
+        if self.steps.len() > own_steps {
+            self.result += ", whose sidecars may still reject it";
+        }
+    }
+}
+
 /// Builds the router that serves [`EXPLAIN_REQUEST`].
 pub fn router(proxy: Arc<dyn ExplainsRequests>) -> Router {
-    let explain = move |Extension(visitor): Extension<Visitor>, headers: HeaderMap, body: Bytes| {
+    let explain = move |Extension(control): Extension<Arc<ControlPlane>>,
+                        Extension(visitor): Extension<Visitor>,
+                        headers: HeaderMap,
+                        body: Bytes| {
         response(move || {
             // The response tells whether credentials are valid. A node without a data directory has no token.
             if !visitor.is_on_loopback {
@@ -134,9 +164,15 @@ pub fn router(proxy: Arc<dyn ExplainsRequests>) -> Router {
             }
             let request: RequestToExplain = parse(&headers, &body)?;
             let explained = request.head().and_then(|head| proxy.explain_request(&head));
-            Ok(json_text(
-                &explained.map_err(|it| rejection(StatusCode::BAD_REQUEST, it.to_string()))?,
-            ))
+            let mut explained =
+                explained.map_err(|it| rejection(StatusCode::BAD_REQUEST, it.to_string()))?;
+            if !explained.backends.is_empty() {
+                let kinds = ["AuthPolicy", "AccessPolicy", "RateLimitPolicy"];
+                explained.add_sidecar_policies(
+                    &control.documents(|key| kinds.contains(&&*key.kind)).items,
+                );
+            }
+            Ok(json_text(&explained))
         })
     };
     Router::new().route(EXPLAIN_REQUEST, post(explain))
@@ -151,4 +187,31 @@ pub(super) fn describe(routes: &mut Routes) {
         &[],
         Role::Read,
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::resources::Key;
+
+    #[test]
+    fn the_policies_of_a_backends_sidecars_are_named() {
+        let policy = |(namespace, kind): (&str, &str)| Item {
+            key: Key { kind: "AuthPolicy".into(), namespace: namespace.into(), name: "p".into() },
+            changed_at_ms: None,
+            revision: 0,
+            programmed: (1, 1),
+            document: json!({"spec": {"targetRefs": [{"kind": kind, "name": "api"}]}}),
+        };
+        let (steps, status, result) = Default::default();
+        let mut explained =
+            RequestExplanation { steps, status, result, backends: vec!["shop/api:80".into()] };
+        explained.add_sidecar_policies(
+            &[("shop", "Service"), ("other", "Service"), ("shop", "HTTPRoute")].map(policy),
+        );
+        let texts: Vec<_> = explained.steps.iter().map(|step| &*step.text).collect();
+        assert_eq!(texts, ["the sidecars of shop/api enforce AuthPolicy shop/p"]);
+    }
 }

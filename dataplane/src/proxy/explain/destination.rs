@@ -128,6 +128,7 @@ impl Walk<'_> {
             if all == 0 { error = served.missing_endpoint(id) } else { reachable.push(name) }
         }
         self.explanation.result = format!("the request goes to {}", reachable.join(" or "));
+        self.explanation.backends = reachable.iter().map(ToString::to_string).collect();
         if reachable.is_empty() { Err(error) } else { Ok(()) }
     }
 }

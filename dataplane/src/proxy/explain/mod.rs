@@ -43,6 +43,8 @@ pub struct Explanation {
     pub status: Option<u16>,
     /// The final outcome of the request, in one sentence.
     pub result: String,
+    /// The names of the backends that the request may go to.
+    pub backends: Vec<String>,
 }
 
 /// Why a request cannot be explained.

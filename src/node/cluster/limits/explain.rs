@@ -30,9 +30,14 @@ impl ExplainsRequests for NodeLimits {
             read_bucket: &read_bucket,
         };
         let explained = self.config.subscribe().get().explain(&request);
-        let Explanation { steps, status, result } =
+        let Explanation { steps, status, result, backends } =
             explained.map_err(|error| InvalidRequest::Rejected(error.to_string()))?;
         let step = |(phase, text): (&str, String)| ExplanationStep { phase: phase.into(), text };
-        Ok(RequestExplanation { steps: steps.into_iter().map(step).collect(), status, result })
+        Ok(RequestExplanation {
+            steps: steps.into_iter().map(step).collect(),
+            status,
+            result,
+            backends,
+        })
     }
 }
