@@ -1,6 +1,6 @@
 //! Decides which files and Unix sockets a configuration may name, and which files are never served.
 //!
-//! All checks access the file system, so they must not run on a shard.
+//! The checks of a [`PathPolicy`] access the file system, so they must not run on a shard.
 
 #![forbid(unsafe_code)]
 
@@ -27,6 +27,10 @@ pub struct PathPolicy {
     pub config_directories: Vec<PathBuf>,
 }
 
+/// A [`PathPolicy`] whose paths have no links.
+#[derive(Debug)]
+pub(crate) struct ResolvedPolicy(PathPolicy);
+
 /// Why a path must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
@@ -50,19 +54,19 @@ impl PathPolicy {
     /// # Errors
     /// See [`PathError`].
     pub fn check(&self, path: &Path) -> Result<(), PathError> {
-        self.resolve_checked(path).map(drop)
+        self.resolved().check(&resolve(path).ok_or(PathError::NotAllowed)?)
     }
 
-    /// Like [`Self::check`], and returns the path with its links resolved.
-    pub(crate) fn resolve_checked(&self, path: &Path) -> Result<PathBuf, PathError> {
-        let path = self.resolve_allowed(path)?;
-        let is_parent = |dir: &PathBuf| resolve(dir).as_deref() == path.parent();
-        let is_document =
-            path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
-        let is_protected = is_below_any(&path, &self.protected)
-            || is_below_any(&path, &self.listener_keys)
-            || is_document && self.config_directories.iter().any(is_parent);
-        if is_protected { Err(PathError::Protected) } else { Ok(path) }
+    /// The policy with the links in its paths as they are now.
+    pub(crate) fn resolved(&self) -> ResolvedPolicy {
+        let all = |paths: &[PathBuf]| paths.iter().filter_map(|path| resolve(path)).collect();
+        ResolvedPolicy(Self {
+            is_unrestricted: self.is_unrestricted,
+            allowed: all(&self.allowed),
+            protected: all(&self.protected),
+            listener_keys: all(&self.listener_keys),
+            config_directories: all(&self.config_directories),
+        })
     }
 
     /// Checks the `certFile` or `keyFile` of a listener. Only the operator's own documents may name
@@ -101,6 +105,24 @@ impl PathPolicy {
         } else {
             Ok(())
         }
+    }
+}
+
+impl ResolvedPolicy {
+    /// Checks a path that has no links and no dot segments, without access to the file system.
+    pub(crate) fn check(&self, path: &Path) -> Result<(), PathError> {
+        let Self(policy) = self;
+        let is_below = |roots: &[PathBuf]| roots.iter().any(|root| path.starts_with(root));
+        if !policy.is_unrestricted && !is_below(&policy.allowed) {
+            return Err(PathError::NotAllowed);
+        }
+        let is_document =
+            path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
+        let is_protected = is_below(&policy.protected)
+            || is_below(&policy.listener_keys)
+            || is_document
+                && policy.config_directories.iter().any(|it| Some(&**it) == path.parent());
+        if is_protected { Err(PathError::Protected) } else { Ok(()) }
     }
 }
 

@@ -325,7 +325,7 @@ impl EndpointRegistry {
             trusted: inputs.trusted.clone(),
             acme: inputs.acme.clone(),
             settings: inputs.settings,
-            socket_guard: SocketGuard::new(inputs.paths.clone(), &endpoints),
+            socket_guard: SocketGuard::new(&inputs.paths),
             endpoints,
             list: self.lists,
             members,

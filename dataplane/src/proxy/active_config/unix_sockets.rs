@@ -3,18 +3,17 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
 
 use crate::net::endpoint::EndpointAddress;
-use crate::path_policy::PathPolicy;
+use crate::path_policy::{PathPolicy, ResolvedPolicy};
 use crate::proxy::ProxyError;
 
 /// Maximum number of distinct paths in the lifetime of a process, since none is ever freed.
@@ -51,39 +50,37 @@ impl UnixSockets {
 /// Keeps the owner of a socket's directory from redirecting connections with a symbolic link.
 #[derive(Debug)]
 pub(in crate::proxy) struct SocketGuard {
-    policy: Arc<PathPolicy>,
-    /// The resolved paths that the policy has allowed when the generation was built.
-    allowed: HashSet<PathBuf>,
+    /// The policy as of the generation's start; `None` if it allows all paths.
+    policy: Option<ResolvedPolicy>,
 }
 
 impl SocketGuard {
-    pub(super) fn new(policy: Arc<PathPolicy>, endpoints: &[super::Endpoint]) -> Self {
-        let paths = endpoints.iter().filter_map(|endpoint| socket_path(endpoint.address));
-        Self {
-            allowed: paths.filter_map(|path| policy.resolve_checked(path).ok()).collect(),
-            policy,
-        }
+    pub(super) fn new(policy: &PathPolicy) -> Self {
+        Self { policy: (!policy.is_unrestricted).then(|| policy.resolved()) }
     }
 
     /// Opens the Unix socket that `address` currently resolves to, if the path policy allows that
     /// socket. A connection through the descriptor reaches the same socket even if the path
     /// changes. Returns `None` if the address can be used directly.
+    ///
+    /// The only path lookup is the one that `connect` would make. A bound socket keeps its
+    /// directories in the kernel's cache.
     pub(in crate::proxy) fn pin(
         &self,
         address: EndpointAddress,
     ) -> Result<Option<OwnedFd>, ProxyError> {
-        let Some(path) = socket_path(address).filter(|_| !self.policy.is_unrestricted) else {
+        let Some((path, policy)) = socket_path(address).zip(self.policy.as_ref()) else {
             return Ok(None);
         };
         let socket = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         let socket = socket.map_err(|_| ProxyError::ConnectFailed)?;
+        let pinned = std::fs::read_link(format!("/proc/self/fd/{}", socket.as_raw_fd()));
+        let is_pinned = pinned.is_ok();
         // Without /proc, only the path can be checked and used.
-        let actual = std::fs::read_link(format!("/proc/self/fd/{}", socket.as_raw_fd())).ok();
-        let checked = actual.as_deref().unwrap_or(path);
-        if !actual.as_ref().is_some_and(|it| self.allowed.contains(it)) {
-            self.policy.check(checked).map_err(|_| ProxyError::PathNotAllowed)?;
-        }
-        Ok(actual.map(|_| socket))
+        let actual =
+            pinned.or_else(|_| path.canonicalize()).map_err(|_| ProxyError::ConnectFailed)?;
+        policy.check(&actual).map_err(|_| ProxyError::PathNotAllowed)?;
+        Ok(is_pinned.then_some(socket))
     }
 }
 
