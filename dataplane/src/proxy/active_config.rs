@@ -109,6 +109,8 @@ pub struct ActiveConfig {
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy.
     pub(super) has_access_policies: bool,
+    /// Whether any rule has a Cache filter.
+    pub(super) has_caches: bool,
     pub(super) patterns: Patterns,
     /// The rate of each limit.
     pub(super) rates: Vec<Rate>,

@@ -250,6 +250,7 @@ impl HttpProxy {
             self.retire_removed_h2_backends();
             self.follow_checks(cx);
             self.filters.config_changed();
+            self.cache.config_changed();
             self.shard = cx.shard.id;
         }
         self.close_removed_backends(cx);

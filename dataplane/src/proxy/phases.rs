@@ -242,6 +242,9 @@ impl HttpProxy {
             }
             self.check_access(routed)?;
         }
+        if head.method != Method::Get && self.served.get().has_caches {
+            self.prepare_invalidation(routed);
+        }
         let served = self.served.get();
         if let Framing::Length(len) = head.body {
             let own = served.options(rule).and_then(|options| options.max_body_bytes);
@@ -339,6 +342,7 @@ impl HttpProxy {
         let (Some(breaker), Some(exchange)) = (served.breaker(to.1), self.exchanges.get(id)) else {
             return Ok(true);
         };
+        let is_refresh = exchange.is_background_refresh();
         let ticket = &mut exchange.routing.ticket;
         if ticket.as_ref().is_some_and(|ticket| ticket.is_of(breaker)) {
             return Ok(true); // it has waited, and the configuration has changed meanwhile
@@ -348,6 +352,10 @@ impl HttpProxy {
         match served.enter(to.1, now) {
             Ok(granted) => *ticket = granted,
             Err(Rejection::Open) => return Err(ProxyError::CircuitOpen),
+            // The client of a background refresh gets the stale response instead of a wait.
+            Err(Rejection::Full) if is_refresh => {
+                return Err(ProxyError::Overloaded);
+            }
             Err(Rejection::Full) if self.pending_requests.add(served, id, to, key, now) => {
                 // The route's timeout runs in the queue, but no backend is late.
                 exchange.deadlines.apply(served.rule_plans[to.0.0 as usize].timeouts);

@@ -3,6 +3,7 @@
 use super::HttpProxy;
 use super::backend::connect::RetryReason;
 use super::backend::endpoint_failure::Failure;
+use super::cache::ParsedHeaders;
 use super::error::ProxyError;
 use super::exchange::ExchangeId;
 use super::grpc::GrpcStatus;
@@ -148,6 +149,9 @@ impl HttpProxy {
         }
         if let Some(charges) = &mut exchange.routing.late_charges {
             charges.read_head(fields, bytes);
+        }
+        if let Some(invalidation) = exchange.routing.invalidation.take() {
+            self.cache.finish_invalidation(invalidation, head.status, ParsedHeaders(fields, bytes));
         }
         if head.names_fields && head.body == Framing::Chunked {
             fields.connection_options(bytes, &mut response.hop_headers);

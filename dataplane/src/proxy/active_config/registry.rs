@@ -310,6 +310,7 @@ impl EndpointRegistry {
         });
         let rule_plans: Vec<RulePlan> = rule_plans.collect();
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
+        let has_caches = filters.clone().any(|it| it.has_cache);
         let has_access_policies =
             filters.any(|it| !it.access.is_empty() || !it.auth.policies.is_empty());
         let breakers = self.breakers(&config);
@@ -335,6 +336,7 @@ impl EndpointRegistry {
             places,
             rule_plans,
             has_access_policies,
+            has_caches,
             patterns,
             rates,
             constant_fields,

@@ -1,9 +1,45 @@
-//! Evaluates a client's preconditions and range against a stored response (RFC 9111 section 4.3.2).
+//! Compares a stored response with a client's preconditions and range, and with a backend's
+//! validators (RFC 9111 section 4.3).
 
-use super::headers::{Headers, Lines};
+use super::headers::{Headers, Lines, ParsedHeaders};
 use super::object::Object;
+use crate::http::ResponseHead;
 use crate::proxy::date;
 use crate::proxy::filter::{Selection, parse_range};
+
+/// What a backend's response without a body says about the stored response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Confirmation {
+    Same,
+    Changed,
+    Unknown,
+}
+
+/// Compares a 304, or the response to a HEAD, with the stored response (RFC 9111 sections 4.3.4 and
+/// 4.3.5).
+pub(super) fn confirmation(
+    head: &ResponseHead,
+    headers: ParsedHeaders<'_>,
+    stored: &Object,
+) -> Confirmation {
+    let is_equal = |name: &[u8]| {
+        let (new, old) = headers.first(name).zip(stored.headers().first(name))?;
+        Some(opaque_tag(new) == opaque_tag(old))
+    };
+    let (tag, date) = (is_equal(b"etag"), is_equal(b"last-modified"));
+    let lengths = head.length.zip(stored.content.identity.progress.len());
+    match head.status {
+        304 if tag == Some(false) => Confirmation::Changed,
+        304 => Confirmation::Same,
+        status if status != stored.status => Confirmation::Changed,
+        _ if [tag, date, lengths.map(|(new, old)| new == old)].contains(&Some(false)) => {
+            Confirmation::Changed
+        }
+        // Without a validator, a monitor's HEAD requests would keep an old body fresh for ever.
+        200 if tag.or(date).is_some() => Confirmation::Same,
+        _ => Confirmation::Unknown,
+    }
+}
 
 /// The part of a stored response that a request with these headers gets. Without the
 /// length of the body, it gets no range.
@@ -20,7 +56,7 @@ pub(super) fn select(
     if is_not_modified(request, stored) {
         return Selection::NotModified;
     }
-    let range = request.first(b"range").filter(|_| is_get && object.status == 200);
+    let range = request.only(b"range").filter(|_| is_get && object.status == 200);
     // RFC 9110 section 13.1.5: only a strong validator shows that the parts belong together.
     let is_current = |validator: &[u8]| {
         !validator.starts_with(b"W/")
@@ -32,7 +68,7 @@ pub(super) fn select(
 }
 
 /// An entity tag without the prefix that marks it as weak.
-pub(super) fn opaque_tag(tag: &[u8]) -> &[u8] {
+fn opaque_tag(tag: &[u8]) -> &[u8] {
     tag.strip_prefix(b"W/").unwrap_or(tag)
 }
 
@@ -43,7 +79,7 @@ fn is_not_modified(request: Lines<'_>, stored: Lines<'_>) -> bool {
             .members(b"if-none-match")
             .any(|tag| tag == b"*" || Some(opaque_tag(tag)) == own);
     }
-    request.first(b"if-modified-since").and_then(date::parse_any).is_some_and(|since| {
+    request.only(b"if-modified-since").and_then(date::parse_any).is_some_and(|since| {
         let modified = stored.first(b"last-modified").or(stored.first(b"date"));
         modified.and_then(date::parse_any).is_some_and(|modified| modified <= since)
     })

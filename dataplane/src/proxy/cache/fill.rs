@@ -6,10 +6,9 @@ use std::sync::Arc;
 use shards::time::{Nanos, Now};
 
 use super::body::Body;
-use super::conditions::opaque_tag;
+use super::conditions::{Confirmation, confirmation};
 use super::freshness::{Arrival, Freshness, is_conditional_status};
-use super::headers::{Headers, ParsedHeaders};
-use super::key::{CacheRule, Url, push_query};
+use super::headers::ParsedHeaders;
 use super::object::{Content, NewHead, Object};
 use super::reader::Entry;
 use super::shard::{Grant, Message, ShardCache};
@@ -43,13 +42,17 @@ enum Disposal {
 pub(super) enum NotStored {
     Uncacheable,
     NoRoom,
+    /// The response shows that the stored one is outdated, and cannot replace it.
+    Outdated,
+    /// The response to a HEAD neither confirms nor contradicts the stored one.
+    Inconclusive,
 }
 
 /// The parts of a response that clients get through the cache.
 struct NewResponse {
     head: NewHead,
-    /// `None` after a 304 that does not allow storing. Only its own client gets the response then.
-    freshness: Option<Freshness>,
+    /// An error after a 304 that does not allow storing. Only its own client gets the response then.
+    freshness: Result<Freshness, NotStored>,
     content: Arc<Content>,
     /// How the cache handles the backend's response body.
     role: Role,
@@ -58,7 +61,11 @@ struct NewResponse {
 impl NotStored {
     /// How long requests for the response skip the home.
     fn seconds(self) -> u64 {
-        if self == Self::NoRoom { ERROR_SECONDS } else { UNCACHEABLE_SECONDS }
+        match self {
+            Self::Uncacheable => UNCACHEABLE_SECONDS,
+            Self::NoRoom => ERROR_SECONDS,
+            Self::Outdated | Self::Inconclusive => 0,
+        }
     }
 }
 
@@ -94,10 +101,6 @@ impl HttpProxy {
         let disposal = match std::mem::take(&mut state.cache.role) {
             Role::None => return true,
             Role::Fetch(fetch) => self.cache.conclude(state, &fetch, response, (&mut *extra, now)),
-            Role::Invalidate(rule) if head.status < 400 => {
-                self.cache.invalidate_related(&state.cache, &rule, headers);
-                Disposal::Forward
-            }
             _ => state.cache.fall_back(head.status, now.mono).unwrap_or(Disposal::Forward),
         };
         let role = match disposal {
@@ -142,7 +145,7 @@ impl HttpProxy {
         let mut has_response = false;
         if let Some(state) = exchange.cache_state().filter(|_| error.status() >= 500) {
             if let Role::Fetch(fetch) = std::mem::take(&mut state.role) {
-                self.cache.fail_fetch(state, &fetch, now);
+                self.cache.end_fetch(state, &fetch, Grant::Failed(Some(error)), now);
                 has_response = fetch.is_background;
             }
             state.status.replaces_error = !has_response && state.may_replace_error(now);
@@ -208,20 +211,23 @@ impl ShardCache {
         head.headers()
             .copy_if(extra, |name| head.is_personal(name) && !filters.response.removes(name));
         state.status.forward_status = Some(status).filter(|status| *status != head.status);
-        if freshness.is_some() {
+        if let Err(reason) = freshness {
+            object.state.remove();
+            self.pass_unstored(state, fetch, (head.status, reason), now.mono);
+        } else {
             state.status.is_stored = true;
             self.tables().mark_cacheable(state.uncacheable_key, now.mono);
-            self.tell_home(object.url_hash, Message::Store(object.clone()));
-            self.end_fetch(state, fetch, Grant::Response(object.clone()), now.mono);
-        } else {
-            object.state.remove();
-            self.pass_unstored(state, fetch, (head.status, NotStored::Uncacheable), now.mono);
+            let old = state.entry.as_ref().map(|entry| &entry.object);
+            let validated = old.filter(|old| Arc::ptr_eq(&old.content, &object.content)).cloned();
+            let grant = if validated.is_some() { Grant::Validated } else { Grant::Response };
+            self.tell_home(object.url_hash, Message::Store { object: object.clone(), validated });
+            self.end_fetch(state, fetch, grant(object.clone()), now.mono);
         }
         state.entry = Some(Entry::new(object));
         Disposal::Serve(role)
     }
 
-    /// Begins a new stored response, or freshens the old one with a 304.
+    /// Begins a new stored response, or freshens the old one with a 304 or the response to a HEAD.
     fn prepare(
         &mut self,
         state: &State,
@@ -230,13 +236,20 @@ impl ShardCache {
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
         let new_head = || NewHead::new(headers.1, head, headers.0, date);
-        if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| head.status == 304) {
+        let is_about_stored = head.status == 304 || fetch.is_head;
+        if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| is_about_stored) {
             let merged = new_head().applied_to(object);
-            // RFC 9111 section 4.3.4: a 304 with another validator is about another response.
-            let tags = headers.first(b"etag").zip(object.headers().first(b"etag"));
-            let is_same = tags.is_none_or(|(new, old)| opaque_tag(new) == opaque_tag(old));
-            let freshness =
-                Freshness::of(merged.status, merged.headers(), arrival).filter(|_| is_same);
+            let freshness = match confirmation(head, headers, object) {
+                Confirmation::Same if object.is_live() => {
+                    Freshness::of(merged.status, merged.headers(), arrival)
+                        .ok_or(NotStored::Uncacheable)
+                }
+                Confirmation::Same | Confirmation::Changed => Err(NotStored::Outdated),
+                Confirmation::Unknown => Err(NotStored::Inconclusive),
+            };
+            if head.status != 304 {
+                freshness?;
+            }
             return Ok(NewResponse {
                 head: merged,
                 freshness,
@@ -258,7 +271,7 @@ impl ShardCache {
             Framing::None => Some(0),
         };
         let freshness =
-            Some(Freshness::of(head.status, headers, arrival).ok_or(NotStored::Uncacheable)?);
+            Ok(Freshness::of(head.status, headers, arrival).ok_or(NotStored::Uncacheable)?);
         let Some((body, writer)) = Body::begin(&self.shared.memory, len, max_bytes) else {
             self.make_room();
             self.handle_own_messages();
@@ -285,19 +298,22 @@ impl ShardCache {
             return Disposal::Forward;
         }
         let has_fresh = state.entry.as_ref().is_some_and(|it| it.object.freshness.is_fresh(now));
-        if !has_fresh && (fetch.is_unconditional || !is_conditional_status(status)) {
+        if !has_fresh
+            && reason.seconds() > 0
+            && (fetch.is_unconditional || !is_conditional_status(status))
+        {
             self.tables().mark_uncacheable(state.uncacheable_key, reason.seconds(), now);
         }
         // A user's own response or error says nothing about the one that others share.
         if let Some(old) = state.entry.as_ref().filter(|_| state.request.credentials.is_anonymous())
             && matches!(status, ..400 | 404 | 410)
+            && reason != NotStored::Inconclusive
         {
             old.object.state.remove();
             self.report_change(state.request.url_hash);
         }
-        self.end_fetch(state, fetch, Grant::Retry, now);
-        let lacks_range =
-            fetch.is_unconditional && status == 200 && state.request.headers().has(b"range");
+        self.end_fetch(state, fetch, Grant::Unshared, now);
+        let lacks_range = fetch.lacks_range(&state.request) && status == 200;
         if lacks_range { Disposal::Repeat } else { Disposal::Forward }
     }
 
@@ -306,7 +322,7 @@ impl ShardCache {
         if state.entry.is_none() && fetch.claim.is_none() {
             self.tables().mark_uncacheable(state.uncacheable_key, ERROR_SECONDS, now);
         }
-        self.end_fetch(state, fetch, Grant::Failed, now);
+        self.end_fetch(state, fetch, Grant::Failed(None), now);
     }
 
     /// Gives up storing a body that has outgrown its limit.
@@ -348,32 +364,5 @@ impl ShardCache {
         if let Grant::Fetch { url_hash, claim } = *grant {
             self.tell_home(url_hash, Message::Release(claim, Grant::Retry));
         }
-    }
-
-    /// Invalidates the URL of an unsafe request, and those on its host that the response names
-    /// (RFC 9111 section 4.4).
-    fn invalidate_related(&mut self, state: &State, rule: &CacheRule, headers: ParsedHeaders<'_>) {
-        let own = &state.request.key[..state.request.url_len];
-        self.invalidate(state.request.url_hash);
-        let (host, target) = own.split_at(own.iter().position(|byte| *byte == b'/').unwrap_or(0));
-        let path = Url::on_host(host, target).path;
-        let directory = &path[..path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)];
-        for reference in
-            headers.first(b"location").into_iter().chain(headers.first(b"content-location"))
-        {
-            let resolved =
-                [if reference.starts_with(b"/") { b"" } else { directory }, reference].concat();
-            let (url, mut key) =
-                (Url::absolute(reference).unwrap_or(Url::on_host(host, &resolved)), Vec::new());
-            if url.host.eq_ignore_ascii_case(host) && url.push_resource(&mut key) {
-                push_query(&mut key, url.query, &rule.config.ignored_query);
-                self.invalidate(self.tables().hash(&key));
-            }
-        }
-    }
-
-    fn invalidate(&mut self, url_hash: u64) {
-        self.tables().stripe(url_hash).begin_invalidation();
-        self.tell_home(url_hash, Message::Invalidate(url_hash));
     }
 }

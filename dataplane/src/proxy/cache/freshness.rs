@@ -7,8 +7,8 @@ use super::directives::{Directives, seconds};
 use super::headers::Headers;
 use crate::proxy::date;
 
-/// The statuses to which `defaultTTL` applies.
-const DEFAULT_TTL_STATUSES: [u16; 8] = [200, 203, 204, 300, 301, 308, 404, 410];
+/// The statuses to which `defaultTTL` applies even without `public` (RFC 9110 section 15.1).
+const DEFAULT_TTL_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 410, 414, 501];
 
 /// The credentials of a request, which restrict what it shares with other requests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -140,7 +140,8 @@ impl Freshness {
 
     /// Whether the response may replace an error (RFC 5861 section 4).
     pub(super) fn replaces_error(&self, request: &Directives, now: Nanos) -> bool {
-        self.allows_stale(request.stale_if_error.max(self.directives.stale_if_error), now)
+        let requested = request.stale_if_error.filter(|_| self.directives.s_maxage.is_none());
+        self.allows_stale(requested.max(self.directives.stale_if_error), now)
     }
 
     fn allows_stale(&self, window: Option<u32>, now: Nanos) -> bool {
@@ -196,11 +197,15 @@ fn default_lifetime_ms<'a>(
     let is_stream =
         || headers.first(b"content-type").is_some_and(|it| it.starts_with(b"text/event-stream"));
     let applies = || {
-        DEFAULT_TTL_STATUSES.contains(&status)
+        // A backend that adds `public` to all its responses does not mean its server errors.
+        (DEFAULT_TTL_STATUSES.contains(&status)
+            || directives.public && !(500..=504).contains(&status))
             && !is_stream()
             && !headers.members(b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
     };
-    let is_invited = directives.public || directives.must_revalidate;
+    // RFC 9111 section 3: without `public`, the status must allow storing.
+    let is_invited =
+        directives.public || directives.must_revalidate && DEFAULT_TTL_STATUSES.contains(&status);
     arrival.default_ttl_ms.filter(|_| applies()).or(is_invited.then_some(0))
 }
 
@@ -243,7 +248,11 @@ mod tests {
             (200, "Expires: 0\nETag: \"a\"", Some(0)),
             (200, "Cache-Control: no-cache, max-age=9\nETag: \"a\"", Some(0)),
             (404, "A: b", Some(5)),
+            (414, "A: b", Some(5)),
             (500, "A: b", None),
+            (403, "Cache-Control: public", Some(5)),
+            (503, "Cache-Control: public", None),
+            (403, "Cache-Control: must-revalidate, stale-if-error=9", None),
             (200, "Pragma: no-cache", None),
             (200, "Cache-Control: max-age=9, no-store, must-understand", Some(9)),
             (299, "Cache-Control: max-age=9, must-understand", None),
@@ -298,6 +307,16 @@ mod tests {
             let directives = Directives::parse([request.as_bytes()].into_iter());
             let reuse = stored.unwrap().reuse(&directives, Nanos(10 * Nanos::SECOND.0));
             assert_eq!(reuse, expected, "{response} for {request}");
+        }
+    }
+
+    #[test]
+    fn a_request_cannot_override_the_revalidation_of_s_maxage() {
+        let request = Directives::parse([&b"stale-if-error=99"[..]].into_iter());
+        for (response, expected) in [("max-age=5", true), ("s-maxage=5", false)] {
+            let stored = stored(200, &format!("Cache-Control: {response}"), Credentials::default());
+            let later = Nanos(10 * Nanos::SECOND.0);
+            assert_eq!(stored.unwrap().replaces_error(&request, later), expected, "{response}");
         }
     }
 }

@@ -11,6 +11,12 @@ pub(super) trait Headers<'a>: Copy {
         self.values(name).next()
     }
 
+    /// The value of a header that has exactly one line.
+    fn only(self, name: &[u8]) -> Option<&'a [u8]> {
+        let mut values = self.values(name);
+        values.next().filter(|_| values.next().is_none())
+    }
+
     fn has(self, name: &[u8]) -> bool {
         self.first(name).is_some()
     }
@@ -23,7 +29,10 @@ pub(super) trait Headers<'a>: Copy {
 
 /// The forwarded headers of a parsed head, and the bytes of that head.
 #[derive(Clone, Copy)]
-pub(super) struct ParsedHeaders<'a>(pub(super) &'a Fields, pub(super) &'a [u8]);
+pub(in crate::proxy) struct ParsedHeaders<'a>(
+    pub(in crate::proxy) &'a Fields,
+    pub(in crate::proxy) &'a [u8],
+);
 
 /// Complete header lines, each with its CRLF.
 #[derive(Clone, Copy, Debug)]

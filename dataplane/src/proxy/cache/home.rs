@@ -128,8 +128,20 @@ impl ShardCache {
     }
 
     /// Stores a new response, unless it was purged or invalidated after its request began.
-    pub(super) fn home_store(&mut self, from: ShardId, object: Arc<Object>) {
+    pub(super) fn home_store(
+        &mut self,
+        from: ShardId,
+        object: Arc<Object>,
+        validated: Option<&Object>,
+    ) {
         self.take_purges();
+        // A validation must not carry a body past a purge that began before the validation.
+        let scans = &self.home.scans;
+        if validated
+            .is_some_and(|old| !old.is_live() || scans.iter().any(|it| it.order.covers(old)))
+        {
+            return object.state.remove();
+        }
         let url_hash = object.url_hash;
         let (invalidations, _) = self.tables().stripe(url_hash).invalidations();
         if invalidations != object.stamp.invalidations || self.home.purges.covers(&object) {

@@ -31,6 +31,9 @@ const ROUTING_HEADERS: [&str; 9] = [
     "x-rewrite-url",
     "x-script-name",
 ];
+/// Headers whose syntax ignores whitespace around commas and semicolons (RFC 9110 section 12.5).
+const NEGOTIATION_HEADERS: [&str; 4] =
+    ["accept", "accept-charset", "accept-encoding", "accept-language"];
 const CREDENTIAL_HEADERS: [&str; 2] = ["authorization", "x-api-key"];
 
 /// The Cache filter of a rule.
@@ -53,6 +56,7 @@ impl CacheRule {
 }
 
 /// The parts of a URL that the cache uses.
+#[derive(Clone, Copy)]
 pub(super) struct Url<'a> {
     pub(super) host: &'a [u8],
     pub(super) path: &'a [u8],
@@ -168,7 +172,8 @@ impl CacheRequest {
         key.push(b'\n');
         key.extend_from_slice(&rule.fingerprint.to_le_bytes());
         key.push(request.scheme as u8);
-        key.extend(head.authority.of(bytes).iter().map(u8::to_ascii_lowercase));
+        // The backend gets the authority as it was sent, and may not ignore its case.
+        key.extend_from_slice(head.authority.of(bytes));
         key.push(b' ');
         key.extend_from_slice(&edits.authority);
         key.push(b' ');
@@ -243,22 +248,29 @@ impl CacheRequest {
     pub(super) fn write_variant(&self, vary: &[u8], out: &mut Vec<u8>) {
         out.clear();
         for name in split_list(vary) {
-            let start = out.len();
-            let is_negotiation =
-                is_any(name, &["accept-charset", "accept-encoding", "accept-language"]);
+            let is_negotiation = is_any(name, &NEGOTIATION_HEADERS);
             for value in self.headers().values(name) {
-                out.push(b',');
-                if is_negotiation {
-                    out.extend(value.iter().filter(|byte| !byte.is_ascii_whitespace()));
-                    out[start..].make_ascii_lowercase();
+                if is_negotiation && !value.is_empty() && !value.contains(&b'"') {
+                    split_list(value).for_each(|member| push_preference(out, member));
                 } else {
                     // Lines are equal to their combination with a comma and a space.
-                    out.push(b' ');
+                    out.extend_from_slice(b", ");
                     out.extend_from_slice(value);
                 }
             }
             out.push(b'\n');
         }
+    }
+}
+
+/// Appends a member of a negotiation header without optional whitespace, and in lower case except
+/// for the values of its parameters.
+fn push_preference(out: &mut Vec<u8>, member: &[u8]) {
+    for (n, part) in member.split(|byte| *byte == b';').map(<[u8]>::trim_ascii).enumerate() {
+        let (name, value) = part.split_at(part.iter().take_while(|byte| **byte != b'=').count());
+        out.push(if n == 0 { b',' } else { b';' });
+        out.extend(name.iter().map(u8::to_ascii_lowercase));
+        out.extend_from_slice(value);
     }
 }
 
@@ -273,4 +285,35 @@ fn is_routing_header(name: &[u8]) -> bool {
     let lower = &lower[..name.len().min(lower.len())];
     lower.starts_with(b"x-forwarded-") && lower != b"x-forwarded-for"
         || is_any(lower, &ROUTING_HEADERS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variants_are_normalized_only_where_the_syntax_allows() {
+        let variant = |lines: &str| {
+            let request = CacheRequest { headers: lines.into(), ..CacheRequest::default() };
+            let mut out = Vec::new();
+            request.write_variant(b"accept,accept-language,x-a", &mut out);
+            out
+        };
+        for (one, other, is_same) in [
+            (
+                "Accept-Language: de ,, EN; Q=0.5",
+                "Accept-Language: de\nAccept-Language:en;q=0.5",
+                true,
+            ),
+            ("Accept-Language: d e", "Accept-Language: de", false),
+            ("Accept-Language:", "", false),
+            ("Accept: A/b, c/d", "Accept: a/b,c/d", true),
+            ("Accept: a/b;v=A", "Accept: a/b;v=a", false),
+            ("Accept: a/b;v=\"; \"", "Accept: a/b;v=\";\"", false),
+            ("X-A: 1, 2", "X-A: 1\nX-A: 2", true),
+            ("X-A: a", "X-A: A", false),
+        ] {
+            assert_eq!(variant(one) == variant(other), is_same, "{one} and {other}");
+        }
+    }
 }

@@ -30,8 +30,7 @@ enum Decision {
     Serve,
     Forward,
     Wait,
-    /// The request allows only a stored response, and there is none.
-    Reject,
+    Reject(ProxyError),
 }
 
 /// One request's search of the cache.
@@ -85,7 +84,7 @@ impl HttpProxy {
         match decision {
             Decision::Serve => Ok(Some(Next::Cached)),
             Decision::Forward => Ok(None),
-            Decision::Reject => Err(ProxyError::NotCached),
+            Decision::Reject(error) => Err(error),
             Decision::Wait => {
                 // The timeouts of the request that fetches bound the wait.
                 exchange.deadlines.idle_timeout = FOREVER;
@@ -102,27 +101,28 @@ impl Search<'_> {
         let is_for_backend = head.upgrade.is_some()
             || fields.has(KnownHeader::IfMatch)
             || fields.has(KnownHeader::IfUnmodifiedSince);
-        let (role, forward) = match head.method {
-            Method::Get | Method::Head if !is_eligible || is_for_backend => {
-                (Role::Pass, Forward::Bypass)
-            }
-            Method::Get | Method::Head if self.state.request.directives.no_store => {
-                (Role::Pass, Forward::Request)
+        let directives = self.state.request.directives;
+        let forward = match head.method {
+            Method::Get | Method::Head if !is_eligible || is_for_backend => Forward::Bypass,
+            Method::Get | Method::Head if directives.no_store && !directives.only_if_cached => {
+                Forward::Request
             }
             Method::Get | Method::Head => return self.look_up(),
-            Method::Options | Method::Trace => (Role::Pass, Forward::Method),
-            _ => (Role::Invalidate(self.rule.clone()), Forward::Method),
+            _ => Forward::Method,
         };
-        (self.state.role, self.state.status.forward) = (role, Some(forward));
+        (self.state.role, self.state.status.forward) = (Role::Pass, Some(forward));
         Decision::Forward
     }
 
     fn look_up(&mut self) -> Decision {
         let directives = self.state.request.directives;
         let is_head = self.edited.request.head.method == Method::Head;
-        if let Some(Grant::Response(object)) = &self.state.grant
-            && self.join(object.clone())
-        {
+        let awaited = match &self.state.grant {
+            Some(Grant::Response(object)) => Some(object.clone()),
+            Some(Grant::Validated(object)) if object.is_live() => Some(object.clone()),
+            _ => None,
+        };
+        if awaited.is_some_and(|object| self.join(object)) {
             return self.serve();
         }
         let forward = self.find();
@@ -151,12 +151,18 @@ impl Search<'_> {
             return self.ask_home(None);
         }
         if directives.only_if_cached {
-            return Decision::Reject;
+            return Decision::Reject(ProxyError::NotCached);
         }
-        if matches!(self.state.grant, Some(Grant::Failed)) && self.state.may_replace_error(self.now)
+        if matches!(self.state.grant, Some(Grant::Failed(_)))
+            && self.state.may_replace_error(self.now)
         {
             (self.state.status.replaces_error, self.state.status.is_collapsed) = (true, true);
             return self.serve();
+        }
+        // A body that is still arriving can be neither validated nor a fallback.
+        let has_complete = self.state.entry.as_ref().is_some_and(|it| it.object.is_complete());
+        if is_head && has_complete {
+            return self.fetch(|fetch| fetch.is_head = true);
         }
         if is_head {
             self.state.role = Role::Pass;
@@ -212,6 +218,7 @@ impl Search<'_> {
             && *object.variant == **variant
             && object.freshness.admits(request.credentials)
             && object.freshness.is_shareable()
+            && self.state.reloading_since.is_none_or(|since| object.requested >= since)
             && object.content.identity.progress.is_storable();
         if fits {
             (self.state.entry, self.state.status.is_collapsed) = (Some(Entry::new(object)), true);
@@ -234,23 +241,33 @@ impl Search<'_> {
         let directives = self.state.request.directives;
         let is_shareable =
             self.state.entry.as_ref().is_none_or(|it| it.object.freshness.is_shareable());
-        // A body that is still arriving can be neither validated nor a fallback.
+        let is_reload = directives.no_cache || directives.max_age == Some(0);
+        if is_reload && self.state.entry.is_some() {
+            self.state.reloading_since.get_or_insert(self.now);
+        }
         self.state.entry.take_if(|entry| !entry.object.is_complete());
         let (variant, stamp) = (self.variant_hash(), self.stamp());
         match self.state.grant.take() {
             Some(Grant::Fetch { claim, .. }) => {
                 return self.fetch(|fetch| fetch.claim = Some(claim));
             }
-            Some(Grant::Failed) => return self.fetch(|_| {}),
+            // After one failure the waiters share a second attempt, and then its error.
+            Some(Grant::Failed(_)) if !self.state.has_seen_failure => {
+                self.state.has_seen_failure = true;
+            }
+            Some(Grant::Failed(Some(error))) => return Decision::Reject(error),
+            Some(Grant::Failed(None)) => return self.fetch(|_| {}),
+            // A key with a fresh response gets no mark that would keep reloads from queueing.
+            Some(Grant::Unshared) if self.state.entry.is_some() && is_reload => {
+                return self.fetch(|_| {});
+            }
             _ => {}
         }
         if self.cache.tables().is_uncacheable(self.mark(variant), self.now) {
             let can_validate = self.state.entry.is_some();
             return self.fetch(|fetch| fetch.is_unconditional = can_validate);
         }
-        let wants_own =
-            directives.no_cache || directives.max_age == Some(0) && self.state.entry.is_some();
-        if !is_shareable || wants_own || self.state.waits == MAX_WAITS {
+        if !is_shareable || self.state.waits == MAX_WAITS {
             return self.fetch(|_| {});
         }
 
@@ -279,10 +296,10 @@ impl Search<'_> {
             rule: self.rule.clone(),
             stamp: self.stamp(),
             started: self.now,
-
             claim: None,
             is_unconditional: true,
             is_background: false,
+            is_head: false,
         };
         adjust(&mut fetch);
         self.state.uncacheable_key = self.mark(self.variant_hash());

@@ -95,3 +95,16 @@ impl Drop for Reservation {
         self.memory.used.fetch_sub(self.bytes, Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_leaves_room_for_the_longest_body() {
+        let memory = Arc::new(Memory { limit: (64 << 20).into(), ..Memory::default() });
+        memory.note_body(memory.max_url_bytes());
+        let _stored = memory.reserve(memory.target()).unwrap();
+        assert!(memory.reserve(memory.max_url_bytes()).is_some());
+    }
+}

@@ -22,6 +22,7 @@ mod fill;
 mod freshness;
 mod headers;
 mod home;
+mod invalidation;
 mod key;
 mod lookup;
 mod memory;
@@ -40,7 +41,8 @@ mod turn;
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-pub(super) use headers::Lines;
+pub(super) use headers::{Lines, ParsedHeaders};
+pub(super) use invalidation::Invalidation;
 pub(super) use key::CacheRule;
 pub use memory::CacheUsage;
 pub use purge::{Purge, PurgeError, PurgeOrder};

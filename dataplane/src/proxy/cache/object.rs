@@ -47,6 +47,8 @@ pub(super) struct Object {
     pub(super) id: u64,
     pub(super) rule: Arc<CacheRule>,
     pub(super) stamp: Stamp,
+    /// When the fetch that delivered or last validated the response began.
+    pub(super) requested: Nanos,
     pub(super) status: u16,
     /// The status line and the stored header lines.
     pub(super) head: Box<[u8]>,
@@ -159,6 +161,7 @@ impl Object {
             variant: variant.into(),
             rule: fetch.rule.clone(),
             stamp: fetch.stamp,
+            requested: fetch.started,
             status: new.status,
             head: head.into(),
             tags: tags.into(),

@@ -27,7 +27,8 @@ pub struct Purge(Selector);
 enum Selector {
     /// Selects one URL, given as its host and path, and its query.
     Url(Vec<u8>, Option<Vec<u8>>),
-    Prefix(Vec<u8>),
+    /// Selects the URLs that begin with a host and a path, or with a whole path and a query.
+    Prefix(Vec<u8>, Option<Vec<u8>>),
     Tag(Vec<u8>),
 }
 
@@ -37,6 +38,9 @@ pub enum PurgeError {
     /// The URL has no host, or an invalid path.
     #[error("expected a URL as in https://example.com/path, not '{}'", .0.escape_debug())]
     InvalidUrl(String),
+    /// The prefix ends with an asterisk, which would only match itself.
+    #[error("a prefix has no wildcards; leave out the * at its end")]
+    Wildcard,
     /// The tag is empty, or contains a separator.
     #[error("expected one tag without spaces or commas, not '{}'", .0.escape_debug())]
     InvalidTag(String),
@@ -60,9 +64,11 @@ impl Purge {
     /// # Errors
     /// If `url` is invalid.
     pub fn prefix(url: &str) -> Result<Self, PurgeError> {
-        let (mut prefix, query) = parse(url)?;
-        prefix.extend(query.into_iter().flat_map(|query| [b'?'].into_iter().chain(query)));
-        Ok(Self(Selector::Prefix(prefix)))
+        if url.ends_with('*') {
+            return Err(PurgeError::Wildcard);
+        }
+        let (resource, query) = parse(url)?;
+        Ok(Self(Selector::Prefix(resource, query)))
     }
 
     /// Selects the responses that list `tag` in `Surrogate-Key` or `Cache-Tag`.
@@ -75,19 +81,19 @@ impl Purge {
     }
 
     pub(super) fn matches(&self, object: &Object) -> bool {
+        // The object's query, and the part of the selector's query that its rule has in the key.
+        let queries = |resource: &[u8], query: Option<&[u8]>| {
+            let (own, mut keyed) = (object.url().strip_prefix(resource)?, Vec::new());
+            key::push_query(&mut keyed, query, &object.rule.config.ignored_query);
+            matches!(own, [] | [b'?', ..]).then_some((own, keyed))
+        };
         match &self.0 {
             Selector::Url(resource, query) => {
-                object.url().strip_prefix(&resource[..]).is_some_and(|own_query| {
-                    let mut keyed = Vec::new();
-                    key::push_query(
-                        &mut keyed,
-                        query.as_deref(),
-                        &object.rule.config.ignored_query,
-                    );
-                    own_query == keyed
-                })
+                queries(resource, query.as_deref()).is_some_and(|(own, keyed)| own == keyed)
             }
-            Selector::Prefix(prefix) => object.url().starts_with(prefix),
+            Selector::Prefix(prefix, None) => object.url().starts_with(prefix),
+            Selector::Prefix(resource, query) => queries(resource, query.as_deref())
+                .is_some_and(|(own, keyed)| own.starts_with(&keyed)),
             Selector::Tag(tag) => object.tags.split(is_tag_separator).any(|own| own == tag),
         }
     }
@@ -228,6 +234,7 @@ mod tests {
         for url in ["", "/a", "http://", "ftp://a/", "http://a/%zz", "http://a b/", "http://u@a/"] {
             assert!(parse(url).is_err(), "{url}");
         }
+        assert!(matches!(Purge::prefix("shop.test/img/*"), Err(PurgeError::Wildcard)));
         assert!(["", "a b", "a,b"].iter().all(|tag| Purge::tag(tag).is_err()));
     }
 }

@@ -12,9 +12,11 @@ use shards::time::Nanos;
 use super::HashedMap;
 use super::body::Progress;
 use super::home::Home;
+use super::invalidation::Invalidation;
 use super::object::Object;
 use super::reader::Entry;
 use super::shared::{ResponseCache, Tables, stripe_of};
+use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 
 /// A message between the response caches of two shards.
@@ -25,8 +27,9 @@ pub struct CacheMessage(Message);
 pub(super) enum Message {
     /// Reports a cache miss to the URL's home shard, which replies with [`Message::Resume`].
     Lookup(Lookup),
-    /// Passes a new response to its home shard. The body may still be arriving.
-    Store(Arc<Object>),
+    /// Passes a new response to its home shard. The body may still be arriving. `validated` is the
+    /// stored response whose body the new one has inherited.
+    Store { object: Arc<Object>, validated: Option<Arc<Object>> },
     /// Releases a fetch claim at its home shard. The [`Grant`] says how the waiting requests
     /// continue.
     Release(u64, Grant),
@@ -66,8 +69,14 @@ pub(super) enum Grant {
     Retry,
     /// The fetch that the request has waited for has brought this response.
     Response(Arc<Object>),
-    /// The fetch that the request has waited for has ended with a server error.
-    Failed,
+    /// The fetch that the request has waited for has confirmed this response. It is valid only if
+    /// its home shard has stored it, since a purge may cover its body.
+    Validated(Arc<Object>),
+    /// The fetch that the request has waited for has brought a response that is not shared.
+    Unshared,
+    /// The fetch that the request has waited for has ended with a backend's 5xx response, or with
+    /// this error.
+    Failed(Option<ProxyError>),
 }
 
 /// A shard's references to the responses of one URL. The oldest one comes first.
@@ -107,14 +116,16 @@ pub(crate) struct ShardCache {
     outbox: VecDeque<(ShardId, Message)>,
     pub(super) resumed: VecDeque<(ExchangeId, Grant)>,
     pub(super) transfers: Transfers,
-    /// Scratch space for a request's variant.
+    /// Scratch space for a request's variant or URL.
     pub(super) variant: Vec<u8>,
+    #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
+    pub(super) spare: Vec<Box<Invalidation>>,
 }
 
 impl ShardCache {
     /// Creates the response cache state of shard `id`, one of `shards`.
     pub(crate) fn new(shared: Arc<ResponseCache>, id: ShardId, shards: u16, seed: u64) -> Self {
-        let (local, inbox, outbox, resumed, transfers, variant) = Default::default();
+        let (local, inbox, outbox, resumed, transfers, variant, spare) = Default::default();
         let home = Home::new(shared.purges.subscribe());
         Self {
             shared,
@@ -129,7 +140,13 @@ impl ShardCache {
             resumed,
             transfers,
             variant,
+            spare,
         }
+    }
+
+    /// The number of the node's shards.
+    pub(in crate::proxy) fn shard_count(&self) -> u16 {
+        self.shards
     }
 
     #[inline]
@@ -176,7 +193,9 @@ impl ShardCache {
     fn handle(&mut self, from: ShardId, message: Message) {
         match message {
             Message::Lookup(lookup) => self.home_lookup(from, lookup),
-            Message::Store(object) => self.home_store(from, object),
+            Message::Store { object, validated } => {
+                self.home_store(from, object, validated.as_deref())
+            }
             Message::Release(claim, grant) => self.home_release(claim, &grant),
             Message::Changed(url_hash) => {
                 self.settle(url_hash, false);

@@ -36,6 +36,10 @@ pub(in crate::proxy) struct State {
     pub(super) grant: Option<Grant>,
     /// Number of times that the request has waited for its URL's home shard.
     pub(super) waits: u8,
+    /// Whether a fetch that the request has waited for has failed.
+    pub(super) has_seen_failure: bool,
+    /// When a request that refuses the stored response began to wait. It shares only later fetches.
+    pub(super) reloading_since: Option<Nanos>,
     /// The hash under which the request is remembered if its response is uncacheable.
     pub(super) uncacheable_key: u64,
 }
@@ -48,8 +52,6 @@ pub(super) enum Role {
     None,
     /// The response is passed through, with only `Cache-Status` added.
     Pass,
-    /// A successful response invalidates the request's URL.
-    Invalidate(Arc<CacheRule>),
     /// The response is stored if possible.
     Fetch(Fetch),
     /// The exchange has no client, and writes a body into the cache.
@@ -70,6 +72,15 @@ pub(super) struct Fetch {
     pub(super) is_unconditional: bool,
     /// Whether the client gets the stale response at once (`stale-while-revalidate`).
     pub(super) is_background: bool,
+    /// Whether the method is HEAD, whose response can only freshen or outdate the stored one.
+    pub(super) is_head: bool,
+}
+
+impl Fetch {
+    /// Whether the client has asked for a range that the backend does not get.
+    pub(super) fn lacks_range(&self, request: &CacheRequest) -> bool {
+        self.is_unconditional && !self.is_head && request.headers().has(b"range")
+    }
 }
 
 impl State {
@@ -83,8 +94,7 @@ impl State {
     /// Whether the request must be sent again if its response is not stored, since the backend does
     /// not get the client's range.
     pub(super) fn may_repeat(&self) -> bool {
-        matches!(self.role, Role::Fetch(Fetch { is_unconditional: true, .. }))
-            && self.request.headers().has(b"range")
+        matches!(&self.role, Role::Fetch(fetch) if fetch.lacks_range(&self.request))
     }
 
     /// Replaces the client's preconditions and range by the validators of the stored response
@@ -107,6 +117,12 @@ impl State {
 }
 
 impl Exchange {
+    /// Whether the request refreshes a stale response that its client may get at once.
+    pub(in crate::proxy) fn is_background_refresh(&self) -> bool {
+        let role = self.routing.filters.as_ref().map(|filters| &filters.state.cache.role);
+        matches!(role, Some(Role::Fetch(Fetch { is_background: true, .. })))
+    }
+
     #[inline]
     pub(super) fn cache_state(&mut self) -> Option<&mut State> {
         self.routing.filters.as_mut().map(|filters| &mut filters.state.cache)

@@ -138,6 +138,8 @@ pub(super) struct Routing {
     pub(super) reservation: Option<Box<Reservation>>,
     /// The rate limits to charge with the cost that the response reports (`chargeAfter`).
     pub(super) late_charges: Option<Box<LateCharges>>,
+    /// The cached URL that a successful response to this unsafe request invalidates.
+    pub(super) invalidation: Option<Box<super::cache::Invalidation>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
@@ -252,7 +254,7 @@ impl Exchange {
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
         (self.routing.ticket, self.routing.filters, self.routing.reservation) = (None, None, None);
-        self.routing.late_charges = None;
+        (self.routing.late_charges, self.routing.invalidation) = (None, None);
     }
 
     /// The retry policy of the request's rule.

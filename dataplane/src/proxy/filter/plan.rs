@@ -143,6 +143,12 @@ impl FilterPlan {
             .last()
     }
 
+    /// The Cache filters of the rule and of all its backends.
+    pub(in crate::proxy) fn caches(&self) -> impl Iterator<Item = &Arc<CacheRule>> {
+        self.all_filters()
+            .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })
+    }
+
     /// A number that is the same for all backends with the same filters.
     pub(in crate::proxy) fn backend_group(&self, backend: Option<usize>) -> usize {
         backend.and_then(|position| self.backends.get(position)).map_or(0, |it| it.group)

@@ -3,11 +3,11 @@
 
 use std::process::Command;
 
-use support::http_client::difference;
-use support::http_node::{configured, counter};
+use support::http_client::{HttpClient, difference};
+use support::http_node::{configured, counter, flags, reload};
 use support::{Node, Options, eventually, tools};
 
-use super::{FRESH, LIMIT, Site, body, serial, status};
+use super::{FRESH, LIMIT, RELEASED, Site, body, serial, start_backend, status};
 
 fn a_stampede_makes_one_request(driver: &str) {
     for (framing, len) in [("length", 10), ("length", 3_000_000), ("chunked", 700_000)] {
@@ -78,6 +78,59 @@ fn users_do_not_queue_behind_a_stale_shared_response() {
     let _clients = site.begin(8, "/", "Cookie: a\nX-Hold: head\n");
     site.await_backend_requests(10);
     site.release();
+}
+
+#[test]
+fn reloads_and_the_waiters_of_a_failed_fetch_are_collapsed() {
+    for (first, others, expected_status) in [
+        ("", "Cache-Control: no-cache\n", 200),
+        ("", "Cache-Control: max-age=0\n", 200),
+        ("X-Status: 503\nX-Reply: A: b\n", "", 200),
+        ("X-Framing: drop\n", "X-Framing: drop\n", 502),
+    ] {
+        let site = Site::new();
+        let _first = site.begin(1, "/", &format!("{first}{FRESH}X-Hold: head\n"));
+        site.await_backend_requests(1);
+        let clients = site.begin(12, "/", &format!("{others}{FRESH}"));
+        site.release();
+        clients.into_iter().for_each(|mut it| assert_eq!(it.response().status, expected_status));
+        // A request that reaches its home shard late shares a later fetch.
+        assert!(site.server.requests() < 7, "{others}: {}", site.server.requests());
+    }
+}
+
+#[test]
+fn a_refresh_does_not_keep_its_client_in_the_queue_of_a_full_service() {
+    let site = Site::new();
+    let policy = "---\napiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {name: a}\n\
+        spec: {targetRefs: [{kind: Service, name: test}], circuitBreaker: {maxParallelRequests: 1, maxPendingRequests: 9}}\n";
+    site.dir.write("a.yaml", &(Site::documents(&site.server, "{type: Cache}") + policy));
+    assert!(reload(&site.node));
+    let old =
+        site.get("/", "X-Reply: Cache-Control: max-age=1, stale-while-revalidate=999|Age: 5\n");
+    let _occupant = site.begin(1, "/other", "X-Hold: head\n");
+    site.await_backend_requests(2);
+    assert_eq!((serial(&site.get("/", "")), site.server.requests()), (serial(&old), 2));
+    site.release();
+}
+
+#[test]
+fn fetches_without_clients_are_bounded() {
+    let server = start_backend();
+    let options = Options::default().arg("--proxy-cache").arg("--shards").arg("1");
+    let node = Node::start_with(flags(options, &[server.addr]));
+    let send = |n| {
+        let mut client = HttpClient::connect(node.http[0]);
+        client.send(format!("GET /{n} HTTP/1.1\r\nHost: a\r\nX-Hold: head\r\n\r\n"));
+        client
+    };
+    let clients: Vec<_> = (0..270).map(send).collect();
+    eventually("the backend gets the requests", LIMIT, || server.requests() == 270);
+    clients.into_iter().for_each(|client| client.reset_on_drop());
+    eventually("the surplus fetches end", LIMIT, || {
+        counter(&node, "corelane_http_connections", &["side=\"upstream\""]) == 256
+    });
+    RELEASED.lock().expect("ports").insert(server.addr.port());
 }
 
 #[test]

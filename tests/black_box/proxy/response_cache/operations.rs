@@ -41,6 +41,9 @@ fn purges_select_by_url_prefix_and_tag() {
         );
         assert_eq!(hits(), kept, "{args}");
     }
+    assert!(
+        refused(site.node.admin, &["purge", "--prefix", "site.test/*"]).contains("no wildcards")
+    );
     assert!(refused(site.node.admin, &["purge", "/a"]).contains("expected a URL"));
     let mut client = HttpClient::connect(site.node.admin);
     client.send("POST /api/v1/purge HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 11\r\n\r\n{\"tag\":\"a\"}");

@@ -2,10 +2,12 @@
 
 use std::process::Command;
 
+use support::commands::must;
 use support::http_client::{HttpClient, difference};
-use support::http_node::{counter, flags};
+use support::http_node::{counter, flags, reload};
 use support::{Node, Options, eventually, tools};
 
+use super::super::extension_filters::route;
 use super::{FRESH, LIMIT, Site, body, request, serial, start_backend, status};
 
 #[test]
@@ -27,6 +29,9 @@ fn the_flag_caches_fresh_responses() {
     assert_eq!(request(&node, "GET", "/b", "Cache-Control: only-if-cached\n").status, 504);
     assert_eq!(status(&request(&node, "GET", "/a", "Cache-Control: no-cache\n")), "fwd=request");
     assert_eq!(server.requests(), 2);
+    // This node has no data directory, and so no admin token.
+    assert!(must(node.admin, &["purge", "site.test/a"]).starts_with("purged "));
+    assert_eq!(status(&request(&node, "GET", "/a", "")), "fwd=uri-miss");
 }
 
 #[test]
@@ -193,6 +198,60 @@ fn unsafe_methods_invalidate() {
             invalidates,
             "{method} {path} {headers}"
         );
+    }
+}
+
+#[test]
+fn unsafe_methods_invalidate_through_any_rule_and_rules_share_nothing() {
+    let site = Site::new();
+    let load = |matches: &str| {
+        let backend = format!("backendRefs: [{{url: 'http://{}'}}]", site.server.addr);
+        let cache = "filters: [{type: Cache, cache: {ignoreQuery: [utm]}}]";
+        site.dir.write(
+            "a.yaml",
+            &route(&[format!("matches: [{matches}], {cache}, {backend}"), backend]),
+        );
+        assert!(reload(&site.node));
+    };
+    load("{method: GET}");
+    let old = serial(&site.get("/a?x=1", FRESH));
+    assert!(site.shares("/a?x=1", "", ""));
+    assert_eq!(status(&request(&site.node, "PUT", "/a?x=1&utm=2", "")), "");
+    let new = serial(&site.get("/a?x=1", FRESH));
+    assert_ne!(new, old);
+    load("{path: {value: /a}}");
+    assert_ne!(serial(&site.get("/a?x=1", FRESH)), new);
+
+    let mut client = HttpClient::connect(site.node.http[0]);
+    client.send("GET /a?x=1 HTTP/1.1\r\nHost: SITE.test\r\n\r\n");
+    assert_eq!(status(&client.response()), "fwd=uri-miss");
+}
+
+#[test]
+fn head_and_client_errors_update_a_stale_response_only_if_they_are_about_it() {
+    let site = Site::new();
+    let fresh = "X-Reply: Cache-Control: max-age=99";
+    for (n, (method, headers, expected)) in [
+        ("HEAD", format!("{fresh}|ETag: \"a\"\n"), "hit"),
+        ("HEAD", format!("{fresh}\nX-Status: 304\n"), "hit"),
+        ("HEAD", format!("{fresh}|ETag: \"b\"\n"), "fwd=uri-miss"),
+        ("HEAD", format!("{fresh}|ETag: \"a\"\nX-Length: 11\n"), "fwd=uri-miss"),
+        ("HEAD", format!("{fresh}\n"), "fwd=stale"),
+        ("GET", "X-Status: 429\n".into(), "fwd=stale"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        // One connection stays on one shard, which knows its own changes at once.
+        let mut client = HttpClient::connect(site.node.http[0]);
+        let mut send = |method: &str, headers: &str| {
+            let headers = headers.replace('\n', "\r\n");
+            client.send(format!("{method} /{n} HTTP/1.1\r\nHost: site.test\r\n{headers}\r\n"));
+            status(&client.try_answer(method == "HEAD").expect("a response"))
+        };
+        send("GET", "X-Reply: Cache-Control: max-age=1|Age: 5|ETag: \"a\"\n");
+        send(method, &headers);
+        assert_eq!(send("GET", ""), expected, "{method} {headers}");
     }
 }
 

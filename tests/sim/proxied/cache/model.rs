@@ -89,8 +89,11 @@ impl Model {
             request.time.since(responded).0 < URLS[request.url].1 * Nanos::SECOND.0,
             "too old, or private: {head}"
         );
+        // A validation after the removal's start does not make the old body valid.
         let outdates = |it: &&Removal| {
-            it.url == request.url && fetch.step < it.began && it.confirmed < request.step
+            it.url == request.url
+                && self.fetches[source].step < it.began
+                && it.confirmed < request.step
         };
         assert!(self.removals.iter().find(outdates).is_none(), "served after its removal: {head}");
     }

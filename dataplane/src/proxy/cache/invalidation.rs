@@ -1,0 +1,147 @@
+//! Removes the stored responses that an unsafe request has outdated (RFC 9111 section 4.4).
+//!
+//! The request's own rule need not have a Cache filter, since routes often cache only GET.
+
+use std::sync::Arc;
+
+use routing::config::RuleId;
+use routing::route;
+
+use super::headers::{Headers, ParsedHeaders};
+use super::key::{Url, push_query};
+use super::shard::{Message, ShardCache};
+use crate::http::Method;
+use crate::proxy::HttpProxy;
+use crate::proxy::filter::FilterPlan;
+use crate::proxy::phases::{Incoming, Routed};
+
+/// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.
+const MAX_SPARE: usize = 256;
+
+/// The URL of an unsafe request, kept until the response shows whether the request has succeeded.
+#[derive(Debug)]
+pub(in crate::proxy) struct Invalidation {
+    /// The host, the path and the query.
+    url: Vec<u8>,
+    /// The filters of the rule that caches the URL.
+    plan: Arc<FilterPlan>,
+}
+
+impl HttpProxy {
+    /// Prepares the invalidation of the request's URL, if the method is unsafe and a rule caches
+    /// that URL.
+    pub(in crate::proxy) fn prepare_invalidation(&mut self, routed: &Routed<'_>) {
+        let Incoming { id, bytes, head, .. } = routed.incoming;
+        if matches!(head.method, Method::Get | Method::Head | Method::Options | Method::Trace) {
+            return;
+        }
+        let as_get = route::Request { method: b"GET", ..routed.query };
+        let get_rule = self.find_rule(routed.port, &as_get, bytes).ok().map(|it| it.rule);
+        let served = self.served.get();
+        let caching_plan = |rule: RuleId| {
+            served.rule_plans[rule.0 as usize].filters.as_ref().filter(|plan| plan.has_cache)
+        };
+        let plan = get_rule.and_then(caching_plan).or_else(|| caching_plan(routed.rule));
+        let Some((plan, exchange)) = plan.zip(self.exchanges.get(id)) else { return };
+        let spare = exchange.routing.invalidation.take().or_else(|| self.cache.spare.pop());
+        let mut invalidation =
+            spare.unwrap_or_else(|| Box::new(Invalidation { url: Vec::new(), plan: plan.clone() }));
+        // A reused reference saves a write to the count that all shards share.
+        if !Arc::ptr_eq(&invalidation.plan, plan) {
+            invalidation.plan = plan.clone();
+        }
+        let url = &mut invalidation.url;
+        url.clear();
+        url.extend_from_slice(routed.query.host);
+        url.extend_from_slice(routed.query.path);
+        if let Some(query) = head.target.query {
+            url.push(b'?');
+            url.extend_from_slice(query.of(bytes));
+        }
+        exchange.routing.invalidation = Some(invalidation);
+    }
+}
+
+impl ShardCache {
+    /// Unless the response is an error, invalidates the URL of its unsafe request, and the URLs on
+    /// the same host that its `Location` and `Content-Location` name.
+    pub(in crate::proxy) fn finish_invalidation(
+        &mut self,
+        invalidation: Box<Invalidation>,
+        status: u16,
+        headers: ParsedHeaders<'_>,
+    ) {
+        let Invalidation { url, plan } = &*invalidation;
+        if status < 400 {
+            let (host, target) = url.split_at(url.iter().position(|it| *it == b'/').unwrap_or(0));
+            let own = Url::on_host(host, target);
+            self.invalidate(&own, plan);
+            for name in [&b"location"[..], b"content-location"] {
+                let mut path = Vec::new();
+                let related = headers.first(name).map(|it| resolve(&own, it, &mut path));
+                if let Some(related) = related.filter(|it| it.host.eq_ignore_ascii_case(host)) {
+                    self.invalidate(&related, plan);
+                }
+            }
+        }
+        if self.spare.len() < MAX_SPARE {
+            self.spare.push(invalidation);
+        }
+    }
+
+    fn invalidate(&mut self, url: &Url<'_>, plan: &FilterPlan) {
+        for rule in plan.caches() {
+            let key = &mut self.variant;
+            key.clear();
+            if url.push_resource(key) {
+                push_query(key, url.query, &rule.config.ignored_query);
+                let url_hash = self.tables().hash(&self.variant);
+                self.tables().stripe(url_hash).begin_invalidation();
+                self.tell_home(url_hash, Message::Invalidate(url_hash));
+            }
+        }
+    }
+
+    /// Drops the references to the plans of earlier generations.
+    pub(in crate::proxy) fn config_changed(&mut self) {
+        self.spare.clear();
+    }
+}
+
+/// Resolves a URI reference against `base` (RFC 3986 section 5.2.2), but keeps its dot segments.
+fn resolve<'a>(base: &Url<'a>, reference: &'a [u8], merged: &'a mut Vec<u8>) -> Url<'a> {
+    let relative = Url::on_host(base.host, reference);
+    match (Url::absolute(reference), relative.path) {
+        (Some(absolute), _) => absolute,
+        (None, [b'/', ..]) => relative,
+        (None, []) => Url { query: relative.query.or(base.query), ..*base },
+        (None, path) => {
+            let end = base.path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
+            merged.extend_from_slice(&base.path[..end]);
+            merged.extend_from_slice(path);
+            Url { path: merged, ..relative }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_resolve_against_the_request_url() {
+        for (reference, resource, query) in [
+            ("c?x", "a.test/a/c", Some("x")),
+            ("../c", "a.test/c", None),
+            ("/c#top", "a.test/c", None),
+            ("?x", "a.test/a/b", Some("x")),
+            ("#top", "a.test/a/b", Some("q")),
+            ("//b.test", "b.test/", None),
+        ] {
+            let (base, mut merged, mut key) = (Url::on_host(b"a.test", b"/a/b?q"), vec![], vec![]);
+            let url = resolve(&base, reference.as_bytes(), &mut merged);
+            assert!(url.push_resource(&mut key));
+            assert_eq!((&key[..], url.query), (resource.as_bytes(), query.map(str::as_bytes)));
+        }
+    }
+}
