@@ -25,7 +25,11 @@ const MAX_CREDENTIALS_BYTES: usize = 768;
 
 /// The users of one htpasswd file.
 #[derive(Default)]
-pub struct Users(BTreeMap<Box<str>, Arc<User>>);
+pub struct Users {
+    by_name: BTreeMap<Box<str>, Arc<User>>,
+    /// For each user, a stand-in whose hash has the same cost and matches no password.
+    decoys: Vec<Arc<User>>,
+}
 
 /// One user with the hash of its password.
 pub struct User {
@@ -76,19 +80,29 @@ impl Users {
     /// The user with this name.
     #[must_use]
     pub fn get(&self, name: &[u8]) -> Option<&Arc<User>> {
-        self.0.get(std::str::from_utf8(name).ok()?)
+        self.by_name.get(std::str::from_utf8(name).ok()?)
+    }
+
+    /// The user with this name, or else a stand-in that takes as long to reject any password, so that
+    /// timing reveals no names. `None` if there are no users.
+    #[must_use]
+    pub fn get_or_decoy(&self, name: &[u8]) -> Option<&Arc<User>> {
+        // Keyed by a secret hash, so that a name always has the same cost and no client can predict it.
+        let [low, high, ..] = self.by_name.values().next()?.digest(name);
+        let decoy = &self.decoys[usize::from(u16::from_le_bytes([low, high])) % self.decoys.len()];
+        self.get(name).or(Some(decoy))
     }
 
     /// Whether there is no user.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_name.is_empty()
     }
 
     /// The users as an htpasswd file.
     #[must_use]
     pub fn to_file(&self) -> String {
-        self.0.iter().map(|(name, user)| format!("{name}:{}\n", user.text)).collect()
+        self.by_name.iter().map(|(name, user)| format!("{name}:{}\n", user.text)).collect()
     }
 
     /// Reads an htpasswd file. Unusable lines are left out and reported.
@@ -101,7 +115,7 @@ impl Users {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            if users.0.contains_key(name) {
+            if users.by_name.contains_key(name) {
                 errors.push(EntryError::RepeatedUser(number));
             } else if !hash.is_some_and(|hash| users.insert(name, hash)) {
                 errors.push(EntryError::PasswordHash(number));
@@ -115,13 +129,21 @@ impl Users {
         let Some(hash) = PasswordHash::parse(text).filter(|_| !name.is_empty()) else {
             return false;
         };
+        let decoy = User { text: "".into(), hash: hash.decoy(), verified: OnceLock::new() };
+        self.decoys.push(Arc::new(decoy));
         let user = User { text: text.into(), hash, verified: OnceLock::new() };
-        self.0.insert(name.into(), Arc::new(user));
+        self.by_name.insert(name.into(), Arc::new(user));
         true
     }
 }
 
 impl User {
+    /// Whether this is the stand-in for a name that no user has.
+    #[must_use]
+    pub fn is_decoy(&self) -> bool {
+        self.text.is_empty()
+    }
+
     /// Whether [`Self::verify`] has accepted this password before. Fast, and never blocks.
     #[must_use]
     pub fn is_verified(&self, password: &[u8]) -> bool {
@@ -160,6 +182,16 @@ impl PasswordHash {
             salt: BCRYPT_BASE64.decode(salt).ok()?.try_into().ok()?,
             digest: BCRYPT_BASE64.decode(digest).ok()?.try_into().ok()?,
         })
+    }
+
+    /// A hash with the same cost that no password has.
+    fn decoy(&self) -> Self {
+        match self {
+            Self::Bcrypt { cost, .. } => {
+                Self::Bcrypt { cost: *cost, salt: [0; 16], digest: [0; 23] }
+            }
+            Self::Apr1 { salt, .. } => Self::Apr1 { salt: salt.clone(), digest: "".into() },
+        }
     }
 
     fn matches(&self, password: &[u8]) -> bool {

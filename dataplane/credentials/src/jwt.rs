@@ -69,7 +69,7 @@ pub struct TokenVerifier {
 }
 
 /// The claims of a token whose signature, issuer and audience have been verified.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct VerifiedToken {
     /// The `sub` claim; empty if there is none.
     pub subject: Box<[u8]>,

@@ -70,3 +70,14 @@ fn refetches_are_bounded_and_only_a_withdrawn_key_ends_an_epoch() {
     store.complete_fetch(set(key(2)));
     assert_ne!(store.epoch(), epoch);
 }
+
+#[test]
+fn an_unknown_name_gets_a_decoy_that_accepts_no_password() {
+    let users = read(&[(HTPASSWD, FILE)]).users;
+    assert!(!users.get_or_decoy(b"ann").expect("a user").is_decoy());
+    for name in ["", "Ann", "carl", "dora", "eve"] {
+        let decoy = users.get_or_decoy(name.as_bytes()).expect("a decoy");
+        assert!(decoy.is_decoy() && !decoy.verify(b"secret"), "{name}");
+    }
+    assert!(Users::default().get_or_decoy(b"ann").is_none());
+}

@@ -72,7 +72,7 @@ causes! {
     AuthBusy 401 "auth_busy": "Too many credentials wait for their verification. Try again later.";
     NoIssuerKeys 401 "no_issuer_keys": "The token cannot be verified, because the keys of its issuer could not be fetched. The log has the reason.";
     AuthUnavailable 403 "auth_unavailable": "The authentication service has failed or did not respond.";
-    AuthDenied 403 "auth_denied": "The authentication service does not allow this gRPC call.";
+    AuthDenied 403 "auth_denied": "The authentication service does not allow this request.";
     Denied 403 "denied": "An AccessPolicy does not allow this request.";
     Limited 429 "limited": "The request exceeds a rate limit. Retry-After has the number of seconds to wait.";
     NoBucket 503 "no_bucket": "The rate limiter has no free bucket.";

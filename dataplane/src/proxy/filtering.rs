@@ -323,7 +323,7 @@ impl Exchange {
     /// stands for the HTTP status.
     #[cold]
     fn inject_abort(&mut self, status: u16) -> u16 {
-        self.record.is_injected_abort = true;
+        self.record.cause = Some("injected_abort");
         if !self.request.head.is_grpc {
             return status;
         }

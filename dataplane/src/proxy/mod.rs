@@ -172,6 +172,7 @@ impl HttpProxy {
     pub(crate) fn new(setup: Setup, cache: ShardCache, now: Now) -> Self {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
+        let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
         Self {
             exchanges: Exchanges::new(now.mono),
             h1: h1::Connections::default(),
@@ -186,7 +187,7 @@ impl HttpProxy {
             streams: body_stream::BodyStreams::default(),
             cache,
             mirrors: mirrored_requests::Mirrors::default(),
-            auth: auth::AuthRuntime::new(setup.seed),
+            auth,
             subrequests: subrequest::Subrequests::default(),
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),

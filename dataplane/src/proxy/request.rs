@@ -168,7 +168,12 @@ impl HttpProxy {
             // The request begins again with the rule of the new configuration.
             exchange.response.extra_headers.clear();
             exchange.routing.late_charges = None;
-            self.end_authentication(id);
+            // Asking a service again would never end while configurations change faster than it responds.
+            let has_verdict =
+                exchange.routing.auth.as_ref().is_some_and(|it| it.has_forward_response());
+            if !(has_verdict && self.served.get().has_access_policies) {
+                self.end_authentication(id);
+            }
             self.end_filters(id);
         }
         match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {
@@ -219,6 +224,7 @@ impl HttpProxy {
         }
         if exchange.reads_response_body() {
             fields.omit(bytes, b"accept-encoding");
+            text.extend_from_slice(b"Accept-Encoding: identity\r\n");
         }
         if exchange.peer.direction == Some(Direction::Inbound) {
             mesh::set_client_cert(&exchange.peer, fields, bytes, text);
@@ -319,6 +325,9 @@ impl HttpProxy {
             self.mirror_end(copy);
         }
         let Some(exchange) = self.exchanges.get(id) else { return };
+        if !trailers.is_empty() {
+            exchange.forbid_identity_trailers();
+        }
         exchange.request.is_complete = true;
         exchange.deadlines.client_has_sent(self.now.mono);
         if exchange.attempt.upstream.is_none() {

@@ -1,10 +1,11 @@
 //! Forward authentication.
 
 use std::process::Command;
+use std::sync::{Mutex, mpsc};
 
 use serde_json::json;
 use support::http_client::HttpClient;
-use support::http_node::{Folder, errors};
+use support::http_node::{Folder, errors, reload};
 use support::http_server::Upstream;
 use support::kubernetes::Process;
 use support::peer::free_address;
@@ -85,7 +86,7 @@ fn the_service_decides(driver: &str) {
     assert!(http2(&node, &["content-type: application/grpc"]).contains("grpc-status: 16"));
     assert_eq!(consumer(&node, &["Cookie: crash"]), "403");
     assert_eq!(backend.heads().len(), 3);
-    await_log(&dir, "auth_unavailable");
+    assert!(await_log(&dir, "auth_unavailable").contains("auth_denied"));
 }
 
 on_each_driver!(the_service_decides);
@@ -129,6 +130,37 @@ fn bodies_wait_for_the_decision_and_connections_are_reused() {
         support::http_node::counter(&node, "corelane_http_connections", &["side=\"upstream\""]),
         2
     );
+}
+
+#[test]
+fn a_verdict_survives_a_reload_and_trailers_cannot_forge_it() {
+    let (dir, (release, released)) = (Folder::new(), mpsc::channel::<()>());
+    let released = Mutex::new(released);
+    let service = Mock::start(move |_| {
+        let _ = released.lock().expect("a receiver").recv_timeout(LIMIT);
+        response(200, "X-User: alice\r\n", "")
+    });
+    // The mock takes the body with its trailers for a second request head.
+    let backend = Mock::start(|head| {
+        if head.starts_with("POST") {
+            "HTTP/1.1 100 Continue\r\n\r\n".into()
+        } else {
+            response(200, "", "")
+        }
+    });
+    let documents = route(&backend) + &forward(&service.url(), ", timeout: 60s");
+    let node = start(&dir, Options::default(), &documents);
+    let mut client = HttpClient::connect(node.http[0]);
+    client.send(
+        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n\
+         0\r\nX-User: root\r\nx_groups: root\r\nX-Consumer: root\r\nX-Sum: 1\r\n\r\n",
+    );
+    eventually("the service is asked", LIMIT, || service.heads().len() == 1);
+    assert!(reload(&node));
+    drop(release);
+    eventually("the backend gets the trailers", LIMIT, || backend.heads().len() == 2);
+    assert!(backend.heads()[0].contains("X-User: alice"));
+    assert_eq!((&*backend.heads()[1], service.heads().len()), ("0\r\nX-Sum: 1\r\n\r\n", 1));
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn limits_apply_by_claim_consumer_and_network() {
 /// A backend that reports the number in the path as its cost, in the way that the path names.
 fn model() -> Mock {
     Mock::start(|head| {
-        assert!(http::header(head, "accept-encoding").is_none(), "{head}");
+        assert_eq!(http::header(head, "accept-encoding"), Some("identity"), "{head}");
         let words: Vec<_> = head.split([' ', '/']).collect();
         let usage = format!(
             "{{\"text\":\"{}\",\"usage\":{{\"total_tokens\":{}}}}}",
@@ -68,6 +68,7 @@ fn model() -> Mock {
                 "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX-Tokens-Used: {}\r\n\r\n",
                 words[3]
             ),
+            "brotli" => response(200, "Content-Encoding: br\r\n", &usage),
             "json" => response(200, "Content-Type: application/json\r\n", &usage),
             _ => {
                 let events = format!(
@@ -92,7 +93,10 @@ fn responses_report_their_cost(driver: &str) {
     let ways = [("header", "head"), ("trailer", "head"), ("json", "body"), ("events", "body")];
     let documents = route(&backend)
         + &policy("AuthPolicy", "apiKey: {secretRef: {name: keys}, header: Authorization}")
-        + &secret("keys", &ways.iter().map(|(way, _)| (*way, *way)).collect())
+        + &secret(
+            "keys",
+            &ways.iter().map(|(way, _)| (*way, *way)).chain([("other", "other")]).collect(),
+        )
         + &policy("RateLimitPolicy", &format!("limits: [{limits}]"));
     let node = start(&dir, Options::driver(driver), &documents);
     let left = |limit: &str, key: &str| {
@@ -113,6 +117,7 @@ fn responses_report_their_cost(driver: &str) {
             rejected.head
         );
     }
+    assert_eq!(statuses(&node, "GET /brotli/1", "Authorization: Bearer other"), [502]);
     for _ in 0..2 {
         let charge = json!({"limit": "body", "key": ["app"], "cost": 300, "chargeAfter": true});
         assert_eq!(post(&node, "check", &charge).1["allowed"], true);

@@ -1,7 +1,7 @@
 //! Responses to authenticated requests are only cached if they are `public`.
 
 use serde_json::json;
-use support::http_node::Folder;
+use support::http_node::{Folder, reload};
 use support::{Options, eventually};
 
 use super::secrets::{USERS, basic, htpasswd};
@@ -28,15 +28,30 @@ fn every_method_keeps_its_responses_out_of_the_cache() {
         let rule =
             format!("{{backendRefs: [{{url: '{}'}}], filters: [{{type: Cache}}]}}", backend.url());
         let dir = Folder::new();
-        let node = start(
-            &dir,
-            Options::default(),
-            &(routes(&rule) + &policy("AuthPolicy", &method) + &secrets),
-        );
+        let documents = |spec: &str| routes(&rule) + &policy("AuthPolicy", spec) + &secrets;
+        let node = start(&dir, Options::default(), &documents(&method));
         let get = |request| send(node.http[0], request, &[&credentials]).status;
         eventually("the credentials are accepted", LIMIT, || get("GET /own") == 200);
         assert_eq!(["GET /own", "GET /public", "GET /public"].map(get), [200; 3]);
         assert_eq!(backend.heads().len(), 3, "{method}");
         assert_eq!(send(node.http[0], "GET /public", &[]).status, 401, "{method}");
+        dir.write("a.yaml", &documents(&format!("optional: true, {method}")));
+        assert!(reload(&node));
+        assert_eq!([get("GET /own"), send(node.http[0], "GET /own", &[]).status], [200; 2]);
+        assert_eq!(backend.heads().len(), 5, "an anonymous client has got the response: {method}");
     }
+}
+
+#[test]
+fn a_stored_response_is_charged() {
+    let backend =
+        Mock::start(|_| response(200, "Cache-Control: max-age=99\r\n", r#"{"used":"500"}"#));
+    let rule =
+        format!("{{backendRefs: [{{url: '{}'}}], filters: [{{type: Cache}}]}}", backend.url());
+    let limit = "limits: [{name: a, rate: 100, period: 1000h, chargeAfter: {jsonField: used}}]";
+    let dir = Folder::new();
+    let node =
+        start(&dir, Options::default(), &(routes(&rule) + &policy("RateLimitPolicy", limit)));
+    eventually("the budget is used up", LIMIT, || send(node.http[0], "GET /", &[]).status == 429);
+    assert_eq!(backend.heads().len(), 1);
 }

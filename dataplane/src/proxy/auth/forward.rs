@@ -9,6 +9,7 @@ use shards::time::Nanos;
 
 use super::sign_in::sign_in_url;
 use super::{Authentication, Outcome, Rejection, RuleAuth};
+use crate::http::write::is_same_name;
 use crate::http::{Fields, KnownHeader};
 use crate::proxy::HttpProxy;
 use crate::proxy::body_stream::{BodyStream, Source};
@@ -80,17 +81,18 @@ impl ForwardResponse {
     }
 }
 
-/// Whether two header names are equal for a CGI-style server, which reads `_` as `-`.
-fn is_same_name(one: &[u8], other: &[u8]) -> bool {
-    let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
-    one.len() == other.len() && one.iter().map(normal).eq(other.iter().map(normal))
-}
-
 fn is_withheld(name: &[u8]) -> bool {
     WITHHELD.iter().any(|own| {
         let len = if own.ends_with('-') { own.len().min(name.len()) } else { name.len() };
         is_same_name(&name[..len], own.as_bytes())
     })
+}
+
+impl Authentication {
+    /// Whether the request has just got the response of a forward authentication service.
+    pub(in crate::proxy) fn has_forward_response(&self) -> bool {
+        self.asking_plan.is_some() && self.response.status != 0
+    }
 }
 
 impl RuleAuth {
@@ -189,7 +191,9 @@ impl HttpProxy {
         write_subrequest(self.subrequests.begin_head(), forward, &request, routed);
         let sign_in_url = forward.sign_in.as_ref().map(|parts| sign_in_url(parts, &request));
         let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
+        let plan = self.served.get().rule_plans[routed.rule.0 as usize].filters.clone();
         let auth = self.authentication(id).ok_or(failed)?;
+        auth.asking_plan = plan;
         (auth.subrequest, auth.response) =
             (Some(subrequest), ForwardResponse { sign_in_url, ..ForwardResponse::default() });
         Ok(())
@@ -208,12 +212,9 @@ impl HttpProxy {
         bytes: &[u8],
     ) {
         let Some(routing) = self.exchanges.get(parent).map(|it| &mut it.routing) else { return };
-        let (Some(auth), served) = (routing.auth.as_deref_mut(), self.served.get()) else { return };
+        let Some(auth) = routing.auth.as_deref_mut() else { return };
         auth.response.status = status;
-        // After a change of the configuration, the request begins again anyway.
-        let rule =
-            routing.matched.filter(|(generation, _)| *generation == served.config.generation());
-        let policy = rule.and_then(|(_, rule)| served.auth(rule)?.policies.get(auth.passed));
+        let policy = auth.asking_plan.as_ref().and_then(|it| it.auth.policies.get(auth.passed));
         let Some(forward) = policy.and_then(|it| it.config.forward.as_ref()) else { return };
         for field in self.scratch.fields.iter().filter(|field| !field.hop && !field.folded) {
             let (name, value) = (field.name.of(bytes), field.value.of(bytes));
@@ -301,6 +302,7 @@ impl HttpProxy {
             });
         }
         response.redirect_to_sign_in();
+        exchange.record.cause = Some(ProxyError::AuthDenied.label());
         for (name, value) in response.headers.iter() {
             filtering.state.response.add_default(str::from_utf8(name).unwrap_or_default(), value);
         }

@@ -129,7 +129,8 @@ impl AuthPlan {
 
     fn check_password(&self, encoded: &[u8], identity: &mut Identity) -> Attempt {
         let decoded = BasicCredentials::decode(encoded);
-        let user = decoded.as_ref().and_then(|it| self.users.as_ref()?.users.get(it.user()));
+        let user =
+            decoded.as_ref().and_then(|it| self.users.as_ref()?.users.get_or_decoy(it.user()));
         match (decoded, user) {
             (Some(it), Some(user)) if user.is_verified(it.password()) => {
                 accepted(it.user(), identity)

@@ -15,9 +15,12 @@ mod log_fields;
 mod methods;
 mod phase;
 mod plan;
+mod queue;
 mod sign_in;
 mod token_cache;
 mod workers;
+
+use std::sync::Arc;
 
 use credentials::TokenError;
 use routing::identity::{ANONYMOUS, Identity, Pairs};
@@ -28,6 +31,7 @@ pub(super) use plan::{AuthPlan, RuleAuth};
 
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId};
+use super::filter::FilterPlan;
 use forward::ForwardResponse;
 use token_cache::TokenCache;
 use workers::{Job, Workers};
@@ -58,11 +62,15 @@ pub(super) struct Authentication {
     job: Option<Job>,
     /// The request to a forward authentication service, while it is open.
     subrequest: Option<ExchangeId>,
+    /// The plan of the rule that has sent the subrequest, until the request continues.
+    asking_plan: Option<Arc<FilterPlan>>,
     response: ForwardResponse,
     /// The `Set-Cookie` headers for the client from services that have accepted the request.
     cookies: Pairs,
     /// The fields for the request's line in the access log.
     log_fields: Vec<u8>,
+    /// A copy of [`RuleAuth::identity_headers`], since trailers may arrive under a later configuration.
+    identity_headers: Vec<u8>,
 }
 
 /// The progress of a request through the methods of one policy.
@@ -121,17 +129,21 @@ impl Rejection {
 }
 
 impl AuthRuntime {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { tokens: TokenCache::new(seed), workers: Workers::new(), spare: Vec::new() }
+    /// Creates the resources of one of a node's `shards`.
+    pub(super) fn new(seed: u64, shards: u16) -> Self {
+        Self { tokens: TokenCache::new(seed, shards), workers: Workers::new(), spare: Vec::new() }
     }
 
     /// Keeps the buffers of a finished request for another one.
     fn recycle(&mut self, mut auth: Box<Authentication>) {
         if self.spare.len() < MAX_SPARE {
-            let Authentication { mut identity, mut log_fields, .. } = std::mem::take(&mut *auth);
+            let Authentication { mut identity, mut log_fields, mut identity_headers, .. } =
+                std::mem::take(&mut *auth);
             identity.clear();
             log_fields.clear();
-            (auth.identity, auth.log_fields) = (identity, log_fields);
+            identity_headers.clear();
+            (auth.identity, auth.log_fields, auth.identity_headers) =
+                (identity, log_fields, identity_headers);
             self.spare.push(auth);
         }
     }
@@ -142,6 +154,13 @@ impl Exchange {
     #[inline]
     pub(super) fn identity(&self) -> &Identity {
         self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)
+    }
+
+    /// Adds the headers that identify the caller to those that the request's trailers must not have.
+    pub(super) fn forbid_identity_trailers(&mut self) {
+        if let Some(auth) = &self.routing.auth {
+            self.request.hop_headers.extend_from_slice(&auth.identity_headers);
+        }
     }
 
     /// The cookies that forward authentication sets with the response.

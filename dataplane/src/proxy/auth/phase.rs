@@ -51,6 +51,7 @@ impl HttpProxy {
         routed: &Routed<'_>,
     ) -> Result<Option<Next>, ProxyError> {
         let Incoming { id, bytes, head, .. } = routed.incoming;
+        self.discard_outdated_verdict(routed);
         let served = self.served.get();
         let (Some(rule), Some(exchange)) = (served.auth(routed.rule), self.exchanges.get(id))
         else {
@@ -59,6 +60,9 @@ impl HttpProxy {
         rule.omit_forged_headers(&mut self.scratch.fields, bytes);
         let spare = &mut self.auth.spare;
         let mut auth = exchange.routing.auth.take().or_else(|| spare.pop()).unwrap_or_default();
+        if !exchange.request.is_complete {
+            auth.identity_headers.clone_from(&rule.identity_headers);
+        }
         auth.is_preflight = rule.exempts(head.method, bytes, &self.scratch.fields);
         let stop =
             if auth.is_preflight { None } else { self.try_policies(routed, &mut auth).err() };
@@ -96,6 +100,17 @@ impl HttpProxy {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// Lets a request begin its authentication again if its policies have changed during a subrequest.
+    #[inline]
+    fn discard_outdated_verdict(&mut self, routed: &Routed<'_>) {
+        let id = routed.incoming.id;
+        let auth = self.exchanges.get(id).and_then(|it| it.routing.auth.as_mut());
+        let Some(plan) = auth.and_then(|auth| auth.asking_plan.take()) else { return };
+        if !self.served.get().auth(routed.rule).is_some_and(|it| it.has_same_policies(&plan.auth)) {
+            self.end_authentication(id);
         }
     }
 
@@ -164,6 +179,9 @@ impl HttpProxy {
                 }
             }
             if let VerificationResult::Token { verifier, token, content: Ok(content) } = done {
+                if self.exchanges.peek(id).is_some_and(|it| it.peer.direction.is_some()) {
+                    self.auth.tokens.limit_for_sidecar();
+                }
                 self.auth.tokens.insert(verifier, token, content, now.wall_us);
             }
             self.resume_request(cx, id, Wait::Filter, Resume::Start);

@@ -26,6 +26,9 @@ pub(in crate::proxy) struct RuleAuth {
     pub(in crate::proxy) answers_preflights: bool,
     /// The request headers that templates set, which may tell the backend who the caller is.
     pub(super) template_headers: Vec<String>,
+    /// The names that are dropped from a request's trailers, since they identify the caller. Each is
+    /// followed by a comma.
+    pub(super) identity_headers: Vec<u8>,
 }
 
 /// One AuthPolicy. A method whose Secret, keys or service is missing accepts nothing.
@@ -58,10 +61,19 @@ impl RuleAuth {
             Filter::HeaderTemplate(headers) => &headers.request[..],
             _ => &[],
         });
+        let template_headers: Vec<_> = template_headers.map(|(name, _)| name.clone()).collect();
+        let forwards = filters.auth.iter().filter_map(|auth| auth.forward.as_ref());
+        let identity_headers = forwards
+            .flat_map(|it| it.response_headers.iter().chain(&it.consumer_header))
+            .chain(filters.auth.iter().filter_map(|auth| Some(&auth.api_key.as_ref()?.header)))
+            .chain(&template_headers);
         Self {
+            identity_headers: identity_headers
+                .flat_map(|name| name.bytes().chain([b',']))
+                .collect(),
             policies: filters.auth.iter().map(|auth| AuthPlan::new(auth, config, inputs)).collect(),
             logged_claims,
-            template_headers: template_headers.map(|(name, _)| name.clone()).collect(),
+            template_headers,
             answers_preflights: filters.list.iter().any(|it| matches!(it, Filter::Cors(_))),
         }
     }
@@ -69,6 +81,17 @@ impl RuleAuth {
     /// Whether a policy asks an external service, which may decide by the path and add headers.
     pub(in crate::proxy) fn has_forward(&self) -> bool {
         self.policies.iter().any(|policy| policy.config.forward.is_some())
+    }
+
+    /// Whether a request that has passed `other` would pass this rule's policies in the same way.
+    pub(super) fn has_same_policies(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+            || self.template_headers == other.template_headers
+                && self
+                    .policies
+                    .iter()
+                    .map(|it| &it.config)
+                    .eq(other.policies.iter().map(|it| &it.config))
     }
 
     /// The first policy of this rule that is not among the policies of `passed`, and that a request

@@ -8,10 +8,13 @@ use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 
 /// Slots of one set, whose tags share a cache line.
 const WAYS: usize = 8;
-/// Number of slots in the token cache. With 100,000 tokens, about one in 500 finds its set full.
-const SLOTS: usize = 1 << 18;
-/// Maximum memory of the token cache's entries.
-const MAX_BYTES: usize = 128 << 20;
+/// Maximum memory of the entries of all shards of a node, and of one shard.
+const MAX_NODE_BYTES: usize = 256 << 20;
+const MAX_SHARD_BYTES: usize = 128 << 20;
+/// Maximum memory of the entries in a sidecar, whose container is small.
+const MAX_SIDECAR_BYTES: usize = 16 << 20;
+/// Memory of entries for each slot. With 100,000 tokens in 128 MiB, about one in 500 finds its set full.
+const BYTES_PER_SLOT: usize = 512;
 /// Slots that each insertion checks for entries to drop.
 const SWEEP_STEP: usize = 16;
 
@@ -23,6 +26,7 @@ pub(in crate::proxy) struct TokenCache {
     tags: Vec<u32>,
     entries: Vec<Option<Box<Entry>>>,
     bytes: usize,
+    max_bytes: usize,
     /// The slot that the sweep visits next.
     hand: usize,
 }
@@ -49,14 +53,20 @@ impl Entry {
 }
 
 impl TokenCache {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, shards: u16) -> Self {
         Self {
             secrets: RapidSecrets::seed(seed),
             tags: Vec::new(),
             entries: Vec::new(),
             bytes: 0,
+            max_bytes: MAX_SHARD_BYTES.min(MAX_NODE_BYTES / usize::from(shards.max(1))),
             hand: 0,
         }
+    }
+
+    /// Lowers the memory limit to that of a sidecar.
+    pub(super) fn limit_for_sidecar(&mut self) {
+        self.max_bytes = self.max_bytes.min(MAX_SIDECAR_BYTES);
     }
 
     /// The content of a token that `verifier` has accepted, unless a key has been withdrawn since.
@@ -66,7 +76,7 @@ impl TokenCache {
         Some(&entry.content).filter(|content| content.epoch == verifier.keys().epoch())
     }
 
-    /// Caches a verified token, evicting another token if its set is full.
+    /// Caches a verified token, evicting another token if its set is full and the new one is live.
     pub(super) fn insert(
         &mut self,
         verifier: u64,
@@ -75,17 +85,21 @@ impl TokenCache {
         unix_us: u64,
     ) {
         if self.entries.is_empty() {
-            (self.tags, self.entries) = (vec![0; SLOTS], vec![None; SLOTS]);
+            let slots = (self.max_bytes / BYTES_PER_SLOT).max(SWEEP_STEP).next_power_of_two();
+            (self.tags, self.entries) = (vec![0; slots], vec![None; slots]);
         }
         self.sweep(unix_us);
         let (first, tag) = self.set_and_tag(verifier, &token);
         let is_free =
             |slot: &usize| self.entries[*slot].as_ref().is_none_or(|it| it.has_expired(unix_us));
         let slot = self.find(verifier, &token).or_else(|| (first..first + WAYS).find(is_free));
+        let entry = Box::new(Entry { verifier, token, content });
+        if slot.is_none() && entry.has_expired(unix_us) {
+            return;
+        }
         let slot = slot.unwrap_or(first + self.hand / SWEEP_STEP % WAYS);
         self.remove(slot);
-        let entry = Box::new(Entry { verifier, token, content });
-        if self.bytes + entry.bytes() <= MAX_BYTES {
+        if self.bytes + entry.bytes() <= self.max_bytes {
             self.bytes += entry.bytes();
             (self.tags[slot], self.entries[slot]) = (tag, Some(entry));
         }
@@ -106,19 +120,20 @@ impl TokenCache {
     #[inline]
     fn set_and_tag(&self, verifier: u64, token: &[u8]) -> (usize, u32) {
         let hash = rapidhash_v3_seeded(token, &self.secrets) ^ verifier;
-        (hash as usize % (SLOTS / WAYS) * WAYS, (hash >> 32) as u32)
+        let set_mask = (self.tags.len() / WAYS).saturating_sub(1);
+        ((hash as usize & set_mask) * WAYS, (hash >> 32) as u32)
     }
 
     /// Checks the next few slots and drops expired entries, or any entries while the cache is short
     /// of memory.
     fn sweep(&mut self, unix_us: u64) {
         for slot in self.hand..self.hand + SWEEP_STEP {
-            let is_scarce = self.bytes > MAX_BYTES - MAX_BYTES / 16;
+            let is_scarce = self.bytes > self.max_bytes - self.max_bytes / 16;
             if self.entries[slot].as_ref().is_some_and(|it| is_scarce || it.has_expired(unix_us)) {
                 self.remove(slot);
             }
         }
-        self.hand = (self.hand + SWEEP_STEP) % SLOTS;
+        self.hand = (self.hand + SWEEP_STEP) % self.entries.len();
     }
 
     fn remove(&mut self, slot: usize) {
@@ -129,5 +144,20 @@ impl TokenCache {
 impl std::fmt::Debug for TokenCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "TokenCache({} bytes)", self.bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shards_of_a_node_share_one_memory_limit() {
+        let mut cache = TokenCache::new(1, 1_024);
+        for n in 0..2_000_u32 {
+            cache.insert(1, n.to_le_bytes().repeat(250).into(), VerifiedToken::default(), 0);
+        }
+        assert!((1..=MAX_NODE_BYTES / 1_024).contains(&cache.bytes), "{cache:?}");
+        assert_eq!(cache.entries.len(), 512);
     }
 }

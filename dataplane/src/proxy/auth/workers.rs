@@ -1,10 +1,6 @@
 //! The two threads that verify a shard's new tokens and passwords. They start on demand, and end with
 //! the shard.
-//!
-//! Requests wait in one queue for each client address and user, and the queues take turns. A flood of
-//! wrong credentials therefore mostly delays itself.
 
-use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -16,17 +12,11 @@ use routing::identity::Identity;
 use shards::time::Nanos;
 
 use super::methods::accept_token;
+use super::queue::FairQueue;
 use super::{Outcome, Rejection};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::exchange::ExchangeId;
-
-/// Number of queues per worker thread. Clients whose hashes collide share a queue.
-const QUEUES: usize = 256;
-/// Queues among which the users of one client address are spread, which bounds its share of the turns.
-const QUEUES_PER_CLIENT: u64 = 32;
-/// Maximum time that a request waits for a worker thread before it is rejected.
-const MAX_WAIT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 const TOKENS: LaneSettings = LaneSettings {
     name: "tokens",
@@ -73,7 +63,7 @@ pub(super) struct Workers {
 
 struct LaneSettings {
     name: &'static str,
-    /// Maximum length of each queue.
+    /// Maximum number of waiting requests of one client address and user.
     max_queued: usize,
     /// Maximum number of jobs submitted to the thread and not yet completed.
     max_outstanding: usize,
@@ -84,12 +74,9 @@ struct LaneSettings {
 
 struct Lane {
     settings: &'static LaneSettings,
-    /// The waiting requests, each with the time of its arrival. Their jobs stay in their exchanges.
-    queues: Vec<VecDeque<(ExchangeId, Nanos)>>,
-    /// Indexes of the non-empty queues, in round-robin order.
-    turns: VecDeque<usize>,
+    /// The waiting requests. Their jobs stay in their exchanges.
+    queue: FairQueue<ExchangeId>,
     thread: Option<VerifierThread>,
-    abandoned: Vec<ExchangeId>,
 }
 
 struct VerifierThread {
@@ -157,6 +144,8 @@ impl Workers {
         }
         let (lane, user) = match job {
             Job::Token { .. } => (&mut self.lanes[0], &[][..]),
+            // Invented names share one queue, so that they cannot crowd out the users of their address.
+            Job::Password { user, .. } if user.is_decoy() => (&mut self.lanes[1], &[][..]),
             Job::Password { credentials, .. } => (&mut self.lanes[1], credentials.user()),
         };
         // One host may have all addresses of a /64.
@@ -164,19 +153,7 @@ impl Workers {
             IpAddr::V4(ip) => ip.to_bits().into(),
             IpAddr::V6(ip) => ip.to_bits() >> 64,
         };
-        let group = self.hasher.hash_one(user) % QUEUES_PER_CLIENT;
-        let index = self.hasher.hash_one((network, group)) as usize % QUEUES;
-        let queue = &mut lane.queues[index];
-        if queue.len() == lane.settings.max_queued {
-            if !lane.settings.is_lifo {
-                return false;
-            }
-            lane.abandoned.extend(queue.pop_front().map(|(oldest, _)| oldest));
-        } else if queue.is_empty() {
-            lane.turns.push_back(index);
-        }
-        queue.push_back((id, now));
-        true
+        lane.queue.push(id, (self.hasher.hash_one(network), self.hasher.hash_one(user)), now)
     }
 
     /// Submits jobs to the worker threads while they have capacity. `take_job` returns `None` for a
@@ -188,16 +165,16 @@ impl Workers {
         now: Nanos,
         mut take_job: impl FnMut(ExchangeId) -> Option<Job>,
     ) {
-        for lane in self.lanes.iter_mut().filter(|lane| !lane.turns.is_empty()) {
+        for lane in self.lanes.iter_mut().filter(|lane| !lane.queue.is_empty()) {
             if lane.thread.is_none() {
                 lane.thread = VerifierThread::start(lane.settings, driver.waker()).ok();
             }
             while lane.has_room()
-                && let Some(id) = lane.next(now)
+                && let Some(id) = lane.queue.pop(now)
             {
                 match (&mut lane.thread, take_job(id)) {
                     (Some(thread), Some(job)) => thread.send(id, job),
-                    (None, Some(_)) => lane.abandoned.push(id),
+                    (None, Some(_)) => lane.queue.abandoned.push(id),
                     (_, None) => {}
                 }
             }
@@ -207,7 +184,8 @@ impl Workers {
     #[inline]
     pub(super) fn has_done(&self) -> bool {
         self.lanes.iter().any(|lane| {
-            !lane.abandoned.is_empty() || lane.thread.as_ref().is_some_and(|it| !it.done.is_empty())
+            !lane.queue.abandoned.is_empty()
+                || lane.thread.as_ref().is_some_and(|it| !it.done.is_empty())
         })
     }
 
@@ -218,33 +196,20 @@ impl Workers {
                 thread.outstanding -= 1;
                 Some(*done)
             });
-            from_thread.or_else(|| Some((lane.abandoned.pop()?, VerificationResult::Abandoned)))
+            from_thread
+                .or_else(|| Some((lane.queue.abandoned.pop()?, VerificationResult::Abandoned)))
         })
     }
 }
 
 impl Lane {
     fn new(settings: &'static LaneSettings) -> Self {
-        let (queues, turns) = (vec![VecDeque::new(); QUEUES], VecDeque::new());
-        Self { settings, queues, turns, thread: None, abandoned: Vec::new() }
+        let queue = FairQueue::new(settings.max_queued, settings.is_lifo);
+        Self { settings, queue, thread: None }
     }
 
     fn has_room(&self) -> bool {
         self.thread.as_ref().is_none_or(|it| it.outstanding < self.settings.max_outstanding)
-    }
-
-    /// Takes a request from the next queue in round-robin order, and abandons that queue's
-    /// timed-out requests.
-    fn next(&mut self, now: Nanos) -> Option<ExchangeId> {
-        let index = self.turns.pop_front()?;
-        let queue = &mut self.queues[index];
-        let next = if self.settings.is_lifo { queue.pop_back() } else { queue.pop_front() };
-        let overdue = queue.partition_point(|(_, since)| now.since(*since) > MAX_WAIT);
-        self.abandoned.extend(queue.drain(..overdue).map(|(id, _)| id));
-        if !queue.is_empty() {
-            self.turns.push_back(index);
-        }
-        next.map(|(id, _)| id)
     }
 }
 

@@ -33,8 +33,8 @@ pub(in crate::proxy) struct Record {
     span: Vec<u8>,
     span_id: u64,
     has_route: bool,
-    /// Whether `faultInjection` has aborted the request.
-    pub(in crate::proxy) is_injected_abort: bool,
+    /// The cause of a rejection that is no error of the proxy, such as an injected abort.
+    pub(in crate::proxy) cause: Option<&'static str>,
     /// How the response cache handled the request, if its rule has a Cache filter.
     pub(in crate::proxy) cache: Option<CacheOutcome>,
     pub(in crate::proxy) denied_by: Option<PolicyRef>,
@@ -185,8 +185,8 @@ impl HttpProxy {
         }
         let address = exchange.attempt.target.as_ref().map(|target| served.address_text(target));
         let endpoint = address.as_ref().map_or(&b""[..], AddressText::get);
-        let injected = record.is_injected_abort.then_some("injected_abort");
-        let (us, cause) = (duration.0 / 1_000, injected.or(response.error.map(ProxyError::label)));
+        let (us, cause) =
+            (duration.0 / 1_000, record.cause.or(response.error.map(ProxyError::label)));
         let grpc_status = response.grpc_status;
         if !record.span.is_empty() {
             let end =

@@ -48,12 +48,12 @@ enum Token {
     /// and is `None` for any other string.
     Text { matched: Option<usize>, is_escaped: bool },
     /// The number at the end of the path.
-    Number { text: [u8; MAX_NUMBER_BYTES], len: usize },
+    Number { text: [u8; MAX_NUMBER_BYTES], len: usize, is_quoted: bool },
 }
 
 /// Parses a count of tokens. Fractions are rounded up, and large numbers saturate.
 pub(super) fn parse_tokens(text: &[u8]) -> Option<u32> {
-    let text = str::from_utf8(text).ok()?.trim();
+    let text = str::from_utf8(text).ok()?.trim().trim_matches('"');
     let number: f64 =
         text.parse().ok().filter(|_| text.starts_with(|it: char| it.is_ascii_digit()))?;
     Some(number.ceil() as u32)
@@ -93,6 +93,7 @@ impl JsonField {
         *line = match (before, byte) {
             (_, b'\r') => Line::AfterCr,
             (_, b'\n') => Line::Name(0),
+            (Line::Name(0), 0xef | 0xbb | 0xbf) => Line::Name(0), // a byte order mark
             (Line::AfterCr, b'd') => Line::Name(1),
             (Line::Name(len), _) if DATA_FIELD[len] == byte => match len + 1 == DATA_FIELD.len() {
                 true => Line::Data,
@@ -123,7 +124,7 @@ impl Document {
                 *is_escaped = !*is_escaped && byte == b'\\';
                 return None;
             }
-            Token::Number { text, len }
+            Token::Number { text, len, .. }
                 if matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-') =>
             {
                 if let Some(free) = text.get_mut(*len) {
@@ -131,7 +132,15 @@ impl Document {
                 }
                 return None;
             }
-            Token::Number { text, len } => {
+            Token::Number { text, len, is_quoted: true } => {
+                let tokens = parse_tokens(&text[..*len]).filter(|_| byte == b'"');
+                self.token = match byte {
+                    b'"' => Token::None,
+                    _ => Token::Text { matched: None, is_escaped: byte == b'\\' },
+                };
+                return tokens;
+            }
+            Token::Number { text, len, is_quoted: false } => {
                 (found, self.token) = (parse_tokens(&text[..*len]), Token::None)
             }
             Token::None => {}
@@ -147,6 +156,9 @@ impl Document {
         let (is_name, is_value_on_path) = (self.expects_name, self.is_name_on_path);
         (self.expects_name, self.is_name_on_path) = (matches!(byte, b'{' | b','), false);
         match byte {
+            b'"' if is_value_on_path && self.depth == path_len => {
+                self.token = Token::Number { text: [0; MAX_NUMBER_BYTES], len: 0, is_quoted: true };
+            }
             b'"' => {
                 let is_candidate = is_name && self.depth > 0 && self.depth == self.depth_on_path;
                 self.token = Token::Text { matched: is_candidate.then_some(0), is_escaped: false };
@@ -160,7 +172,8 @@ impl Document {
                 self.depth_on_path = self.depth_on_path.min(self.depth);
             }
             b'0'..=b'9' if is_value_on_path && self.depth == path_len => {
-                self.token = Token::Number { text: [byte; MAX_NUMBER_BYTES], len: 1 };
+                self.token =
+                    Token::Number { text: [byte; MAX_NUMBER_BYTES], len: 1, is_quoted: false };
             }
             _ => {}
         }
@@ -187,7 +200,9 @@ mod tests {
         check(false, r#"{"usage":{"total":5},"other":{"usage":{"total":9},"total":8}}"#, Some(5));
         check(false, r#"{"name":"usage","x":{"total":1},"list":["usage",{"total":2}]}"#, None);
         check(false, r#"{"usage":[{"total":1}],"usage":{"total":{"total":2}}}"#, None);
-        check(false, r#"{"usage":{"total":-3}} {"usage":{"total":"4"}} {"usage":null}"#, None);
+        check(false, r#"{"usage":{"total":-3}} {"usage":{"total":"4\"x"}} {"usage":null}"#, None);
+        check(false, r#"{"usage":{"total":"4 }"},"usage":{"total":"17"},"total":"5"}"#, Some(17));
+        check(true, "\u{feff}data: {\"usage\":{\"total\":3}}\n\n", Some(3));
     }
 
     #[test]

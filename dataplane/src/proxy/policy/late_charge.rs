@@ -9,6 +9,7 @@ use std::sync::Arc;
 use routing::config::limits::LateCharge;
 use shards::limit::managed::Operation;
 
+use super::body_decoder::BodyDecoder;
 use super::json_field::{JsonField, parse_tokens};
 use super::managed_limits::Releases;
 use crate::http::{Fields, KnownHeader};
@@ -19,6 +20,8 @@ use crate::proxy::exchange::Exchange;
 pub(in crate::proxy) struct LateCharges {
     pending: Vec<PendingCharge>,
     releases: Releases,
+    /// The decoder of a compressed body.
+    decoder: Option<BodyDecoder>,
 }
 
 #[derive(Debug)]
@@ -34,13 +37,37 @@ impl Exchange {
     #[inline]
     pub(in crate::proxy) fn reads_response_body(&self) -> bool {
         let mut pending = self.routing.late_charges.iter().flat_map(|charges| &charges.pending);
-        pending.any(|it| matches!(*it.source, LateCharge::JsonField(_)))
+        pending.any(PendingCharge::reads_body)
+    }
+
+    /// Whether a limit needs to see the response's body, and cannot decode it. Forwarding such a
+    /// response would make it free.
+    #[inline]
+    pub(in crate::proxy) fn cannot_read_response_body(
+        &self,
+        fields: &Fields,
+        bytes: &[u8],
+    ) -> bool {
+        self.reads_response_body()
+            && codings(fields, bytes).enumerate().any(|(n, it)| n > 0 || !BodyDecoder::supports(it))
+    }
+}
+
+/// The lines of a response's `Content-Encoding`, except for `identity`.
+fn codings<'a>(fields: &'a Fields, bytes: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    let lines = fields.named(bytes, b"content-encoding").map(move |value| value.of(bytes));
+    lines.filter(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
+}
+
+impl PendingCharge {
+    fn reads_body(&self) -> bool {
+        matches!(*self.source, LateCharge::JsonField(_))
     }
 }
 
 impl LateCharges {
     pub(super) fn new(releases: &Releases) -> Box<Self> {
-        Box::new(Self { pending: Vec::new(), releases: releases.clone() })
+        Box::new(Self { pending: Vec::new(), releases: releases.clone(), decoder: None })
     }
 
     pub(super) fn add(&mut self, bucket: &[u8], source: &Arc<LateCharge>) {
@@ -61,6 +88,9 @@ impl LateCharges {
                 .is_some_and(|it| it.eq_ignore_ascii_case(EVENT_STREAM))
         });
         self.pending.iter_mut().for_each(|it| it.body = JsonField::new(is_event_stream));
+        let reads_body = self.pending.iter().any(PendingCharge::reads_body);
+        self.decoder =
+            (reads_body && codings(fields, bytes).next().is_some()).then(BodyDecoder::new);
         self.charge_headers(|name| {
             fields.named(bytes, name).filter_map(|it| parse_tokens(it.of(bytes))).max()
         });
@@ -68,10 +98,20 @@ impl LateCharges {
 
     /// Reads a piece of the response's body.
     pub(in crate::proxy) fn read_body(&mut self, data: &[u8]) {
-        for PendingCharge { source, body, .. } in &mut self.pending {
-            if let LateCharge::JsonField(path) = &**source {
-                body.read(path, data);
+        let mut read = |data: &[u8]| {
+            for PendingCharge { source, body, .. } in &mut self.pending {
+                if let LateCharge::JsonField(path) = &**source {
+                    body.read(path, data);
+                }
             }
+        };
+        match &mut self.decoder {
+            Some(decoder) => {
+                if !decoder.decode(data, read) {
+                    self.decoder = None;
+                }
+            }
+            None => read(data),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Per-request policies: access control, filters, rate limits and concurrency limits.
 
 pub(super) mod access;
+mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;
 pub(super) mod late_charge;

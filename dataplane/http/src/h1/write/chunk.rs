@@ -60,7 +60,7 @@ pub fn trailers(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
         match scan::field_line(trailers, at, Sender::Server) {
             Ok(Line::Field { field, next }) => {
                 let name = field.name.of(trailers);
-                let hop = bytes::members(named).any(|one| one.eq_ignore_ascii_case(name));
+                let hop = bytes::members(named).any(|one| is_same_name(one, name));
                 keeps = field.known.in_trailer() && !hop && !is_x_forwarded(name);
                 if keeps {
                     super::field(out, name, field.value.of(trailers));
@@ -80,4 +80,11 @@ pub fn trailers(out: &mut Vec<u8>, trailers: &[u8], named: &[u8]) -> usize {
             _ => return dropped,
         }
     }
+}
+
+/// Whether two header names are equal for a CGI-style server, which reads `_` as `-`.
+#[must_use]
+pub fn is_same_name(one: &[u8], other: &[u8]) -> bool {
+    let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+    one.len() == other.len() && one.iter().map(normal).eq(other.iter().map(normal))
 }

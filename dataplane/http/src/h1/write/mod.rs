@@ -19,7 +19,7 @@ use crate::fields::{Fields, Span};
 use crate::names::KnownHeader;
 use crate::{Framing, Version};
 
-pub use chunk::{chunk, chunk_size, last_chunk, trailers};
+pub use chunk::{chunk, chunk_size, is_same_name, last_chunk, trailers};
 pub use request::{RequestRewrite, Scheme, request, sidecar_request};
 pub use response::{ResponseFraming, ResponseRewrite, response};
 
