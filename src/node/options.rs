@@ -192,6 +192,10 @@ pub(crate) struct ServeOptions {
     /// Keyspace document.
     #[arg(long, help_heading = CACHE, value_name = "BYTES", value_parser = bytes)]
     pub(crate) maxmemory: Option<u64>,
+    /// Keys to evict at --maxmemory, such as allkeys-lru. Default: noeviction. Overrides a Keyspace
+    /// document.
+    #[arg(long, help_heading = CACHE, value_name = "POLICY")]
+    pub(crate) maxmemory_policy: Option<String>,
     /// Directory for keys and other data that survive a restart. Default: corelane-data/PORT, with the
     /// port of --resp, or corelane-data/off. With port 0 nothing is stored.
     #[arg(long, help_heading = CACHE, value_name = "DIR")]

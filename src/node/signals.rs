@@ -13,6 +13,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 
 use crate::node::config::reload::{ConfigStats, Reload};
+use crate::node::redis_server::dump_file::save_before_exit;
 use crate::node::trim::{self, MemoryTrimmer};
 use crate::node::upgrade::SharedSocket;
 use crate::node::upgrade::requests::Requester;
@@ -177,6 +178,11 @@ pub(crate) fn spawn(
         .map_err(|error| format!("cannot catch signals: {error}"))?;
     let (trimmer, own) = (MemoryTrimmer::new(node.clone()), orders.clone());
     let timeout = reload.options.drain_timeout;
+    let (settings, first_shard) = (reload.settings.clone(), node[0].clone());
+    // After an upgrade the shards drain, and the keys belong to the new process.
+    let delays_exit = move || {
+        first_shard.run_state() == RunState::Run && save_before_exit(settings.subscribe().get())
+    };
     thread("control", move || run_control_thread(&queue, &own, reload, trimmer))?;
     if early.0.load(Ordering::Acquire) {
         orders.request_reload(); // at worst one redundant reload
@@ -184,7 +190,9 @@ pub(crate) fn spawn(
     let order = move |order: RunState| {
         node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
     };
-    thread("signals", move || follow_signals(signals, &orders, &upgrades, timeout, order))
+    thread("signals", move || {
+        follow_signals(signals, &orders, &upgrades, timeout, order, delays_exit)
+    })
 }
 
 /// The control thread's main loop. SIGHUPs that arrive during a reload coalesce into one more.
@@ -248,6 +256,7 @@ fn follow_signals(
     upgrades: &Requester,
     timeout: u16,
     order: impl Fn(RunState),
+    delays_exit: impl Fn() -> bool,
 ) {
     let mut ending = false;
     for signal in signals.forever() {
@@ -261,6 +270,9 @@ fn follow_signals(
         }
         if signal == SIGHUP {
             orders.request_reload();
+            continue;
+        }
+        if delays_exit() {
             continue;
         }
         orders.ending.store(true, Ordering::Release);

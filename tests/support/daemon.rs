@@ -34,6 +34,11 @@ impl Daemon {
         });
         daemon
     }
+
+    /// Whether the program has exited.
+    pub fn has_exited(&mut self) -> bool {
+        self.0.try_wait().expect("wait").is_some()
+    }
 }
 
 impl Drop for Daemon {

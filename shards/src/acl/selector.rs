@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use super::RuleError;
-use crate::command::{COMMANDS, CommandSpec, Flags, find_command};
+use crate::command::{COMMANDS, CommandSpec, Flags, find_command, redis_equivalents};
 use crate::number;
 
 /// Names of the categories, in the order of ACL CAT.
@@ -179,6 +179,12 @@ impl Selector {
                 self.commands[spec.number()] = is_allowed;
                 self.first_args.retain(|(number, _)| *number != spec.number());
             }
+        }
+        for (spec, equivalents) in redis_equivalents() {
+            let is_allowed = |name: &&str| {
+                find_command(name.as_bytes()).is_some_and(|spec| self.commands[spec.number()])
+            };
+            self.commands[spec.number()] = equivalents.iter().all(is_allowed);
         }
         Ok(())
     }

@@ -85,6 +85,7 @@ pub use shard::{STARTUP_BYTES, Shard};
 pub use sharded::{Admission, ImportError, READ_ONLY, admission};
 pub use spec::{CommandSpec, Flags, Group, Keys};
 pub use table::COMMANDS;
+pub(crate) use table::memcached::redis_equivalents;
 pub use throttle::{throttle_cost, throttle_reply};
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};

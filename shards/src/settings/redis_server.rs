@@ -34,6 +34,9 @@ pub struct DumpFile {
     pub saves: Persistence,
     /// Whether the node shuts down after the next save (SHUTDOWN SAVE).
     pub shuts_down: AtomicBool,
+    /// Whether SIGTERM must write the file first if there are save points. False until the keys
+    /// are loaded, and once the node has saved for its exit or got SHUTDOWN NOSAVE.
+    pub saves_at_exit: AtomicBool,
 }
 
 /// Compares identities, because the state changes independently of the settings.

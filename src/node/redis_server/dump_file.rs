@@ -1,4 +1,4 @@
-//! The thread that writes `dbfilename` for SAVE, BGSAVE, SHUTDOWN SAVE and the save points.
+//! The thread that writes `dbfilename` for SAVE, BGSAVE, the save points and the shutdown.
 //!
 //! It reads a point-in-time RDB file from its own node with SYNC, so clients are served meanwhile.
 
@@ -45,6 +45,7 @@ pub(super) fn start(
     snapshots: Option<Arc<Persistence>>,
     shards: &ShardThreads,
 ) -> io::Result<()> {
+    state.saves_at_exit.store(true, Ordering::Release);
     let (first_waker, settings) = (shards.wakers[0].clone(), shards.settings.clone());
     let writer = DumpWriter {
         path,
@@ -57,6 +58,19 @@ pub(super) fn start(
     std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
 }
 
+/// Starts the save that precedes the exit, as in Redis with save points. Returns whether it has;
+/// the process then gets SIGTERM again when the save has ended.
+pub(crate) fn save_before_exit(settings: &Settings) -> bool {
+    let Some(server) = &settings.redis_server else { return false };
+    let state = &server.dump_file;
+    let saves = state.saves_at_exit.swap(false, Ordering::AcqRel) && !settings.save.is_empty();
+    if saves {
+        state.shuts_down.store(true, Ordering::Release);
+        state.saves.ask();
+    }
+    saves
+}
+
 impl DumpWriter {
     fn run(&self) {
         let (saves, thread) = (&self.state.saves, std::thread::current());
@@ -64,7 +78,9 @@ impl DumpWriter {
         let (mut saved_at, mut saved_writes) = (Instant::now(), 0);
         loop {
             let writes = self.write_commands();
-            if self.is_at_save_point(saved_at.elapsed(), writes - saved_writes) {
+            if self.state.shuts_down.load(Ordering::Acquire)
+                || self.is_at_save_point(saved_at.elapsed(), writes - saved_writes)
+            {
                 saves.ask();
             }
             if !saves.is_requested() {
@@ -74,12 +90,18 @@ impl DumpWriter {
             saves.begin(now());
             let shuts_down = self.state.shuts_down.swap(false, Ordering::AcqRel);
             let saved = self.save();
-            saves.end(saved.is_ok().then_some(0), now());
-            saved_at = Instant::now();
-            match saved {
-                Ok(()) if shuts_down => drop(kill_process(getpid(), Signal::TERM)),
+            match &saved {
                 Ok(()) => saved_writes = writes,
                 Err(error) => tracing::error!("cannot write {}: {error}", self.path.display()),
+            }
+            if shuts_down && saved.is_ok() {
+                self.state.saves_at_exit.store(false, Ordering::Release);
+            }
+            saves.end(saved.is_ok().then_some(0), now());
+            saved_at = Instant::now();
+            // A failed save cancels SHUTDOWN, but not a signal: the journal has all keys.
+            if shuts_down && !self.state.saves_at_exit.load(Ordering::Acquire) {
+                let _ = kill_process(getpid(), Signal::TERM);
             }
         }
     }

@@ -7,7 +7,7 @@
 //! ```
 
 pub(crate) mod directives;
-mod dump_file;
+pub(crate) mod dump_file;
 pub(crate) mod first_start;
 mod known;
 mod offline_shard;
@@ -86,7 +86,7 @@ impl RedisServerSetup {
         dump_file::start(self.files.dump.clone(), self.shared.dump_file.clone(), snapshots, shards)
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         let pid_file = self.pid_file.clone().and_then(PidFile::write);
-        // Test containers and scripts wait for this line of Redis.  A closed stderr is no error.
+        // Test containers and scripts wait for this line of Redis. A closed stderr is no error.
         let _ = writeln!(std::io::stderr(), "Ready to accept connections tcp");
         Ok(pid_file)
     }

@@ -44,9 +44,13 @@ impl MemcachedOptions {
         match self.address.filter(|address| !address.ip().is_loopback() && !self.memcached_no_auth)
         {
             Some(address) if shards::acl::Users::new(settings).default_user().has_no_password() => {
+                let remedy = match settings.redis_server {
+                    Some(_) => "requirepass or `memcached-no-auth yes`",
+                    None => "--requirepass-file or --memcached-no-auth",
+                };
                 Err(format!(
-                    "--memcached {address}: open to the network without a password; add --requirepass-file \
-                 or --memcached-no-auth, or listen on 127.0.0.1"
+                    "--memcached {address}: open to the network without a password; add {remedy}, or \
+                     listen on 127.0.0.1"
                 ))
             }
             _ => Ok(()),

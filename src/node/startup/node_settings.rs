@@ -9,6 +9,7 @@ use dataplane::net;
 use shards::command::{ClusterNode, NodeInfo};
 use shards::persistence::Durability;
 use shards::settings::Settings;
+use shards::settings::lasting::add_value;
 
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::ServeOptions;
@@ -50,6 +51,10 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
         sources
             .flags
             .extend(options.maxmemory.map(|bytes| ("maxmemory", bytes.to_string().into())));
+        if let Some(policy) = &options.maxmemory_policy {
+            add_value(&mut sources.flags, "maxmemory-policy", policy.as_bytes())
+                .map_err(|error| format!("--maxmemory-policy {policy}: {error}"))?;
+        }
         if options.durability.is_some() { &mut sources.flags } else { &mut sources.defaults }
             .extend([appendfsync]);
         settings.apply_sources(keyspace::values(keyspace)?);

@@ -99,7 +99,7 @@ fn flags_and_tokens_survive_a_crash_and_a_backup() {
 #[test]
 fn a_redis_password_also_guards_the_port() {
     let options = Options { password: Some("secret".into()), ..Options::default() };
-    let (_node, address) = start(options.clone());
+    let (node, address) = start(options.clone().arg("--maxmemory-policy").arg("allkeys-lru"));
     let refused = |requests: &str| {
         let mut client = Client::connect(address);
         client.send(requests.as_bytes());
@@ -108,6 +108,13 @@ fn a_redis_password_also_guards_the_port() {
     };
     assert!(refused("get k\r\n") && refused("set auth 0 0 9\r\napp wrong\r\n"));
     assert_eq!(ask(address, "set auth 0 0 10\r\napp secret\r\nget k\r\n"), "STORED\r\nEND\r\n");
+    let mut redis = Client::connect(node.resp);
+    redis.call("AUTH secret");
+    assert!(redis.call("INFO memory").text().contains("maxmemory_policy:allkeys-lru"));
+    assert_eq!(redis.call("ACL SETUSER app on >secret ~* +get +set").text(), "OK");
+    let responses =
+        ask(address, "set auth 0 0 10\r\napp secret\r\nset k 0 0 1\r\nv\r\ndelete k\r\n");
+    assert!(responses.starts_with("STORED\r\nSTORED\r\nSERVER_ERROR"), "{responses}");
     let (_node, address) = start(options.arg("--memcached-no-auth"));
     assert_eq!(ask(address, "get k\r\n"), "END\r\n");
     let error = Node::try_start(Options::default().arg("--memcached").arg("0.0.0.0:0")).err();

@@ -16,21 +16,20 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// A server that runs in a temporary directory, and a client connected to it.
 struct Server {
     client: Client,
-    _process: Daemon,
+    process: Daemon,
 }
 
 impl Server {
     fn start(mut command: Command, dir: &Folder, address: SocketAddr) -> Self {
         command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string()]);
-        let _process =
-            Daemon::start(command.current_dir(dir.path("")), dir.path("log"), &[address]);
+        let process = Daemon::start(command.current_dir(dir.path("")), dir.path("log"), &[address]);
         let mut client = Client::connect(address);
         eventually(
             "the keys are loaded",
             LIMIT,
             || !matches!(client.call("DBSIZE"), reply if reply.is_error() && reply.text().contains("LOADING")),
         );
-        Self { client, _process }
+        Self { client, process }
     }
 
     fn corelane(dir: &Folder, args: &[&str]) -> Self {
@@ -109,6 +108,24 @@ fn the_first_start_loads_a_dump_and_save_writes_one() {
     server.run(&["SAVE"]);
     drop(server);
     assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS new hash").int(), 2);
+}
+
+#[test]
+fn a_shutdown_writes_the_dump_if_there_are_save_points() {
+    // SHUTDOWN FORCE takes the path of SIGTERM.
+    for (command, writes) in
+        [("SHUTDOWN", true), ("SHUTDOWN FORCE", true), ("SHUTDOWN NOSAVE", false)]
+    {
+        let dir = Folder::new();
+        let mut server = Server::corelane(&dir, &[]);
+        eventually("the start is complete", LIMIT, || {
+            fs::read_to_string(dir.path("log")).is_ok_and(|log| log.contains("Ready to accept"))
+        });
+        server.run(&["SET key 1"]);
+        server.client.send(format!("{command}\r\n").as_bytes());
+        eventually("the server exits", LIMIT, || server.process.has_exited());
+        assert_eq!(dir.path("dump.rdb").exists(), writes, "{command}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use std::sync::atomic::Ordering;
 
 use crate::persistence::Truncation;
-use crate::settings::Settings;
+use crate::settings::{RedisServer, Settings};
 
 use crate::command::{CommandError, Context, Flow, IncrementalOp};
 
@@ -90,12 +90,17 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
     if abort {
         return Err(CommandError::Text("ERR No shutdown in progress."));
     }
-    if let Some(server) = c.shard.settings.redis_server.as_ref().filter(|_| save == Some(true)) {
-        server.dump_file.shuts_down.store(true, Ordering::Release);
-        let ended = server.dump_file.saves.ended();
-        let is_next = server.dump_file.saves.request_truncation() == Truncation::Scheduled;
-        c.go_on(IncrementalOp::final_save(ended + 1 + u64::from(is_next)));
-        return Ok(());
+    if let Some(RedisServer { dump_file, .. }) = &c.shard.settings.redis_server {
+        if save.unwrap_or(!force && !c.shard.settings.save.is_empty()) {
+            let ended = dump_file.saves.ended();
+            dump_file.shuts_down.store(true, Ordering::Release);
+            let is_next = dump_file.saves.request_truncation() != Truncation::Started;
+            c.go_on(IncrementalOp::final_save(ended + 1 + u64::from(is_next)));
+            return Ok(());
+        }
+        if save == Some(false) {
+            dump_file.saves_at_exit.store(false, Ordering::Release);
+        }
     }
     if save == Some(true) && !force {
         check_stored(c)?;

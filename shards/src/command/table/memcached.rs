@@ -34,6 +34,23 @@ impl Call {
     }
 }
 
+/// The memcached commands that ACL rules apply to, each with the Redis commands that a user needs
+/// for it.
+pub(crate) fn redis_equivalents()
+-> impl Iterator<Item = (&'static CommandSpec, &'static [&'static str])> {
+    const EQUIVALENTS: [(&[Call], &[&str]); 6] = [
+        (&[Call::Get, Call::Gets, Call::MetaRead, Call::BinaryRead], &["get"]),
+        (&[Call::Store], &["set"]),
+        (&[Call::Gat], &["get", "set"]),
+        (&[Call::Change, Call::MetaWrite, Call::BinaryWrite], &["get", "set", "del"]),
+        (&[Call::Flush], &["flushdb", "flushall"]),
+        (&[Call::Stats], &["info"]),
+    ];
+    EQUIVALENTS
+        .into_iter()
+        .flat_map(|(calls, names)| calls.iter().map(move |it| (it.spec(), names)))
+}
+
 const fn entry(name: &'static str, handler: Handler, flags: &[Flags], keys: Keys) -> CommandSpec {
     command(name, -1, "", handler).is(Group::Memcached, flags, keys).doc(
         "0.1.0",
