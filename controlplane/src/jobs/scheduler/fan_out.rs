@@ -167,10 +167,19 @@ impl Scheduler {
             return Ok(context);
         }
         if let Some(Cause::After(first)) = self.state.run(id).map(|run| run.cause) {
-            context.inputs = Some(self.inputs(spec, first)?);
+            context.inputs = match self.inputs(spec, first) {
+                // Graphs without `withItemsFrom` may predate the file, and must not fail through it.
+                Err(InputsTooLarge) if !self.depends_on_listed_items(spec) => None,
+                inputs => Some(inputs?),
+            };
         }
         (context.lists, context.workspace) = (self.list_keys(id).into(), self.workspace_use(id));
         Ok(context)
+    }
+
+    fn depends_on_listed_items(&self, spec: &JobSpec) -> bool {
+        let mut dependencies = spec.depends_on.iter().filter_map(|job| self.known(job));
+        dependencies.any(|known| known.spec.pipeline.items_from.is_some())
     }
 
     /// A JSON array with one entry for each item of the job's dependencies, except the source of
