@@ -97,6 +97,8 @@ shard_stats! {
     counter keyspace_hits: "Lookups of keys that exist.";
     counter keyspace_misses: "Lookups of keys that do not exist.";
     counter expired_keys: "Keys removed because they expired.";
+    counter replica_reads: "Reads that this node has served as a replica.";
+    counter relayed_reads: "Reads that this replica has passed to its primary.";
     counter expired_fields: "Fields of hashes removed because they expired.";
     counter evicted_keys: "Keys evicted because maxmemory was reached.";
     counter heap_trim_requests: "Requests to return free heap memory to the system.";

@@ -5,6 +5,7 @@ pub(crate) mod config;
 pub(crate) mod observe;
 pub(crate) mod options;
 pub(crate) mod redis_server;
+pub(crate) mod sentinel;
 pub(crate) mod serve;
 pub(crate) mod signals;
 pub(crate) mod startup;

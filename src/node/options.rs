@@ -211,6 +211,8 @@ pub(crate) struct ServeOptions {
     pub(crate) requirepass_file: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) memcached: crate::node::startup::memcached::MemcachedOptions,
+    #[command(flatten)]
+    pub(crate) replica: crate::node::sentinel::options::ReplicaOptions,
     /// Allow ScheduledJobs to run commands on this node, as the node's user. HTTP jobs do not need it.
     #[arg(long, help_heading = CONTROL)]
     pub(crate) worker: bool,

@@ -91,6 +91,7 @@ fn serve(
         addresses,
         sockets,
         mesh_gateway,
+        sentinel,
     } = Prepared::new(options, inherited)?;
     inherited.report_checked();
     if inherited.is_check() {
@@ -183,6 +184,11 @@ fn serve(
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
     inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
+    if let Some(listener) = sentinel {
+        let name = options.replica.sentinel_name.clone();
+        crate::node::sentinel::start(listener, name, replication.clone(), shards.settings.clone())
+            .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
+    }
     acme::start(options, &control.plane, storage.path.clone(), &control.orders)?;
     // Flush so that all startup messages precede `ready`.
     log.flush();
@@ -255,6 +261,7 @@ struct Prepared {
     /// Duplicates of the listening sockets, to pass to the new process in an upgrade.
     sockets: Vec<SharedSocket>,
     mesh_gateway: Option<TcpListener>,
+    sentinel: Option<TcpListener>,
 }
 
 /// Everything needed to start the control plane and the control thread.
@@ -394,6 +401,7 @@ impl Prepared {
             addresses,
             sockets: shared,
             mesh_gateway: sockets.mesh_gateway,
+            sentinel: sockets.sentinel,
         })
     }
 }

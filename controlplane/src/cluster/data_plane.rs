@@ -27,6 +27,12 @@ pub trait DataPlane: LinkHandler {
     /// The replication status of this node's cache; `None` if the cache is not replicated.
     fn cache_status(&self) -> Option<CacheStatus>;
 
+    /// Asks the primary of this node's replica set to hand over to `successor`, or to any replica.
+    fn request_failover(&self, successor: Option<NodeId>);
+
+    /// The node's availability zone; empty if it has none.
+    fn zone(&self) -> String;
+
     /// Asks the shards whether they hold keys; `None` if one does not answer. This method may block.
     fn cache_report(&self) -> Option<CacheReport>;
     /// Called when the instances of services, the CAs or the node's mesh certificate have changed.

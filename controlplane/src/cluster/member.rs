@@ -42,6 +42,7 @@ pub(super) const LOCATE: u8 = 11;
 pub(super) const FEATURE_LEVEL: u8 = 32;
 pub(super) const CACHE_REPORT: u8 = 33;
 pub(super) const CACHE_STATUS: u8 = 34;
+pub(super) const FAILOVER: u8 = 39;
 pub(super) const RENEW_LEASES: u8 = 40;
 pub(super) const ACME_VERSION: u8 = 56;
 pub(super) const PURGE: u8 = 57;
@@ -77,7 +78,7 @@ impl fmt::Display for ClusterError {
     }
 }
 
-/// A change of the cluster's membership, leader or CA.
+/// A change of the cluster's membership, leader or CA, or of a primary of its cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Management {
@@ -89,6 +90,8 @@ pub enum Management {
     Transfer(NodeId),
     /// Replace the authority that signs the nodes' certificates.
     Rotate,
+    /// Make a replica the primary of its replica set. Without a node, any replica that is in sync.
+    Failover(Option<NodeId>),
 }
 
 /// The state of this node as a cluster member, shared by its tasks and RPC handlers.
@@ -152,6 +155,7 @@ impl Member {
             host_address,
             instance: self.instance,
             feature_level: LEVEL,
+            zone: self.own.data_plane.as_ref().map(|it| it.zone()).unwrap_or_default(),
             ..served
         }
     }
@@ -339,6 +343,12 @@ impl Member {
     /// Runs a membership change on the leader. A running node's cache role is drained before its
     /// removal.
     pub(super) async fn manage_with_retry(&self, change: Management) -> Result<(), ClusterError> {
+        if let Management::Failover(successor) = change {
+            return self
+                .fail_over(successor)
+                .await
+                .map_err(|it| ClusterError::Failed(it.to_string()));
+        }
         let Management::Remove(node) = change else { return self.manage_by_leader(change).await };
         let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
         let removed = self.manage_by_leader(change).await;
@@ -373,10 +383,12 @@ impl Member {
     pub(super) async fn manage(&self, change: Management) -> Result<(), String> {
         let text = |error: ProposeError| error.to_string();
         let status = self.group.status();
-        let (Management::Promote(node) | Management::Remove(node) | Management::Transfer(node)) =
-            change
-        else {
-            return self.rotate(&status).await;
+        let node = match change {
+            Management::Promote(node) | Management::Remove(node) | Management::Transfer(node) => {
+                node
+            }
+            Management::Rotate => return self.rotate(&status).await,
+            Management::Failover(_) => return Err("a failover is no task of the leader".into()),
         };
         if !status.members.contains_key(&node) {
             return Err(format!("there is no node {node}; `corelane cluster members` lists them"));
@@ -415,7 +427,7 @@ impl Member {
                 Err(format!("node {node} does not respond, so it cannot become the leader"))
             }
             Management::Transfer(_) => self.group.transfer(node).await,
-            Management::Rotate => Ok(()),
+            Management::Rotate | Management::Failover(_) => Ok(()),
         }
     }
 
@@ -485,6 +497,7 @@ impl Member {
             HOLD => written(&self.hold(read(body)?)?),
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
+            FAILOVER => read(body).map(|it| self.request_failover(it)).and_then(|()| written(&())),
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),

@@ -16,6 +16,8 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// Interval of status reports while nothing changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum log entries that a new voter may lack, since it would delay commits.
+pub(super) const MAX_VOTER_LAG: u64 = 100;
 /// Smallest clock offset that `status` shows.
 const NOTABLE_OFFSET_MS: i64 = 500;
 
@@ -49,6 +51,9 @@ pub(crate) struct Report {
     /// The node's feature level; see [`super::features::LEVEL`].
     #[serde(default)]
     pub(crate) feature_level: u32,
+    /// The node's availability zone; empty if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) zone: String,
 }
 
 /// The sources of this node's [`Report`].
@@ -129,6 +134,11 @@ impl MemberReports {
         self.last_contact.get(&node).is_some_and(|contact| !contact.detector.is_gone(now))
     }
 
+    /// The availability zone of a member that is alive.
+    pub(super) fn zone_of(&self, node: NodeId) -> Option<String> {
+        Some(self.last_contact.get(&node).filter(|_| self.is_here(node))?.report.zone.clone())
+    }
+
     /// The number of the last CA rotation step that a member has applied.
     pub(super) fn trust_of(&self, node: NodeId) -> u64 {
         self.last_contact.get(&node).map_or(0, |contact| contact.report.trust)
@@ -187,11 +197,9 @@ pub(super) fn voters_wanted(
     group: &GroupStatus,
     is_here: impl Fn(NodeId) -> bool,
 ) -> Option<std::collections::BTreeSet<NodeId>> {
-    /// Maximum log entries that a new voter may lack, since it would delay commits.
-    const BEHIND: u64 = 100;
     let is_ready = |node: &NodeId| {
         let behind = group.behind.get(node).copied().unwrap_or(u64::MAX);
-        !group.voters.contains(node) && is_here(*node) && behind <= BEHIND
+        !group.voters.contains(node) && is_here(*node) && behind <= MAX_VOTER_LAG
     };
     let missing = AUTOMATIC_VOTERS.saturating_sub(group.voters.len());
     let new: Vec<NodeId> = group.members.keys().copied().filter(is_ready).take(missing).collect();

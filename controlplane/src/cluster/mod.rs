@@ -14,6 +14,7 @@ mod data_plane;
 mod detector;
 mod discovery;
 mod edges;
+mod failover;
 pub(crate) mod features;
 mod files;
 mod job_features;
@@ -33,6 +34,7 @@ mod rotation;
 pub mod stats;
 mod tasks;
 mod upgrade;
+mod voter_spread;
 mod workload;
 
 use std::io;

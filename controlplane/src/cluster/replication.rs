@@ -54,7 +54,7 @@ impl Member {
         self.own.data_plane.as_ref()?.cache_status()
     }
 
-    fn replica_map(&self) -> Option<ReplicaMap> {
+    pub(super) fn replica_map(&self) -> Option<ReplicaMap> {
         self.replicated.borrow().replica_map.clone()
     }
 

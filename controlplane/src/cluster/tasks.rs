@@ -1,7 +1,7 @@
 //! A member's background tasks: status reports, certificate renewal and, on the leader, promotion
 //! of voters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 
@@ -9,10 +9,11 @@ use raft::peer::{Authority, Peer, is_removed};
 use raft::{GroupStatus, NodeId, now_ms};
 use tokio::runtime::Handle;
 
-use super::NODES;
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
-use super::member_reports::{INTERVAL, voters_wanted};
+use super::member_reports::{INTERVAL, MAX_VOTER_LAG, voters_wanted};
 use super::relocation::locate_silent_members;
+use super::voter_spread::{Location, spread_voters};
+use super::{AUTOMATIC_VOTERS, NODES};
 
 /// Spawns a member's background tasks.
 pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>) {
@@ -104,12 +105,34 @@ async fn promote_voters(member: &Member, status: &GroupStatus) {
         let reports = lock(&member.reports);
         voters_wanted(status, |node| reports.is_here(node) && !removed.contains(&node))
     };
-    let Some(voters) = wanted else { return };
+    let Some(voters) = wanted.or_else(|| better_spread_voters(member, status)) else { return };
     let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
     match member.promote(voters, status).await {
         Ok(()) => tracing::info!("nodes {} vote from now on", names.join(", ")),
         Err(error) => tracing::warn!("cannot change the Raft voters: {error}"),
     }
+}
+
+/// Voters that are spread better over zones and replica sets. Votes that an operator has given stay,
+/// and none moves while a node is missing or the cache is changing.
+fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSet<NodeId>> {
+    let map = member.replica_map();
+    let is_settled = map.as_ref().is_none_or(|map| map.is_balanced() && map.missing_copies() == 0);
+    if status.voters.len() != AUTOMATIC_VOTERS || !is_settled {
+        return None;
+    }
+    let removed = member.replicated.borrow().removed.clone();
+    let (own, reports) = (member.id(), lock(&member.reports));
+    let location = |&node: &NodeId| {
+        let is_current = node == own || *status.behind.get(&node)? <= MAX_VOTER_LAG;
+        let is_leaving =
+            removed.contains(&node) || map.as_ref().is_some_and(|map| map.draining.contains(&node));
+        let set = map.as_ref().filter(|map| map.is_sharded()).and_then(|map| map.set_of(node));
+        let zone = reports.zone_of(node).filter(|_| is_current && !is_leaving)?;
+        Some((node, Location { zone, set }))
+    };
+    let nodes = status.members.keys().map(location).collect::<Option<_>>()?;
+    spread_voters(&status.voters, own, &nodes)
 }
 
 /// Fetches the CA keys on a voter that lacks them, so that any voter can admit nodes and renew certificates.

@@ -344,6 +344,8 @@ impl ControlPlane {
             Management::Promote(node) => format!("cluster promote {node}"),
             Management::Remove(node) => format!("cluster remove {node}"),
             Management::Transfer(node) => format!("cluster transfer {node}"),
+            Management::Failover(Some(node)) => format!("cluster failover {node}"),
+            Management::Failover(None) => "cluster failover".into(),
             Management::Rotate => "cluster rotate".into(),
         };
         cluster.manage(request.change)?;

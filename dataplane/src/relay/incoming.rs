@@ -32,16 +32,24 @@ pub(crate) enum ClientKind {
     Memcached {
         skips_auth: bool,
     },
+    /// The reads of an in-sync replica's clients, whose permissions that replica has checked. An
+    /// older primary takes them for those of one Redis client.
+    ReplicaReads,
 }
 
 impl ClientKind {
-    const ALL: [Self; 3] =
-        [Self::Memcached { skips_auth: false }, Self::Memcached { skips_auth: true }, Self::Redis];
+    const ALL: [Self; 4] = [
+        Self::Memcached { skips_auth: false },
+        Self::Memcached { skips_auth: true },
+        Self::ReplicaReads,
+        Self::Redis,
+    ];
 
     /// The end of the relay header, after the addresses.
-    pub(super) fn suffix(self) -> &'static str {
+    pub(crate) fn suffix(self) -> &'static str {
         match self {
             Self::Redis => "\n",
+            Self::ReplicaReads => " replica-reads\n",
             Self::Memcached { skips_auth: false } => " memcached\n",
             Self::Memcached { skips_auth: true } => " memcached-no-auth\n",
         }

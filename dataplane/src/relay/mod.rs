@@ -121,9 +121,12 @@ impl Relay {
         self.next_dial = Nanos(0);
     }
 
-    /// Takes the next waiting client, if this node now serves Redis clients itself.
+    /// Takes the next waiting client that this node now serves itself.
     pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
-        cx.route().is_here().then(|| self.waiting.pop_front())?.map(|waiting| waiting.conn)
+        let is_local =
+            |waiting: &Waiting| cx.serves_clients(waiting.conn.listener.service == Service::Direct);
+        let index = cx.serves_clients(true).then(|| self.waiting.iter().position(is_local))??;
+        self.waiting.remove(index).map(|waiting| waiting.conn)
     }
 
     fn add(&mut self, key: ConnKey, state: State, is_client: bool, deadline: Option<Nanos>) {
@@ -260,6 +263,10 @@ impl Relay {
             return;
         };
         for _ in 0..DIALS_PER_TURN {
+            // A client of the direct port waits until this node has stepped down.
+            if self.waiting.front().is_some_and(|it| it.conn.listener.service == Service::Direct) {
+                self.next_dial = cx.now.mono.after(millis(1));
+            }
             let is_due = self.next_dial <= cx.now.mono;
             let Some(waiting) = is_due.then(|| self.waiting.pop_front()).flatten() else { return };
             let is_memcached = waiting.conn.listener.service == Service::Memcached;

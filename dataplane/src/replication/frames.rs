@@ -53,6 +53,9 @@ impl Hello {
             bytes.extend((text.len() as u32).to_le_bytes());
             bytes.extend_from_slice(text);
         }
+        for port in [self.endpoint.direct_port, self.endpoint.sentinel_port] {
+            bytes.extend(port.unwrap_or(0).to_le_bytes());
+        }
         bytes
     }
 
@@ -63,14 +66,19 @@ impl Hello {
         let mut ports = || (0..bytes.u16()?).map(|_| bytes.u16()).collect::<Option<Vec<u16>>>();
         let (shard_ports, shard_tls_ports) = (ports()?, ports()?);
         let mut text = || bytes.u32().and_then(|len| Some(bytes.take(len as usize)?.to_vec()));
+        let (host, first_password, password) = (text()?, text()?, text()?);
+        // Older releases end here.
+        let mut optional_port = || bytes.u16().filter(|port| *port != 0);
         let endpoint = Endpoint {
-            host: String::from_utf8(text()?).ok()?,
+            direct_port: optional_port(),
+            sentinel_port: optional_port(),
+            host: String::from_utf8(host).ok()?,
             port,
             tls_port,
             shard_ports,
             shard_tls_ports,
         };
-        Some(Self { map_id, endpoint, first_password: text()?, password: text()? })
+        Some(Self { map_id, endpoint, first_password, password })
     }
 }
 

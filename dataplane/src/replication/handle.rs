@@ -8,10 +8,11 @@ use std::thread::JoinHandle;
 
 use shards::link::MemberId;
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
-use shards::replication::{Capacity, Endpoint, Progress};
+use shards::replication::{Capacity, Endpoint, Progress, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
+use super::roster::Roster;
 use super::service::Service;
 use crate::driver::Waker;
 use crate::peer::{IncomingLink, PeerDirectory};
@@ -101,7 +102,9 @@ pub(super) struct Mailbox {
     pub(super) update: Option<ClusterUpdate>,
     pub(super) links: Vec<IncomingLink>,
     pub(super) is_closing: bool,
+    is_closed: bool,
     pub(super) status: Option<ReplicationStatus>,
+    pub(super) roster: Option<Arc<Roster>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -119,6 +122,7 @@ struct Thread {
 pub struct Replication {
     shared: Arc<Shared>,
     incarnation: Incarnation,
+    settings: Publisher<Settings>,
     mailbox: Arc<Mutex<Mailbox>>,
     thread: Mutex<Thread>,
 }
@@ -133,8 +137,9 @@ impl Replication {
     /// Creates the handle without starting the thread.
     pub fn new(setup: ReplicationSetup) -> Self {
         let (shared, incarnation) = (setup.ports.shared.clone(), setup.incarnation);
+        let settings = setup.settings.clone();
         let thread = Mutex::new(Thread { setup: Some(setup), ..Thread::default() });
-        Self { shared, incarnation, mailbox: Arc::default(), thread }
+        Self { shared, incarnation, settings, mailbox: Arc::default(), thread }
     }
 
     /// A waker with which the journal wakes the replication thread.
@@ -199,6 +204,21 @@ impl Replication {
         lock(&self.mailbox).status.clone()
     }
 
+    /// This node's view of its replica set; `None` unless the cache is replicated with one primary.
+    pub fn roster(&self) -> Option<Arc<Roster>> {
+        lock(&self.mailbox).roster.clone()
+    }
+
+    /// The node's availability zone; empty if it has none.
+    pub fn zone(&self) -> String {
+        String::from_utf8_lossy(&self.settings.subscribe().get().availability_zone).into_owned()
+    }
+
+    /// Asks the primary of this node's replica set to hand over. The outcome shows in the map.
+    pub fn request_failover(&self, successor: Successor) {
+        self.shared.failover.set(successor);
+    }
+
     /// Stops the thread after the shards have ended. Waits a few seconds at most for a primary's
     /// handover.
     pub fn close(&self) {
@@ -212,5 +232,11 @@ impl Replication {
         if running.is_some_and(|running| running.join().is_err()) {
             tracing::error!("the replication thread has failed");
         }
+        lock(&self.mailbox).is_closed = true;
+    }
+
+    /// Whether [`Self::close`] has returned, so that the roster no longer changes.
+    pub fn is_closed(&self) -> bool {
+        lock(&self.mailbox).is_closed
     }
 }

@@ -11,11 +11,14 @@
 
 mod backup;
 mod disk;
+mod failover;
 mod frames;
 mod handle;
 mod links;
 pub(crate) mod port;
+mod reads;
 mod report;
+mod roster;
 mod service;
 mod session;
 mod slots;
@@ -24,6 +27,7 @@ mod stores;
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};
+pub use roster::{Roster, RosterNode};
 
 use rustix::time::{ClockId, clock_gettime};
 use shards::time::Nanos;

@@ -6,7 +6,10 @@ use std::sync::{Arc, OnceLock};
 use shards::journal::{Batches, Position};
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
-use shards::replication::{ClusterTopology, ConfirmedPositions, ResyncChunk, SlotPlan, Topology};
+use shards::replication::{
+    ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk, SlotPlan,
+    Topology, Upstream,
+};
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 
@@ -79,6 +82,8 @@ pub(crate) struct Directive {
     pub(crate) end: Position,
     pub(crate) topology: Option<Arc<Topology>>,
     pub(crate) slots: Option<SlotDirective>,
+    /// Set on a replica or spare that has Redis clients of its own.
+    pub(crate) upstream: Option<(Arc<Upstream>, Arc<ReadGate>)>,
 }
 
 /// A command from the replication thread to a shard.
@@ -134,7 +139,7 @@ pub(crate) struct ShardFlags {
     pub(crate) fields_expire: AtomicBool,
     /// Flow-control credit: the number of chunks that the shard may still send.
     pub(crate) chunk_credit: AtomicU32,
-    /// Whether the shard is sleeping while it holds replies that wait for replication.
+    /// Whether the shard is sleeping while it holds replies or reads that wait for replication.
     pub(crate) awaits_gate: AtomicBool,
     /// Whether the shard failed to apply a batch.
     pub(crate) has_failed: AtomicBool,
@@ -161,6 +166,7 @@ pub(crate) struct Shared {
     /// Whether clients that write must wait for the replicas.
     pub(crate) is_behind: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
+    pub(crate) failover: Arc<FailoverRequest>,
     /// The position of the latest batch on a node without a journal, from which new batches are
     /// numbered.
     pub(crate) last_batch: AtomicU64,
@@ -236,6 +242,7 @@ impl ThreadPorts {
             first_unconfirmed: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
+            failover: Arc::default(),
             last_batch: AtomicU64::new(0),
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),
             holds_clients: AtomicBool::new(starts_as_replica),

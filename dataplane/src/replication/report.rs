@@ -1,11 +1,15 @@
 //! Builds the replication thread's reports for commands, `status` and the log.
 
-use shards::replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology};
+use shards::replication::{
+    Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology, Upstream,
+};
+use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
 use super::handle::{ReplicationStatus, ShareStatus};
 use super::links::Links;
 use super::port::Route;
+use super::roster::KnownEndpoints;
 use super::session::{Resources, Session};
 
 /// The replica set for ROLE, INFO and SENTINEL. A replica without a link has no known address.
@@ -27,6 +31,21 @@ pub(super) fn topology(
         sentinels: links.peers().map(|(_, hello)| hello.endpoint.clone()).collect(),
         silent_nodes: links.silent(now).collect(),
         has_old_nodes: session.replicator.has_old_nodes(),
+    })
+}
+
+/// The replica set for the commands of a replica or spare.
+pub(super) fn upstream(session: &Session, endpoints: &KnownEndpoints) -> Option<Upstream> {
+    let (map, me) = (session.cluster.map.as_ref()?, session.cluster.me);
+    let serving = session.replicator.serving_primary().filter(|(node, _)| *node != me);
+    let index = map.set_of(me);
+    let primary = serving.map_or(map.sets[index.unwrap_or(0)].primary, |(node, _)| node);
+    Some(Upstream {
+        me,
+        serving,
+        primary: endpoints.of(primary).cloned().unwrap_or_default(),
+        stripes: index.map_or(StripeSet::EMPTY, |index| map.owned_by(index)),
+        progress: session.replicator.progress(),
     })
 }
 

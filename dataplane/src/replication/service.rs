@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use shards::persistence::Durability;
 use shards::replica_map::Incarnation;
 use shards::replication::{
-    ClusterView, FailureDomain, Health, LocalState, NodeIdentity, Replicator, Role, StoreMode,
-    millis,
+    ClusterView, FailureDomain, GateLease, Health, LocalState, NodeIdentity, Replicator, Role,
+    StoreMode, millis,
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
@@ -20,6 +20,7 @@ use super::lease_clock;
 use super::links::{LinkEvent, Links};
 use super::port::{Mode, Route};
 use super::report;
+use super::roster::KnownEndpoints;
 use super::session::{GATHER_TIME, Resources, Session};
 use super::slots::SlotControl;
 use super::stores::Stores;
@@ -56,6 +57,7 @@ pub(super) struct Service {
     /// The host that is announced to clients; empty for the host of the peer address.
     announced_host: String,
     hello: Hello,
+    endpoints: KnownEndpoints,
     domain: FailureDomain,
     next_housekeeping: Nanos,
     /// Whether the control plane has sent its first update.
@@ -115,6 +117,7 @@ impl Service {
             incarnation: setup.incarnation,
             announced_host: setup.announced.host.clone(),
             hello: Hello { endpoint: setup.announced, ..Hello::default() },
+            endpoints: KnownEndpoints::default(),
             domain: FailureDomain::default(),
             next_housekeeping: Nanos(0),
             has_cluster_state: false,
@@ -181,6 +184,7 @@ impl Service {
                 "the cache is no longer replicated; this node keeps its copy of the keys"
             );
             session.flush(&mut self.node);
+            self.node.stores.reads.publish(GateLease::default(), false);
             self.node.stores.walk(None);
             self.node.stores.dump(false);
             self.node.stores.next_batch = None;
@@ -266,7 +270,7 @@ impl Service {
             if is_ready || stores.route() == Route::Local { Route::Local } else { Route::Wait };
         let slots = self.node.slots.directive(None, route, stores);
         if self.has_cluster_state && stores.needs_directive(Mode::Standalone, route, &slots, now) {
-            stores.direct(Mode::Standalone, route, None, slots, self.node.disk.end(), now);
+            stores.direct(Mode::Standalone, route, (None, None), slots, self.node.disk.end(), now);
         }
         if route == Route::Local { Wait::Forever } else { Wait::AtMost(TICK.0) }
     }
@@ -293,9 +297,10 @@ impl Service {
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
+        let is_urgent = always || local.has_waiting_reads;
         if session
             .gathered_since
-            .is_some_and(|since| always || now.mono.since(since) >= GATHER_TIME)
+            .is_some_and(|since| is_urgent || now.mono.since(since) >= GATHER_TIME)
         {
             session.flush(&mut self.node);
         }
@@ -343,10 +348,22 @@ impl Service {
         };
         let slots =
             self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
-        if self.node.stores.needs_directive(mode, route, &slots, now) {
+        let has_clients = is_sharded || self.hello.endpoint.direct_port.is_some();
+        let is_replica = mode == Mode::Replica && has_clients;
+        let upstream = is_replica.then(|| report::upstream(session, &self.endpoints)).flatten();
+        if self.node.stores.needs_directive(mode, route, &slots, now)
+            || !self.node.stores.has_upstream(upstream.as_ref())
+        {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint, now);
             let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
-            self.node.stores.direct(mode, route, topology, slots, self.node.disk.end(), now);
+            self.node.stores.direct(
+                mode,
+                route,
+                (topology, upstream),
+                slots,
+                self.node.disk.end(),
+                now,
+            );
         }
     }
 
@@ -372,7 +389,15 @@ impl Service {
             .session
             .as_ref()
             .map(|session| report::status(session, &mut self.node, memory_limit, now));
-        let before = std::mem::replace(&mut lock(&self.mailbox).status, status.clone());
+        let roster = self.session.as_ref().and_then(|session| {
+            self.endpoints.update(session, &self.hello.endpoint, &self.node.links);
+            self.endpoints.roster(session, &self.node.links).map(Arc::new)
+        });
+        let before = {
+            let mut mailbox = lock(&self.mailbox);
+            mailbox.roster = roster;
+            std::mem::replace(&mut mailbox.status, status.clone())
+        };
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 

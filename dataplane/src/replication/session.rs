@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use shards::journal::{Position, split_records};
 use shards::replica_map::{MapChange, Proposal};
 use shards::replication::{
-    Action, Anchor, Checkpoint, LocalState, Offset, Replicator, StoreMode, join_ranges, millis,
+    Action, Anchor, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode, join_ranges,
+    millis,
 };
 use shards::time::{Nanos, Now};
 
 use super::backup::Backup;
 use super::disk::Disk;
+use super::failover::PendingFailover;
 use super::handle::ClusterUpdate;
 use super::links::Links;
 use super::port::Mode;
@@ -56,6 +58,7 @@ pub(super) struct Session {
     pub(super) gathered_since: Option<Nanos>,
     /// The last batch that was confirmed while the node kept up.
     confirmed: Option<Offset>,
+    failover: PendingFailover,
 }
 
 /// Candidate paths for the backup of the keys that a node had before it joined this replica map. An
@@ -101,6 +104,7 @@ impl Session {
             gathered_bytes: 0,
             gathered_since: None,
             confirmed: None,
+            failover: PendingFailover::default(),
         }
     }
 
@@ -241,6 +245,12 @@ impl Session {
             confirmed: self.confirmed,
             durable,
             is_congested,
+            has_waiting_reads: node.stores.reads.has_waiting_reads(now),
+            successor: self.failover.poll(
+                &node.stores.shared.failover,
+                self.replicator.epoch(),
+                now,
+            ),
             ..LocalState::default()
         }
     }
@@ -328,7 +338,7 @@ impl Session {
         node.stores.flush_batches();
     }
 
-    fn publish_gate(&self, node: &Resources) {
+    fn publish_gate(&self, node: &mut Resources) {
         let (gate, anchor) = (self.replicator.gate(), self.checkpoint.anchor());
         let position = |offset| -> Option<Position> { anchor?.position_of(offset) };
         // The first batch that replies must wait for.
@@ -342,5 +352,9 @@ impl Session {
         confirmed.received.set(in_sync().filter_map(|replica| position(replica.confirmed?)));
         confirmed.durable.set(in_sync().filter_map(|replica| position(replica.durable?)));
         node.stores.set_gate(gate.lease_until, unconfirmed, gate.is_behind);
+        let lease = GateLease::new(self.replicator.read_lease(), anchor);
+        if node.stores.reads.publish(lease, self.replicator.is_in_sync()) {
+            node.stores.wake_gated_shards();
+        }
     }
 }

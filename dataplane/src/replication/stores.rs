@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use shards::journal::{Batches, Position, Record, RecordError};
 use shards::partition::Partition;
-use shards::replication::{Capacity, ResyncChunk, Topology, millis};
+use shards::replication::{Capacity, ResyncChunk, Topology, Upstream, millis};
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
@@ -15,6 +15,7 @@ use super::port::{
     Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,
     StreamBuffer,
 };
+use super::reads::ReadControl;
 use crate::driver::Waker;
 use crate::shard::{KeyShardPin, SharedRebalance};
 
@@ -122,6 +123,7 @@ impl ShardChannel {
 
 pub(super) struct Stores {
     pub(super) shared: Arc<Shared>,
+    pub(super) reads: ReadControl,
     channels: Vec<ShardChannel>,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
@@ -159,11 +161,19 @@ impl Stores {
             .with_key_shards(key_shards);
         let (mode, route) =
             if is_held { (Mode::Replica, Route::Wait) } else { (Mode::Standalone, Route::Local) };
-        let directive =
-            Directive { generation: 0, mode, route, end: Position(0), topology: None, slots: None };
+        let directive = Directive {
+            generation: 0,
+            mode,
+            route,
+            end: Position(0),
+            topology: None,
+            slots: None,
+            upstream: None,
+        };
         let (directed_at, mode_generation, next_batch) = (Nanos(0), 1, None);
         Self {
             shared,
+            reads: ReadControl::default(),
             channels,
             partition,
             rebalance,
@@ -269,6 +279,12 @@ impl Stores {
         is_stalled
     }
 
+    /// Whether the shards' replica state is present as `upstream` says, and names this primary.
+    pub(super) fn has_upstream(&self, upstream: Option<&Upstream>) -> bool {
+        let key = |it: &Upstream| (it.serving, it.stripes, it.progress.is_in_sync);
+        self.directive.upstream.as_ref().map(|(it, _)| key(it)) == upstream.map(key)
+    }
+
     /// Whether [`Stores::direct`] would send a directive.
     pub(super) fn needs_directive(
         &self,
@@ -289,7 +305,7 @@ impl Stores {
         &mut self,
         mode: Mode,
         route: Route,
-        topology: Option<Arc<Topology>>,
+        (topology, upstream): (Option<Arc<Topology>>, Option<Upstream>),
         slots: Option<SlotDirective>,
         end: Position,
         now: Nanos,
@@ -300,13 +316,14 @@ impl Stores {
         if mode != self.directive.mode {
             self.mode_generation = generation;
         }
+        let upstream = upstream.map(|upstream| (Arc::new(upstream), self.reads.gate.clone()));
         (self.directive, self.directed_at) =
-            (Directive { generation, mode, route, end, topology, slots }, now);
+            (Directive { generation, mode, route, end, topology, slots, upstream }, now);
         let directive = self.directive.clone();
         self.broadcast(|| Command::Direct(directive.clone()));
     }
 
-    /// Divides a batch among the shards that own its slots.
+    /// Divides a batch among the shards that own its slots. Also records the changed slots for reads.
     pub(super) fn apply(
         &mut self,
         position: Position,
@@ -315,13 +332,15 @@ impl Stores {
         if self.apply_pin.is_none() {
             self.apply_pin = Some(self.pin());
         }
-        if self.partition.is_single() {
-            self.channels[0].to_apply.records().push_encoded(std::mem::take(&mut records));
+        let is_single = self.partition.is_single();
+        if is_single {
+            self.channels[0].to_apply.records().push_encoded(records);
         }
         let mut before = records;
         while let Some(record) = Record::next(&mut records)? {
             let (slots, bytes) = (record.slots(), &before[..before.len() - records.len()]);
-            for shard in self.partition.receivers(&slots) {
+            self.reads.gate.record_change(&slots, position);
+            for shard in self.partition.receivers(&slots).filter(|_| !is_single) {
                 self.channels[usize::from(shard)].to_apply.records().push_encoded(bytes);
             }
             before = records;
@@ -464,12 +483,16 @@ impl Stores {
         shared.is_behind.store(is_behind, Ordering::Relaxed);
         let lease = shared.lease_until.swap(lease_until.0, Ordering::AcqRel);
         let before = shared.first_unconfirmed.swap(unconfirmed.0, Ordering::AcqRel);
-        if lease_until.0 <= lease && unconfirmed.0 <= before {
-            return;
+        if lease_until.0 > lease || unconfirmed.0 > before {
+            self.wake_gated_shards();
         }
+    }
+
+    /// Wakes the shards whose replies or reads wait for a gate.
+    pub(super) fn wake_gated_shards(&self) {
         // Either a shard sees the new gate before it sleeps, or this sees that it sleeps.
         fence(Ordering::SeqCst);
-        for (channel, flags) in self.channels.iter().zip(&shared.shards) {
+        for (channel, flags) in self.channels.iter().zip(&self.shared.shards) {
             if flags.awaits_gate.swap(false, Ordering::Relaxed) {
                 channel.waker.wake();
             }

@@ -4,5 +4,7 @@
 
 mod inline;
 mod parser;
+mod reply_ends;
 
 pub use parser::{Parser, ParserLimits, ProtocolError, Step};
+pub(crate) use reply_ends::ReplyEnds;

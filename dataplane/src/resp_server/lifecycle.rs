@@ -82,6 +82,7 @@ impl RespServer {
             session.labels_mut().unix_socket = Some(socket.as_str().into());
         }
         session.connection = number_of(key);
+        session.is_direct = listener.service == Service::Direct;
 
         let mobility =
             if mode == ServerMode::Standalone { Mobility::Free } else { Mobility::Fixed };

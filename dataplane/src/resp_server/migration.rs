@@ -275,7 +275,7 @@ impl RespServer {
         conn.input.unread = unread;
         conn.reply.protocol = conn.session.protocol;
         self.parse_later(&mut conn);
-        let is_cut_off = !cx.route().is_here() || is_dead_relay(cx, &conn);
+        let is_cut_off = !cx.serves_clients(conn.session.is_direct) || is_dead_relay(cx, &conn);
         self.conns.put(conn);
         self.clients += 1;
         if is_cut_off {

@@ -25,6 +25,7 @@ mod migration;
 mod output;
 mod rebalance;
 mod relayed;
+mod replica;
 mod timers;
 mod work;
 
@@ -142,6 +143,9 @@ pub(crate) struct RespServer {
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
+    /// The link for the reads that a replica relays, and the earliest time to dial another.
+    primary_link: Option<Box<replica::link::PrimaryLink>>,
+    next_primary_dial: Nanos,
     migrations: Migrations,
     rebalance: Rebalance,
     lock_timer: LockTimer,
@@ -237,6 +241,8 @@ impl RespServer {
             slots: execute::slots::SlotChange::default(),
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
+            primary_link: None,
+            next_primary_dial: Nanos(0),
             migrations: Migrations::default(),
             rebalance: Rebalance::default(),
             lock_timer: LockTimer::default(),

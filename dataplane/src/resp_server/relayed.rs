@@ -38,6 +38,9 @@ impl RespServer {
         if let ClientKind::Memcached { skips_auth } = kind {
             speak_memcached(cx.shard, &mut session, skips_auth);
         }
+        if kind == ClientKind::ReplicaReads {
+            (session.authenticated, session.is_trusted) = (true, true);
+        }
         let mut conn = Box::new(Conn { mobility: Mobility::Free, ..Conn::new(key, session) });
         conn.reply.bytes.push(ACCEPTED);
         conn.send.enlist(key, &mut self.dirty);

@@ -38,6 +38,7 @@ impl<D: Driver> Protocol<D> for RespServer {
     #[inline]
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         match event {
+            event if self.is_primary_link(event.conn()) => self.primary_link_event(cx, event),
             Event::Received(key, recv_buffer) => self.received(cx, key, recv_buffer)?,
             Event::PeerClosed(key) => {
                 // Requests that precede the EOF are executed first.
@@ -46,7 +47,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             }
             Event::Reset(key, _) | Event::SendFailed(key, _) => self.close(cx, key, Reason::Failed),
             Event::Sent(key, payload) => self.sent(cx, key, payload),
-            // The server opens no connections, and the event loop handles detached ones.
+            // The event loop handles detached connections.
             Event::Connected(_) | Event::Detached(..) => {}
             Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
         }
@@ -86,6 +87,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.step_exports(cx);
         self.start_held_operations(cx);
         self.advance_cross_shard(cx);
+        self.serve_reads(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         if !self.is_rebalancing() {
             self.evict(cx);
@@ -127,6 +129,8 @@ impl<D: Driver> Protocol<D> for RespServer {
         };
         let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
+        let has_reads = self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty());
+        let wait = if has_reads { wait.at_most(10 * POLL_INTERVAL_NS) } else { wait };
         let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
         if self.long.is_empty() && !awaits_eviction { wait } else { wait.at_most(POLL_INTERVAL_NS) }
     }
@@ -198,8 +202,11 @@ impl RespServer {
     fn end_locking<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let Some(cross) = &mut self.cross else { return };
         let holds_slots = cx.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty());
-        let in_use =
-            holds_slots || self.pause.is_some() || !self.scripts.is_empty() || !cross.is_unused();
+        let in_use = holds_slots
+            || cx.shard.replica.is_some()
+            || self.pause.is_some()
+            || !self.scripts.is_empty()
+            || !cross.is_unused();
         if in_use || cx.now.mono < cross.next_unused_check {
             return;
         }

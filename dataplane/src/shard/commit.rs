@@ -135,6 +135,10 @@ impl Commit {
         self.member.as_ref().is_some_and(|member| member.mode != Mode::Standalone)
     }
 
+    fn holds_no_replies(&self) -> bool {
+        self.held.is_empty() && self.member.as_ref().is_none_or(|member| member.gated.is_empty())
+    }
+
     /// The journal position of the node's latest batch.
     fn end(&self) -> Position {
         match (&self.port, &self.member) {
@@ -275,6 +279,10 @@ impl<D: Driver> Context<'_, D> {
     #[inline]
     pub(crate) fn send_reply(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
+            // A replica's replies reflect only committed changes.
+            if self.shard.replica.is_some() && self.commit.holds_no_replies() {
+                return self.driver.send(key, payload);
+            }
             let end = self.commit.end();
             if let Some(member) = &mut self.commit.member
                 && !(member.gated.is_empty() && member.is_open_for(end))

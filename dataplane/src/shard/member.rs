@@ -9,7 +9,7 @@ use std::sync::atomic::{Ordering, fence};
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::journal::{Batches, Loader, Position, Recorder, SlotRange, WholeValues};
-use shards::replication::{ResyncChunk, ShardReplication};
+use shards::replication::{ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
@@ -94,7 +94,7 @@ impl ShardMember {
         has_journal: bool,
         now: Now,
     ) -> bool {
-        let Directive { generation, mode, route, end, topology, slots } = directive;
+        let Directive { generation, mode, route, end, topology, slots, upstream } = directive;
         // No reply is in doubt if the node has served no slots, or has moved them all away.
         let has_no_slots =
             shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
@@ -117,14 +117,18 @@ impl ShardMember {
         if route != Route::Local && !keeps_clients {
             self.gated.clear();
         }
-        let (batch_ends, end) =
-            shard.replication.take().map_or((0, end), |it| (it.batch_ends, it.end));
+        shard.replica = upstream.map(|(upstream, gate)| {
+            Box::new(ShardReplica { upstream, gate, applied: end, now: Nanos(u64::MAX) })
+        });
+        let before = shard.replication.take().map(|it| (it.batch_ends, it.end, it.published));
+        let (batch_ends, end, published) = before.unwrap_or((0, end, Vec::new()));
         let confirmed = &self.port.shared.confirmed_by_replicas;
         shard.replication = topology.map(|topology| ShardReplication {
             topology,
             confirmed: confirmed.clone(),
             batch_ends,
             end,
+            published,
         });
         self.port.flags().seen.store(generation, Ordering::Relaxed);
         keeps_clients
@@ -166,6 +170,17 @@ impl ShardMember {
         }
     }
 
+    /// Updates the state that a replica's reads are checked against.
+    #[inline]
+    pub(super) fn refresh_reads(&self, shard: &mut Shard) {
+        if let Some((replica, applied)) = shard.replica.as_mut().zip(self.applied) {
+            // After a failed batch the store is incomplete, so every lease counts as expired.
+            let has_failed = self.port.flags().has_failed.load(Ordering::Relaxed);
+            replica.now = if has_failed { Nanos(u64::MAX) } else { lease_clock() };
+            replica.applied = applied;
+        }
+    }
+
     /// Copies the batch that has just ended for the replication thread.
     pub(super) fn stream(&mut self, position: Position, recorder: &Recorder) {
         let empty = &mut self.port.empty_buffers;
@@ -177,13 +192,11 @@ impl ShardMember {
     /// Adds the shard's PUBLISH messages to the next stream buffer, unless the buffer already has
     /// some.
     pub(super) fn take_published(&mut self, shard: &mut Shard) {
-        if let Some(routing) =
-            shard.routing.as_mut().filter(|routing| !routing.published.is_empty())
-        {
+        if let Some(published) = shard.published().filter(|published| !published.is_empty()) {
             let empty = &mut self.port.empty_buffers;
             let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
             if buffer.published.is_empty() {
-                buffer.published = std::mem::take(&mut routing.published);
+                buffer.published = std::mem::take(published);
             }
         }
     }
@@ -208,7 +221,7 @@ impl ShardMember {
     /// Whether a reply may be sent. `end` was the node's last batch when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
-        self.mode == Mode::Standalone
+        matches!(self.mode, Mode::Standalone | Mode::Replica)
             || self.route != Route::Local && self.slots.is_routing()
             || end.0 < shared.first_unconfirmed.load(Ordering::Acquire)
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)

@@ -61,6 +61,8 @@ impl Owner {
 pub enum Service {
     /// The Redis server: all keys of the node, or this shard as a node of a cluster.
     Resp(ServerMode),
+    /// The Redis server in the node's true role. Its clients are never relayed.
+    Direct,
     /// The memcached protocols, which the Redis server also serves.
     Memcached,
     /// The HTTP proxy, with the listener's index in the proxy configuration.
@@ -75,7 +77,7 @@ impl Service {
     /// The protocol that handles this service's connections.
     pub(super) fn owner(self) -> Owner {
         match self {
-            Self::Resp(_) | Self::Memcached => Owner::Resp,
+            Self::Resp(_) | Self::Direct | Self::Memcached => Owner::Resp,
             Self::Http(_) | Self::Rls => Owner::Http,
             Self::Tcp(_) => Owner::Tcp,
         }
@@ -84,7 +86,7 @@ impl Service {
     /// The reply to a plaintext client on a TLS listener.
     pub(super) fn plaintext_rejection(self) -> Option<&'static [u8]> {
         match self {
-            Self::Resp(_) => Some(resp_server::PLAINTEXT_REJECTION),
+            Self::Resp(_) | Self::Direct => Some(resp_server::PLAINTEXT_REJECTION),
             Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
             Self::Tcp(_) | Self::Rls | Self::Memcached => None,
         }
@@ -93,7 +95,7 @@ impl Service {
     /// The listener's number in the proxies' configuration.
     pub(super) fn configured(self) -> Option<usize> {
         match self {
-            Self::Resp(_) | Self::Memcached | Self::Rls => None,
+            Self::Resp(_) | Self::Direct | Self::Memcached | Self::Rls => None,
             Self::Http(number) | Self::Tcp(number) => Some(number.into()),
         }
     }
@@ -305,7 +307,9 @@ impl Protocols {
     /// Passes an admitted client to its protocol on this shard.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         match conn.listener.service.owner() {
-            Owner::Resp if cx.route().is_here() => self.resp.adopt(cx, conn),
+            Owner::Resp if cx.serves_clients(conn.listener.service == Service::Direct) => {
+                self.resp.adopt(cx, conn)
+            }
             Owner::Resp | Owner::Relay => self.relay(cx.now).adopt(cx, conn),
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),

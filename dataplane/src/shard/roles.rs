@@ -2,7 +2,9 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::Availability;
+use std::sync::atomic::{Ordering, fence};
+
+use shards::command::{Availability, READ_ONLY};
 use shards::replication::millis;
 use shards::time::Nanos;
 
@@ -22,6 +24,7 @@ const MESH_DRAIN_TIME: Nanos = millis(50);
 impl<D: Driver> EventLoop<D> {
     /// Lets the shard take part in a replicated cache. Call this before it runs.
     pub fn with_replication(&mut self, port: ReplicationPort) {
+        self.shard.failover = port.shared.failover.clone();
         self.commit.member = Some(Box::new(ShardMember::new(port)));
     }
 
@@ -44,6 +47,7 @@ impl<D: Driver> EventLoop<D> {
         for _ in 0..budget {
             let Some(member) = &mut self.commit.member else { return };
             let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
+            let was_replica = self.shard.replica.is_some();
             let Some(PinnedCommand { command, _pin }) =
                 member.port.commands.pop().map(|pinned| *pinned)
             else {
@@ -67,8 +71,9 @@ impl<D: Driver> EventLoop<D> {
             let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else {
                 continue;
             };
+            let is_promoted = was_replica && self.shard.replica.is_none();
             let (mut cx, protocols, _) = self.split();
-            if is_rerouted {
+            if is_rerouted || is_promoted {
                 protocols.reroute(&mut cx, keeps_clients);
             }
             if has_lost_node {
@@ -81,8 +86,11 @@ impl<D: Driver> EventLoop<D> {
         if may_settle {
             member.settle(&self.shard);
         }
-        if member.mode == Mode::Replica {
-            // Also stops eviction. Only a sharded cache has clients here, and it sets its own value.
+        member.refresh_reads(&mut self.shard);
+        if self.shard.replica.is_some() {
+            self.shard.availability = Availability::NoWrites(READ_ONLY);
+        } else if member.mode == Mode::Replica {
+            // The node has no clients, but this also stops eviction.
             self.shard.availability = Availability::Loading;
         } else if !has_journal {
             self.shard.availability = Availability::Open;
@@ -119,6 +127,33 @@ impl<D: Driver> Context<'_, D> {
     #[inline]
     pub(crate) fn route(&self) -> Route {
         self.commit.member.as_ref().map_or(Route::Local, |member| member.route)
+    }
+
+    /// Whether this node serves clients of the Redis port, or of the direct port, itself.
+    pub(crate) fn serves_clients(&self, is_direct: bool) -> bool {
+        self.route().is_here() || is_direct && self.shard.replica.is_some()
+    }
+
+    /// Reads the lease clock for the requests that a replica has received so far.
+    #[inline]
+    pub(crate) fn refresh_reads(&mut self) {
+        self.commit.member.iter().for_each(|member| member.refresh_reads(self.shard));
+    }
+
+    /// Asks to be woken when the read lease or the committed batch changes. Call this before
+    /// checking the waiting reads.
+    pub(crate) fn await_read_gate(&mut self) {
+        self.refresh_reads();
+        let Some((member, replica)) = self.commit.member.as_ref().zip(self.shard.replica.as_ref())
+        else {
+            return;
+        };
+        member.port.flags().awaits_gate.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        if !replica.gate.has_waiters.load(Ordering::Relaxed) {
+            replica.gate.has_waiters.store(true, Ordering::Relaxed);
+            member.port.shared.notify_thread();
+        }
     }
 
     /// Whether a replica will take over this node's clients when it shuts down.

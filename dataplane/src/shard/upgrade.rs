@@ -174,7 +174,7 @@ impl<D: Driver> EventLoop<D> {
             UpgradePhase::Serve => true,
             UpgradePhase::Standby | UpgradePhase::Retire => false,
             UpgradePhase::ReleaseCache | UpgradePhase::DropKeys => {
-                !matches!(service, Service::Resp(_) | Service::Memcached)
+                !matches!(service, Service::Resp(_) | Service::Direct | Service::Memcached)
             }
         });
         match phase {

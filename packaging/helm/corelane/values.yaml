@@ -116,6 +116,8 @@ cluster:
     cluster:
       primaries: 1
       replicas: 2
+  # The pod label whose value becomes --zone. Without that label a pod has no zone.
+  zoneLabel: topology.kubernetes.io/zone
   # Threads of each pod that serve clients.
   shards: 1
   # Keep it well below the memory limit.

@@ -33,6 +33,16 @@ impl StripeSet {
     /// The set of all stripes, which covers every slot.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
+    /// The set with this bitmap.
+    pub fn of_words(words: [u64; 4]) -> Self {
+        Self(words)
+    }
+
+    /// The set's bitmap.
+    pub fn words(self) -> [u64; 4] {
+        self.0
+    }
+
     /// Whether the set has no slot.
     #[inline]
     pub fn is_empty(&self) -> bool {

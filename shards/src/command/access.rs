@@ -133,8 +133,9 @@ impl Shard {
 }
 
 /// The user of a client, unless it may run everything. A removed user may run nothing.
-fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
+pub(super) fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
     match shard.users.get(session.username()) {
+        _ if session.is_trusted => None,
         Some(user) => (!user.is_unrestricted()).then(|| user.clone()),
         None => Some(Arc::new(User::new(session.username(), false))),
     }
@@ -166,6 +167,7 @@ fn check<'a>(
     let db = session.transaction.as_ref().and_then(|it| it.selected).unwrap_or(session.db);
     let request = Request { spec, args, db, databases: databases(shard, session) };
     let verdict = match shard.users.get(session.username()) {
+        _ if session.is_trusted => Ok(()),
         Some(user) => user.check(&request),
         None => User::new(session.username(), false).check(&request),
     };

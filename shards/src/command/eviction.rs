@@ -101,7 +101,7 @@ impl Shard {
     /// The node's memory use, if writes have outrun eviction and should wait for it.
     pub fn eviction_backlog(&self) -> Option<u64> {
         let (limit, policy) = (self.settings.maxmemory, self.settings.policy);
-        if limit == 0 || policy == EvictionPolicy::NoEviction {
+        if limit == 0 || policy == EvictionPolicy::NoEviction || self.replica.is_some() {
             return None;
         }
         let used = self.node_memory_estimate();
@@ -115,7 +115,8 @@ impl Shard {
 
     fn evict_step(&mut self, now: Now) -> Step {
         self.publish_memory_usage();
-        if self.node_memory_estimate() <= self.settings.maxmemory {
+        // A replica follows its primary, even beyond its own limit.
+        if self.node_memory_estimate() <= self.settings.maxmemory || self.replica.is_some() {
             return Step::Fits;
         }
         let (policy, samples) = (self.settings.policy, usize::from(self.settings.samples));

@@ -25,6 +25,7 @@ mod memcached;
 mod observers;
 mod policy;
 mod redirect;
+mod replica;
 mod sampled_stats;
 mod scripting;
 mod server;
@@ -74,6 +75,7 @@ pub use policy::{
     needs_whole_shard, resolve,
 };
 pub use redirect::ClusterNode;
+pub use replica::{ReadTarget, execute_read, home_of_read, read_target, reads_from_replica};
 pub use scripting::{
     BUSY, FUNCTION_BUSY, is_function_call, learn_script, resume_script, script_context,
 };
@@ -349,6 +351,7 @@ pub fn dispatch(
     session.last_command = Some(spec);
     if session.is_plain()
         && !shard.has_hooks
+        && shard.replica.is_none()
         && !spec.flags.has(Flags::CONTAINER)
         && spec.takes(args.len())
         && (session.mode == ServerMode::Standalone || redirect::serves(shard, spec, args))

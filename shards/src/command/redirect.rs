@@ -14,7 +14,7 @@ use crate::slot::slot_of;
 
 use super::connection::transaction;
 use super::policy::RequestPolicy;
-use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, sharded};
+use super::{Args, CommandSpec, Flags, NodeApi, Shard, count_rejected, replica, sharded};
 
 /// One shard as a node of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub(super) enum Redirect {
     OtherNode(SlotId),
     /// The command has no keys, but only a primary can run it.
     NotPrimary,
+    /// The command is no read, and this node is a replica of an unsharded cache.
+    Replica,
 }
 
 /// Checks that all slots are the same and belong to this shard.
@@ -88,6 +90,13 @@ pub(super) fn redirect_for(
     spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Option<Redirect> {
+    if shard.replica.is_some() {
+        if replica::queues_read(shard, session, spec, args) {
+            return None;
+        } else if !shard.is_sharded() {
+            return replica::rejection(session, spec);
+        }
+    }
     if let Some(redirect) =
         shard.routing.as_ref().and_then(|it| sharded::redirect_for(it, session, spec, args))
     {
@@ -120,7 +129,10 @@ pub(super) fn reply_redirect(
 ) {
     let topology = shard.routing.as_ref().map(|routing| &routing.topology);
     let text = match redirect {
-        Redirect::NotPrimary if spec.flags.has(Flags::WRITE) => sharded::READ_ONLY.into(),
+        Redirect::NotPrimary | Redirect::Replica if spec.flags.has(Flags::WRITE) => {
+            sharded::READ_ONLY.into()
+        }
+        Redirect::Replica => "READONLY A replica cannot run this; send it to the primary".into(),
         Redirect::NotPrimary => {
             "ERR This node is not a primary; CLUSTER NODES lists the primaries".into()
         }

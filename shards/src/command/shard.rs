@@ -21,7 +21,7 @@ use crate::pause::SharedPause;
 use crate::persistence::JournalProgress;
 use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
-use crate::replication::{ShardReplication, SlotRouting};
+use crate::replication::{FailoverRequest, ShardReplica, ShardReplication, SlotRouting};
 use crate::script::Scripts;
 use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
@@ -64,6 +64,10 @@ pub struct Shard {
     pub journal_progress: JournalProgress,
     /// The replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
+    /// The replica set, while this node is not its primary but has Redis clients of its own.
+    pub replica: Option<Box<ShardReplica>>,
+    /// The node's pending request for a handover.
+    pub failover: Arc<FailoverRequest>,
     /// Which slots this node serves, once the cache has been sharded.
     pub routing: Option<Box<SlotRouting>>,
     /// Whether loading or a journal failure restricts commands.
@@ -132,6 +136,8 @@ impl Shard {
             persistence: Arc::default(),
             journal_progress: JournalProgress::default(),
             replication: None,
+            replica: None,
+            failover: Arc::default(),
             routing: None,
             availability: Availability::Open,
             has_hooks: false,

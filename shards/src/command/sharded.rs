@@ -55,6 +55,10 @@ pub fn admission(
     spec: &'static CommandSpec,
     args: &Args<'_>,
 ) -> Admission {
+    if shard.replica.is_some() {
+        let redirect = super::redirect::redirect_for(shard, session, resolve(spec, args), args);
+        return if redirect.is_some() { Admission::Redirect } else { Admission::Serve };
+    }
     let Some(routing) = &shard.routing else { return Admission::Serve };
     if is_plainly_served(routing, session, spec, args) {
         Admission::Serve
@@ -229,13 +233,21 @@ impl Shard {
 
     /// Queues a message of PUBLISH for the other nodes.
     pub(super) fn publish_to_cluster(&mut self, channel: &[u8], payload: &[u8]) {
-        let has_room = |it: &&mut Box<SlotRouting>| {
-            it.topology.map.is_sharded() && it.published.len() < MAX_PUBLISHED_BYTES
-        };
-        if let Some(routing) = self.routing.as_mut().filter(has_room) {
-            put_string(&mut routing.published, channel);
-            put_string(&mut routing.published, payload);
+        if let Some(published) = self.published().filter(|it| it.len() < MAX_PUBLISHED_BYTES) {
+            put_string(published, channel);
+            put_string(published, payload);
         }
+    }
+
+    /// The queue of PUBLISH messages for other nodes, if any of them can have subscribers.
+    #[inline]
+    pub fn published(&mut self) -> Option<&mut Vec<u8>> {
+        if self.is_sharded() {
+            return self.routing.as_mut().map(|routing| &mut routing.published);
+        }
+        let replication = self.replication.as_mut()?;
+        let mut others = replication.topology.sentinels.iter();
+        others.any(|node| node.direct_port.is_some()).then_some(&mut replication.published)
     }
 
     /// Delivers another node's messages to this shard's own subscribers.

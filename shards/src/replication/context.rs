@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::log::{Block, History, Log, LogPosition, Offset};
-use super::message::{Body, Capacity, FailureDomain, Health, Message};
+use super::message::{Body, Capacity, FailureDomain, Health, Message, Successor};
 use super::moves::SlotPlan;
 use super::peers::Peers;
 use super::replicator::Counters;
@@ -105,6 +105,10 @@ pub struct LocalState {
     pub slots: Option<SlotPlan>,
     /// Whether the stores have no key in the slots that the current slot plan discards.
     pub is_clean: bool,
+    /// Whether reads on this replica have recently waited for a commit.
+    pub has_waiting_reads: bool,
+    /// The handover that an operator has asked this node for.
+    pub successor: Option<Successor>,
 }
 
 /// An effect that the caller of the [`super::Replicator`] must perform. The caller publishes the
@@ -181,6 +185,14 @@ impl Context {
     pub(super) fn health(&self) -> Health {
         let is_skewed = self.peers.clock_skew_ms.is_some();
         self.local.health.max(if is_skewed { Health::ClockSkewed } else { Health::Good })
+    }
+
+    /// The hash of a reachable node's availability zone.
+    pub(super) fn zone_of(&self, node: MemberId) -> Option<u64> {
+        if node == self.me {
+            return Some(self.local.domain.zone);
+        }
+        self.peers.status(node, self.now).map(|status| status.domain.zone)
     }
 
     pub(super) fn is_in_sync(&self) -> bool {

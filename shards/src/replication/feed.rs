@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use super::context::Context;
 use super::log::{LogPosition, Offset};
 use super::message::{Ack, Body, ResyncChunk, ResyncProgress, ResyncStart};
+use super::read_lease::GrantedLease;
 use super::{LEASE, Mutant, millis};
 use crate::link::MemberId;
 use crate::store::ScanCursor;
@@ -52,6 +53,7 @@ pub(super) struct Feed {
     /// Set while the primary waits for a follower that is not in sync yet: the log's end when the
     /// wait began. Earlier replies did not wait, so the follower must get this far before it is added.
     pub(super) joining_at: Option<Offset>,
+    pub(super) read_lease: GrantedLease,
 }
 
 impl Feed {
@@ -65,6 +67,7 @@ impl Feed {
             sent: None,
             resync: None,
             joining_at: None,
+            read_lease: GrantedLease::default(),
         }
     }
 
@@ -109,6 +112,11 @@ impl Feed {
 
     pub(super) fn lease_until(&self) -> Nanos {
         self.ack.heartbeat.after(LEASE)
+    }
+
+    /// Whether the follower may be serving reads, so that no write may be acknowledged without it.
+    pub(super) fn may_serve_reads(&self, now: Nanos) -> bool {
+        !self.read_lease.stripes(now).is_empty()
     }
 
     pub(super) fn is_silent(&self, now: Nanos) -> bool {

@@ -3,7 +3,10 @@
 
 use super::context::{Action, Context, StoreMode};
 use super::log::{Block, Log, LogPosition, Offset};
-use super::message::{Ack, Body, Health, Heartbeat, ResyncChunk, ResyncProgress, ResyncStart};
+use super::message::{
+    Ack, Body, Health, Heartbeat, LeaseRequest, ResyncChunk, ResyncProgress, ResyncStart,
+};
+use super::read_lease::HeldLease;
 use super::resync::IncomingResync;
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, Mutant};
 use crate::link::MemberId;
@@ -20,6 +23,7 @@ pub(super) struct Follower {
     last_ack: Option<Ack>,
     resync: Option<IncomingResync>,
     resync_received: ResyncProgress,
+    pub(super) read_lease: HeldLease,
 }
 
 impl Follower {
@@ -31,6 +35,7 @@ impl Follower {
             last_ack: None,
             resync: None,
             resync_received: ResyncProgress::default(),
+            read_lease: HeldLease::default(),
         }
     }
 
@@ -47,6 +52,7 @@ impl Follower {
             Body::Heartbeat(heartbeat) => {
                 (self.granted, cx.last_grant) = (Some(heartbeat.sent_at), cx.now);
             }
+            Body::Lease(grant) => self.read_lease.receive(grant),
             Body::Fetch(after) => send_tail(cx, from, after),
             Body::Batches(previous, block) => self.receive_batches(cx, previous, &block),
             Body::Resync(start) => self.begin_resync(cx, start),
@@ -103,6 +109,7 @@ impl Follower {
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context) {
+        self.read_lease.activate(cx);
         self.acknowledge(cx);
         let silence = cx.now.since(self.silent_since);
         let is_ready = cx.local.mode == Some(StoreMode::Replica) && cx.epoch == cx.view.set.epoch;
@@ -143,6 +150,12 @@ impl Follower {
             confirmed: cx.local.confirmed.filter(|_| cx.position().is_some()),
             resync: held_back.filter(|_| cx.local.is_congested).unwrap_or(self.resync_received),
             health: cx.health(),
+            lease: Some(LeaseRequest {
+                sent_at: cx.last_grant,
+                generation: self.read_lease.generation,
+                wants_commits: cx.local.has_waiting_reads,
+            }),
+            successor: cx.local.successor,
         };
         if self.last_ack.replace(ack) != Some(ack) {
             cx.send(primary, Body::Ack(ack));

@@ -1,5 +1,6 @@
 //! The primary's choice of members: spares fill the set and replace absent nodes.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::Context;
@@ -64,7 +65,8 @@ impl Membership {
             let best = spares.min_by_key(|node| {
                 let domain = status(*node).map(|it| it.domain).unwrap_or_default();
                 let shares_zone = used.iter().any(|other| other.zone == domain.zone);
-                (shares_zone, used.iter().any(|other| other.host == domain.host))
+                let shares_host = used.iter().any(|other| other.host == domain.host);
+                (shares_zone, shares_host, Reverse(unplaced_in_zone(cx, domain.zone)))
             });
             let Some(spare) = best else { break };
             chosen.push(spare);
@@ -76,4 +78,18 @@ impl Membership {
             draining.into_iter().filter(|node| !is_replaced && set.in_sync.contains_key(node));
         chosen.into_iter().chain(absent).take(wanted).chain(kept).chain([cx.me]).collect()
     }
+}
+
+/// The spares and the members of incomplete sets in a zone. Taking a spare from the zone that has
+/// the most leaves the other sets a choice.
+fn unplaced_in_zone(cx: &Context, zone: u64) -> usize {
+    let map = &cx.view.map;
+    let is_unplaced = |node: MemberId| {
+        map.set_of(node).is_none_or(|set| map.sets[set].members.len() <= map.spec.replicas)
+    };
+    cx.view
+        .nodes
+        .iter()
+        .filter(|node| is_unplaced(**node) && cx.zone_of(**node) == Some(zone))
+        .count()
 }

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use super::log::{Block, LogPosition, Offset};
+use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::store::ScanCursor;
+use crate::stripes::StripeSet;
 use crate::time::{Nanos, UnixMs};
 
 /// A node's fitness to be a replica or primary, ordered from best to worst.
@@ -96,6 +98,9 @@ pub enum Body {
     MoveAck(MoveAck),
     /// Pub/Sub messages, sent from any node to all others.
     Publish(Arc<Vec<u8>>),
+    /// The primary grants, renews or revokes a read lease. Sent only after a [`LeaseRequest`], so
+    /// older releases never get it.
+    Lease(LeaseGrant),
 }
 
 /// The stages of a slot move, in order.
@@ -176,6 +181,67 @@ pub struct Ack {
     pub(super) confirmed: Option<Offset>,
     pub(super) resync: ResyncProgress,
     pub(super) health: Health,
+    /// The follower's request for a read lease. Older releases neither send nor read this.
+    pub(super) lease: Option<LeaseRequest>,
+    /// An operator's request for a handover. Older releases neither send nor read this.
+    pub(super) successor: Option<Successor>,
+}
+
+/// The replica that an operator wants as the next primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Successor {
+    /// The primary chooses among the in-sync replicas.
+    Any,
+    /// The replica on this node.
+    Node(MemberId),
+}
+
+impl Successor {
+    /// Whether `node` satisfies the request.
+    pub fn allows(self, node: MemberId) -> bool {
+        self == Self::Any || self == Self::Node(node)
+    }
+
+    /// Encodes an optional request as one word, which is 0 for none.
+    pub(super) fn encode(request: Option<Self>) -> u64 {
+        match request {
+            None => 0,
+            Some(Self::Any) => 1,
+            Some(Self::Node(node)) => node.saturating_add(2),
+        }
+    }
+
+    pub(super) fn decode(word: u64) -> Option<Self> {
+        (word > 0).then(|| word.checked_sub(2).map_or(Self::Any, Self::Node))
+    }
+}
+
+/// A follower's request for a read lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseRequest {
+    /// A time before the request was sent, on the follower's clock.
+    pub(super) sent_at: Nanos,
+    /// The generation of the last grant that the follower has received.
+    pub(super) generation: u64,
+    /// Whether reads wait for commits, so that the primary should report each one at once.
+    pub(super) wants_commits: bool,
+}
+
+/// A read lease as the primary sends it. It replaces all earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseGrant {
+    /// The copy that may be read.
+    pub(super) incarnation: Incarnation,
+    /// Incremented when slots are revoked. The follower confirms it in its next request.
+    pub(super) generation: u64,
+    /// The request's send time on the follower's clock, from which `duration` counts.
+    pub(super) requested_at: Nanos,
+    pub(super) duration: Nanos,
+    pub(super) stripes: StripeSet,
+    /// The batch that the follower must have before it uses the lease.
+    pub(super) required: Offset,
+    /// The last batch that all in-sync replicas have; `None` with `acknowledge: primary`.
+    pub(super) committed: Option<Offset>,
 }
 
 /// A follower's progress in its latest full resync, for flow control.

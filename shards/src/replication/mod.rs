@@ -22,6 +22,8 @@ mod moves;
 mod peers;
 mod primary;
 mod ranges;
+mod read_gate;
+mod read_lease;
 mod replicator;
 mod resync;
 mod routing;
@@ -34,15 +36,18 @@ mod wire;
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
-pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk};
+pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk, Successor};
 pub use moves::{MoveObstacle, MoveProgress, SlotPlan};
 pub use primary::Gate;
 pub use ranges::join_ranges;
+pub use read_gate::{GateLease, PendingRead, ReadGate, ReadOutcome, ReadTicket};
+pub use read_lease::ReadLease;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub(crate) use routing::port_index;
 pub use routing::{ClusterTopology, KnownNode, SlotRouting};
 pub use topology::{
-    ConfirmedPositions, Endpoint, ReplicaInfo, ReplicaPositions, ShardReplication, Topology,
+    ConfirmedPositions, Endpoint, FailoverRequest, ReplicaInfo, ReplicaPositions, ShardReplica,
+    ShardReplication, Topology, Upstream,
 };
 pub use wire::WireError;
 
@@ -84,6 +89,12 @@ enum Mutant {
     ConfirmsMoveUnreplicated,
     KeepsCancelledImport,
     IgnoresFlushDuringMove,
+    ReadsAfterLease,
+    ReadsUnappliedSlot,
+    ReadsUncommittedChange,
+    RemovesLeaseHolder,
+    HandsOverLeasedSlots,
+    MovesLeasedSlots,
 }
 
 impl Mutant {

@@ -7,7 +7,7 @@ use super::context::{Action, Context, StoreMode};
 use super::feed::Feed;
 use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
 use super::membership::Membership;
-use super::message::{Body, Health, Heartbeat, ResyncChunk};
+use super::message::{Body, Health, Heartbeat, ResyncChunk, Successor};
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
 use crate::journal::BatchHead;
 use crate::link::MemberId;
@@ -43,7 +43,7 @@ enum Phase {
     /// The primary is serving. Holds the offset at which its epoch begins.
     Active(Offset),
     /// The primary has stopped serving this epoch and proposes a successor.
-    HandingOver { deadline: Nanos },
+    HandingOver { deadline: Nanos, to: Successor },
 }
 
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl Primary {
 
     /// Whether a handover has taken too long.
     pub(super) fn has_resigned(&self, now: Nanos) -> bool {
-        matches!(self.phase, Phase::HandingOver { deadline } if now >= deadline)
+        matches!(self.phase, Phase::HandingOver { deadline, .. } if now >= deadline)
     }
 
     /// Handles a message of the current epoch.
@@ -155,7 +155,10 @@ impl Primary {
     }
 
     pub(super) fn link_reset(&mut self, peer: MemberId) {
-        self.feeds.get_mut(&peer).into_iter().for_each(Feed::stop);
+        if let Some(feed) = self.feeds.get_mut(&peer) {
+            feed.stop();
+            feed.read_lease.link_reset();
+        }
         self.last_heartbeat = None;
     }
 
@@ -174,23 +177,25 @@ impl Primary {
         if let Phase::Recovering { leases_expire, fetch_until } = self.phase {
             self.recover(cx, leases_expire, fetch_until);
         }
+        let requested = self.requested_successor(cx);
         match self.phase {
             Phase::Recovering { .. } => {}
-            Phase::Active(_) if self.should_hand_over(cx) => {
-                self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT) };
+            Phase::Active(_) if requested.is_some() || self.should_hand_over(cx) => {
+                let to = requested.unwrap_or(Successor::Any);
+                self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT), to };
                 self.last_served = None;
             }
             Phase::Active(_) if self.is_stranded(cx) => {
                 // It cannot propose a successor, so it stops its heartbeats and the replicas fail over.
-                self.phase = Phase::HandingOver { deadline: cx.now };
+                self.phase = Phase::HandingOver { deadline: cx.now, to: Successor::Any };
             }
             Phase::Active(start) => {
                 self.feed_followers(cx, Some(start));
                 self.update_set(cx, start);
             }
-            Phase::HandingOver { .. } => {
+            Phase::HandingOver { to, .. } => {
                 self.feed_followers(cx, None);
-                self.name_successor(cx);
+                self.name_successor(cx, to);
             }
         }
         if self.gate(cx).lease_until > cx.now {
@@ -199,6 +204,25 @@ impl Primary {
         self.send_heartbeats(cx);
         let needed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed).min();
         cx.log.trim(needed.unwrap_or(Offset::MAX));
+    }
+
+    /// Grants the in-sync replicas read leases for `stripes`, and revokes all other read leases.
+    pub(super) fn update_read_leases(&mut self, cx: &mut Context, stripes: StripeSet) {
+        let gate = self.gate(cx);
+        for (&node, feed) in &mut self.feeds {
+            let Some(request) = feed.ack.lease else { continue };
+            let incarnation = feed.ack.incarnation;
+            let may_read = gate.lease_until > cx.now && cx.view.set.is_in_sync(node, incarnation);
+            let stripes = if may_read { stripes } else { StripeSet::EMPTY };
+            if let Some(grant) = feed.read_lease.update(cx, (incarnation, request), stripes, gate) {
+                cx.send(node, Body::Lease(grant));
+            }
+        }
+    }
+
+    /// The slots from which any replica may still be serving reads.
+    pub(super) fn leased_stripes(&self, now: Nanos) -> StripeSet {
+        self.feeds.values().fold(StripeSet::EMPTY, |all, feed| all | feed.read_lease.stripes(now))
     }
 
     fn send_heartbeats(&mut self, cx: &mut Context) {
@@ -289,8 +313,8 @@ impl Primary {
         replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
     }
 
-    /// The replication streams to all replicas that are in sync or may become so. Yields `None` for
-    /// a copy that no longer exists.
+    /// The replication streams to all replicas that are in sync, may become so, or hold a read
+    /// lease. Yields `None` for a copy that no longer exists.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
         let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
@@ -300,8 +324,11 @@ impl Primary {
         let proposed =
             self.proposed.iter().map(|(node, incarnation)| self.feed_of(*node, *incarnation));
         let proposed = proposed.take(Mutant::ForgetsLateProposal.replace(usize::MAX, 0));
-        let joining = self.feeds.values().filter(|feed| feed.joining_at.is_some());
-        listed.chain(proposed).chain(joining.map(Some))
+        let unlisted = self.feeds.values().filter(|feed| {
+            feed.joining_at.is_some()
+                || Mutant::RemovesLeaseHolder.replace(feed.may_serve_reads(cx.now), false)
+        });
+        listed.chain(proposed).chain(unlisted.map(Some))
     }
 
     pub(super) fn gate(&self, cx: &Context) -> Gate {
@@ -336,6 +363,8 @@ impl Primary {
         }
         let (set, members) = (&cx.view.set, &self.wanted_members);
         let mut in_sync = BTreeMap::from([(cx.me, cx.incarnation)]);
+        // A new replica can take over, so the lease that it has granted must cover all read leases.
+        let reads_until = self.feeds.values().map(|feed| feed.read_lease.until).max();
         for (&node, feed) in &mut self.feeds {
             let is_wanted = members.contains(&node) && feed.is_working(cx);
             let is_listed = set.is_in_sync(node, feed.ack.incarnation);
@@ -344,7 +373,9 @@ impl Primary {
             } else if feed.has_caught_up(cx, epoch_start) {
                 feed.joining_at.get_or_insert(cx.log.end());
             }
-            let has_joined = feed.joining_at.is_some() && feed.confirmed >= feed.joining_at;
+            let has_joined = feed.joining_at.is_some()
+                && feed.confirmed >= feed.joining_at
+                && Some(feed.lease_until()) >= reads_until;
             let has_joined = Mutant::AddsReplicaThatLags.replace(has_joined, true);
             if is_wanted && (is_listed || has_joined) {
                 in_sync.insert(node, feed.ack.incarnation);
@@ -406,6 +437,22 @@ impl Primary {
             && self.successors(cx).any(reaches_raft)
     }
 
+    /// The successor that an operator has asked this node or a follower for, if a handover to it
+    /// would succeed.
+    fn requested_successor(&self, cx: &Context) -> Option<Successor> {
+        let followers = self.feeds.values().filter(|feed| !feed.is_silent(cx.now));
+        let mut requests =
+            followers.filter_map(|feed| feed.ack.successor).chain(cx.local.successor);
+        requests.find(|to| {
+            let is_fit = |(node, feed): (MemberId, &Feed)| {
+                to.allows(node) && feed.ack.health == Health::Good
+            };
+            cx.view.has_leader
+                && self.gate(cx).lease_until > cx.now
+                && self.successors(cx).any(is_fit)
+        })
+    }
+
     fn should_hand_over(&self, cx: &Context) -> bool {
         let health = cx.health();
         if health == Health::Good {
@@ -421,13 +468,18 @@ impl Primary {
     }
 
     /// Proposes a replica that has the whole log as the next primary. It need not wait for a lease
-    /// to expire, since this node has stopped serving.
-    fn name_successor(&self, cx: &mut Context) {
+    /// to expire, since this node has stopped serving and no read lease is left.
+    fn name_successor(&self, cx: &mut Context, to: Successor) {
+        let has_readers = !self.leased_stripes(cx.now).is_empty();
+        if Mutant::HandsOverLeasedSlots.replace(has_readers, false) {
+            return;
+        }
         let is_final = cx.local.mode == Some(StoreMode::Replica);
         let is_final = Mutant::ServesDuringHandover.replace(is_final, true);
-        let best = self.successors(cx).map(|(_, feed)| feed.ack.health).min();
-        let successor = self.successors(cx).find(|(_, feed)| {
-            Some(feed.ack.health) == best && feed.confirmed == Some(cx.log.end())
+        let rank = |node: MemberId, feed: &Feed| (feed.ack.health, !to.allows(node));
+        let best = self.successors(cx).map(|(node, feed)| rank(node, feed)).min();
+        let successor = self.successors(cx).find(|(node, feed)| {
+            Some(rank(*node, feed)) == best && feed.confirmed == Some(cx.log.end())
         });
         if let Some((node, feed)) = successor.filter(|_| is_final && cx.may_propose()) {
             let next = cx.next_epoch(node, feed.ack.incarnation);

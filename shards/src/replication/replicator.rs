@@ -11,6 +11,7 @@ use super::message::{Body, Health, Message, ResyncChunk, Status};
 use super::moves::{MoveProgress, Mover, SlotPlan};
 use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
+use super::read_lease::ReadLease;
 use super::spare::Spare;
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
@@ -307,6 +308,8 @@ impl Replicator {
             State::Primary(primary) => {
                 primary.tick(cx);
                 self.mover.tick(cx, primary);
+                let plan = self.mover.plan(cx);
+                primary.update_read_leases(cx, plan.executed - plan.held);
             }
         }
         if cx.now >= self.next_status {
@@ -352,6 +355,15 @@ impl Replicator {
         }
     }
 
+    /// The lease under which this replica may serve reads. The caller publishes it together with
+    /// [`Replicator::gate`], because the next acknowledgement confirms a revocation.
+    pub fn read_lease(&self) -> Option<ReadLease> {
+        match &self.state {
+            State::Follower(follower) => follower.read_lease.get(&self.cx),
+            State::Primary(_) => None,
+        }
+    }
+
     /// The primary that serves clients, with its epoch. Clients are disconnected when this changes.
     pub fn serving_primary(&self) -> Option<(MemberId, Epoch)> {
         let node = match &self.state {
@@ -385,6 +397,21 @@ impl Replicator {
     /// resync.
     pub fn incarnation(&self) -> Incarnation {
         self.cx.incarnation
+    }
+
+    /// The highest epoch that this node has seen.
+    pub fn epoch(&self) -> Epoch {
+        self.cx.epoch
+    }
+
+    /// Whether the map lists this node's copy as in sync.
+    pub fn is_in_sync(&self) -> bool {
+        self.cx.is_in_sync()
+    }
+
+    /// The last batch that a reachable node has reported.
+    pub fn offset_of(&self, node: MemberId) -> Option<Offset> {
+        Some(self.cx.peers.status(node, self.cx.now)?.position?.offset)
     }
 
     /// Whether a node of the cluster runs an older release that cannot read all journal records of

@@ -100,7 +100,7 @@ fn is_confirmed_spare(cx: &Context) -> bool {
         && map.sets.iter().all(is_current)
 }
 
-/// Whether this node is the healthy spare with the lowest number.
+/// Whether this node is the first healthy spare among those whose zone has the fewest primaries.
 fn is_first_spare(cx: &Context) -> bool {
     let view = &cx.view;
     let is_healthy = |node: MemberId| match cx.peers.status(node, cx.now) {
@@ -110,6 +110,9 @@ fn is_first_spare(cx: &Context) -> bool {
         status => status.is_some_and(|status| status.health == Health::Good),
     };
     let is_spare = |node: &MemberId| view.map.set_of(*node).is_none() && !view.is_draining(*node);
-    is_spare(&cx.me)
-        && view.nodes.iter().copied().filter(is_spare).find(|node| is_healthy(*node)) == Some(cx.me)
+    let primaries_in_zone = |node: &MemberId| {
+        view.map.sets.iter().filter(|set| cx.zone_of(set.primary) == cx.zone_of(*node)).count()
+    };
+    let candidates = view.nodes.iter().copied().filter(|node| is_spare(node) && is_healthy(*node));
+    is_spare(&cx.me) && candidates.min_by_key(primaries_in_zone) == Some(cx.me)
 }

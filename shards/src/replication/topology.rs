@@ -4,10 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::log::Offset;
+use super::message::Successor;
+use super::read_gate::ReadGate;
 use super::replicator::{Progress, ReplicaState};
 use crate::journal::Position;
 use crate::link::MemberId;
-use crate::replica_map::{Acknowledge, MAX_REPLICAS};
+use crate::replica_map::{Acknowledge, Epoch, MAX_REPLICAS};
+use crate::stripes::StripeSet;
+use crate::time::Nanos;
 
 /// The announced address of a node for Redis clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +26,17 @@ pub struct Endpoint {
     pub shard_ports: Vec<u16>,
     /// The TLS cluster port of each shard; empty if the node announces none.
     pub shard_tls_ports: Vec<u16>,
+    /// The port of `--resp-direct`, if the node has one.
+    pub direct_port: Option<u16>,
+    /// The port of `--sentinel`, if the node has one.
+    pub sentinel_port: Option<u16>,
+}
+
+impl Endpoint {
+    /// The port that reports the node's true role, or else its Redis port.
+    pub fn direct_port(&self) -> u16 {
+        self.direct_port.unwrap_or(self.port)
+    }
 }
 
 /// One replica of the primary.
@@ -113,4 +128,50 @@ pub struct ShardReplication {
     pub batch_ends: u64,
     /// The node's journal position when the shard last ended a batch.
     pub end: Position,
+    /// Encoded PUBLISH messages for the subscribers on the replicas' direct ports.
+    pub published: Vec<u8>,
+}
+
+/// A replica's view of its replica set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Upstream {
+    /// The ID of this node.
+    pub me: MemberId,
+    /// The primary that serves clients, with its epoch; `None` during a failover.
+    pub serving: Option<(MemberId, Epoch)>,
+    /// The announced address of the primary that the map names.
+    pub primary: Arc<Endpoint>,
+    /// The slots that this node's replica set owns.
+    pub stripes: StripeSet,
+    /// This node's state.
+    pub progress: Progress,
+}
+
+/// One shard's view of replication, while its node has clients and is not the primary.
+#[derive(Debug)]
+pub struct ShardReplica {
+    /// The node's replica set.
+    pub upstream: Arc<Upstream>,
+    /// The node's read lease and recent changes.
+    pub gate: Arc<ReadGate>,
+    /// The last batch that the shard has applied.
+    pub applied: Position,
+    /// The lease clock, read after the current requests arrived and the last batch was applied.
+    pub now: Nanos,
+}
+
+/// A request for a handover, on its way to the replication thread.
+#[derive(Debug, Default)]
+pub struct FailoverRequest(AtomicU64);
+
+impl FailoverRequest {
+    /// Asks for a handover to `successor`.
+    pub fn set(&self, successor: Successor) {
+        self.0.store(Successor::encode(Some(successor)), Ordering::Relaxed);
+    }
+
+    /// Takes the latest request.
+    pub fn take(&self) -> Option<Successor> {
+        Successor::decode(self.0.swap(0, Ordering::Relaxed))
+    }
 }

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use super::log::{Block, LogPosition};
 use super::message::{
-    Ack, Body, Capacity, FailureDomain, Health, Heartbeat, Message, MoveAck, MoveData, MoveStage,
-    ResyncChunk, ResyncProgress, ResyncStart, Status,
+    Ack, Body, Capacity, FailureDomain, Health, Heartbeat, LeaseGrant, LeaseRequest, Message,
+    MoveAck, MoveData, MoveStage, ResyncChunk, ResyncProgress, ResyncStart, Status, Successor,
 };
 use crate::journal::{BatchHead, Bytes};
 use crate::store::ScanCursor;
+use crate::stripes::StripeSet;
 use crate::time::{Nanos, UnixMs};
 
 const STATUS: u64 = 1;
@@ -21,6 +22,7 @@ const CHUNK: u64 = 7;
 const MOVE_DATA: u64 = 8;
 const MOVE_ACK: u64 = 9;
 const PUBLISH: u64 = 10;
+const LEASE: u64 = 11;
 
 /// Encodes an absent offset, epoch or cursor.
 const NONE: u64 = u64::MAX;
@@ -62,7 +64,16 @@ impl Message {
                 put(&[ACK, ack.incarnation, ack.heartbeat.0]);
                 put(&position_words(ack.position));
                 put(&[ack.confirmed.unwrap_or(NONE), ack.resync.id, ack.resync.bytes]);
-                put(&[ack.health as u64]);
+                put(&[ack.health as u64, Successor::encode(ack.successor)]);
+                if let Some(lease) = ack.lease {
+                    put(&[lease.sent_at.0, lease.generation, lease.wants_commits.into()]);
+                }
+            }
+            Body::Lease(grant) => {
+                put(&[LEASE, grant.incarnation, grant.generation]);
+                put(&[grant.requested_at.0, grant.duration.0]);
+                put(&grant.stripes.words());
+                put(&[grant.required, grant.committed.unwrap_or(NONE)]);
             }
             Body::Fetch(after) => put(&[FETCH, after.epoch, after.offset]),
             Body::Batches(previous, block) => {
@@ -137,6 +148,23 @@ impl Reader<'_> {
         all.into_iter().find(|stage| *stage as u64 == number).ok_or(WireError)
     }
 
+    fn lease_request(&mut self) -> Result<LeaseRequest, WireError> {
+        let (sent_at, generation) = (Nanos(self.word()?), self.word()?);
+        Ok(LeaseRequest { sent_at, generation, wants_commits: self.word()? != 0 })
+    }
+
+    fn lease_grant(&mut self) -> Result<LeaseGrant, WireError> {
+        Ok(LeaseGrant {
+            incarnation: self.word()?,
+            generation: self.word()?,
+            requested_at: Nanos(self.word()?),
+            duration: Nanos(self.word()?),
+            stripes: StripeSet::of_words([self.word()?, self.word()?, self.word()?, self.word()?]),
+            required: self.word()?,
+            committed: self.offset()?,
+        })
+    }
+
     fn body(&mut self) -> Result<Body, WireError> {
         Ok(match self.word()? {
             STATUS => Body::Status(Status {
@@ -168,7 +196,10 @@ impl Reader<'_> {
                 confirmed: self.offset()?,
                 resync: ResyncProgress { id: self.word()?, bytes: self.word()? },
                 health: self.health()?,
+                successor: self.word().ok().and_then(Successor::decode),
+                lease: self.lease_request().ok(),
             }),
+            LEASE => Body::Lease(self.lease_grant()?),
             FETCH => Body::Fetch(self.position()?.ok_or(WireError)?),
             BATCHES => self.batches()?,
             RESYNC => Body::Resync(ResyncStart {
@@ -222,7 +253,7 @@ mod tests {
         /// The simulation sends every message through the codec, so this covers only bad input.
         #[test]
         fn arbitrary_words_decode_to_an_error_or_round_trip(
-            kind in 0..12u64,
+            kind in 0..13u64,
             words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..16),
         ) {
             let bytes: Vec<u8> = [1, kind].iter().chain(&words).flat_map(|word| word.to_le_bytes()).collect();

@@ -502,6 +502,17 @@ impl Db {
         self.count(-1, -isize::from(expiring));
     }
 
+    /// Whether [`Db::remove_if_due`] would remove anything.
+    pub(super) fn is_due(&self, key: Key<'_>, now: UnixMs) -> bool {
+        let Some(ptr) = self.locate(key) else { return false };
+        let entry = Entry::read(&self.slab, ptr);
+        let object = entry.value().err().and_then(|number| self.large_values.object(number));
+        [entry.expiry(), object.and_then(Object::next_expiry)]
+            .into_iter()
+            .flatten()
+            .any(|at| at <= now)
+    }
+
     /// Removes a key if it has expired, or else its expired hash fields.
     pub(super) fn remove_if_due(&mut self, key: Key<'_>, hasher: &Hasher, now: UnixMs) -> Due {
         let Some(found) = self.find(key) else { return Due::Nothing };

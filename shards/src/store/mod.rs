@@ -457,6 +457,13 @@ impl Store {
         removed
     }
 
+    /// Whether a key or one of its hash fields has expired, so that using the key would change it.
+    #[inline]
+    pub(crate) fn is_due(&self, db: DbId, key: Key<'_>, now: Now) -> bool {
+        let part = self.db(db, key.at.slot);
+        (part.expires() != 0 || part.parts_expire) && part.is_due(key, now.unix_ms())
+    }
+
     /// Lazy expiry: removes the key if it has expired, or else its expired hash fields.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
         let expiring = self.dbs[usize::from(db.0)].part_mut(key.at.slot);

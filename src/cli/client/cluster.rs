@@ -36,6 +36,15 @@ enum ClusterCommand {
     Remove(Node),
     /// Make a node the leader, for example before you stop the current one.
     Transfer(Node),
+    /// Make a replica the primary of the cache, without losing a write. Redis clients must reconnect.
+    Failover {
+        /// Number of the replica, as `corelane status` lists it. Default with one primary: any replica that
+        /// is in sync.
+        #[arg(value_name = "NODE")]
+        node: Option<u64>,
+        #[command(flatten)]
+        server: Server,
+    },
     /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
     /// change waits.
     Rotate {
@@ -91,6 +100,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
         ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
         ClusterCommand::Transfer(Node { node, server }) => (Management::Transfer(*node), server),
+        ClusterCommand::Failover { node, server } => (Management::Failover(*node), server),
     };
     let request = MembersRequest { change };
     server.client()?.post::<()>("/api/v1/cluster/members", &request).map_err(error_message)?;
@@ -102,6 +112,8 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
              `corelane cluster rotate`\n"
         ),
         Management::Transfer(node) => format!("node {node} becomes the leader\n"),
+        Management::Failover(Some(node)) => format!("node {node} is the primary\n"),
+        Management::Failover(None) => "a replica has become the primary\n".into(),
         Management::Rotate => {
             "the nodes replace the CA now, which takes some seconds, or a minute if \
             programs renew their certificates\n"

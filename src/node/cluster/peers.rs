@@ -15,6 +15,7 @@ use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLin
 use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
+use shards::replication::Successor;
 
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::replication;
@@ -109,6 +110,14 @@ impl DataPlane for ClusterBridge {
 
     fn cache_status(&self) -> Option<CacheStatus> {
         self.replication.status().map(replication::cache_status)
+    }
+
+    fn request_failover(&self, successor: Option<u64>) {
+        self.replication.request_failover(successor.map_or(Successor::Any, Successor::Node));
+    }
+
+    fn zone(&self) -> String {
+        self.replication.zone()
     }
 
     fn cache_report(&self) -> Option<CacheReport> {

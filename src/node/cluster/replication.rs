@@ -58,7 +58,7 @@ fn with_tls_port(
 /// address.
 pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoint {
     let complete = |endpoint| with_tls_port(endpoint, addresses.resp, addresses.resp_tls);
-    options.resp_announce.clone().map(complete).unwrap_or_else(|| {
+    let endpoint = options.resp_announce.clone().map(complete).unwrap_or_else(|| {
         let resp = addresses.resp.or(addresses.resp_tls);
         // A local plaintext port beside a public TLS port is common.
         let ip = addresses
@@ -72,8 +72,15 @@ pub(crate) fn announced(options: &ServeOptions, addresses: &Addresses) -> Endpoi
             tls_port: addresses.resp_tls.map(|address| address.port()),
             shard_ports: addresses.cluster.iter().map(|address| address.port()).collect(),
             shard_tls_ports: addresses.cluster_tls.iter().map(|address| address.port()).collect(),
+            ..Endpoint::default()
         }
-    })
+    });
+    let port = |address: Option<SocketAddr>| address.map(|address| address.port());
+    Endpoint {
+        direct_port: port(addresses.resp_direct),
+        sentinel_port: port(addresses.sentinel),
+        ..endpoint
+    }
 }
 
 pub(crate) fn follows_cluster(options: &ServeOptions) -> bool {

@@ -72,6 +72,8 @@ impl Addresses {
             let ports = ports::described(&self.cluster);
             lines.push(format!("cluster listening on {ports}, a port for each shard"));
         }
+        lines.extend(self.resp_direct.map(|address| format!("resp-direct listening on {address}")));
+        lines.extend(self.sentinel.map(|address| format!("sentinel listening on {address}")));
         if !self.cluster_tls.is_empty() {
             let ports = ports::described(&self.cluster_tls);
             lines.push(format!("cluster-tls listening on {ports}, a port for each shard"));

@@ -65,6 +65,7 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     if let Some(path) = &options.requirepass_file {
         settings.requirepass = password(path)?;
     }
+    options.replica.configure(&mut settings)?;
     options.memcached.configure(&mut settings)?;
     Ok(settings)
 }

@@ -22,7 +22,7 @@ pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
     pub(crate) resp_socket: Option<UnixListener>,
-    /// The listeners for the further addresses of `bind`, and the memcached listener.
+    /// The listeners for the further addresses of `bind`, and the memcached and direct listeners.
     pub(crate) further: Vec<(TcpListener, Listener)>,
     /// One listener per shard, or empty if the cluster ports are off.
     pub(crate) cluster: Vec<TcpListener>,
@@ -33,6 +33,7 @@ pub(crate) struct BoundSockets {
     pub(crate) admin_tls: Option<TcpListener>,
     pub(crate) health: Option<TcpListener>,
     pub(crate) mesh_gateway: Option<TcpListener>,
+    pub(crate) sentinel: Option<TcpListener>,
     pub(crate) ports: PortRegistry,
 }
 
@@ -49,15 +50,18 @@ impl BoundSockets {
             ("--admin-tls", self.admin_tls.as_slice()),
             ("--health", self.health.as_slice()),
             ("--mesh-gateway", self.mesh_gateway.as_slice()),
+            ("--sentinel", self.sentinel.as_slice()),
         ];
         let tcp =
             tcp.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| (flag, it.as_fd())));
         let unix = self.resp_socket.iter().map(|socket| (SharedSocket::UNIX, socket.as_fd()));
         let further = self.further.iter().map(|(socket, listener)| {
-            (
-                if listener.service == Service::Memcached { "--memcached" } else { "bind" },
-                socket.as_fd(),
-            )
+            let flag = match listener.service {
+                Service::Memcached => "--memcached",
+                Service::Direct => "--resp-direct",
+                _ => "bind",
+            };
+            (flag, socket.as_fd())
         });
         tcp.chain(further)
             .chain(unix)
@@ -87,13 +91,15 @@ pub(crate) struct Addresses {
     pub(crate) rls: Option<SocketAddr>,
     pub(crate) admin: Option<SocketAddr>,
     pub(crate) admin_tls: Option<SocketAddr>,
+    pub(crate) resp_direct: Option<SocketAddr>,
+    pub(crate) sentinel: Option<SocketAddr>,
 }
 
 impl Addresses {
     /// All addresses that serve Redis clients.
     pub(crate) fn for_keys(&self) -> impl Iterator<Item = &SocketAddr> {
         let cluster = self.cluster.iter().chain(&self.cluster_tls);
-        self.resp.iter().chain(&self.resp_tls).chain(cluster)
+        self.resp.iter().chain(&self.resp_tls).chain(&self.resp_direct).chain(cluster)
     }
 }
 
@@ -136,6 +142,10 @@ pub(crate) fn open(
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
     let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
+    let sentinel = taken.listen_for_flag("--sentinel", options.replica.sentinel)?;
+    let direct = taken.listen_for_flag("--resp-direct", options.replica.resp_direct)?;
+    let resp_direct = direct.as_ref().map(address_of).transpose()?;
+    further.extend(direct.map(|socket| (socket, Listener::plain(Service::Direct))));
     let key_shards = shards.min(options.key_shards.fixed().unwrap_or(shards));
     let cluster_tls = Cluster::open_tls(options.cluster_tls, key_shards, &mut taken)?;
     // Last, so that the default cluster ports cannot take a port that the user has named.
@@ -169,6 +179,8 @@ pub(crate) fn open(
         rls: rls.as_ref().map(address_of).transpose()?,
         admin: admin.as_ref().map(address_of).transpose()?,
         admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
+        resp_direct,
+        sentinel: sentinel.as_ref().map(address_of).transpose()?,
     };
     let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
     let ports = PortRegistry { inherited: Vec::new(), ..taken };
@@ -185,6 +197,7 @@ pub(crate) fn open(
         admin_tls,
         health,
         mesh_gateway,
+        sentinel,
         ports,
     };
     Ok((sockets, addresses))

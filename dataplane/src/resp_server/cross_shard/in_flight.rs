@@ -26,6 +26,7 @@ use super::route::is_write;
 use crate::driver::ConnKey;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::execute::batch::Fault;
+use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, ReplyTo};
 use crate::shard::{Outstanding, Owner};
@@ -37,6 +38,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) home: Participant,
     /// Single commands that wait for locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
+    /// Reads that wait on a replica.
+    pub(in crate::resp_server) reads: ReadQueues,
     /// Operations that this shard coordinates. They are boxed, since the map moves its values.
     pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
     /// Empty pipelines, kept for reuse.
@@ -92,6 +95,7 @@ impl CrossShard {
             me,
             home: Participant::default(),
             lock_queue: LockQueue::default(),
+            reads: ReadQueues::default(),
             operations: BTreeMap::new(),
             spare_pipelines: Vec::new(),
             waits: HashMap::new(),
@@ -173,7 +177,7 @@ impl CrossShard {
                 + self.offers.len(),
             running: self.running.len(),
             locks: granted + in_line,
-            waiting: self.lock_queue.len(),
+            waiting: self.lock_queue.len() + usize::from(!self.reads.is_empty()),
             remote_batches: self.remote_batches.len(),
             busy: own.busy + self.runnable.len() + self.needs_credit.len(),
 

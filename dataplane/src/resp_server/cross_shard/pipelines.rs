@@ -115,7 +115,10 @@ pub(in crate::resp_server) fn look_ahead(
 impl RespServer {
     /// Whether the connection's requests may have to wait, so that they must run individually.
     pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
-        self.pause.is_some() || self.is_rebalancing() || shard.lacks_port_slots(&conn.session)
+        self.pause.is_some()
+            || self.is_rebalancing()
+            || shard.replica.is_some()
+            || shard.lacks_port_slots(&conn.session)
     }
 
     /// Starts a pipeline operation with the leading `entries` if they need one, and returns how

@@ -7,7 +7,8 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, ConnStats, Flow, dispatch, each_slot, learn_script, needs_whole_shard,
+    Args, ConnStats, Flow, dispatch, each_slot, execute_read, home_of_read, learn_script,
+    needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::fault;
@@ -23,6 +24,7 @@ use crate::driver::{ConnKey, Driver};
 use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
 use crate::resp_server::output::pubsub::number_of;
+use crate::resp_server::replica::queue::QueuedRead;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{self, CommandBatch, REPLY_BYTES_MAX, ReplyEnd, ReplyTo};
@@ -87,7 +89,8 @@ impl RespServer {
         entry: &BatchEntry,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        let CrossShard { home, lock_queue, remote_batches, remote_session, busy, .. } = cross;
+        let CrossShard { home, lock_queue, remote_batches, remote_session, busy, reads, .. } =
+            cross;
         let RemoteBatch { from, batch, reply } = &mut remote_batches[place as usize];
         let n = entry.first_span as usize;
         let head = batch.headers[n];
@@ -105,9 +108,18 @@ impl RespServer {
         }
         remote_session.impersonate(ClientId(0), head.protocol, head.db, head.no_touch);
         remote_session.stands_for = Some((*from, number_of(batch.reply_to[n].conn)));
-        if !home.is_idle() {
-            let reply_to = batch.reply_to[n];
-            let client = RemoteConn { shard: *from, conn: reply_to.conn };
+        let reply_to = batch.reply_to[n];
+        let client = RemoteConn { shard: *from, conn: reply_to.conn };
+        let read = cx.shard.replica.as_ref().map(|_| resolve(head.spec, &args));
+        let read = read.filter(|spec| home_of_read(cx.shard, spec, &args).is_some());
+        if let Some(spec) = read {
+            if reads.has(client) || !cx.shard.can_read_now(head.db, spec, &args, cx.now) {
+                let read =
+                    QueuedRead::new(cx.shard, remote_session, (spec, &args), reply_to, cx.now);
+                reads.push(client, read);
+                return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
+            }
+        } else if !home.is_idle() {
             let (mut waits, mut slots) = (lock_queue.has(client), Vec::new());
             each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
             waits |= slots.iter().any(|slot| home.is_locked(*slot));
@@ -129,19 +141,22 @@ impl RespServer {
         }
         debug_assert!(!home.is_idle() || lock_queue.len() == 0, "commands queue only behind locks");
         reply.protocol = head.protocol;
-        let (mut apart, reply_to) = (None, batch.reply_to[n]);
+        let mut apart = None;
         let out = match reply.bytes.len() {
             ..REPLY_BYTES_MAX => &mut *reply,
             _ => apart.insert(Reply::new(head.protocol)),
         };
         let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let (spec, now) = (Some(head.spec), cx.now);
-        let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, out);
-        debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
+        if let Some(spec) = read {
+            execute_read(cx.shard, remote_session, &mut node, (spec, &args), now, out);
+        } else {
+            let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, out);
+            debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
+        }
         let blocked = cx.shard.effects.blocked.take();
         let late = apart.is_some() || blocked.is_some();
         batch.ends.push(ReplyEnd { end: reply.bytes.len(), late });
-        let client = RemoteConn { shard: *from, conn: reply_to.conn };
         if let Some(blocked) = blocked {
             self.wait_here(cx, client, reply_to, blocked);
         } else if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use shards::command::{
     self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
-    OperationTimer, RequestPolicy, Shard, command_target, dispatch, each_slot, home_of_one_key,
-    learn_script, needs_whole_shard, script_context,
+    OperationTimer, ReadTarget, RequestPolicy, Shard, command_target, dispatch, each_slot,
+    home_of_one_key, learn_script, needs_whole_shard, script_context,
 };
 use shards::fault;
 use shards::ids::{DbId, ShardId};
@@ -33,8 +33,9 @@ use crate::resp_server::execute::batch::{Batch, BatchEntry};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
 use crate::resp_server::execute::pause::waits_for_pause;
 use crate::resp_server::migration::Migrations;
+use crate::resp_server::replica::queue::QueuedRead;
 use crate::shard::links::Mesh;
-use crate::shard::message::CommandInfo;
+use crate::shard::message::{CommandInfo, ReplyTo};
 use crate::shard::{Context, RequestParts, ShardHandle};
 
 /// The outcome of routing a request.
@@ -282,8 +283,14 @@ fn own_traffic<D: Driver>(
 impl<D: Driver> RequestContext<'_, D> {
     fn execute_request(&mut self, request: &Request<'_>) -> Routed {
         let Some(spec) = request.spec else { return self.here(request) };
-        if let Some(routing) = &self.shard.routing {
-            if !routing.held.is_empty() {
+        if self.shard.replica.is_some()
+            && let Some(to) =
+                command::read_target(self.shard, &self.conn.session, spec, &request.args)
+        {
+            return self.read_on_replica(to, spec, request);
+        }
+        if self.shard.routing.is_some() || self.shard.replica.is_some() {
+            if self.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty()) {
                 learn_script(self.shard, spec, &request.args); // its text says which keys it may use
             }
             match command::admission(self.shard, &self.conn.session, spec, &request.args) {
@@ -325,6 +332,41 @@ impl<D: Driver> RequestContext<'_, D> {
             }
             CommandTarget::MultiShard => self.begin(spec, &request.args),
         }
+    }
+
+    /// Executes, forwards or queues a read on a replica. A read for the primary is ordered like a
+    /// write, since it may see any key.
+    fn read_on_replica(
+        &mut self,
+        target: ReadTarget,
+        spec: &'static CommandSpec,
+        request: &Request<'_>,
+    ) -> Routed {
+        let (me, is_ordered) = (self.shard.id, target == ReadTarget::Primary);
+        let home = if let ReadTarget::Shard(home) = target { home } else { me };
+        if !self.conn.in_flight.may_send(home, is_ordered) {
+            return Routed::Queued;
+        } else if home != me {
+            return self.send(home, spec, request);
+        }
+        let silent = self.takes_no_reply(spec, &request.args);
+        let Self { shard, node, conn, cross, now, .. } = self;
+        let (spec, args) = (command::resolve(spec, &request.args), &request.args);
+        let client = RemoteConn { shard: me, conn: conn.key };
+        let may_run = !is_ordered && !silent && !cross.reads.has(client);
+        if may_run && shard.can_read_now(conn.session.db, spec, args, *now) {
+            let out = conn.order.buffer(&mut conn.reply);
+            command::execute_read(shard, &mut conn.session, node, (spec, args), *now, out);
+            return Routed::Done(Flow::Done);
+        }
+        let reply_to = reply_to(conn.key, conn.order.reserve(), spec, silent);
+        let reply_to = ReplyTo { write: is_ordered, ..reply_to };
+        conn.in_flight.sent(me, is_ordered);
+        conn.in_flight.deferred();
+        let mut read = QueuedRead::new(shard, &conn.session, (spec, args), reply_to, *now);
+        read.transaction = conn.session.transaction.take();
+        cross.reads.push(client, read);
+        Routed::Remote
     }
 
     /// Whether a busy function has locked all keys and BUSY can be replied immediately.
@@ -422,7 +464,7 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// Suspends the connection's parsing after a blocking command, until the reply arrives.
     fn gate_if_blocking(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
-        if spec.flags.has(Flags::BLOCKING) {
+        if spec.flags.has(Flags::BLOCKING) && self.shard.replica.is_none() {
             self.conn.gate = Gate::Blocked(Place::Home(home, seq));
         }
     }

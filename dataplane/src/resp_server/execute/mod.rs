@@ -44,6 +44,7 @@ impl RespServer {
         }
         self.check_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
+        cx.refresh_reads();
         let spare = self.spare_batch.take().unwrap_or_default();
         let mut batch = std::mem::replace(&mut self.batch, spare);
         if !batch.large_requests.is_empty() {
@@ -105,6 +106,12 @@ impl RespServer {
         while at < end {
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
+                Some(_) if cx.shard.replica.is_some() => {
+                    match self.execute_clean_reads(cx, batch, &queue[at..end]) {
+                        0 => self.execute_anywhere(cx, batch, &queue[at..], end - at),
+                        count => count,
+                    }
+                }
                 // May run past `end`: remote requests need no prefetch.
                 Some(_) => match self.direct_requests(cx.shard, batch, &queue[at..end]) {
                     0 => self.execute_anywhere(cx, batch, &queue[at..], end - at),
@@ -185,7 +192,7 @@ impl RespServer {
 
     /// Takes a connection out of the table, unless it is closing, and gives it a reply buffer.
     #[inline]
-    fn take_client(&mut self, key: ConnKey) -> Option<Box<Conn>> {
+    pub(super) fn take_client(&mut self, key: ConnKey) -> Option<Box<Conn>> {
         let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none())?;
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();

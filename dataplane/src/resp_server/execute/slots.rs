@@ -44,8 +44,8 @@ impl RespServer {
         self.slots.topology = routing.map(|routing| routing.topology.clone());
         let (admitted, held) =
             routing.map_or((StripeSet::ALL, StripeSet::EMPTY), |it| (it.admitted, it.held));
-        if !held.is_empty() {
-            // Held commands wait as on a node of several shards.
+        if !held.is_empty() || cx.shard.replica.is_some() {
+            // Held commands and a replica's reads wait as on a node of several shards.
             self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
         }
         if let Some(cross) = &mut self.cross {

@@ -7,7 +7,7 @@ use std::io;
 
 use super::backlog::UNREAD_CREDIT;
 use super::parse::{Parsed, RequestParser};
-use crate::driver::{ConnKey, Driver, RecvBuffer};
+use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{self, Fault, Source};
@@ -21,6 +21,10 @@ impl RespServer {
         key: ConnKey,
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
+        if self.is_primary_link(Some(key)) {
+            self.primary_link_event(cx, Event::Received(key, recv_buffer));
+            return Ok(());
+        }
         self.stats.receives.add(1);
         if cx.shard.moves_connections() && !self.is_rebalancing() {
             self.check_placement(cx, key, recv_buffer);

@@ -53,6 +53,9 @@ spec:
             - --requirepass-file=/etc/corelane/secret/password
             - --resp=0.0.0.0:6379
             - --cluster=off
+            {{- if $cluster.zoneLabel }}
+            - --zone=$(ZONE)
+            {{- end }}
             - --http=0.0.0.0:8080
             - --rls=0.0.0.0:8081
             - --health=0.0.0.0:9903
@@ -66,6 +69,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            {{- with $cluster.zoneLabel }}
+            - name: ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['{{ . }}']
+            {{- end }}
           ports:
             - {name: redis, containerPort: 6379}
             - {name: http, containerPort: 8080}

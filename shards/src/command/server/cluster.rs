@@ -20,7 +20,7 @@ type Done = Result<(), CommandError>;
 
 /// Rejects cluster commands on a standalone port. They stay available after a sharded cache has
 /// returned to one primary, so that cluster clients keep working.
-fn only_in_cluster(c: &Context<'_>) -> Done {
+pub(super) fn only_in_cluster(c: &Context<'_>) -> Done {
     if c.session.mode == ServerMode::Cluster || c.shard.routing.is_some() {
         return Ok(());
     }

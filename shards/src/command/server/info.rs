@@ -262,7 +262,7 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     line(out, "aof_last_rewrite_time_sec", seconds(node.last_duration()));
     line(out, "aof_current_rewrite_time_sec", seconds(node.running_for(c.now.unix_ms())));
     line(out, "aof_last_bgrewrite_status", status(node.has_failed()));
-    let refused = matches!(availability, Availability::NoWrites(_));
+    let refused = matches!(availability, Availability::NoWrites(_)) && c.shard.replica.is_none();
     line(out, "aof_last_write_status", status(refused));
 }
 

@@ -7,6 +7,7 @@ mod cluster_view;
 pub(super) mod config;
 pub(super) mod disk_wait;
 pub(super) mod export;
+pub(super) mod failover;
 pub(super) mod info;
 pub(super) mod introspect;
 pub(super) mod latency;

@@ -1,7 +1,7 @@
 //! ROLE, WAIT, SENTINEL and the replication section of INFO.
 //!
-//! With one primary, clients always reach it, directly or through a relay, so these commands
-//! describe the primary.
+//! With one primary, clients of the Redis port always reach it, directly or through a relay, so
+//! these commands describe the primary. Elsewhere they report the node's own role.
 
 #![forbid(unsafe_code)]
 
@@ -12,7 +12,7 @@ use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
 use crate::journal::Position;
 use crate::number;
 use crate::replica_map::Acknowledge;
-use crate::replication::{Endpoint, KnownNode, ReplicaInfo, Topology};
+use crate::replication::{Endpoint, ReplicaInfo, Successor, Topology};
 use crate::reply::Reply;
 use crate::time::{Nanos, Now};
 
@@ -29,19 +29,43 @@ fn connected(topology: &Topology) -> impl Iterator<Item = &ReplicaInfo> {
     topology.replicas.iter().filter(|replica| replica.state.is_connected)
 }
 
-/// The primary that this node follows, if it is a replica or spare of a sharded cache.
-pub(crate) fn followed_primary(shard: &Shard) -> Option<&KnownNode> {
-    shard.routing.as_ref().filter(|routing| !routing.is_primary)?.topology.followed_primary()
+/// The primary of a replica or spare, as ROLE and INFO report it.
+pub(crate) struct FollowedPrimary<'a> {
+    host: &'a str,
+    port: u16,
+    is_connected: bool,
+}
+
+/// The primary that this node follows, if it is a replica or spare with clients of its own.
+pub(crate) fn followed_primary(shard: &Shard) -> Option<FollowedPrimary<'_>> {
+    if let Some(replica) = shard.replica.as_ref().filter(|_| !shard.is_sharded()) {
+        let (primary, is_connected) =
+            (&replica.upstream.primary, replica.upstream.serving.is_some());
+        return Some(FollowedPrimary {
+            host: &primary.host,
+            port: primary.direct_port(),
+            is_connected,
+        });
+    }
+    let node = shard.routing.as_ref().filter(|it| !it.is_primary)?.topology.followed_primary()?;
+    let (host, port) = (&node.endpoint.host, node.endpoint.port);
+    Some(FollowedPrimary { host, port, is_connected: node.is_connected })
+}
+
+/// The last batch that this node has, as a replica or as the primary.
+fn own_offset(shard: &Shard) -> u64 {
+    let as_replica = shard.replica.as_ref().and_then(|replica| replica.upstream.progress.offset);
+    as_replica.or(topology(shard).map(Topology::offset)).unwrap_or(0)
 }
 
 pub(crate) fn role(c: &mut Context<'_>) -> Done {
-    if let Some(KnownNode { endpoint, is_connected }) = followed_primary(c.shard) {
+    if let Some(FollowedPrimary { host, port, is_connected }) = followed_primary(c.shard) {
         c.reply.array(5);
         c.reply.bulk(b"slave");
-        c.reply.bulk(endpoint.host.as_bytes());
-        c.reply.integer(endpoint.port.into());
-        c.reply.bulk(if *is_connected { b"connected" } else { b"connect" });
-        c.reply.integer(0);
+        c.reply.bulk(host.as_bytes());
+        c.reply.integer(port.into());
+        c.reply.bulk(if is_connected { b"connected" } else { b"connect" });
+        c.reply.integer(own_offset(c.shard) as i64);
         return Ok(());
     }
     let topology = topology(c.shard);
@@ -52,7 +76,7 @@ pub(crate) fn role(c: &mut Context<'_>) -> Done {
     for ReplicaInfo { endpoint, state } in topology.into_iter().flat_map(connected) {
         c.reply.array(3);
         c.reply.bulk(endpoint.host.as_bytes());
-        c.reply.text(endpoint.port);
+        c.reply.text(if c.session.is_direct { endpoint.direct_port() } else { endpoint.port });
         c.reply.text(state.confirmed.unwrap_or(0));
     }
     Ok(())
@@ -63,11 +87,18 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     let topology = topology(c.shard);
     let mut line =
         |name: &str, value: &dyn std::fmt::Display| _ = write!(out, "{name}:{value}\r\n");
-    if let Some(KnownNode { endpoint, is_connected }) = followed_primary(c.shard) {
+    if let Some(FollowedPrimary { host, port, is_connected }) = followed_primary(c.shard) {
+        let progress = c.shard.replica.as_ref().map(|replica| replica.upstream.progress);
         line("role", &"slave");
-        line("master_host", &endpoint.host);
-        line("master_port", &endpoint.port);
-        line("master_link_status", &if *is_connected { "up" } else { "down" });
+        line("master_host", &host);
+        line("master_port", &port);
+        line("master_link_status", &if is_connected { "up" } else { "down" });
+        line(
+            "master_sync_in_progress",
+            &u8::from(progress.is_some_and(|it| it.resync_percent.is_some())),
+        );
+        line("slave_repl_offset", &own_offset(c.shard));
+        line("slave_read_only", &1);
     } else {
         line("role", &"master");
     }
@@ -83,7 +114,7 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     }
     line("master_failover_state", &"no-failover");
     line("master_replid", &c.node.info().run_id);
-    line("master_repl_offset", &topology.map_or(0, Topology::offset));
+    line("master_repl_offset", &own_offset(c.shard));
     line("repl_backlog_active", &u8::from(topology.is_some()));
     let Some(Topology { progress, acknowledge, .. }) = topology else { return };
     line("repl_backlog_size", &crate::replication::BACKLOG_BYTES);
@@ -174,6 +205,10 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
             "ERR The cache has several primaries; use a cluster client instead of SENTINEL",
         ));
     }
+    if c.session.is_direct {
+        // A client that gets a reply may take this port for a Sentinel.
+        return Err(CommandError::Text("ERR This port is no Sentinel; use the port of --sentinel"));
+    }
     let Some(topology) = topology(c.shard) else {
         return Err(CommandError::Text(
             "ERR SENTINEL needs a replicated cache: set spec.cluster in the Keyspace",
@@ -190,6 +225,7 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
             | "replicas"
             | "slaves"
             | "sentinels"
+            | "failover"
     );
     if !is_named && !matches!(&*subcommand, "masters" | "primaries") {
         let name: String = subcommand.chars().take(128).collect();
@@ -200,6 +236,7 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
         return Err(CommandError::Other(text));
     }
     let is_known = !is_named || c.args.at(2) == SERVICE_NAME.as_bytes();
+    let has_successor = super::failover::candidates(c).next().is_some();
     let reply = &mut *c.reply;
     match &*subcommand {
         name if name.starts_with("get-") && !is_known => reply.null_array(),
@@ -209,6 +246,13 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
             reply.text(topology.primary.port);
         }
         _ if !is_known => return Err(CommandError::Text("ERR No such master with that name")),
+        "failover" if !has_successor => {
+            return Err(CommandError::Text("NOGOODSLAVE No suitable replica to promote"));
+        }
+        "failover" => {
+            c.shard.failover.set(Successor::Any);
+            reply.ok();
+        }
         "master" | "primary" => describe_primary(reply, topology),
         "replicas" | "slaves" => {
             reply.array(topology.replicas.len());

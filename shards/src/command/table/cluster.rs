@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::command;
-use crate::command::server::{cluster, introspect};
+use crate::command::server::{cluster, failover, introspect};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 
 #[rustfmt::skip]
@@ -22,6 +22,9 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cluster|countkeysinslot", 3, "<slot>", cluster::countkeysinslot)
         .is(Group::Cluster, &[Flags::STALE], Keys::NONE)
         .doc("3.0.0", "O(1)", "Counts the keys of a slot on this node."),
+    command("cluster|failover", -2, "[ FORCE | TAKEOVER ]", failover::cluster_failover)
+        .is(Group::Cluster, &[Flags::ADMIN, Flags::STALE], Keys::NONE)
+        .doc("3.0.0", "O(1)", "Asks the primary to hand over to this replica."),
     command("cluster|getkeysinslot", 4, "<slot> <count>", cluster::getkeysinslot)
         .is(Group::Cluster, &[Flags::STALE], Keys::NONE)
         .tips(&["nondeterministic_output"])
@@ -71,8 +74,8 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("3.0.0", "O(N) in the number of nodes", "Returns ranges of slots and their nodes."),
     command("readonly", 1, "", cluster::readonly)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
-        .doc("3.0.0", "O(1)", "Accepted without an effect, because replicas serve no reads."),
+        .doc("3.0.0", "O(1)", "Lets a replica of a sharded cache serve this client's reads."),
     command("readwrite", 1, "", cluster::readwrite)
         .is(Group::Cluster, &[Flags::LOADING, Flags::STALE, Flags::FAST], Keys::NONE)
-        .doc("3.0.0", "O(1)", "Accepted without an effect, because replicas serve no reads."),
+        .doc("3.0.0", "O(1)", "Ends the effect of READONLY."),
 ];

@@ -112,6 +112,9 @@ pub(super) const ALL: &[CommandSpec] = &[
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Count))
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .doc("1.0.0", "O(1)", "Counts the keys of the database."),
+    command("failover", -1, "[ TO <host> <port> [ FORCE ] ] [ ABORT ] [ TIMEOUT <milliseconds> ]", crate::command::server::failover::failover)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::STALE], Keys::NONE)
+        .doc("6.2.0", "O(1)", "Makes the primary hand over to an in-sync replica, without losing a write."),
     command("flushall", -1, "[ ASYNC | SYNC ]", keys::flushall)
         .is(Group::Server, &[Flags::WRITE, Flags::DANGEROUS, Flags::KEYSPACE], Keys::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done))
@@ -221,12 +224,12 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("5.0.0", "O(1)", "Accepts only NO ONE. The Keyspace turns replication on."),
     command("role", 1, "", replication::role)
         .is(Group::Server, &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::FAST, Flags::ADMIN, Flags::DANGEROUS], Keys::NONE)
-        .doc("2.8.12", "O(1)", "Returns master, because clients always reach the primary, with its offset and replicas."),
+        .doc("2.8.12", "O(1)", "Returns the role and offset of the node that serves the client, with its replicas or its primary."),
     command("save", 1, "", saving::save)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::INCREMENTAL], Keys::NONE)
         .doc("1.0.0", "O(N) in the number of keys", "Takes a snapshot of all keys and replies \
             when it is stored. Other clients continue meanwhile."),
-    command("sentinel", -2, "( MASTERS | ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS ) <name> )", replication::sentinel)
+    command("sentinel", -2, "( MASTERS | ( GET-MASTER-ADDR-BY-NAME | MASTER | REPLICAS | SENTINELS | FAILOVER ) <name> )", replication::sentinel)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], Keys::NONE)
         .doc("2.8.4", "O(N) in the number of nodes", "Tells Sentinel clients where the primary of a \
             replicated cache is. Its name is `default`."),

@@ -43,7 +43,8 @@ enum Phase {
     Holding,
     /// The source's shards are ceasing to use the moving keys.
     Sealing,
-    /// All records of the move are queued for the target.
+    /// All records of the move are queued for the target, and the read leases of the slots are
+    /// being revoked.
     Sealed,
     /// `FinishMove` has been proposed. Only a change of the replica map can end this phase.
     Finishing {
@@ -236,7 +237,7 @@ impl Source {
         if is_late || has_lost_walk || !primary.is_active(cx) {
             self.abort();
         }
-        self.advance(cx, is_reached);
+        self.advance(cx, primary, is_reached);
         if self.phase != Phase::Copying {
             self.stop_walk(cx, primary);
         }
@@ -250,12 +251,14 @@ impl Source {
         }
     }
 
-    fn advance(&mut self, cx: &mut Context, is_reached: bool) {
+    fn advance(&mut self, cx: &mut Context, primary: &Primary, is_reached: bool) {
         let Some(ack) = self.ack else { return };
         let outstanding =
             self.stream.queued_bytes + self.stream.sent_bytes.saturating_sub(ack.received);
         let is_stored = self.phase == Phase::CatchingUp && ack.stage == MoveStage::Copied;
         self.is_throttling = is_stored && cx.now.since(self.since) > CATCH_UP_TIME;
+        let is_leased = !(primary.leased_stripes(cx.now) & self.moving.transfer.stripes).is_empty();
+        let is_leased = Mutant::MovesLeasedSlots.replace(is_leased, false);
         self.phase = match self.phase {
             Phase::Starting => {
                 self.is_walking = true;
@@ -280,7 +283,7 @@ impl Source {
             }
             Phase::Holding if is_reached => Phase::Sealing,
             Phase::Sealing if is_reached => Phase::Sealed,
-            Phase::Sealed if ack.stage == MoveStage::Sealed => {
+            Phase::Sealed if ack.stage == MoveStage::Sealed && !is_leased => {
                 Phase::Finishing { wants_cancel: false }
             }
             phase => phase,

@@ -39,6 +39,7 @@ pub(super) struct Checker {
     /// Whether acknowledged writes must survive a failover.
     pub(super) is_lossless: bool,
     pub(super) replies: u64,
+    pub(super) replica_reads: u64,
     acknowledged: BTreeMap<u8, Vec<u8>>,
     /// The newest epoch that has replied, for each replica set.
     epochs: BTreeMap<u32, Epoch>,
@@ -50,8 +51,7 @@ impl Checker {
         (self.acknowledged.get(&key).map_or(0, Vec::len), newest)
     }
 
-    /// Lists only grow, so the history is linearizable if all replies are prefixes of one list
-    /// and none is shorter than a reply that had left before its command ran.
+    /// Checks a reply of a primary.
     pub(super) fn check(&mut self, reply: Reply) -> Result<(), Violation> {
         self.replies += 1;
         if reply.epoch < reply.known.1 {
@@ -59,6 +59,12 @@ impl Checker {
         }
         let newest = self.epochs.entry(set_id(reply.epoch)).or_default();
         *newest = reply.epoch.max(*newest);
+        self.check_list(reply)
+    }
+
+    /// Lists only grow, so the history is linearizable if all replies are prefixes of one list
+    /// and none is shorter than a reply that had left before its command ran.
+    pub(super) fn check_list(&mut self, reply: Reply) -> Result<(), Violation> {
         if !self.is_lossless {
             return Ok(());
         }

@@ -4,6 +4,7 @@
 
 mod checker;
 mod node;
+mod reads;
 mod sharding;
 mod world;
 
@@ -27,20 +28,23 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 
 #[test]
 fn no_acknowledged_write_is_lost_and_the_set_recovers() {
-    let (mut replies, mut promotions, mut full, mut partial) = (0, 0, 0, 0);
+    let (mut replies, mut reads, mut promotions, mut full, mut partial) = (0, 0, 0, 0, 0);
     for seed in seeds(0..30) {
         let mut world = World::new(seed);
         if let Err(violation) = world.run() {
             panic!("seed {seed} failed: {violation}\n{}", world.trace());
         }
         replies += world.checker.replies;
+        reads += world.checker.replica_reads;
         promotions += world.totals.promotions;
         full += world.totals.full_resyncs;
         partial += world.totals.partial_resyncs;
     }
     println!(
-        "{replies} replies, {promotions} promotions, {full} full and {partial} partial resyncs"
+        "{replies} replies, {reads} replica reads, {promotions} promotions, {full} full and \
+         {partial} partial resyncs"
     );
+    assert!(reads > replies / 2, "the replicas served reads");
     assert!(replies > 0 && promotions > 1 && full > 0 && partial > 0, "the runs did something");
 }
 
@@ -62,6 +66,9 @@ fn breaking_any_safety_rule_is_noticed() {
         (Mutant::ElectsAnyCopy, 4),
         (Mutant::ServesDuringHandover, 105),
         (Mutant::ResumesDivergedLog, 8),
+        (Mutant::ReadsAfterLease, 0),
+        (Mutant::ReadsUnappliedSlot, 0),
+        (Mutant::ReadsUncommittedChange, 0),
     ];
     let mut missed = Vec::new();
     for (mutant, first_seed) in mutants {

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::checker::{Checker, Reply, Violation};
+use super::reads::Reads;
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::journal::{
     BatchHead, Loader, Part, Position, Record, Recorder, Records, SlotRange, put_string,
@@ -10,8 +11,8 @@ use crate::journal::{
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
-    Action, Anchor, Checkpoint, ClusterView, Health, LocalState, NodeIdentity, Offset, Replicator,
-    ResyncChunk, SlotPlan, StoreMode,
+    Action, Anchor, Checkpoint, ClusterView, GateLease, Health, LocalState, NodeIdentity, Offset,
+    Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
 };
 use crate::slot::slot_of;
 use crate::snapshot::{Chunk, Walk};
@@ -42,6 +43,9 @@ pub(super) struct Process {
     id: MemberId,
     pub(super) replicator: Replicator,
     pub(super) health: Health,
+    /// The handover that the operator has asked this node for.
+    pub(super) successor: Option<Successor>,
+    reads: Reads,
     store: Store,
     mode: Option<StoreMode>,
     /// The resync ID and the walks over the remaining slot ranges, in reverse order.
@@ -75,6 +79,8 @@ impl Process {
                 now.mono,
             ),
             health: Health::Good,
+            successor: None,
+            reads: Reads::default(),
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,
             walk: None,
@@ -92,18 +98,29 @@ impl Process {
         loaded.map_err(|error| Violation::Unloadable(self.id, error))
     }
 
+    /// Lets the shard apply the batches that the replica has journaled.
+    pub(super) fn apply_batches(&mut self) -> Result<(), Violation> {
+        while let Some((position, records)) = self.reads.unapplied.pop_front() {
+            self.load(&records)?;
+            self.reads.applied = position;
+        }
+        Ok(())
+    }
+
+    /// Runs a client's read on a replica.
+    pub(super) fn read(
+        &mut self,
+        key: u8,
+        checker: &mut Checker,
+        now: Now,
+    ) -> Result<(), Violation> {
+        let store = &mut self.store;
+        self.reads.read(key, |key| list_in(store, key), checker, now.mono)
+    }
+
     /// The encoded elements of a list.
     pub(super) fn list(&mut self, key: u8) -> Vec<u8> {
-        let name = [key];
-        let Some(entry) = self.store.stored_entry(DB, self.store.hasher().key(&name)) else {
-            return Vec::new();
-        };
-        let mut records = Records::default();
-        records.push_entry(&entry, Recorder::new(ShardId(0)).lender());
-        match Record::next(&mut records.bytes()) {
-            Ok(Some(Record::Collection { items, .. })) => items.to_vec(),
-            other => panic!("no list: {other:?}"),
-        }
+        list_in(&mut self.store, key)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -234,6 +251,7 @@ impl Process {
         let wanted = self.replicator.wanted_mode();
         self.mode = Some(wanted).filter(|_| shards_settle || self.mode == Some(wanted));
         if shards_settle {
+            self.apply_batches()?;
             self.follow_slots(disk)?;
         }
         let reached = self
@@ -249,6 +267,8 @@ impl Process {
             health: self.health,
             slots: reached.map(|(plan, _)| plan),
             is_clean: true,
+            has_waiting_reads: self.reads.has_waiters(),
+            successor: self.successor,
             ..LocalState::default()
         };
         self.replicator.tick(local, now);
@@ -263,17 +283,19 @@ impl Process {
 
     fn act(&mut self, disk: &mut Disk) -> Result<Vec<Action>, Violation> {
         let mut outgoing = Vec::new();
+        self.reads
+            .set_lease(GateLease::new(self.replicator.read_lease(), disk.checkpoint.anchor()));
         for action in self.replicator.take_actions() {
             match action {
                 Action::Apply(block) => {
                     for records in block.batches() {
-                        self.load(records)?;
                         disk.journal.push(records.to_vec());
+                        self.reads.receive_batch(disk.end(), records);
                     }
                 }
                 Action::Load(records) if records.is_empty() => {}
                 Action::Load(records) => {
-                    self.load(&records)?;
+                    self.reads.receive_batch(disk.end().next(), &records);
                     disk.journal.push(records);
                 }
                 Action::Invalidate => disk.checkpoint.copy = None,
@@ -313,5 +335,18 @@ impl Process {
                 (Some((chunk.head.from, chunk.head.to)), chunk.records.bytes().to_vec());
             self.replicator.add_chunk(ResyncChunk { resync: *resync, shard: 0, range, records });
         }
+    }
+}
+
+fn list_in(store: &mut Store, key: u8) -> Vec<u8> {
+    let name = [key];
+    let Some(entry) = store.stored_entry(DB, store.hasher().key(&name)) else {
+        return Vec::new();
+    };
+    let mut records = Records::default();
+    records.push_entry(&entry, Recorder::new(ShardId(0)).lender());
+    match Record::next(&mut records.bytes()) {
+        Ok(Some(Record::Collection { items, .. })) => items.to_vec(),
+        other => panic!("no list: {other:?}"),
     }
 }

@@ -7,6 +7,7 @@ mod clients;
 mod definitions;
 mod failover;
 pub(crate) mod history;
+mod replica_reads;
 mod set_up;
 mod shared_keys;
 mod switching;

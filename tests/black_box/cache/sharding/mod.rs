@@ -7,6 +7,7 @@ mod data;
 mod ledger;
 mod operations;
 mod rebalancing;
+mod replica_reads;
 mod spares;
 
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@ use super::checker::{Checker, Violation};
 use super::node::{Disk, KEYS, Process};
 use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, ClusterSpec, MapChange, Proposal, ReplicaMap, ReplicaSet};
-use crate::replication::{Action, ClusterView, Counters, Health, Message, Role};
+use crate::replication::{Action, ClusterView, Counters, Health, Message, Role, Successor};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
 pub(super) use moves::MoveFault;
@@ -176,6 +176,9 @@ impl World {
             let key = self.pick_key();
             process.execute(&mut self.machines[node].disk, &self.checker, key, element)?;
         }
+        if has_clients && process.replicator.role() != Role::Primary {
+            process.read(self.pick_key(), &mut self.checker, now)?;
+        }
         let disk = &mut self.machines[node].disk;
         process.release(disk, &mut self.checker, self.always, now)?;
         if self.rng.chance(if self.always { 70 } else { 4 }) {
@@ -185,7 +188,7 @@ impl World {
         self.deliver(node, &mut process);
         let machine = &mut self.machines[node];
         if time >= machine.unhealthy_until {
-            process.health = Health::Good;
+            (process.health, process.successor) = (Health::Good, None);
         }
         let actions = process.turn(&mut machine.disk, self.always, self.rng.chance(60), now)?;
         process.release(&machine.disk, &mut self.checker, self.always, now)?;
@@ -280,7 +283,7 @@ impl World {
         let node = if self.rng.chance(40) { primary } else { self.rng.below(count) };
         let other = (node + self.rng.between(1, count - 1)) % count;
         let until = self.time + self.rng.between(100, 3_000);
-        let kind = self.rng.below(12);
+        let kind = self.rng.below(13);
         self.note(&format!("fault {kind} of node {node} (and {other}) until {until}"));
         match kind {
             0 => self.machines[node].paused_until = until,
@@ -300,6 +303,11 @@ impl World {
                 self.block(primary, other, self.time + 1_300);
                 self.machines[other].raft_cut_until = self.time + 1_700;
                 self.machines[primary].raft_cut_until = self.time + 2_500;
+            }
+            12 => {
+                let to = *self.rng.pick(&[Successor::Any, Successor::Node(other as MemberId)]);
+                self.machines[node].unhealthy_until = self.time + 200;
+                self.machines[node].process.iter_mut().for_each(|it| it.successor = Some(to));
             }
             8 if self.always => (0..count).for_each(|node| self.crash(node)),
             _ => self.crash_if_survivable(node),
@@ -398,6 +406,8 @@ impl World {
     /// Reads every list once more, and compares the stores of all members.
     fn finish(&mut self) -> Result<(), Violation> {
         (0..self.machines.len()).for_each(|node| self.add_counters(node));
+        let mut processes = self.machines.iter_mut().filter_map(|it| it.process.as_mut());
+        processes.try_for_each(Process::apply_batches)?;
         self.map().sets.clone().iter().try_for_each(|set| self.check_set(set))
     }
 

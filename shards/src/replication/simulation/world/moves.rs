@@ -22,12 +22,14 @@ pub(in crate::replication::simulation) enum MoveFault {
     LinkReset,
     /// The target's replicas get no batches, and it crashes once it owns the slots.
     StallThenCrash,
+    /// The source's replicas hear nothing, so they keep their read leases.
+    DeafReplicas,
 }
 
 impl MoveFault {
     #[rustfmt::skip]
-    pub(in crate::replication::simulation) const ALL: [Self; 14] = [
-        Self::StallThenCrash, Self::Flush(1), Self::Flush(0), Self::Crash(0), Self::Crash(1), Self::Pause(0),
+    pub(in crate::replication::simulation) const ALL: [Self; 15] = [
+        Self::DeafReplicas, Self::StallThenCrash, Self::Flush(1), Self::Flush(0), Self::Crash(0), Self::Crash(1), Self::Pause(0),
         Self::Pause(1), Self::Isolation(0), Self::Isolation(1), Self::RaftCut(0), Self::RaftCut(1),
         Self::Handover(0), Self::Handover(1), Self::LinkReset,
     ];
@@ -141,6 +143,12 @@ impl World {
                 machine.process.iter_mut().for_each(|process| process.health = Health::Leaving);
             }
             MoveFault::LinkReset => self.reset_link(sides[0], sides[1]),
+            MoveFault::DeafReplicas => {
+                let set = self.map().sets.iter().find(|set| set.primary == sides[0] as MemberId);
+                for node in set.map(|set| set.members.clone()).unwrap_or_default() {
+                    self.block(sides[0], node as usize, until);
+                }
+            }
             MoveFault::StallThenCrash => {
                 (0..count).for_each(|peer| {
                     self.channels.entry((sides[1], peer)).or_default().blocked_until[1] = until

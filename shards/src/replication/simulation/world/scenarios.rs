@@ -1,6 +1,8 @@
 //! Fixed fault scenarios with permanent faults, which the random simulation does not produce.
 
 use super::*;
+use crate::replication::Mutant;
+use crate::replication::simulation::MUTANT;
 
 impl World {
     /// One replica set with keys, whose members are all in sync.
@@ -93,5 +95,60 @@ fn an_outdated_map_after_a_restart_drops_no_copy() {
     for _ in 0..200 {
         world.run_for(false, STEP);
         assert!(world.has_keys(2));
+    }
+}
+
+#[test]
+fn any_node_can_ask_for_a_handover_to_a_replica() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    for (asked, to) in [(0, 2), (0, 1), (0, 0)] {
+        world.machines[asked].unhealthy_until = world.time + 200;
+        world.machines[asked].process.as_mut().unwrap().successor = Some(Successor::Node(to));
+        world.run_for(true, 600);
+        assert_eq!((world.map().sets[0].primary, world.map().sets[0].is_handover), (to, true));
+        world.run_until(true, |world| world.map().missing_copies() == 0);
+        world.run_for(true, 300);
+    }
+}
+
+/// Cuts a replica with a fresh read lease off, starts `change`, and returns whether a read was stale.
+fn has_stale_read(mutant: Option<Mutant>, mut world: World, change: fn(&mut World)) -> bool {
+    MUTANT.set(mutant);
+    let (reader, end) = (world.machines.len() - 1, world.time + 2_000);
+    world.isolate(reader, end);
+    change(&mut world);
+    while world.time < end {
+        world.commit_proposals();
+        if (0..=reader).any(|node| world.step(node, true).is_err()) {
+            return true;
+        }
+        world.time += STEP;
+    }
+    false
+}
+
+/// Removes the last node from the replica set at once, as a late proposal would.
+fn remove_last_node(world: &mut World) {
+    let (mut set, node) = (world.map().sets[0].clone(), world.machines.len() as MemberId - 1);
+    set.version += 1;
+    set.in_sync.remove(&node);
+    world.proposals.push((world.time, MapChange::Set(set)));
+}
+
+#[test]
+fn removals_and_handovers_wait_for_the_read_lease_of_an_unreachable_replica() {
+    let remove_and_hand_over: fn(&mut World) = |world| {
+        remove_last_node(world);
+        world.machines[0].unhealthy_until = usize::MAX;
+        world.machines[0].process.as_mut().unwrap().health = Health::Leaving;
+    };
+    for (mutant, change) in [
+        (Mutant::RemovesLeaseHolder, remove_last_node as fn(&mut World)),
+        (Mutant::HandsOverLeasedSlots, remove_and_hand_over),
+    ] {
+        MUTANT.set(None);
+        let world = || World::formed(2, Acknowledge::Replicas, 3);
+        assert!(!has_stale_read(None, world(), change), "{mutant:?}");
+        assert!(has_stale_read(Some(mutant), world(), change), "{mutant:?} was not noticed");
     }
 }

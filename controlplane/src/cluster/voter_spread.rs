@@ -1,0 +1,72 @@
+//! Moves votes so that the loss of one zone, or of one replica set, leaves a majority.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft::NodeId;
+
+/// The failure domains of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Location {
+    /// The node's availability zone; empty if it has none.
+    pub(super) zone: String,
+    /// The index of the node's replica set, in a sharded cache.
+    pub(super) set: Option<usize>,
+}
+
+/// The number of pairs of voters that share a zone, and that share a replica set.
+fn shared_domains(voters: &BTreeSet<NodeId>, nodes: &BTreeMap<NodeId, Location>) -> (usize, usize) {
+    let all: Vec<&Location> = voters.iter().filter_map(|node| nodes.get(node)).collect();
+    let pairs =
+        || (0..all.len()).flat_map(|n| all[..n].iter().map(|it| (*it, all[n])).collect::<Vec<_>>());
+    let zones = pairs().filter(|(a, b)| a.zone == b.zone).count();
+    (zones, pairs().filter(|(a, b)| a.set.is_some() && a.set == b.set).count())
+}
+
+/// The voters after the best exchange of one of them, if that spreads them better. `nodes` are the
+/// members that are ready to vote. The leader keeps its vote.
+pub(super) fn spread_voters(
+    voters: &BTreeSet<NodeId>,
+    leader: NodeId,
+    nodes: &BTreeMap<NodeId, Location>,
+) -> Option<BTreeSet<NodeId>> {
+    if !voters.iter().all(|voter| nodes.contains_key(voter)) {
+        return None;
+    }
+    let exchanges = voters.iter().rev().filter(|old| **old != leader).flat_map(|old| {
+        let candidates = nodes.keys().filter(|new| !voters.contains(new));
+        candidates
+            .map(move |new| voters.iter().filter(|it| *it != old).chain([new]).copied().collect())
+    });
+    let best = exchanges.min_by_key(|voters| shared_domains(voters, nodes))?;
+    (shared_domains(&best, nodes) < shared_domains(voters, nodes)).then_some(best)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn votes_move_to_other_zones_first_and_then_to_other_sets() {
+        for (zones, sets, expected) in [
+            ("aaaa", "----", [1, 2, 3]),
+            ("abca", "----", [1, 2, 3]),
+            ("aabc", "----", [1, 3, 4]),
+            ("aaabbc", "------", [1, 4, 6]),
+            ("aaaaaa", "001122", [1, 3, 5]),
+            ("aaaaaa", "000111", [1, 2, 4]),
+            ("abcaaa", "000111", [1, 2, 3]),
+            ("abcabc", "000111", [1, 2, 6]),
+        ] {
+            let location = |(zone, set): (char, char)| Location {
+                zone: zone.into(),
+                set: set.to_digit(10).map(|set| set as usize),
+            };
+            let nodes = (1..).zip(zones.chars().zip(sets.chars()).map(location)).collect();
+            let mut voters = BTreeSet::from([1, 2, 3]);
+            while let Some(better) = spread_voters(&voters, 1, &nodes) {
+                voters = better;
+            }
+            assert_eq!(voters, expected.into(), "{zones} {sets}");
+        }
+    }
+}

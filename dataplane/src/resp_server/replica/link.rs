@@ -1,0 +1,208 @@
+//! A shard's link for the reads that its replica relays. All clients of the shard share it.
+//!
+//! To the primary it is a relayed client. An in-sync replica has checked its clients' permissions,
+//! so the primary does not. Any other replica may have outdated users, and an older primary does not
+//! know such links: then the reads also need the permissions of the default user.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+use shards::command::Shard;
+use shards::ids::DbId;
+use shards::link::MemberId;
+use shards::replica_map::Epoch;
+use shards::replication::millis;
+use shards::reply::{Protocol, Reply};
+use shards::time::Nanos;
+
+use super::queue::QueuedRead;
+use crate::driver::{ConnKey, Driver, Event, Payload};
+use crate::relay::{ACCEPTED, ClientKind, PREFACE};
+use crate::resp::ReplyEnds;
+use crate::resp_server::RespServer;
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::shard::{Context, Owner};
+
+const REDIAL_INTERVAL: Nanos = millis(50);
+/// Timeouts of a link that is being opened, and of one that owes a reply.
+const OPEN_TIMEOUT: Nanos = millis(2_000);
+const REPLY_TIMEOUT: Nanos = millis(30_000);
+
+/// The primary with its epoch, and whether this replica is in sync.
+type Target = (MemberId, Epoch, bool);
+
+fn target(shard: &Shard) -> Option<Target> {
+    let replica = shard.replica.as_ref()?;
+    let (primary, epoch) = replica.upstream.serving?;
+    Some((primary, epoch, replica.gate.is_in_sync.load(Ordering::Acquire)))
+}
+
+/// The destination of an outstanding reply.
+enum Receiver {
+    Client(RemoteConn),
+    /// The request changes the link's database or protocol. If it fails, later replies would be wrong.
+    Link,
+    Nobody,
+}
+
+pub(in crate::resp_server) struct PrimaryLink {
+    pub(in crate::resp_server) key: ConnKey,
+    target: Target,
+    is_accepted: bool,
+    /// When the primary must have sent more, if it owes anything.
+    deadline: Nanos,
+    output: Reply,
+    is_sending: bool,
+    input: Vec<u8>,
+    ends: ReplyEnds,
+    receivers: VecDeque<Receiver>,
+    db: DbId,
+    protocol: Protocol,
+}
+
+impl PrimaryLink {
+    pub(super) fn is_open(&self) -> bool {
+        self.is_accepted
+    }
+
+    /// Queues a read for the primary, in its client's database and protocol version.
+    pub(super) fn relay(&mut self, client: RemoteConn, read: &QueuedRead, now: Nanos) {
+        if self.receivers.is_empty() {
+            self.deadline = now.after(REPLY_TIMEOUT);
+        }
+        if std::mem::replace(&mut self.db, read.db) != read.db {
+            self.request(&[b"select", read.db.0.to_string().as_bytes()], Receiver::Link);
+        }
+        if std::mem::replace(&mut self.protocol, read.protocol) != read.protocol {
+            let version = if read.protocol == Protocol::Resp3 { b"3" } else { b"2" };
+            self.request(&[b"hello", version], Receiver::Link);
+        }
+        if let Some(transaction) = &read.transaction {
+            self.request(&[b"multi"], Receiver::Nobody);
+            for (_, args) in &transaction.queue {
+                self.request(&args.as_args().from(0).collect::<Vec<_>>(), Receiver::Nobody);
+            }
+        }
+        self.request(&read.args.as_args().from(0).collect::<Vec<_>>(), Receiver::Client(client));
+    }
+
+    fn request(&mut self, words: &[&[u8]], receiver: Receiver) {
+        self.output.array(words.len());
+        words.iter().for_each(|word| self.output.bulk(word));
+        self.receivers.push_back(receiver);
+    }
+
+    /// Adds received bytes, and returns the complete replies. `None` if the link must be closed.
+    fn receive(&mut self, mut bytes: &[u8], password: &[u8]) -> Option<Vec<(RemoteConn, Reply)>> {
+        if !self.is_accepted {
+            bytes = bytes.strip_prefix(&[ACCEPTED])?;
+            self.is_accepted = true;
+            if !password.is_empty() {
+                self.request(&[b"auth", password], Receiver::Nobody);
+            }
+        }
+        self.input.extend_from_slice(bytes);
+        let (mut replies, mut start) = (Vec::new(), 0);
+        while let Some(len) = self.ends.next(&self.input[start..]).ok()? {
+            let bytes = &self.input[start..][..len];
+            match self.receivers.pop_front()? {
+                Receiver::Client(client) => {
+                    replies.push((client, Reply { bytes: bytes.to_vec(), ..Reply::default() }))
+                }
+                Receiver::Link if bytes.starts_with(b"-") => return None,
+                Receiver::Link | Receiver::Nobody => {}
+            }
+            start += len;
+        }
+        self.input.drain(..start);
+        self.input.shrink_to(2 * self.input.len() + (16 << 10));
+        Some(replies)
+    }
+}
+
+impl RespServer {
+    pub(super) fn dial_primary<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let is_due = self.primary_link.is_none() && cx.now.mono >= self.next_primary_dial;
+        let Some(target) = target(cx.shard).filter(|_| is_due) else { return };
+        self.next_primary_dial = cx.now.mono.after(REDIAL_INTERVAL);
+        let Ok(key) = cx.dial_link(target.0, PREFACE, Owner::Resp) else { return };
+        self.primary_link = Some(Box::new(PrimaryLink {
+            key,
+            target,
+            is_accepted: false,
+            deadline: cx.now.mono.after(OPEN_TIMEOUT),
+            output: Reply::default(),
+            is_sending: false,
+            input: Vec::new(),
+            ends: ReplyEnds::default(),
+            receivers: VecDeque::new(),
+            db: DbId(0),
+            protocol: Protocol::Resp2,
+        }));
+    }
+
+    /// Closes the link if it leads to a former primary, or has timed out.
+    pub(super) fn check_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let is_usable = |link: &PrimaryLink| {
+            let is_idle = link.is_accepted && link.receivers.is_empty();
+            target(cx.shard) == Some(link.target) && (is_idle || cx.now.mono < link.deadline)
+        };
+        if !self.primary_link.as_deref().is_some_and(is_usable) {
+            self.close_primary_link(cx);
+        }
+    }
+
+    fn close_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.primary_link.take().into_iter().for_each(|link| cx.driver.close(link.key));
+        self.cross.iter_mut().for_each(|cross| cross.reads.link_closed());
+    }
+
+    pub(super) fn flush_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(link) = &mut self.primary_link else { return };
+        if !link.is_sending && !link.output.is_empty() {
+            let payload = Payload::new(std::mem::take(&mut link.output.bytes), Vec::new());
+            link.is_sending = cx.driver.send(link.key, payload).is_none();
+        }
+    }
+
+    /// Whether `key` is the link to the primary, and not a client.
+    #[inline]
+    pub(in crate::resp_server) fn is_primary_link(&self, key: Option<ConnKey>) -> bool {
+        self.primary_link.as_ref().is_some_and(|link| Some(link.key) == key)
+    }
+
+    /// Handles a driver event of the link to the primary.
+    #[cold]
+    pub(in crate::resp_server) fn primary_link_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        event: Event,
+    ) {
+        let Some(link) = &mut self.primary_link else { return };
+        match event {
+            Event::Connected(key) if cx.authenticate_link(key).is_some() => {
+                let (_, _, is_in_sync) = link.target;
+                let kind = if is_in_sync { ClientKind::ReplicaReads } else { ClientKind::Redis };
+                link.output.bytes = format!(" {}", kind.suffix()).into_bytes();
+            }
+            Event::Sent(..) => link.is_sending = false,
+            Event::Received(_, buffer) => {
+                link.deadline = cx.now.mono.after(REPLY_TIMEOUT);
+                let password = &cx.shard.settings.requirepass;
+                let Some(replies) = link.receive(cx.driver.bytes(buffer), password) else {
+                    return self.close_primary_link(cx);
+                };
+                for (client, reply) in replies {
+                    let read = self.cross.as_mut().and_then(|it| it.reads.pop_relayed(client));
+                    if let Some(reply_to) = read {
+                        self.answer_blocked(cx, client, reply_to, reply);
+                    }
+                }
+            }
+            _ => return self.close_primary_link(cx),
+        }
+        self.flush_primary_link(cx);
+    }
+}

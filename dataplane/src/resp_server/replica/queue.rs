@@ -1,0 +1,198 @@
+//! The reads that a replica's shard cannot answer at once. Those of one client keep their order.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{HashMap, VecDeque};
+
+use shards::command::{
+    Args, CommandSpec, ConnStats, NodeApi, OwnedArgs, Shard, execute_read, home_of_read,
+};
+use shards::ids::{ClientId, DbId};
+use shards::replication::{PendingRead, ReadOutcome};
+use shards::reply::{Protocol, Reply};
+use shards::session::{Session, Transaction};
+use shards::time::{Nanos, Now};
+
+use crate::driver::Driver;
+use crate::resp_server::RespServer;
+use crate::resp_server::cross_shard::in_flight::CrossShard;
+use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::shard::Context;
+use crate::shard::message::ReplyTo;
+
+/// How long a read waits for a lease or a link to the primary.
+const READ_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
+
+const NO_PRIMARY: &[u8] = b"CLUSTERDOWN The cache has no primary; `corelane status` shows why";
+const PROMOTED: &[u8] = b"TRYAGAIN The node's role has changed";
+
+enum State {
+    /// The replica serves the read if its lease allows.
+    Local(PendingRead<Reply>),
+    /// Only the primary can serve the read.
+    Remote,
+}
+
+/// A read with the session state that it needs to run later.
+pub(in crate::resp_server) struct QueuedRead {
+    reply_to: ReplyTo,
+    spec: &'static CommandSpec,
+    pub(super) args: OwnedArgs,
+    /// The queued commands, if the read is an EXEC.
+    pub(in crate::resp_server) transaction: Option<Box<Transaction>>,
+    pub(super) db: DbId,
+    pub(super) protocol: Protocol,
+    no_touch: bool,
+    deadline: Nanos,
+    state: State,
+    /// Whether the read is on the link to the primary.
+    is_relayed: bool,
+}
+
+impl QueuedRead {
+    pub(in crate::resp_server) fn new(
+        shard: &Shard,
+        session: &Session,
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        reply_to: ReplyTo,
+        now: Now,
+    ) -> Self {
+        let state = match home_of_read(shard, spec, args) == Some(shard.id) {
+            true => State::Local(PendingRead::new(shard.admit_read(spec, args))),
+            false => State::Remote,
+        };
+        Self {
+            reply_to,
+            spec,
+            args: args.to_owned(),
+            transaction: None,
+            db: session.db,
+            protocol: session.protocol,
+            no_touch: session.no_touch,
+            deadline: now.mono.after(READ_TIMEOUT),
+            state,
+            is_relayed: false,
+        }
+    }
+
+    /// Advances the read. Behind a relayed read of its client it can only be relayed too, or wait.
+    fn poll(
+        &mut self,
+        shard: &mut Shard,
+        (session, node): (&mut Session, &mut dyn NodeApi),
+        is_first: bool,
+        now: Now,
+    ) -> ReadOutcome<Reply> {
+        let Some(replica) = &shard.replica else {
+            return ReadOutcome::Ready(self.error(PROMOTED));
+        };
+        let State::Local(pending) = &mut self.state else { return ReadOutcome::Relay };
+        let args = self.args.as_args();
+        let latest = shard.admit_read(self.spec, &args);
+        if !is_first {
+            return if latest.is_some() { ReadOutcome::Waiting } else { ReadOutcome::Relay };
+        }
+        let (gate, applied) = (replica.gate.clone(), replica.applied);
+        pending.poll(&gate, (latest, applied), || {
+            if shard.reads_expired_key(self.db, self.spec, &args, now) {
+                return None;
+            }
+            let mut reply = Reply::new(self.protocol);
+            session.impersonate(ClientId(0), self.protocol, self.db, self.no_touch);
+            execute_read(shard, session, node, (self.spec, &args), now, &mut reply);
+            Some(reply)
+        })
+    }
+
+    fn error(&self, text: &[u8]) -> Reply {
+        let mut reply = Reply::new(self.protocol);
+        reply.error(text);
+        reply
+    }
+}
+
+/// The waiting reads of each client. Relayed reads are at the front of their queue.
+#[derive(Default)]
+pub(in crate::resp_server) struct ReadQueues(HashMap<RemoteConn, VecDeque<QueuedRead>>);
+
+impl ReadQueues {
+    pub(in crate::resp_server) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[inline]
+    pub(in crate::resp_server) fn has(&self, client: RemoteConn) -> bool {
+        !self.0.is_empty() && self.0.contains_key(&client)
+    }
+
+    pub(in crate::resp_server) fn push(&mut self, client: RemoteConn, read: QueuedRead) {
+        self.0.entry(client).or_default().push_back(read);
+    }
+
+    /// Removes a client's first read, which the primary has answered.
+    pub(super) fn pop_relayed(&mut self, client: RemoteConn) -> Option<ReplyTo> {
+        self.0.get_mut(&client)?.pop_front().map(|read| read.reply_to)
+    }
+
+    /// Makes the reads of a closed link wait again. Unlike writes, they can be repeated.
+    pub(super) fn link_closed(&mut self) {
+        self.0.values_mut().flatten().for_each(|read| read.is_relayed = false);
+    }
+}
+
+impl RespServer {
+    /// Advances the waiting reads, and sends those that the primary must serve.
+    #[inline]
+    pub(in crate::resp_server) fn serve_reads<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.primary_link.is_some() {
+            self.check_primary_link(cx);
+        }
+        if self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty()) {
+            cx.await_read_gate();
+            for (client, reply_to, reply) in self.poll_reads(cx) {
+                self.answer_blocked(cx, client, reply_to, reply);
+            }
+            self.flush_primary_link(cx);
+        }
+    }
+
+    fn poll_reads<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+    ) -> Vec<(RemoteConn, ReplyTo, Reply)> {
+        let mut replies = Vec::new();
+        let Some(CrossShard { reads, remote_session, .. }) = &mut self.cross else {
+            return replies;
+        };
+        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let mut needs_link = false;
+        for (&client, queue) in &mut reads.0 {
+            let mut index = queue.iter().take_while(|read| read.is_relayed).count();
+            while let Some(read) = queue.get_mut(index) {
+                let outcome = read.poll(cx.shard, (remote_session, &mut node), index == 0, cx.now);
+                let link = self.primary_link.as_mut().filter(|link| link.is_open());
+                let reply = match (outcome, link) {
+                    (ReadOutcome::Ready(reply), _) => reply,
+                    _ if index == 0 && cx.now.mono >= read.deadline => read.error(NO_PRIMARY),
+                    (ReadOutcome::Relay, Some(link)) => {
+                        link.relay(client, read, cx.now.mono);
+                        cx.shard.stats.relayed_reads.add(1);
+                        (read.is_relayed, index) = (true, index + 1);
+                        continue;
+                    }
+                    (outcome, _) => {
+                        needs_link |= matches!(outcome, ReadOutcome::Relay);
+                        break;
+                    }
+                };
+                replies.push((client, read.reply_to, reply));
+                queue.remove(index);
+            }
+        }
+        reads.0.retain(|_, queue| !queue.is_empty());
+        if needs_link {
+            self.dial_primary(cx);
+        }
+        replies
+    }
+}

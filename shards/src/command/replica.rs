@@ -1,0 +1,196 @@
+//! The rules for commands on a replica: which are reads, where they run, and which are rejected.
+//!
+//! A replica executes a read itself only in one step on one shard, so that no batch of the primary
+//! is applied halfway through. It relays all other reads. No command may change its keys.
+
+#![forbid(unsafe_code)]
+
+use super::connection::pubsub::may_run_subscribed;
+use super::policy::{RequestPolicy, home_of_keys};
+use super::redirect::{Redirect, slots_of};
+use super::{Args, CommandSpec, Flags, Flow, Group, NodeApi, Shard, access, execute, resolve};
+use crate::ids::{DbId, ShardId};
+use crate::replication::ReadTicket;
+use crate::reply::Reply;
+use crate::session::Session;
+use crate::time::Now;
+
+/// Where a replica sends a client's read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadTarget {
+    /// This shard has all keys of the read, and executes it if the read lease allows.
+    Shard(ShardId),
+    /// The read is relayed to the primary.
+    Primary,
+}
+
+/// Whether a client may read from a replica. A replica sends no invalidations, so a client that
+/// caches keys may not.
+#[inline]
+pub fn reads_from_replica(shard: &Shard, session: &Session) -> bool {
+    (session.readonly || session.is_direct)
+        && session.authenticated
+        && !(shard.has_hooks && shard.tracking.get(session.connection).is_some())
+}
+
+impl CommandSpec {
+    /// Whether the command reads one key, and never blocks.
+    #[inline]
+    pub fn is_simple_read(&self) -> bool {
+        self.request_policy == RequestPolicy::Home
+            && self.flags.has(Flags::READONLY)
+            && !self.flags.has(Flags::BLOCKING)
+            && !self.flags.has(Flags::DANGEROUS) // SORT_RO may read more keys than it declares
+            && !matches!(self.group, Group::Limits | Group::Memcached)
+    }
+}
+
+/// Whether a call may block, which would hold up the other reads on the link to the primary.
+fn may_block(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    let mut options = args.from(1).take_while(|word| !word.eq_ignore_ascii_case(b"streams"));
+    spec.flags.has(Flags::BLOCKING)
+        && (spec.name != "xread" || options.any(|word| word.eq_ignore_ascii_case(b"block")))
+}
+
+/// Whether a replica accepts a command as a read of its replica set's keys.
+fn is_read(shard: &Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    let Some(replica) = &shard.replica else { return false };
+    let is_in_own_slot = || {
+        let mut slots = slots_of(spec, args);
+        slots.next().is_some_and(|first| {
+            replica.upstream.stripes.contains(first) && slots.all(|slot| slot == first)
+        })
+    };
+    // The primary would run the script's commands without the user's restrictions.
+    let is_restricted_script = spec.request_policy == RequestPolicy::Script
+        && access::restricted_user(shard, session).is_some();
+    spec.flags.has(Flags::READONLY)
+        && spec.takes(args.len())
+        && !matches!(spec.group, Group::Limits | Group::Memcached)
+        && !may_block(spec, args)
+        && !is_restricted_script
+        && (!shard.is_sharded() || is_in_own_slot())
+}
+
+/// The shard that can execute a read in one step, if there is one.
+pub fn home_of_read(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> Option<ShardId> {
+    use RequestPolicy::{Gather, Home, Sum, Values};
+    let uses_only_its_keys = matches!(spec.request_policy, Home | Sum | Values | Gather)
+        && spec.flags.has(Flags::READONLY)
+        && !spec.flags.has(Flags::DANGEROUS)
+        && spec.group != Group::Limits;
+    home_of_keys(shard.partition, spec, args).filter(|_| uses_only_its_keys)
+}
+
+/// Where a replica sends a client's command. `None` if it is no read that the client may run, so
+/// that [`super::dispatch`] handles it.
+pub fn read_target(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> Option<ReadTarget> {
+    let spec = resolve(spec, args);
+    let is_allowed = |spec: &'static CommandSpec, args: &Args<'_>| {
+        spec.takes(args.len())
+            && may_run_subscribed(session, spec)
+            && !(shard.has_hooks && access::is_denied(shard, session, spec, args))
+    };
+    if !reads_from_replica(shard, session) || !is_allowed(spec, args) {
+        return None;
+    }
+    let Some(transaction) = &session.transaction else {
+        let target =
+            || home_of_read(shard, spec, args).map_or(ReadTarget::Primary, ReadTarget::Shard);
+        return is_read(shard, session, spec, args).then(target);
+    };
+    let only_reads = || {
+        !transaction.queue.is_empty()
+            && transaction.queue.iter().all(|(spec, args)| {
+                let args = &args.as_args();
+                is_allowed(spec, args) && is_read(shard, session, spec, args)
+            })
+    };
+    let is_exec = spec.request_policy == RequestPolicy::Exec;
+    (is_exec && !transaction.refused && only_reads()).then_some(ReadTarget::Primary)
+}
+
+/// Whether a replica queues this command in the client's transaction, to relay it at EXEC.
+pub(super) fn queues_read(
+    shard: &Shard,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    session.transaction.is_some()
+        && reads_from_replica(shard, session)
+        && is_read(shard, session, spec, args)
+}
+
+/// Rejects a command that a replica of an unsharded cache can neither run nor relay.
+pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirect> {
+    let needs_primary = |spec: &CommandSpec| {
+        spec.flags.has(Flags::WRITE)
+            || spec.flags.has(Flags::READONLY)
+            || spec.request_policy == RequestPolicy::Script
+            || !spec.keys.is_none() && !spec.flags.has(Flags::PUBSUB)
+            || matches!(spec.name, "client|tracking" | "sync" | "cl.export" | "config|rewrite")
+    };
+    let is_rejected = match &session.transaction {
+        _ if session.is_remote && spec.group == Group::Limits => false, // the proxy's rate limits
+        Some(transaction) if spec.request_policy == RequestPolicy::Exec => {
+            !transaction.refused && transaction.queue.iter().any(|(spec, _)| needs_primary(spec))
+        }
+        _ => needs_primary(spec),
+    };
+    is_rejected.then_some(Redirect::Replica)
+}
+
+impl Shard {
+    /// The last change of a read's keys, or `None` without a read lease for them.
+    pub fn admit_read(&self, spec: &CommandSpec, args: &Args<'_>) -> Option<ReadTicket> {
+        let replica = self.replica.as_ref()?;
+        replica.gate.admit(slots_of(spec, args), replica.now)
+    }
+
+    /// Whether a key of a read, or one of its fields, has expired. Only the primary may remove it.
+    pub fn reads_expired_key(
+        &self,
+        db: DbId,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+        now: Now,
+    ) -> bool {
+        spec.keys.of(args).any(|n| self.store.is_due(db, args.key(n, &self.hasher), now))
+    }
+
+    /// Whether this replica can answer a read of this shard's keys at once.
+    #[inline]
+    pub fn can_read_now(&self, db: DbId, spec: &CommandSpec, args: &Args<'_>, now: Now) -> bool {
+        let Some(replica) = &self.replica else { return false };
+        let is_clean = |ticket| replica.gate.is_clean(ticket, replica.applied);
+        if !spec.keys.is_single() {
+            return self.admit_read(spec, args).is_some_and(is_clean)
+                && !self.reads_expired_key(db, spec, args, now);
+        }
+        let key = args.key(spec.keys.first as usize, &self.hasher);
+        replica.gate.admit([key.at.slot].into_iter(), replica.now).is_some_and(is_clean)
+            && !self.store.is_due(db, key, now)
+    }
+}
+
+/// Executes a read that the replica's read gate has admitted.
+#[inline]
+pub fn execute_read(
+    shard: &mut Shard,
+    session: &mut Session,
+    node: &mut dyn NodeApi,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+    now: Now,
+    reply: &mut Reply,
+) {
+    shard.stats.replica_reads.add(1);
+    // As within EXEC, the command is already admitted and must not block.
+    let flow = execute(shard, session, node, spec, args, now, reply, true);
+    debug_assert!(matches!(flow, Flow::Done), "a replica's read takes one step");
+}

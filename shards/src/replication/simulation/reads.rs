@@ -1,0 +1,70 @@
+//! The reads of a simulated replica. Its shard applies batches late, as a real one does.
+
+use std::collections::VecDeque;
+
+use super::checker::{Checker, Reply, Violation};
+use crate::journal::{Position, Record};
+use crate::replication::{GateLease, PendingRead, ReadGate, ReadOutcome};
+use crate::slot::slot_of;
+use crate::time::Nanos;
+
+#[derive(Default)]
+pub(super) struct Reads {
+    gate: ReadGate,
+    lease: GateLease,
+    /// Journaled batches that the shard has not applied yet.
+    pub(super) unapplied: VecDeque<(Position, Vec<u8>)>,
+    pub(super) applied: Position,
+    /// Waiting reads, each with its key and the list's acknowledged length at its arrival.
+    waiting: Vec<(u8, usize, PendingRead<Vec<u8>>)>,
+}
+
+impl Reads {
+    pub(super) fn receive_batch(&mut self, position: Position, records: &[u8]) {
+        let mut rest = records;
+        while let Some(record) = Record::next(&mut rest).unwrap() {
+            self.gate.record_change(&record.slots(), position);
+        }
+        self.unapplied.push_back((position, records.to_vec()));
+    }
+
+    pub(super) fn set_lease(&mut self, lease: GateLease) {
+        self.gate.set_lease(std::mem::replace(&mut self.lease, lease), lease);
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Starts a read of `key`, and advances the waiting ones. Relayed reads are left out: they are
+    /// ordinary reads of the primary.
+    pub(super) fn read(
+        &mut self,
+        key: u8,
+        mut list: impl FnMut(u8) -> Vec<u8>,
+        checker: &mut Checker,
+        now: Nanos,
+    ) -> Result<(), Violation> {
+        let (gate, applied) = (&self.gate, self.applied);
+        let admit = |key: u8| gate.admit([slot_of(&[key])].into_iter(), now);
+        let mut replies = Vec::new();
+        match admit(key) {
+            Some(ticket) if gate.is_clean(ticket, applied) => {
+                replies.push((key, checker.known(key, 0).0, list(key)));
+            }
+            ticket => self.waiting.push((key, checker.known(key, 0).0, PendingRead::new(ticket))),
+        }
+        self.waiting.retain_mut(|(key, known, read)| {
+            match read.poll(gate, (admit(*key), applied), || Some(list(*key))) {
+                ReadOutcome::Ready(list) => replies.push((*key, *known, list)),
+                ReadOutcome::Waiting => return true,
+                ReadOutcome::Relay => {}
+            }
+            false
+        });
+        replies.into_iter().try_for_each(|(key, known, list)| {
+            checker.replica_reads += 1;
+            checker.check_list(Reply { key, list, epoch: 0, known: (known, 0) })
+        })
+    }
+}

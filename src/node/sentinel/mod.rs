@@ -1,0 +1,166 @@
+//! The Sentinel port (<https://valkey.io/topics/sentinel-clients/>).
+//!
+//! It only reports the replication thread's view, and takes no part in failovers. It has its own
+//! thread, so it responds while the shards load keys, run a script or have no primary.
+
+mod commands;
+mod events;
+mod instances;
+pub(crate) mod options;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::publish::Publisher;
+use dataplane::replication::{Replication, Roster};
+use dataplane::resp::{Parser, ParserLimits, Step};
+use shards::command::Args;
+use shards::settings::Settings;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, broadcast, watch};
+
+use commands::Client;
+use events::SentinelEvent;
+
+/// How often the roster is compared with the last one.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_CLIENTS: usize = 4_096;
+/// Number of events that a subscriber may fall behind before it is disconnected.
+const MAX_WAITING_EVENTS: usize = 256;
+/// How long a client may take to authenticate, and to accept a reply.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+const READ_BYTES: usize = 1 << 10;
+const REQUEST_LIMITS: ParserLimits =
+    ParserLimits { args: 128, bulk: 16 << 10, large: u32::MAX, unauthenticated: false };
+
+/// The state that all clients of the Sentinel share.
+struct Sentinel {
+    /// The name of the cache (`--sentinel-name`).
+    name: String,
+    port: u16,
+    replication: Arc<Replication>,
+    settings: Publisher<Settings>,
+    /// The roster for which events have been published.
+    roster: watch::Sender<Option<Arc<Roster>>>,
+    events: broadcast::Sender<SentinelEvent>,
+}
+
+/// Serves Sentinel clients on a new thread, until replication is closed.
+pub(crate) fn start(
+    listener: std::net::TcpListener,
+    name: String,
+    replication: Arc<Replication>,
+    settings: Publisher<Settings>,
+) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    listener.set_nonblocking(true)?;
+    let sentinel = Arc::new(Sentinel {
+        name,
+        port: listener.local_addr()?.port(),
+        roster: watch::Sender::new(replication.roster()),
+        events: broadcast::Sender::new(MAX_WAITING_EVENTS),
+        replication,
+        settings,
+    });
+    let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
+    let run = move || {
+        let tasks = tokio::task::LocalSet::new();
+        tasks.spawn_local(accept(listener, sentinel.clone()));
+        tasks.block_on(&runtime, publish_events(&sentinel));
+    };
+    std::thread::Builder::new().name("sentinel".into()).spawn(run).map(drop)
+}
+
+async fn publish_events(sentinel: &Sentinel) {
+    let mut is_closed = false;
+    while !is_closed {
+        is_closed = sentinel.replication.is_closed();
+        let new = sentinel.replication.roster();
+        let old = sentinel.roster.send_replace(new.clone());
+        for event in events::between(&sentinel.name, old.as_deref(), new.as_deref()) {
+            let _ = sentinel.events.send(event); // fails without subscribers
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn accept(listener: TcpListener, sentinel: Arc<Sentinel>) {
+    let places = Arc::new(Semaphore::new(MAX_CLIENTS));
+    for id in 1.. {
+        let Ok((mut socket, _)) = listener.accept().await else {
+            tokio::time::sleep(10 * POLL_INTERVAL).await; // for example, out of descriptors
+            continue;
+        };
+        let (place, sentinel) = (places.clone().try_acquire_owned(), sentinel.clone());
+        tokio::task::spawn_local(async move {
+            match place {
+                Ok(_place) => serve(socket, &sentinel, id).await,
+                Err(_) => socket.write_all(b"-ERR max number of clients reached\r\n").await,
+            }
+        });
+    }
+}
+
+async fn serve(mut socket: TcpStream, sentinel: &Sentinel, id: i64) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    rustix::net::sockopt::set_socket_keepalive(&socket, true)?;
+    rustix::net::sockopt::set_tcp_keepidle(&socket, 6 * CLIENT_TIMEOUT)?;
+    let (mut client, mut events) = (Client::new(id, sentinel), sentinel.events.subscribe());
+    let (mut requests, mut buffer) = (Requests::default(), [0; READ_BYTES]);
+    let login_deadline = tokio::time::Instant::now() + CLIENT_TIMEOUT;
+    while !client.is_closing {
+        tokio::select! {
+            len = socket.read(&mut buffer) => match len? {
+                0 => break,
+                len => requests.receive(&buffer[..len], &mut client, sentinel),
+            },
+            event = events.recv() => client.deliver(&event.map_err(io::Error::other)?),
+            () = tokio::time::sleep_until(login_deadline), if !client.is_authenticated => break,
+        }
+        let output = std::mem::take(&mut client.reply.bytes);
+        tokio::time::timeout(CLIENT_TIMEOUT, socket.write_all(&output)).await??;
+    }
+    Ok(())
+}
+
+/// A client's incomplete request.
+#[derive(Default)]
+struct Requests {
+    parser: Parser,
+    input: Vec<u8>,
+    spans: Vec<shards::command::Span>,
+}
+
+impl Requests {
+    /// Adds received bytes, and executes the complete requests.
+    fn receive(&mut self, bytes: &[u8], client: &mut Client, sentinel: &Sentinel) {
+        self.input.extend_from_slice(bytes);
+        while !client.is_closing && !self.parser.is_at_end(&self.input) {
+            let limits = if client.is_authenticated {
+                REQUEST_LIMITS
+            } else {
+                ParserLimits::UNAUTHENTICATED
+            };
+            let end = match self.parser.advance(&self.input, limits, &mut self.spans) {
+                Ok(Step::Request { end }) => {
+                    client.execute(sentinel, &Args::new(&self.input, &self.spans, &[]));
+                    end
+                }
+                Ok(Step::Unquoted { end, bytes, spans }) => {
+                    client.execute(sentinel, &Args::new(&bytes, &spans, &[]));
+                    end
+                }
+                Ok(Step::More | Step::Large { .. }) => return,
+                Err(error) => {
+                    client.is_closing = true;
+                    return client.reply.error(format!("ERR {error}").as_bytes());
+                }
+            };
+            self.spans.clear();
+            self.parser.rebase(end, &mut []);
+            self.input.drain(..end);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! The direct port and the Sentinel port: reads on replicas, true roles, and requested failovers.
+
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use support::commands::run_with;
+use support::{Client, Value, eventually, resp, root, tools};
+
+use super::{Cluster, SOON, call, counter, isolated, try_call};
+
+fn direct(n: usize) -> SocketAddr {
+    ([127, 0, 0, 1], 6391 + n as u16).into()
+}
+
+fn sentinel(n: usize) -> SocketAddr {
+    ([127, 0, 0, 1], 26381 + n as u16).into()
+}
+
+fn start() -> Cluster {
+    let cluster = Cluster::start(|n, options| {
+        let options = options.arg("--resp-direct").arg(direct(n).to_string());
+        let options = options.arg("--sentinel").arg(sentinel(n).to_string());
+        options.arg("--sentinel-name").arg("mymaster").arg("--zone").arg(format!("zone-{n}"))
+    });
+    cluster.replicate("");
+    cluster
+}
+
+/// Checks that a replica replies to reads as the primary does, and rejects everything else.
+fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
+    let (mut writer, mut reader) = (Client::connect(direct(primary)), Client::connect(direct(n)));
+    assert_eq!(writer.call("ROLE").items()[0].text(), "master");
+    let role = reader.call("ROLE");
+    assert_eq!(
+        (role.items()[0].text(), role.items()[2].int()),
+        ("slave".into(), direct(primary).port().into())
+    );
+    assert!(reader.call("INFO").text().contains(&format!("availability_zone:zone-{n}\r\n")));
+
+    for write in
+        ["FLUSHALL", "MSET a 1 b 2 c 3", "HSET h f v", "XADD s 1-1 f v", "SELECT 3", "SET a 3"]
+    {
+        assert!(!writer.call(write).is_error());
+    }
+    let local_reads = || counter(cluster.node(n), "corelane_replica_reads_total", &[]);
+    let before = local_reads();
+    eventually("the replica serves a read itself", SOON, || {
+        assert_eq!(reader.call("GET a").text(), "1");
+        local_reads() > before
+    });
+    let reads = "SELECT 0;MGET a b c x;HGETALL h;OBJECT ENCODING a;XREAD STREAMS s 0;DBSIZE;KEYS h;\
+                 EVAL_RO return(redis.call('get','b')) 0;MULTI;GET a;GET c;EXEC;SELECT 3;GET a;DBSIZE";
+    let requests =
+        reads.split(';').map(|words| resp::request(&words.split(' ').collect::<Vec<_>>()));
+    let requests: Vec<Vec<u8>> = requests.collect();
+    for version in ["HELLO 3", "HELLO 2"] {
+        let [expected, replies] = [&mut writer, &mut reader].map(|client| {
+            client.call(version);
+            client.send(&requests.concat());
+            client.replies(requests.len())
+        });
+        assert_eq!(replies, expected);
+    }
+    for other in [
+        "SET a 2",
+        "FLUSHALL",
+        "EVAL return 0",
+        "BLPOP l 0",
+        "XREAD BLOCK 0 STREAMS s $",
+        "CLIENT TRACKING ON",
+    ] {
+        assert!(reader.call(other).text().starts_with("READONLY"), "{other}");
+    }
+
+    writer.call("SET short 1 PX 30");
+    eventually("the key has expired", SOON, || reader.call("GET short") == Value::NullBulk);
+    assert_eq!(writer.call("EXISTS short").int(), 0);
+
+    writer.call("ACL SETUSER app reset on >secret ~a +@read");
+    eventually("the replica knows the user", SOON, || !reader.call("AUTH app secret").is_error());
+    assert_eq!(reader.call("GET a").text(), "3");
+    assert!(reader.call("MGET a b").text().starts_with("NOPERM"));
+
+    let mut subscriber = Client::connect(direct(n));
+    subscriber.call("SUBSCRIBE news");
+    writer.call("PUBLISH news hello");
+    assert_eq!(subscriber.reply().items()[2].text(), "hello");
+}
+
+/// Reads a counter on one node until `is_done`. No reply may be older than one seen before.
+fn read_counter(n: usize, newest: &AtomicI64, is_done: &AtomicBool) {
+    while !is_done.load(Ordering::SeqCst) {
+        let known = newest.load(Ordering::SeqCst);
+        if let Some(value) = try_call(direct(n), "GET counter") {
+            let value = value.text().parse().expect("a number");
+            assert!(value >= known, "node {n} has read {value} after {known}");
+            newest.fetch_max(value, Ordering::SeqCst);
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+/// Repeats a request for a failover until another node is the primary, and is the `wanted` one.
+fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targeted: bool) {
+    eventually("the requested failover is done", 3 * SOON, || {
+        let primary = cluster.wait_until_in_sync();
+        let wanted = (primary + 2) % 3;
+        request(primary, wanted)
+            && support::comes_about(Duration::from_secs(4), || {
+                cluster.wait_until_in_sync() != primary
+            })
+            && (!is_targeted || cluster.wait_until_in_sync() == wanted)
+    });
+}
+
+#[test]
+fn replicas_serve_current_reads_through_requested_failovers() {
+    /// Ends the threads also when the test fails.
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::SeqCst);
+        }
+    }
+    isolated(|| {
+        let cluster = start();
+        cluster.undisturbed(|primary| {
+            (1..3).for_each(|n| check_replica(&cluster, primary, (primary + n) % 3))
+        });
+
+        call(cluster.node(0), "SET counter 0");
+        let (newest, is_done, any) =
+            (&AtomicI64::new(0), &AtomicBool::new(false), cluster.node(0).resp);
+        std::thread::scope(|scope| {
+            let _stop = Stop(is_done);
+            for n in 0..3 {
+                scope.spawn(move || read_counter(n, newest, is_done));
+            }
+            scope.spawn(move || {
+                while !is_done.load(Ordering::SeqCst) {
+                    let value = try_call(any, "INCR counter").map_or(0, |value| value.int());
+                    newest.fetch_max(value, Ordering::SeqCst);
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+            });
+            let admin = cluster.node(0).admin;
+            let by_cli = |_, to: usize| {
+                run_with(admin, &["cluster", "failover", &(to + 1).to_string()], "").good
+            };
+            fail_over(&cluster, by_cli, true);
+            let by_command = |from, to| {
+                try_call(direct(from), &format!("FAILOVER TO 127.0.0.1 {}", direct(to).port()))
+                    .is_some()
+            };
+            fail_over(&cluster, by_command, true);
+            fail_over(
+                &cluster,
+                |_, n| try_call(sentinel(n), "SENTINEL FAILOVER mymaster").is_some(),
+                false,
+            );
+        });
+        for (_, node) in cluster.running() {
+            assert!(!node.output().contains("a command has changed this replica's keys"));
+        }
+    });
+}
+
+#[test]
+fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
+    isolated(|| {
+        let cluster = start();
+        let info = Client::connect(sentinel(0)).call("INFO").text();
+        assert!(info.contains("redis_mode:sentinel\r\n"), "{info}");
+        let mut node = Command::new("node");
+        node.env("NODE_PATH", tools::node_modules());
+        for (mut command, script) in [
+            (Command::new(tools::python()), "sentinel_roles.py"),
+            (node, "ioredis_switch_master.js"),
+        ] {
+            command.arg(root().join("tests/clients").join(script));
+            let describe = |(n, node): (usize, &support::Node)| {
+                format!("{}:{}:{}", sentinel(n).port(), direct(n).port(), node.pid())
+            };
+            let text = tools::must(command.args(cluster.running().map(describe)), 3 * SOON);
+            assert!(text.lines().any(|line| line == "ok"), "{text}");
+        }
+    });
+}
