@@ -11,6 +11,7 @@ use raft::peer::{LinkHandler, LinkTls};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::features::Feature;
 use super::member::Member;
 use super::member_reports::INTERVAL;
 use super::replication::proposer;
@@ -18,6 +19,9 @@ use crate::placement::{CacheReport, CacheStatus};
 
 /// Time without contact after which the known Raft leader counts as unreachable.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The journal records of stored settings, JSON, memcached items and idempotent producers.
+const NEW_RECORDS: Feature = Feature { name: "this kind of value in a replicated cache", level: 4 };
 
 /// The data plane's side of a cluster. The binary implements it without blocking.
 pub trait DataPlane: LinkHandler {
@@ -29,6 +33,9 @@ pub trait DataPlane: LinkHandler {
 
     /// Asks the primary of this node's replica set to hand over to `successor`, or to any replica.
     fn request_failover(&self, successor: Option<NodeId>);
+
+    /// Whether this node has replicated a change that older releases cannot read.
+    fn has_new_records(&self) -> bool;
 
     /// The node's availability zone; empty if it has none.
     fn zone(&self) -> String;
@@ -70,6 +77,8 @@ pub struct ClusterState {
     pub tls: LinkTls,
     /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
+    /// Whether the cluster admits only nodes that read all journal records of this release.
+    pub requires_new_records: bool,
     /// The revision of the configuration that `replica_map` belongs to. After a restart it starts
     /// at the last snapshot and rises during replay. `None` until a new member has caught up with
     /// its own admission.
@@ -86,7 +95,16 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, data_plane: Arc<dyn 
     member.endpoint.set_link_handler(data_plane.clone());
     let (resolved, addresses) = watch::channel(Resolved::new());
     runtime.spawn(resolve(member.clone(), resolved));
+    runtime.spawn(require_new_records(member.clone(), data_plane.clone()));
     runtime.spawn(publish(member.clone(), data_plane, addresses));
+}
+
+/// Raises the cluster's feature level once the cache holds records that need it, so that no older
+/// node joins.
+async fn require_new_records(member: Arc<Member>, data_plane: Arc<dyn DataPlane>) {
+    while !data_plane.has_new_records() || member.require_feature(NEW_RECORDS).await.is_err() {
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 /// The address of each member that has not been removed.
@@ -145,6 +163,7 @@ async fn publish(
                 members,
                 tls,
                 has_leader,
+                requires_new_records: member.replicated.borrow().feature_level >= NEW_RECORDS.level,
                 revision,
                 replica_map,
                 propose,

@@ -54,6 +54,8 @@ pub struct ClusterUpdate {
     pub nodes: BTreeSet<MemberId>,
     /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
+    /// Whether the cluster admits only nodes that read all journal records of this release.
+    pub requires_new_records: bool,
     /// Sends a proposal to Raft without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
 }
@@ -207,6 +209,11 @@ impl Replication {
     /// This node's view of its replica set; `None` unless the cache is replicated with one primary.
     pub fn roster(&self) -> Option<Arc<Roster>> {
         lock(&self.mailbox).roster.clone()
+    }
+
+    /// Whether this process has replicated a change that older releases cannot read.
+    pub fn has_new_records(&self) -> bool {
+        self.shared.has_new_records.load(Ordering::Relaxed)
     }
 
     /// The node's availability zone; empty if it has none.

@@ -167,6 +167,8 @@ pub(crate) struct Shared {
     pub(crate) is_behind: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
     pub(crate) failover: Arc<FailoverRequest>,
+    /// Whether a shard has accepted a change that older releases cannot read.
+    pub(crate) has_new_records: Arc<AtomicBool>,
     /// The position of the latest batch on a node without a journal, from which new batches are
     /// numbered.
     pub(crate) last_batch: AtomicU64,
@@ -243,6 +245,7 @@ impl ThreadPorts {
             is_behind: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
             failover: Arc::default(),
+            has_new_records: Arc::default(),
             last_batch: AtomicU64::new(0),
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),
             holds_clients: AtomicBool::new(starts_as_replica),

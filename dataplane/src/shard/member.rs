@@ -126,6 +126,7 @@ impl ShardMember {
         shard.replication = topology.map(|topology| ShardReplication {
             topology,
             confirmed: confirmed.clone(),
+            has_new_records: self.port.shared.has_new_records.clone(),
             batch_ends,
             end,
             published,

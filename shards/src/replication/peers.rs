@@ -53,8 +53,9 @@ impl Peers {
     }
 
     /// Whether the last status of a node came from a release that cannot read all of our records.
-    pub(super) fn is_old(&self, node: MemberId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.status.record_level < RECORD_LEVEL)
+    /// `None` if the node has not reported to this process.
+    pub(super) fn is_old(&self, node: MemberId) -> Option<bool> {
+        self.peers.get(&node).map(|peer| peer.status.record_level < RECORD_LEVEL)
     }
 
     fn compare_clocks(&mut self, now: Nanos) {

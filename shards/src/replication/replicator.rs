@@ -415,9 +415,10 @@ impl Replicator {
     }
 
     /// Whether a node of the cluster runs an older release that cannot read all journal records of
-    /// this release.
-    pub fn has_old_nodes(&self) -> bool {
-        self.cx.view.nodes.iter().any(|node| self.cx.peers.is_old(*node))
+    /// this release. A node that has not reported counts as old, unless the cluster `admits_only_new`.
+    pub fn has_old_nodes(&self, admits_only_new: bool) -> bool {
+        let mut others = self.cx.view.nodes.iter().filter(|node| **node != self.cx.me);
+        others.any(|node| self.cx.peers.is_old(*node).unwrap_or(!admits_only_new))
     }
 
     /// Sets the number of databases that a full resync empties.

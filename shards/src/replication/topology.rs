@@ -1,7 +1,7 @@
 //! The replication topology that WAIT, ROLE, INFO and SENTINEL report.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::log::Offset;
 use super::message::Successor;
@@ -124,6 +124,8 @@ pub struct ShardReplication {
     pub topology: Arc<Topology>,
     /// The progress of the in-sync replicas.
     pub confirmed: Arc<ConfirmedPositions>,
+    /// Set once a shard has accepted a change that older releases cannot read.
+    pub has_new_records: Arc<AtomicBool>,
     /// Number of times that the shard has ended a batch.
     pub batch_ends: u64,
     /// The node's journal position when the shard last ended a batch.

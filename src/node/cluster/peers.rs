@@ -73,6 +73,7 @@ impl DataPlane for ClusterBridge {
                 me: cluster.me,
                 nodes: cluster.members.keys().copied().collect(),
                 has_leader: cluster.has_leader,
+                requires_new_records: cluster.requires_new_records,
                 propose: cluster.propose.clone(),
             });
             self.is_forming.store(false, Ordering::Relaxed);
@@ -114,6 +115,10 @@ impl DataPlane for ClusterBridge {
 
     fn request_failover(&self, successor: Option<u64>) {
         self.replication.request_failover(successor.map_or(Successor::Any, Successor::Node));
+    }
+
+    fn has_new_records(&self) -> bool {
+        self.replication.has_new_records()
     }
 
     fn zone(&self) -> String {

@@ -5,6 +5,8 @@
 //! published settings, so that none serves a client without them.
 #![forbid(unsafe_code)]
 
+use std::sync::atomic::Ordering;
+
 use crate::command::{Availability, CommandError, Context, NodeApi, Shard};
 use crate::ids::ShardId;
 use crate::persistence::Durability;
@@ -54,10 +56,14 @@ impl Shard {
     /// Fails while a node of the replicated cache cannot read the records of stored settings, JSON,
     /// memcached items and idempotent producers.
     pub(in crate::command) fn check_new_formats(&self) -> Result<(), CommandError> {
-        if self.replication.as_ref().is_some_and(|it| it.topology.has_old_nodes) {
+        let Some(replication) = &self.replication else { return Ok(()) };
+        if replication.topology.has_old_nodes {
             return Err(CommandError::Text(
                 "ERR this needs a newer version of Corelane on all nodes; upgrade all nodes first",
             ));
+        }
+        if !replication.has_new_records.load(Ordering::Relaxed) {
+            replication.has_new_records.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
