@@ -111,6 +111,19 @@ fn many_buckets_are_decided_by_the_shards() {
 }
 
 #[test]
+fn many_grants_outlast_a_pause_but_not_the_load() {
+    let mut node = Node::new(100_000);
+    node.offer(24_000, 2_000, BUSY);
+    // Five seconds with 200 requests each.
+    node.offer(1_000, 1, Nanos(5 * Nanos::MILLISECOND.0));
+    node.operations = 0;
+    node.offer(8_000, 2_000, BUSY);
+    assert!(node.operations < 100, "{}", node.operations);
+    node.rest();
+    assert_eq!(node.remaining(), 100_000 - 12 - 1_000 - 4);
+}
+
+#[test]
 fn a_calm_shard_holds_no_tokens() {
     let mut node = Node::new(1_000_000);
     node.offer(20_000, 1, Nanos(Nanos::SECOND.0 / u64::from(BUSY_DECISIONS)));

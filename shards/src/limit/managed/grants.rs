@@ -28,6 +28,10 @@ const FIRST_REQUESTS: u32 = 64;
 const MAX_REQUESTS: u32 = 65_536;
 /// How long an unused grant is kept before its tokens are returned.
 const UNUSED_KEPT: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// Number of grants from which a shard keeps them through a pause of its load, and the length of that
+/// pause. With many buckets, returning and retaking the grants would cost more than they save.
+const MANY_GRANTS: usize = 1_024;
+const MAX_PAUSE: Nanos = Nanos(20 * Nanos::SECOND.0);
 /// How long before the end of its window a grant expires. It covers the time that the grant took
 /// to arrive.
 const WINDOW_MARGIN: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -115,6 +119,8 @@ struct Load {
     second_ends: Nanos,
     decisions: u32,
     is_busy: bool,
+    /// The time of the latest decision that the shard has made while it was busy.
+    last_busy: Nanos,
     /// The time of the latest decision or sweep.
     latest: Nanos,
 }
@@ -128,6 +134,9 @@ impl Load {
         }
         (self.decisions, self.latest) = (self.decisions.saturating_add(decisions), now);
         self.is_busy |= self.decisions >= BUSY_DECISIONS;
+        if self.is_busy && decisions > 0 {
+            self.last_busy = now;
+        }
     }
 }
 
@@ -262,7 +271,8 @@ impl Grants {
             self.next_sweep = None;
             return;
         }
-        let keeps = self.load.is_busy && !self.is_closed;
+        let is_pausing = self.count >= MANY_GRANTS && now.since(self.load.last_busy) < MAX_PAUSE;
+        let keeps = (self.load.is_busy || is_pausing) && !self.is_closed;
         let (sets, pause) = if keeps { BUSY_SWEEP } else { CALM_SWEEP };
         self.next_sweep = Some(now.after(pause));
         let count_before = self.count;
