@@ -40,6 +40,8 @@ const WORDS: [&str; 31] = [
 
 /// Leading byte of an uncompressed text.
 const PLAIN: u8 = 0;
+/// Length above which a text stays uncompressed, since the dictionary would save little of it.
+const MAX_TEXT_BYTES: usize = 64 << 10;
 
 /// The dictionary entry that a byte encodes, if any.
 fn word(byte: u8) -> Option<&'static str> {
@@ -48,7 +50,7 @@ fn word(byte: u8) -> Option<&'static str> {
 
 /// Appends the compressed form of a text.
 pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
-    if text.bytes().any(|byte| usize::from(byte) <= WORDS.len()) {
+    if text.len() > MAX_TEXT_BYTES || text.bytes().any(|byte| usize::from(byte) <= WORDS.len()) {
         out.push(PLAIN);
         out.extend_from_slice(text.as_bytes());
         return;
@@ -77,7 +79,7 @@ pub(crate) fn shorten(text: &str, out: &mut Vec<u8>) {
 /// Decompresses a text.
 pub(crate) fn decompress(short: &[u8]) -> String {
     if let Some((&PLAIN, text)) = short.split_first() {
-        return String::from_utf8_lossy(text).into_owned();
+        return str::from_utf8(text).unwrap_or_default().into();
     }
     let mut text = Vec::with_capacity(4 * short.len());
     for byte in short {

@@ -49,7 +49,7 @@ impl JobContext {
         secret: &str,
     ) -> Result<&BTreeMap<String, Vec<u8>>, SecretError> {
         let name = job_name(split_name(job).0, secret);
-        let found = self.secrets.get(&*name).map(|secret| &secret.values);
+        let found = self.secrets.get(&*name).map(|secret| &*secret.values);
         found.ok_or_else(|| SecretError::NoSecret(name.into()))
     }
 

@@ -3,7 +3,7 @@
 //! The whole resulting configuration is compiled, so nothing is written that a node could not load.
 //! Errors point into the user's own files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::compile::Conflict;
 use crate::configuration::compiler::Compiler;
@@ -11,8 +11,8 @@ use crate::configuration::load::{Rejected, finish};
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::resources::listed::{MASK, has_mask};
 use crate::resources::{
-    Diagnostic, Document, DocumentSet, Documents, JOB, Key, SourceLocation, SourceText, Stored,
-    job_name, missing_references,
+    Diagnostic, Document, DocumentSet, Documents, JOB, Key, ReadOnce, SourceLocation, SourceText,
+    Stored, job_name, missing_references,
 };
 
 /// A validated change of documents.
@@ -52,10 +52,12 @@ pub fn plan_apply(
         given.extend(read.read_to_store(&source.name, &source.text));
     }
     let keys: BTreeSet<&Key> = given.iter().map(|document| &document.key).collect();
-    let Documents { errors, mut warnings, known, .. } = read;
+    let Documents { errors, mut warnings, known, model, .. } = read;
     if !errors.is_empty() {
         return Err(explain(state, &keys, sources, PlanError::Wrong(errors)));
     }
+    let secrets = model.secrets.iter().map(|it| (("Secret", &*it.id.namespace, &*it.id.name), it));
+    let secrets: HashMap<_, _> = secrets.collect();
     let (mut changes, mut unchanged) = (Vec::new(), Vec::new());
     for Document { key, seen, text } in &given {
         let there = state.documents().get(key);
@@ -63,7 +65,11 @@ pub fn plan_apply(
         check_secrets(key, text)?;
         match there {
             Some(there) if there.text == *text => unchanged.push(key.clone()),
-            _ => changes.push(DocumentChange::to(key.clone(), text.clone())),
+            _ => {
+                let secret = secrets.get(&(&*key.kind, &*key.namespace, &*key.name));
+                let read = secret.map(|it| ReadOnce::of_secret(key, it)).unwrap_or_default();
+                changes.push(DocumentChange { key: key.clone(), text: Some(text.clone()), read });
+            }
         }
     }
     let conflicts = check_result(compiler, state, &changes)

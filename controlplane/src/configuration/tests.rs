@@ -197,3 +197,17 @@ fn duplicate_matches_cause_a_warning() {
     assert_eq!(warnings(&state, &route("shop", "web")).0, [format!("a.yaml:3:18: {expected}")]);
     assert_eq!(warnings(&state, SERVICE).0, [""; 0]);
 }
+
+#[test]
+fn an_applied_secret_is_served_as_its_stored_form_would_be() {
+    let text = "apiVersion: v1\nkind: Secret\nmetadata: {name: keys}\nstringData: {b: two}\ndata: {a: b25l}\n";
+    let plan = plan_apply(&Compiler::default(), &ConfigState::default(), &source(text)).unwrap();
+    let DocumentChange { key, text, read } = &plan.changes[0];
+    let [reused, parsed] = [read, &Default::default()].map(|read| {
+        let mut documents = Documents::default();
+        documents.read_stored(key, text.as_ref().unwrap(), read);
+        let secret = documents.model.secrets.remove(0);
+        (format!("{} {:?} {:?}", secret.id, secret.location, secret.values), secret.values.len())
+    });
+    assert_eq!((&reused, reused.1), (&parsed, 2));
+}

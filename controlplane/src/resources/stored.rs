@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 
 use serde_json::Value as Json;
 
-use super::Diagnostic;
 use super::documents::{Documents, KeptDocument};
 use super::listed::ListedDocument;
-use super::model::Id;
+use super::model::{self, Id, Secret};
 use super::tree::{Entry, Mark, Node, Value};
 use super::yaml::{self, MAX_VALUES};
+use super::{Diagnostic, SourceLocation};
 use crate::resources::Key;
 
 /// The cached parse result of valid documents.
@@ -60,6 +60,17 @@ impl PartialEq for ReadOnce {
 impl Eq for ReadOnce {}
 
 impl ReadOnce {
+    /// The result of parsing the stored form of a valid Secret. A Secret may have 100,000 API keys,
+    /// which are not worth a second parse.
+    pub(crate) fn of_secret(key: &Key, secret: &Secret) -> Self {
+        let place = SourceLocation::file(&key.to_string());
+        let document = model::Document::Secret(secret.relocated(place.clone()).into());
+        let kept = KeptDocument { kind: "Secret", id: secret.id.clone().into(), place, document };
+        let (listed, warnings) = Default::default();
+        let part = Part { documents: [kept].into(), listed, warnings, values: 0 };
+        Self(Arc::new(Some(Arc::new(part)).into()))
+    }
+
     /// Adopts the cached parse result of a document with equal text. Returns whether the two now
     /// share it, which fails if another thread has already parsed this document.
     pub(super) fn share(&self, equal: &Self) -> bool {

@@ -50,6 +50,12 @@ impl fmt::Display for KeyDigest {
 }
 
 impl ApiKeys {
+    pub(crate) fn with_capacity(keys: usize) -> Self {
+        let mut empty = Self::default();
+        empty.consumers.reserve(keys);
+        empty
+    }
+
     /// The name of the consumer that has the key with this digest.
     #[must_use]
     pub fn consumer(&self, key: &KeyDigest) -> Option<&str> {

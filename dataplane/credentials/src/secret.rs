@@ -57,7 +57,7 @@ impl Credentials {
     /// hashes count as users.
     #[must_use]
     pub fn read(entries: &BTreeMap<String, Vec<u8>>) -> Self {
-        let mut read = Self::default();
+        let mut read = Self { api_keys: ApiKeys::with_capacity(entries.len()), ..Self::default() };
         let file = [HTPASSWD, INGRESS_HTPASSWD].into_iter().find_map(|name| {
             let (users, errors) = Users::parse(entries.get(name)?);
             (name == HTPASSWD || !users.is_empty()).then_some((name, users, errors))

@@ -23,13 +23,18 @@ pub struct Secret {
     /// `tls.crt` and `tls.key`; none for a Secret of another type.
     pub pair: Option<(Vec<u8>, Vec<u8>)>,
     /// All values by key. Entries of `data` that are not base64 are left out.
-    pub values: BTreeMap<String, Vec<u8>>,
+    pub values: Arc<BTreeMap<String, Vec<u8>>>,
     /// The keys of the entries that `values` leaves out.
     undecodable: Vec<String>,
     credentials: OnceLock<Arc<Credentials>>,
 }
 
 impl Secret {
+    /// The same Secret as read from another location.
+    pub(in crate::resources) fn relocated(&self, location: SourceLocation) -> Self {
+        Self { location, ..self.clone() }
+    }
+
     /// The Secret's API keys and users, hashed once and shared by all configurations that contain
     /// this document.
     pub(crate) fn credentials(&self) -> &Arc<Credentials> {
@@ -57,7 +62,7 @@ pub(super) fn read(
     document: &Node,
     reader: &mut Reader<'_>,
 ) -> Option<Secret> {
-    let values = values(document);
+    let values = Arc::new(values(document));
     let encoded =
         document.get("data").map_or(&[][..], Node::entries).iter().map(|entry| &entry.key);
     let undecodable = encoded.filter(|key| !values.contains_key(*key)).cloned().collect();

@@ -1,11 +1,11 @@
 //! The stored form of a document: its key and its canonical JSON.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value as Json};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::resources::ReadOnce;
 use crate::resources::model::Id;
@@ -79,42 +79,57 @@ pub struct Document {
 
 impl Document {
     pub(crate) fn new(kind: &str, id: Id, node: &Node) -> Self {
-        let mut json = to_json(node);
-        let mut seen = None;
-        if let Json::Object(document) = &mut json {
-            document.remove("status");
-            if let Some(Json::Object(metadata)) = document.get_mut("metadata") {
-                seen = metadata.get("resourceVersion").and_then(Json::as_str).map(str::to_owned);
-                SERVER_SET_FIELDS.iter().for_each(|field| drop(metadata.remove(*field)));
-                if let Some(Json::Object(annotations)) = metadata.get_mut("annotations") {
-                    annotations.remove(KUBECTL_COPY);
-                    if annotations.is_empty() {
-                        metadata.remove("annotations");
-                    }
-                }
-            }
+        let mut fields = BTreeMap::new();
+        for entry in node.entries().iter().filter(|it| it.key != "status") {
+            fields.extend(entry.present().map(|value| (&*entry.key, Canonical(value))));
         }
+        let metadata = node.get("metadata");
+        let seen = metadata.and_then(|it| it.get("resourceVersion")?.text()).map(str::to_owned);
+        let desired = metadata.map(desired_metadata);
+        fields.extend(desired.as_ref().map(|it| ("metadata", Canonical(it))));
+        let json = serde_json::to_string(&fields).unwrap_or_default(); // all keys are strings
         let key = Key { kind: kind.into(), namespace: id.namespace, name: id.name };
-        Self { key, seen, text: escaped(json.to_string()).into() }
+        Self { key, seen, text: escaped(json).into() }
     }
 }
 
-/// Converts a node to JSON. A null in a map counts as absent, as in Kubernetes.
-fn to_json(node: &Node) -> Json {
-    match &node.value {
-        Value::Null => Json::Null,
-        Value::Bool(value) => Json::Bool(*value),
-        // Numbers that JSON cannot express occur only in ignored fields.
-        Value::Number(text) => match serde_json::from_str::<serde_json::Number>(text) {
-            Ok(number) => Json::Number(number),
-            Err(_) => Json::String(text.clone()),
-        },
-        Value::Text(text) => Json::String(text.clone()),
-        Value::List(items) => Json::Array(items.iter().map(to_json).collect()),
-        Value::Map(entries) => {
-            let present = entries.iter().filter(|entry| entry.present().is_some());
-            let pairs = present.map(|entry| (entry.key.clone(), to_json(&entry.value)));
-            Json::Object(pairs.collect::<Map<_, _>>())
+/// A document's metadata without the fields that servers and kubectl add.
+fn desired_metadata(metadata: &Node) -> Node {
+    let mut metadata = metadata.clone();
+    if let Value::Map(entries) = &mut metadata.value {
+        entries.retain_mut(|entry| match (&*entry.key, &mut entry.value.value) {
+            ("annotations", Value::Map(annotations)) => {
+                annotations.retain(|it| it.key != KUBECTL_COPY && it.present().is_some());
+                !annotations.is_empty()
+            }
+            (key, _) => !SERVER_SET_FIELDS.contains(&key),
+        });
+    }
+    metadata
+}
+
+/// Serializes a node with sorted keys. A null in a map counts as absent, as in Kubernetes.
+struct Canonical<'a>(&'a Node);
+
+impl Serialize for Canonical<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.0.value {
+            Value::Null => serializer.serialize_unit(),
+            Value::Bool(value) => serializer.serialize_bool(*value),
+            // Numbers that JSON cannot express occur only in ignored fields.
+            Value::Number(text) => match serde_json::from_str::<serde_json::Number>(text) {
+                Ok(number) => number.serialize(serializer),
+                Err(_) => serializer.serialize_str(text),
+            },
+            Value::Text(text) => serializer.serialize_str(text),
+            Value::List(items) => serializer.collect_seq(items.iter().map(Canonical)),
+            Value::Map(entries) => {
+                let present =
+                    entries.iter().filter_map(|it| Some((&*it.key, Canonical(it.present()?))));
+                let mut sorted: Vec<_> = present.collect();
+                sorted.sort_by_key(|(key, _)| *key);
+                serializer.collect_map(sorted)
+            }
         }
     }
 }
