@@ -27,8 +27,8 @@ use crate::settings::Settings;
 
 /// The user of connections that have not authenticated as another one.
 pub const DEFAULT_USER: &[u8] = b"default";
-/// The unrestricted user of the node's own connection that writes `dbfilename`. No client can
-/// define it or authenticate as it.
+/// The unrestricted user of the node's own connections, which write `dbfilename` and carry definitions
+/// between primaries. No client can define it or authenticate as it.
 pub const BACKUP_USER: &[u8] = b"backup\0";
 /// Maximum number of users on a node, including the default user.
 pub const MAX_USERS: usize = 10_000;

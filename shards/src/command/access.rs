@@ -73,7 +73,8 @@ impl Shard {
                     let added = library.map(|library| self.scripts.libraries.insert(library));
                     added.err().map(|error| error.text())
                 }
-                (Section::Library, None) | (Section::Setting, _) => None,
+                (Section::Library, None) => None,
+                (Section::Setting, _) => self.follow_stored_script(&name).err().map(|it| it.text()),
             };
             let name = String::from_utf8_lossy(&name);
             let warning = error.map(|error| format!("cannot load {section:?} {name}: {error}"));

@@ -6,7 +6,7 @@
 //! and each other port repeats the reply once. All shards see the same commands in the same order,
 //! so their records agree.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use sha2::{Digest, Sha256};
 
@@ -31,15 +31,38 @@ struct CatalogChange {
     ports: Vec<ShardId>,
 }
 
-/// Recent user and library changes that arrived on cluster ports, oldest first.
+/// The changes of users and libraries that a cluster client may repeat.
 #[derive(Debug, Default)]
-pub(super) struct CatalogChanges(VecDeque<CatalogChange>);
+pub(super) struct CatalogChanges {
+    /// Recent changes that arrived on cluster ports, oldest first.
+    recent: VecDeque<CatalogChange>,
+    /// Definitions whose last change came from another primary of a sharded cache.
+    received: BTreeSet<(Section, Box<[u8]>)>,
+}
 
 impl CatalogChanges {
     /// Forgets the commands that a new definition of `name` may have undone.
     pub(super) fn invalidate(&mut self, section: Section, name: &[u8]) {
-        self.0
+        self.recent
             .retain(|it| it.section != section || it.name.as_deref().is_some_and(|it| it != name));
+        self.take_received(section, name);
+    }
+
+    pub(super) fn mark_received(&mut self, section: Section, name: &[u8]) {
+        if section != Section::Setting {
+            self.received.insert((section, name.into()));
+        }
+    }
+
+    /// Whether another primary has made the last change of `name`. The client's own command may
+    /// then follow, and must succeed although its effect is already here.
+    pub(super) fn is_received(&self, section: Section, name: &[u8]) -> bool {
+        self.received.contains(&(section, name.into()))
+    }
+
+    /// Like [`Self::is_received`], but true only once.
+    pub(super) fn take_received(&mut self, section: Section, name: &[u8]) -> bool {
+        self.received.remove(&(section, name.into()))
     }
 }
 
@@ -62,7 +85,7 @@ pub(super) fn apply_once(
         digest.update(arg);
     }
     let command = digest.finalize().into();
-    let earlier = c.shard.catalog_changes.0.iter_mut().rfind(|it| it.command == command);
+    let earlier = c.shard.catalog_changes.recent.iter_mut().rfind(|it| it.command == command);
     if let Some(earlier) = earlier.filter(|it| !it.ports.contains(&port)) {
         earlier.ports.push(port);
         c.reply.bytes.extend_from_slice(&earlier.reply);
@@ -70,7 +93,7 @@ pub(super) fn apply_once(
     }
     let start = c.reply.bytes.len();
     handler(c)?;
-    let (changes, reply) = (&mut c.shard.catalog_changes.0, c.reply.bytes[start..].to_vec());
+    let (changes, reply) = (&mut c.shard.catalog_changes.recent, c.reply.bytes[start..].to_vec());
     if changes.len() == MAX_CHANGES {
         changes.pop_front();
     }

@@ -44,8 +44,12 @@ fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Don
     };
     let names = codes.iter().map(|code| Ok(read_metadata(code)?.1));
     let names = names.collect::<Result<Vec<_>, CommandError>>()?;
-    if policy == Policy::Replace {
-        names.iter().for_each(|name| result.remove(name));
+    for (name, code) in names.iter().zip(codes) {
+        let is_repeated = c.shard.catalog_changes.is_received(Section::Library, name)
+            && c.shard.store.catalog.get(Section::Library, name) == Some(code);
+        if policy == Policy::Replace || is_repeated {
+            result.remove(name);
+        }
     }
     let kept = result.iter().map(|library| library.source.text.len());
     if kept.chain(codes.iter().map(|code| code.len())).sum::<usize>() > MAX_CODE_BYTES {
@@ -101,7 +105,9 @@ pub(super) fn delete(c: &mut Context<'_>) -> Done {
 }
 
 fn delete_library(c: &mut Context<'_>) -> Done {
-    if c.shard.store.catalog.get(Section::Library, c.args.at(2)).is_none() {
+    if c.shard.store.catalog.get(Section::Library, c.args.at(2)).is_none()
+        && !c.shard.catalog_changes.is_received(Section::Library, c.args.at(2))
+    {
         return Err(CommandError::Text("ERR Library not found"));
     }
     c.shard.define(Section::Library, c.args.at(2), &[]);

@@ -12,6 +12,7 @@ use crate::slot::slot_of;
 
 use super::connection::pubsub::may_run_subscribed;
 use super::redirect::redirect_for;
+use super::server::definitions::may_define;
 use super::types::sort;
 use super::{Args, CommandSpec, Flags, Group, Shard, access, lookup, reach_of, script_of};
 use crate::script::{Reach, Scripts};
@@ -179,6 +180,9 @@ pub fn command_target(
 ) -> CommandTarget {
     let spec = resolve(spec, args);
     if !session.authenticated || !spec.takes(args.len()) || !may_run_subscribed(session, spec) {
+        return CommandTarget::Local;
+    }
+    if spec.changes_catalog() && spec.name == "cl.define" && !may_define(session) {
         return CommandTarget::Local;
     }
     if shard.has_hooks {

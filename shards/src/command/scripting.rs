@@ -321,6 +321,7 @@ fn reply(
 
 pub(super) fn load(c: &mut Context<'_>) -> Done {
     let script = learn(c.shard, c.args.at(2), true)?;
+    c.shard.store_script(&script);
     c.reply.bulk(&hex(&script.sha));
     Ok(())
 }
@@ -357,6 +358,7 @@ pub(super) fn flush(c: &mut Context<'_>) -> Done {
     if c.args.len() > 3 || c.args.get(2).is_some_and(|word| !known(word)) {
         return Err(CommandError::Text("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
     }
+    c.shard.remove_stored_scripts();
     c.shard.scripts.flush();
     c.reply.ok();
     Ok(())

@@ -2,6 +2,7 @@
 
 mod changes;
 mod connections;
+mod definitions;
 mod memory;
 mod scanning;
 mod sketches;

@@ -159,6 +159,24 @@ impl Scripts {
         self.known.get(sha).map(|known| &known.script)
     }
 
+    /// The scripts from SCRIPT LOAD.
+    pub(crate) fn loaded(&self) -> impl Iterator<Item = &Arc<Script>> {
+        self.known.values().filter(|known| known.stays).map(|known| &known.script)
+    }
+
+    /// Looks up a script from SCRIPT LOAD by its SHA-1.
+    pub(crate) fn get_loaded(&self, sha: &Sha) -> Option<&Arc<Script>> {
+        self.known.get(sha).filter(|known| known.stays).map(|known| &known.script)
+    }
+
+    /// Removes a script from SCRIPT LOAD.
+    pub(crate) fn unload(&mut self, sha: &Sha) {
+        if let Some(script) = self.get_loaded(sha).cloned() {
+            self.known.remove(sha);
+            self.by_text.remove(&text_hash(&script.text));
+        }
+    }
+
     /// Looks up a script by its source.
     pub fn by_text(&self, text: &[u8]) -> Option<&Arc<Script>> {
         let script = self.get(self.by_text.get(&text_hash(text))?)?;

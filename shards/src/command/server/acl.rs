@@ -6,7 +6,7 @@
 
 use crate::acl::file::join_selectors;
 use crate::acl::{
-    DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, Selector, User, categories, hex,
+    DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, RuleError, Selector, User, categories, hex,
     is_in_category,
 };
 use crate::command::Group;
@@ -79,8 +79,13 @@ fn change_user(c: &mut Context<'_>) -> Done {
         let text = "ERR Unmatched parenthesis in acl selector starting at";
         CommandError::Other(format!("{text} '{}'.", lossy_text(start)))
     })?;
+    let is_received = c.shard.catalog_changes.is_received(Section::User, name);
     for rule in rules {
-        user.apply(&rule, settings.acl.all_channels).map_err(|error| {
+        let applied = match user.apply(&rule, settings.acl.all_channels) {
+            Err(RuleError::NoSuchPassword) if is_received => Ok(()),
+            applied => applied,
+        };
+        applied.map_err(|error| {
             let rule = lossy_text(&rule);
             CommandError::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
         })?;
@@ -116,6 +121,8 @@ fn delete_users(c: &mut Context<'_>) -> Done {
         if c.shard.users.get(name).is_some() {
             c.shard.define(Section::User, name, &[]);
             close_clients(c, |session| session.username() == name);
+            removed += 1;
+        } else if c.shard.catalog_changes.take_received(Section::User, name) {
             removed += 1;
         }
     }

@@ -5,6 +5,7 @@ pub(super) mod acl_file;
 pub(super) mod cluster;
 mod cluster_view;
 pub(super) mod config;
+pub(super) mod definitions;
 pub(super) mod disk_wait;
 pub(super) mod export;
 pub(super) mod failover;

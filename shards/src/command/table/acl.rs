@@ -5,7 +5,7 @@
 use super::command;
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
 use crate::command::server::acl_file;
-use crate::command::server::{acl, introspect};
+use crate::command::server::{acl, definitions, introspect};
 use crate::command::spec::{CommandSpec, Flags, Group, Keys};
 
 const ANYONE: &[Flags] = &[Flags::NOSCRIPT, Flags::LOADING, Flags::STALE];
@@ -65,4 +65,9 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("acl|whoami", 2, "", acl::whoami)
         .is(Group::Server, ANYONE, Keys::NONE)
         .doc("6.0.0", "O(1)", "Returns the user of the connection."),
+    command("cl.define", 3, "( STAMP | MERGE ) <definitions>", definitions::define)
+        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG], Keys::NONE)
+        .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
+        .doc("0.1.0", "O(N) in the size of the definitions", "Carries users, functions and scripts \
+            between the primaries of a sharded cache. Clients cannot send it."),
 ];

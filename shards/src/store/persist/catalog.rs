@@ -16,7 +16,8 @@ pub enum Section {
     User = 0,
     /// A library of functions.
     Library = 1,
-    /// A setting that CONFIG REWRITE has stored, or a user as a configuration file defines it.
+    /// A setting that CONFIG REWRITE has stored, a user as a configuration file defines it, a
+    /// loaded script, or the stamp of a definition that the primaries share.
     Setting = 2,
 }
 
@@ -35,6 +36,7 @@ type DefinitionId = (Section, Box<[u8]>);
 pub struct Catalog {
     definitions: BTreeMap<DefinitionId, Box<[u8]>>,
     changed: BTreeSet<DefinitionId>,
+    revision: u64,
     /// Names in [`Section::Setting`] whose changes have not yet been applied to the node's
     /// settings. Unlike users, settings also take effect on replicas.
     pub(crate) changed_settings: BTreeSet<Box<[u8]>>,
@@ -64,6 +66,12 @@ impl Catalog {
             self.changed_settings.insert(name.into());
         }
         self.changed.insert(id);
+        self.revision += 1;
+    }
+
+    /// The number of changes so far.
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Removes all definitions.

@@ -1,0 +1,296 @@
+//! Users, function libraries and loaded scripts, which all primaries of a sharded cache share.
+//!
+//! Each primary accepts changes by itself, and the latest version of a name wins. A *stamp* in the
+//! catalog records the time and the digest of the last shared version, also of a removal. A
+//! definition that differs from its stamp is a local change. The primary stamps it with
+//! `CL.DEFINE STAMP`, and then sends it to the others with `CL.DEFINE MERGE`. Both run on all
+//! shards under one lock, like ACL SETUSER.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::acl::{close_clients, close_denied_subscribers};
+use crate::acl::{BACKUP_USER, DEFAULT_USER};
+use crate::command::{Availability, CommandError, Context, Shard};
+use crate::journal::{Bytes, put_string, take_string};
+use crate::reply::Reply;
+use crate::script::{Script, from_hex, hex};
+use crate::session::Session;
+use crate::store::Section;
+
+/// Prefixes of the names in [`Section::Setting`] that hold scripts and stamps.
+const SCRIPT: &[u8] = b"script ";
+const STAMP: &[u8] = b"stamp ";
+
+/// Limits of the scripts that SCRIPT LOAD stores. Further or larger ones are only cached.
+const MAX_SCRIPTS: usize = 10_000;
+const MAX_SCRIPT_BYTES: usize = 1 << 20;
+/// Size of a request above which further definitions wait for the next one.
+const REQUEST_BYTES: usize = 1 << 20;
+
+/// The section and name of a definition.
+type DefinitionId = (Section, Vec<u8>);
+
+/// The stamps of definitions, by section and name.
+pub type DefinitionVersions = BTreeMap<DefinitionId, Stamp>;
+
+/// Identifies and orders the versions of a definition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stamp {
+    /// Microseconds since the Unix epoch, and above the time of the version that this one replaces.
+    time: u64,
+    digest: u64,
+}
+
+impl Stamp {
+    fn new(time: u64, body: &[u8]) -> Self {
+        Self { time, digest: rapidhash::v3::rapidhash_v3(body) }
+    }
+
+    fn describes(self, body: &[u8]) -> bool {
+        self == Self::new(self.time, body)
+    }
+}
+
+fn stamp_name(section: Section, name: &[u8]) -> Vec<u8> {
+    [STAMP, &[section as u8], name].concat()
+}
+
+fn script_name(script: &Script) -> Vec<u8> {
+    [SCRIPT, &hex(&script.sha)].concat()
+}
+
+/// One version of a definition in a request. An empty body is a removal.
+struct Entry<'a> {
+    section: Section,
+    name: &'a [u8],
+    body: &'a [u8],
+    time: u64,
+}
+
+impl<'a> Entry<'a> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.section as u8);
+        out.extend(self.time.to_le_bytes());
+        put_string(out, self.name);
+        put_string(out, self.body);
+    }
+
+    fn decode(bytes: &mut Bytes<'a>) -> Option<Self> {
+        let (section, time) = (Section::numbered(bytes.u8()?)?, bytes.u64()?);
+        let (name, body) = (take_string(bytes)?, take_string(bytes)?);
+        (section != Section::Setting || name.starts_with(SCRIPT)).then_some(Self {
+            section,
+            name,
+            body,
+            time,
+        })
+    }
+
+    fn stamp(&self) -> Stamp {
+        Stamp::new(self.time, self.body)
+    }
+}
+
+/// A view of a shard's shared definitions, which builds the requests for CL.DEFINE.
+#[derive(Clone, Copy)]
+pub struct SharedDefinitions<'a>(&'a Shard);
+
+impl<'a> SharedDefinitions<'a> {
+    /// The shared definitions in a shard's catalog.
+    pub fn of(shard: &'a Shard) -> Self {
+        Self(shard)
+    }
+
+    /// The encoded request that stamps the local changes, if there are any.
+    pub fn stamp_request(self, wall_us: u64) -> Option<(Vec<u8>, DefinitionVersions)> {
+        let ids = self.ids();
+        let changed = ids.iter().filter(|(section, name)| self.has_local_change(*section, name));
+        let entries = changed.map(|(section, name)| {
+            let next = self.stamp(*section, name).map_or(0, |stamp| stamp.time.saturating_add(1));
+            let body = self.body(*section, name);
+            Entry { section: *section, name, body, time: wall_us.max(next) }
+        });
+        request(b"STAMP", entries)
+    }
+
+    /// The encoded request with the stamped versions that a primary has not confirmed, and those
+    /// versions. `None` if it has confirmed all.
+    pub fn merge_request(
+        self,
+        confirmed: &DefinitionVersions,
+    ) -> Option<(Vec<u8>, DefinitionVersions)> {
+        let ids = self.ids();
+        let entries = ids.iter().filter_map(|id @ (section, name)| {
+            let stamp = self.stamp(*section, name).filter(|it| confirmed.get(id) != Some(it))?;
+            let body = self.body(*section, name);
+            let entry = Entry { section: *section, name, body, time: stamp.time };
+            stamp.describes(body).then_some(entry)
+        });
+        request(b"MERGE", entries)
+    }
+
+    /// The names that have a definition or a stamp.
+    fn ids(self) -> BTreeSet<DefinitionId> {
+        let catalog = &self.0.store.catalog;
+        let names = |section| catalog.iter(section).map(move |(name, _)| (section, name.to_vec()));
+        let settings = names(Section::Setting).filter_map(|(section, name)| {
+            match name.strip_prefix(STAMP).and_then(<[u8]>::split_first) {
+                Some((section, name)) => Some((Section::numbered(*section)?, name.to_vec())),
+                None => name.starts_with(SCRIPT).then_some((section, name)),
+            }
+        });
+        // Scripts that were loaded before the cache was replicated are only cached.
+        let cached = self.0.scripts.loaded().filter(|script| self.0.has_room_for(script));
+        let cached = cached.map(|script| (Section::Setting, script_name(script)));
+        names(Section::User).chain(names(Section::Library)).chain(settings).chain(cached).collect()
+    }
+
+    fn body(self, section: Section, name: &[u8]) -> &'a [u8] {
+        let cached = || {
+            let sha = from_hex(name.strip_prefix(SCRIPT).filter(|_| section == Section::Setting)?)?;
+            self.0.scripts.get_loaded(&sha).map(|script| &*script.text)
+        };
+        self.0.store.catalog.get(section, name).or_else(cached).unwrap_or_default()
+    }
+
+    fn stamp(self, section: Section, name: &[u8]) -> Option<Stamp> {
+        let stored = self.0.store.catalog.get(Section::Setting, &stamp_name(section, name))?;
+        let mut bytes = Bytes(stored);
+        Some(Stamp { time: bytes.u64()?, digest: bytes.u64()? })
+    }
+
+    fn has_local_change(self, section: Section, name: &[u8]) -> bool {
+        let body = self.body(section, name);
+        self.stamp(section, name).map_or(!body.is_empty(), |stamp| !stamp.describes(body))
+    }
+}
+
+fn request<'a>(
+    mode: &[u8],
+    entries: impl Iterator<Item = Entry<'a>>,
+) -> Option<(Vec<u8>, DefinitionVersions)> {
+    let (mut payload, mut versions) = (Vec::new(), DefinitionVersions::new());
+    for entry in entries {
+        entry.encode(&mut payload);
+        versions.insert((entry.section, entry.name.to_vec()), entry.stamp());
+        if payload.len() >= REQUEST_BYTES {
+            break;
+        }
+    }
+    let mut request = Reply::default();
+    request.array(3);
+    [b"CL.DEFINE", mode, &payload].iter().for_each(|word| request.bulk(word));
+    (!versions.is_empty()).then_some((request.bytes, versions))
+}
+
+/// Whether a session may send CL.DEFINE, which only the nodes themselves may.
+pub(in crate::command) fn may_define(session: &Session) -> bool {
+    session.is_remote || session.username() == BACKUP_USER
+}
+
+pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
+    if !may_define(c.session) {
+        return Err(CommandError::Text("ERR Only the nodes of a cluster may send this command"));
+    }
+    let (is_merge, mut payload) = (c.args.at(1) == b"MERGE", Bytes(c.args.at(2)));
+    let mut entries = Vec::new();
+    while !payload.0.is_empty() {
+        entries.push(Entry::decode(&mut payload).ok_or(CommandError::Syntax)?);
+    }
+    let local = SharedDefinitions::of(c.shard);
+    entries.retain(|it| {
+        let is_current = is_merge || local.body(it.section, it.name) == it.body;
+        is_current && local.stamp(it.section, it.name) < Some(it.stamp())
+    });
+    // A local change stays. It gets a stamp above this one.
+    let is_adopted = |it: &&Entry<'_>| {
+        c.shard.store.catalog.get(it.section, it.name).unwrap_or_default() != it.body
+            && (!local.has_local_change(it.section, it.name)
+                || local.body(it.section, it.name) == it.body)
+    };
+    let adopted: Vec<&Entry<'_>> = entries.iter().filter(is_adopted).collect();
+    // A function may move from one replaced library to another.
+    let libraries = adopted.iter().filter(|entry| entry.section == Section::Library);
+    libraries.for_each(|entry| c.shard.scripts.libraries.remove(entry.name));
+    adopted.into_iter().for_each(|entry| adopt(c, entry));
+    for entry in &entries {
+        let Stamp { time, digest } = entry.stamp();
+        let stamp = [time.to_le_bytes(), digest.to_le_bytes()].concat();
+        c.shard.define(Section::Setting, &stamp_name(entry.section, entry.name), &stamp);
+    }
+    c.reply.ok();
+    Ok(())
+}
+
+fn adopt(c: &mut Context<'_>, Entry { section, name, body, .. }: &Entry<'_>) {
+    let was_open = c.shard.users.default_user().is_open();
+    c.shard.define(*section, name, body);
+    c.shard.catalog_changes.mark_received(*section, name);
+    if *section != Section::User {
+        return;
+    }
+    // The primary of a new replica set may have admitted clients without a password.
+    let has_lost_access = match *name == DEFAULT_USER {
+        true => was_open && !c.shard.users.default_user().is_open(),
+        false => body.is_empty(),
+    };
+    if has_lost_access {
+        close_clients(c, |session| session.username() == *name);
+    }
+    close_denied_subscribers(c, name);
+}
+
+impl Shard {
+    /// Whether this shard belongs to a primary that can exchange definitions with the others now.
+    pub fn shares_definitions(&self) -> bool {
+        self.is_sharded() && self.stores_scripts() && !self.store.catalog.has_changes()
+    }
+
+    /// Whether this node is a primary that may journal scripts and stamps.
+    fn stores_scripts(&self) -> bool {
+        self.replication.is_some()
+            && self.availability == Availability::Open
+            && self.check_new_formats().is_ok()
+    }
+
+    fn has_room_for(&self, script: &Script) -> bool {
+        self.scripts.len() <= MAX_SCRIPTS && (1..=MAX_SCRIPT_BYTES).contains(&script.text.len())
+    }
+
+    /// Stores a script of SCRIPT LOAD, so that the replicas get it.
+    pub(in crate::command) fn store_script(&mut self, script: &Script) {
+        let name = script_name(script);
+        if self.stores_scripts()
+            && self.has_room_for(script)
+            && self.store.catalog.get(Section::Setting, &name).is_none()
+        {
+            self.define(Section::Setting, &name, &script.text);
+        }
+    }
+
+    /// Removes the stored scripts, unless this node cannot journal that.
+    pub(in crate::command) fn remove_stored_scripts(&mut self) {
+        let names = self.store.catalog.iter(Section::Setting).map(|(name, _)| name);
+        let names: Vec<_> = names.filter(|name| name.starts_with(SCRIPT)).map(Vec::from).collect();
+        if self.availability == Availability::Open {
+            names.iter().for_each(|name| self.define(Section::Setting, name, &[]));
+        }
+    }
+
+    /// Updates the script cache after a name in [`Section::Setting`] has changed.
+    pub(in crate::command) fn follow_stored_script(
+        &mut self,
+        name: &[u8],
+    ) -> Result<(), CommandError> {
+        let Some(sha) = name.strip_prefix(SCRIPT).and_then(from_hex) else { return Ok(()) };
+        match self.store.catalog.get(Section::Setting, name) {
+            Some(text) => self.scripts.learn(text, true).map(drop),
+            None => {
+                self.scripts.unload(&sha);
+                Ok(())
+            }
+        }
+    }
+}
