@@ -57,7 +57,7 @@ const DATA_PLANE: &[&str] = &[
     "shard",
     "limits replication",
     "relay",
-    "proxy resp_server",
+    "proxy resp_proxy resp_server",
     "shard",
 ];
 

@@ -15,6 +15,7 @@ pub mod proxy;
 mod relay;
 pub mod replication;
 pub mod resp;
+mod resp_proxy;
 mod resp_server;
 pub mod shard;
 pub mod storage;

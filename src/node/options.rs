@@ -206,6 +206,10 @@ pub(crate) struct ServeOptions {
     /// Maximum number of rate limit buckets that are not full, over all shards.
     #[arg(long, help_heading = PROXY, value_name = "N", default_value_t = limit::DEFAULT_BUCKETS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limit::MAX_BUCKETS)))]
     pub(crate) limit_buckets: u32,
+    /// Address for Redis clients that do not speak Redis Cluster. The node sends each of their commands to the
+    /// primary that owns its keys. Default: none.
+    #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = address_as_in("127.0.0.1:6378"))]
+    pub(crate) resp_proxy: Option<SocketAddr>,
     /// File with the password that Redis clients need.
     #[arg(long, help_heading = CACHE, value_name = "FILE")]
     pub(crate) requirepass_file: Option<PathBuf>,

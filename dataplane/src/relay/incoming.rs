@@ -32,13 +32,16 @@ pub(crate) enum ClientKind {
     Memcached {
         skips_auth: bool,
     },
+    /// Another primary, which sends its users, functions and scripts.
+    Definitions,
     /// The reads of an in-sync replica's clients, whose permissions that replica has checked. An
     /// older primary takes them for those of one Redis client.
     ReplicaReads,
 }
 
 impl ClientKind {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
+        Self::Definitions,
         Self::Memcached { skips_auth: false },
         Self::Memcached { skips_auth: true },
         Self::ReplicaReads,
@@ -49,6 +52,7 @@ impl ClientKind {
     pub(crate) fn suffix(self) -> &'static str {
         match self {
             Self::Redis => "\n",
+            Self::Definitions => " definitions\n",
             Self::ReplicaReads => " replica-reads\n",
             Self::Memcached { skips_auth: false } => " memcached\n",
             Self::Memcached { skips_auth: true } => " memcached-no-auth\n",

@@ -33,6 +33,8 @@ pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 
 /// The preface for memcached clients. An older primary rejects it, instead of parsing them as Redis
 /// clients.
 pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 2 };
+/// The preface for [`ClientKind::Definitions`], which an older primary rejects too.
+pub(crate) const DEFINITIONS_PREFACE: Preface = Preface { kind: LinkKind::DEFINITIONS, version: 1 };
 /// The primary's first byte on a link that it serves.
 pub(crate) const ACCEPTED: u8 = b'+';
 const TOO_MANY_CLIENTS: u8 = b'-';

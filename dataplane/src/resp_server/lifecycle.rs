@@ -241,7 +241,9 @@ fn protection(shard: &Shard, socket: &Socket, service: Service) -> Option<&'stat
         Service::Memcached if !settings.memcached.skips_auth => {
             b"SERVER_ERROR this port needs a password\r\n"
         }
-        Service::Resp(_) if settings.redis_server.as_ref().is_some_and(|it| it.protected_mode) => {
+        Service::Resp(_) | Service::RespProxy
+            if settings.redis_server.as_ref().is_some_and(|it| it.protected_mode) =>
+        {
             PROTECTED_MODE
         }
         _ => return None,

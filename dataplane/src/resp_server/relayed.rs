@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+use shards::acl::BACKUP_USER;
 use shards::session::Session;
 
 use super::RespServer;
@@ -41,11 +42,25 @@ impl RespServer {
         if kind == ClientKind::ReplicaReads {
             (session.authenticated, session.is_trusted) = (true, true);
         }
+        if kind == ClientKind::Definitions {
+            (session.authenticated, session.user) = (true, Some(BACKUP_USER.into()));
+        }
         let mut conn = Box::new(Conn { mobility: Mobility::Free, ..Conn::new(key, session) });
         conn.reply.bytes.push(ACCEPTED);
         conn.send.enlist(key, &mut self.dirty);
         self.conns.put(conn);
         self.clients += 1;
+    }
+
+    /// Serves a link of this node's own proxy port as a client.
+    pub(crate) fn adopt_local_link<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        link: RelayedClient,
+    ) {
+        let key = link.key;
+        self.adopt_relayed(cx, link);
+        self.conns.get(key).into_iter().for_each(|conn| conn.session.is_relayed = false);
     }
 
     /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked

@@ -342,8 +342,10 @@ impl Acceptor {
             Protocols::clients_of(owner, &cx.node[*shard], self.assigned[*shard][owner as usize])
         };
         // Handshakes use all cores, and the connection moves afterwards. One that this node relays to the
-        // primary never moves.
-        let starts_anywhere = conn.listener.tls.is_some() || !cx.route().is_here();
+        // primary never moves, and neither does one of the proxy port.
+        let starts_anywhere = conn.listener.tls.is_some()
+            || conn.listener.service == Service::RespProxy
+            || !cx.route().is_here();
         let shard = if follows_load && starts_anywhere {
             shard_of_client(conn.client, cx.shard.partition.shards())
         } else if follows_load {

@@ -31,6 +31,7 @@ use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, ShardCache, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
+use crate::resp_proxy::RespProxy;
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
@@ -49,11 +50,13 @@ pub enum Owner {
     Tcp,
     /// The relay of Redis clients to the primary. Its clients count as those of `Resp`.
     Relay,
+    /// The proxy port for plain Redis clients, and its links. Its clients count as those of `Resp`.
+    RespProxy,
 }
 
 impl Owner {
     /// Number of variants.
-    pub(crate) const COUNT: usize = 4;
+    pub(crate) const COUNT: usize = 5;
 }
 
 /// The service that a listener provides.
@@ -65,6 +68,8 @@ pub enum Service {
     Direct,
     /// The memcached protocols, which the Redis server also serves.
     Memcached,
+    /// The proxy port, which gives plain Redis clients all keys of a sharded cache.
+    RespProxy,
     /// The HTTP proxy, with the listener's index in the proxy configuration.
     Http(u16),
     /// The TCP proxy, with the listener's index in the proxy configuration.
@@ -77,7 +82,7 @@ impl Service {
     /// The protocol that handles this service's connections.
     pub(super) fn owner(self) -> Owner {
         match self {
-            Self::Resp(_) | Self::Direct | Self::Memcached => Owner::Resp,
+            Self::Resp(_) | Self::Direct | Self::Memcached | Self::RespProxy => Owner::Resp,
             Self::Http(_) | Self::Rls => Owner::Http,
             Self::Tcp(_) => Owner::Tcp,
         }
@@ -88,14 +93,14 @@ impl Service {
         match self {
             Self::Resp(_) | Self::Direct => Some(resp_server::PLAINTEXT_REJECTION),
             Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
-            Self::Tcp(_) | Self::Rls | Self::Memcached => None,
+            Self::Tcp(_) | Self::Rls | Self::Memcached | Self::RespProxy => None,
         }
     }
 
     /// The listener's number in the proxies' configuration.
     pub(super) fn configured(self) -> Option<usize> {
         match self {
-            Self::Resp(_) | Self::Direct | Self::Memcached | Self::Rls => None,
+            Self::Resp(_) | Self::Direct | Self::Memcached | Self::RespProxy | Self::Rls => None,
             Self::Http(number) | Self::Tcp(number) => Some(number.into()),
         }
     }
@@ -183,6 +188,8 @@ pub(super) struct Protocols {
     /// The relay. It is created once a Redis client cannot be served by this node, or arrives
     /// through another node.
     relay: Option<Box<Relay>>,
+    /// The proxy port. It is created with its first client, and on the first shard of a sharded cache.
+    resp_proxy: Option<Box<RespProxy>>,
     /// The channel to the node's limit service. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
 }
@@ -212,6 +219,7 @@ impl Protocols {
         Self {
             resp: RespServer::new(resp, now),
             relay: None,
+            resp_proxy: None,
             limits: None,
             tcp: tcp.map(|setup| LazyProtocol::new(TcpProxy::new(setup, now))),
             http: http.map(|setup| {
@@ -285,6 +293,10 @@ impl Protocols {
                 }
                 Ok(())
             }
+            Some(Owner::RespProxy) => {
+                self.resp_proxy(cx.now).event(cx, conn, event);
+                Ok(())
+            }
             None => Ok(()),
         }
     }
@@ -298,7 +310,9 @@ impl Protocols {
         draining: bool,
     ) -> Option<(Socket, ClientId)> {
         match listener.service.owner() {
-            Owner::Resp | Owner::Relay => self.resp.admit(cx, socket, listener, draining),
+            Owner::Resp | Owner::Relay | Owner::RespProxy => {
+                self.resp.admit(cx, socket, listener, draining)
+            }
             Owner::Http => self.http.as_mut()?.wake().admit(cx, socket, listener, draining),
             Owner::Tcp => self.tcp.as_mut()?.wake().admit(cx, socket, listener, draining),
         }
@@ -307,10 +321,13 @@ impl Protocols {
     /// Passes an admitted client to its protocol on this shard.
     pub(super) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         match conn.listener.service.owner() {
+            Owner::Resp if conn.listener.service == Service::RespProxy => {
+                self.resp_proxy(cx.now).adopt(cx, conn)
+            }
             Owner::Resp if cx.serves_clients(conn.listener.service == Service::Direct) => {
                 self.resp.adopt(cx, conn)
             }
-            Owner::Resp | Owner::Relay => self.relay(cx.now).adopt(cx, conn),
+            Owner::Resp | Owner::Relay | Owner::RespProxy => self.relay(cx.now).adopt(cx, conn),
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),
         }
@@ -320,7 +337,9 @@ impl Protocols {
     /// or version.
     pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         match link.preface {
-            relay::PREFACE | relay::MEMCACHED_PREFACE => self.relay(cx.now).accept(cx, link),
+            relay::PREFACE | relay::MEMCACHED_PREFACE | relay::DEFINITIONS_PREFACE => {
+                self.relay(cx.now).accept(cx, link)
+            }
             preface => tracing::debug!(?preface, "closed a data link of an unknown kind"),
         }
     }
@@ -332,6 +351,10 @@ impl Protocols {
 
     fn relay(&mut self, now: Now) -> &mut Relay {
         self.relay.get_or_insert_with(|| Box::new(Relay::new(now)))
+    }
+
+    fn resp_proxy(&mut self, now: Now) -> &mut RespProxy {
+        self.resp_proxy.get_or_insert_with(|| Box::new(RespProxy::new(now)))
     }
 
     /// Handles a change of the node that serves Redis clients. Clients must reconnect unless they
@@ -346,6 +369,9 @@ impl Protocols {
     /// Notifies the Redis server that the slots which this shard serves or holds may have changed.
     pub(super) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.routing_changed(cx);
+        if cx.shard.id == ShardId(0) && cx.shard.is_sharded() {
+            self.resp_proxy(cx.now); // its links carry definitions to the other primaries
+        }
     }
 
     /// Takes the next step in applying a slot plan. Returns `true` once the shard has applied it.
@@ -361,7 +387,7 @@ impl Protocols {
     /// Number of a shard's open connections of one protocol, given the total `assigned` to it.
     pub(super) fn clients_of(owner: Owner, shard: &ShardHandle, assigned: u64) -> u64 {
         let (came, gone) = match owner {
-            Owner::Resp | Owner::Relay => {
+            Owner::Resp | Owner::Relay | Owner::RespProxy => {
                 let stats = &shard.loop_stats;
                 (
                     assigned + stats.cluster_connections.get() + stats.relay_links.get(),
@@ -455,7 +481,7 @@ impl Protocols {
             Owner::Resp => self.resp.reply(cx, to, reply),
             Owner::Http => with(&mut self.http, (), |http| http.reply(cx, to, reply)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.reply(cx, to, reply)),
-            Owner::Relay => {} // it sends no commands to shards
+            Owner::Relay | Owner::RespProxy => {} // they send no commands to shards
         }
     }
 
@@ -488,6 +514,12 @@ impl Protocols {
             }
             relay.work(cx);
         }
+        if let Some(proxy) = &mut self.resp_proxy {
+            proxy.work(cx);
+            while let Some(link) = proxy.next_local_link() {
+                self.resp.adopt_local_link(cx, link);
+            }
+        }
         self.resp.work(cx)?;
         self.limits.iter_mut().for_each(|port| port.flush(cx));
         Ok(())
@@ -508,6 +540,7 @@ impl Protocols {
         let tcp = self.tcp.as_ref().map(|tcp| tcp.wait(now));
         let resp = Protocol::<D>::wait(&self.resp, now);
         let resp = self.relay.as_ref().map_or(resp, |relay| relay.wait(resp, now));
+        let resp = self.resp_proxy.as_ref().map_or(resp, |proxy| proxy.wait(resp, now));
         http.into_iter().chain(tcp).fold(resp, |all, one| match one {
             Wait::Poll => Wait::Poll,
             Wait::AtMost(ns) => all.at_most(ns),
@@ -519,6 +552,7 @@ impl Protocols {
     pub(super) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.drain(cx);
         self.relay.iter_mut().for_each(|relay| relay.drain(cx));
+        self.resp_proxy.iter_mut().for_each(|proxy| proxy.drain(cx, false));
         with(&mut self.http, (), |http| http.drain(cx));
         with(&mut self.tcp, (), |tcp| tcp.drain(cx));
     }
@@ -531,6 +565,7 @@ impl Protocols {
     ) {
         self.resp.drain(cx);
         self.relay.iter_mut().for_each(|relay| relay.drain(cx));
+        self.resp_proxy.iter_mut().for_each(|proxy| proxy.drain(cx, is_forced));
         if is_forced {
             self.reroute(cx, false);
         }

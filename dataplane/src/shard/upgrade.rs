@@ -173,9 +173,10 @@ impl<D: Driver> EventLoop<D> {
         self.acceptor.set_accepting(&mut self.driver, |service| match phase {
             UpgradePhase::Serve => true,
             UpgradePhase::Standby | UpgradePhase::Retire => false,
-            UpgradePhase::ReleaseCache | UpgradePhase::DropKeys => {
-                !matches!(service, Service::Resp(_) | Service::Direct | Service::Memcached)
-            }
+            UpgradePhase::ReleaseCache | UpgradePhase::DropKeys => !matches!(
+                service,
+                Service::Resp(_) | Service::Direct | Service::Memcached | Service::RespProxy
+            ),
         });
         match phase {
             UpgradePhase::Serve => self.upgrade.import = None,

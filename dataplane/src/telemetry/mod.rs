@@ -94,6 +94,8 @@ counts! {
     counter cluster_connections: "Connections accepted on the shard's cluster port.";
     counter relayed_connections: "Redis clients that this node has relayed to the primary.";
     counter relay_links: "Redis clients that other nodes have relayed to this primary.";
+    counter resp_proxy_connections: "Connections accepted on the proxy port for plain Redis clients.";
+    counter resp_proxy_lost_requests: "Requests of that port whose link to a primary broke before the reply.";
     counter departed_connections: "Connections that have ended.";
     counter refused_clients ["refused_connections", "reason" = "maxclients"]: "Connections refused, by reason.";
     counter refused_no_primary ["refused_connections", "reason" = "no_primary"]: "Connections refused, by reason.";

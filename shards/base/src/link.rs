@@ -16,6 +16,8 @@ impl LinkKind {
     pub const RELAY: Self = Self(2);
     /// The protocol of rate limits with `scope: cluster`.
     pub const LIMITS: Self = Self(3);
+    /// A relay link that carries users, functions and scripts between two primaries.
+    pub const DEFINITIONS: Self = Self(4);
 }
 
 /// Tells the peer port which protocol, and which version of it, a connection speaks.

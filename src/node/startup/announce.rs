@@ -67,6 +67,7 @@ impl Addresses {
         if let Some(address) = self.resp_tls {
             lines.push(format!("resp-tls listening on {address}"));
         }
+        lines.extend(self.resp_proxy.map(|address| format!("resp-proxy listening on {address}")));
         lines.extend(self.memcached.map(|address| format!("memcached listening on {address}")));
         if !self.cluster.is_empty() {
             let ports = ports::described(&self.cluster);

@@ -59,6 +59,7 @@ impl BoundSockets {
             let flag = match listener.service {
                 Service::Memcached => "--memcached",
                 Service::Direct => "--resp-direct",
+                Service::RespProxy => "--resp-proxy",
                 _ => "bind",
             };
             (flag, socket.as_fd())
@@ -77,6 +78,7 @@ pub(crate) struct Addresses {
     pub(crate) resp: Option<SocketAddr>,
     pub(crate) resp_tls: Option<SocketAddr>,
     pub(crate) memcached: Option<SocketAddr>,
+    pub(crate) resp_proxy: Option<SocketAddr>,
     pub(crate) cluster: Vec<SocketAddr>,
     pub(crate) cluster_tls: Vec<SocketAddr>,
     /// Why the default cluster ports are not open, unless the user turned them off.
@@ -99,7 +101,12 @@ impl Addresses {
     /// All addresses that serve Redis clients.
     pub(crate) fn for_keys(&self) -> impl Iterator<Item = &SocketAddr> {
         let cluster = self.cluster.iter().chain(&self.cluster_tls);
-        self.resp.iter().chain(&self.resp_tls).chain(&self.resp_direct).chain(cluster)
+        self.resp
+            .iter()
+            .chain(&self.resp_tls)
+            .chain(&self.resp_direct)
+            .chain(&self.resp_proxy)
+            .chain(cluster)
     }
 }
 
@@ -135,6 +142,9 @@ pub(crate) fn open(
     let memcached = taken.listen_for_flag("--memcached", options.memcached.address)?;
     let memcached_address = memcached.as_ref().map(address_of).transpose()?;
     further.extend(memcached.map(|socket| (socket, Listener::plain(Service::Memcached))));
+    let proxy = taken.listen_for_flag("--resp-proxy", options.resp_proxy)?;
+    let resp_proxy = proxy.as_ref().map(address_of).transpose()?;
+    further.extend(proxy.map(|socket| (socket, Listener::plain(Service::RespProxy))));
     let rls = taken.listen_for_flag("--rls", options.rls)?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
@@ -169,6 +179,7 @@ pub(crate) fn open(
         resp: resp.as_ref().map(address_of).transpose()?,
         resp_tls: resp_tls.as_ref().map(address_of).transpose()?,
         memcached: memcached_address,
+        resp_proxy,
         cluster: cluster.addresses,
         cluster_tls: cluster_tls.addresses,
         no_cluster: cluster.missing,
@@ -309,6 +320,15 @@ pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> R
     {
         return Err(format!(
             "--resp-tls {address}: open to the network without a password; add \
+             --requirepass-file or listen on 127.0.0.1"
+        ));
+    }
+    if let Some(address) = options.resp_proxy
+        && !address.ip().is_loopback()
+        && settings.requirepass.is_empty()
+    {
+        return Err(format!(
+            "--resp-proxy {address}: open to the network without a password; add \
              --requirepass-file or listen on 127.0.0.1"
         ));
     }

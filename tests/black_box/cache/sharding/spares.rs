@@ -28,12 +28,15 @@ fn a_former_replica_brings_back_no_key_user_or_function() {
         cluster.wait_until_balanced(2, 0);
         let find = |is_it: &dyn Fn(&Node) -> bool| (0..3).find(|n| is_it(cluster.node(*n)));
         let spare = find(&|node| has_role(node, "spare")).expect("a spare");
-        eventually("only the first primary knows the user", SOON, || {
-            cluster.running().filter(|node| knows_user(node)).count() == 1
+        eventually("only the primaries know the user", SOON, || {
+            cluster.running().filter(|node| knows_user(node)).count() == 2
                 && !knows_user(cluster.node(spare))
         });
 
-        let lost = find(&|node| has_role(node, "primary") && knows_user(node)).expect("a primary");
+        let lost = find(&|node| has_role(node, "primary")).expect("a primary");
+        for mut client in cluster.primaries().map(Node::client) {
+            ["ACL DELUSER former", "FUNCTION FLUSH"].iter().for_each(|it| _ = client.call(it));
+        }
         cluster.kill(lost);
         eventually("the lost primary is removed", SOON, || {
             let args = ["cluster", "remove", &(lost + 1).to_string()];

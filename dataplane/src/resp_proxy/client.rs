@@ -1,0 +1,306 @@
+//! One client of the proxy port: drives its rounds, picks its links, and limits its buffers.
+
+use shards::ids::ClientId;
+use shards::replication::millis;
+use shards::time::Nanos;
+
+use super::input::Input;
+use super::link::{Requester, Role};
+use super::links::Links;
+use super::merge::Merge;
+use super::output::Output;
+use super::plan::Planner;
+use super::round::{Lane, Round, RoundError};
+use super::routes::{Node, Routes};
+use super::session::Session;
+use crate::conn::{Keyed, LINGER};
+use crate::driver::{ConnKey, Driver};
+use crate::shard::Context;
+
+/// Unsent replies above which a client's commands wait.
+const MAX_OUTPUT_BYTES: usize = 8 << 20;
+/// Waiting requests above which receiving pauses.
+const MAX_INPUT_BYTES: usize = 256 << 10;
+/// `MAX_INPUT_BYTES` for a client that is blocked or does not read. It may be sending its whole
+/// pipeline before it reads the first reply.
+const MAX_STALLED_INPUT_BYTES: usize = 32 << 20;
+/// How long a client above `MAX_OUTPUT_BYTES` may read nothing.
+const STALL_TIMEOUT: Nanos = millis(10_000);
+/// Maximum size of an unfinished request, so that the parser's 32-bit offsets suffice.
+const MAX_QUERY_BYTES: u64 = 1 << 30;
+
+/// Why the proxy closes a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum CloseReason {
+    #[error("the connection has ended")]
+    Ended,
+    #[error("the node is shutting down")]
+    Drained,
+    #[error("its request exceeds client-query-buffer-limit")]
+    QueryTooLarge,
+    #[error("it does not read its replies")]
+    NotReading,
+    #[error(transparent)]
+    Round(#[from] RoundError),
+}
+
+/// When a client must be advanced again, apart from its events.
+pub(super) enum Next {
+    Event,
+    NextTurn,
+    At(Nanos),
+}
+
+/// The links that a client has used, by node and lane. Some may have closed since.
+#[derive(Default)]
+struct UsedLinks(Vec<(Node, Lane, ConnKey)>);
+
+pub(super) struct Client {
+    key: ConnKey,
+    pub(super) session: Session,
+    pub(super) input: Input,
+    pub(super) output: Output,
+    pub(super) round: Round,
+    links: UsedLinks,
+    retry_at: Option<Nanos>,
+    /// The next check of a client that does not read, with its unsent bytes at the last one.
+    stall: Option<(Nanos, usize)>,
+    /// The end of the wait for the peer's EOF, after the last reply.
+    linger_until: Option<Nanos>,
+    is_paused: bool,
+    /// Whether the peer has closed its sending side.
+    pub(super) has_ended: bool,
+    /// Whether the client is in `RespProxy::runnable`.
+    pub(super) is_runnable: bool,
+    /// The time of the client's pending timer.
+    pub(super) timer: Option<Nanos>,
+}
+
+impl Keyed for Client {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl Client {
+    pub(super) fn new(key: ConnKey, id: ClientId) -> Self {
+        Self {
+            key,
+            session: Session::new(id),
+            input: Input::default(),
+            output: Output::default(),
+            round: Round::default(),
+            links: UsedLinks::default(),
+            retry_at: None,
+            stall: None,
+            linger_until: None,
+            is_paused: false,
+            has_ended: false,
+            is_runnable: false,
+            timer: None,
+        }
+    }
+
+    /// Adds the client to `list`, at most once.
+    #[inline]
+    pub(super) fn wake(&mut self, list: &mut Vec<ConnKey>) {
+        if !std::mem::replace(&mut self.is_runnable, true) {
+            list.push(self.key);
+        }
+    }
+
+    /// Whether a shutdown may close the client without cutting off a reply that is about to come.
+    pub(super) fn may_drain(&self) -> bool {
+        self.output.len() == 0
+            && (self.session.is_blocking || self.round.is_empty() && self.input.len() == 0)
+    }
+
+    /// Finishes the commands that have their replies, starts further ones, and sends.
+    pub(super) fn advance<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        links: &mut Links,
+        routes: &Routes,
+    ) -> Result<Next, CloseReason> {
+        let has_more = self.run_rounds(cx, links, routes)?;
+        self.output.flush(cx.driver, self.key);
+        self.limit_input(cx)?;
+        self.limit_output(cx)?;
+        // No element must be popped for a client that may be gone.
+        if self.has_ended && self.session.is_blocking && self.output.len() == 0 {
+            return Err(CloseReason::Ended);
+        }
+        let is_done = self.session.is_closing || self.has_ended && self.input.needs_more;
+        if is_done && self.round.is_empty() && self.output.len() == 0 {
+            if self.has_ended || self.linger_until.is_some_and(|at| at <= cx.now.mono) {
+                return Err(CloseReason::Ended);
+            }
+            if self.linger_until.is_none() {
+                cx.driver.shutdown_write(self.key);
+                self.linger_until = Some(cx.now.mono.after(LINGER));
+            }
+        }
+        let deadlines = [self.retry_at, self.stall.map(|(at, _)| at), self.linger_until];
+        Ok(match deadlines.into_iter().flatten().min() {
+            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => Next::NextTurn,
+            Some(at) => Next::At(at),
+            None => Next::Event,
+        })
+    }
+
+    /// Returns whether the client has further work that waits for no primary.
+    fn run_rounds<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        links: &mut Links,
+        routes: &Routes,
+    ) -> Result<bool, RoundError> {
+        let (now, mut has_planned) = (cx.now.mono, false);
+        while !self.round.is_waiting() {
+            self.retry_at = self.round.end_wave(now)?.or(self.retry_at).filter(|at| *at > now);
+            self.finish_commands(routes);
+            if std::mem::take(&mut self.session.has_outdated_links) {
+                self.close_links(cx.driver, links);
+                self.session.subscriptions.needs_renewal = true;
+            }
+            if self.retry_at.is_some() || self.round.is_empty() && self.session.is_closing {
+                return Ok(false);
+            }
+            if self.output.len() > MAX_OUTPUT_BYTES {
+                return Ok(true);
+            }
+            if !self.round.is_empty() {
+                self.send_wave(cx, links, routes);
+            } else if std::mem::replace(&mut has_planned, true) {
+                return Ok(!self.input.needs_more);
+            } else {
+                self.plan_round(cx, routes);
+            }
+        }
+        Ok(false)
+    }
+
+    fn plan_round<D: Driver>(&mut self, cx: &Context<'_, D>, routes: &Routes) {
+        let mut planner = Planner {
+            session: &mut self.session,
+            round: &mut self.round,
+            routes,
+            max_queued_bytes: max_query_bytes(cx),
+            concurrency: None,
+        };
+        planner.prepare();
+        self.input.fill_round(&mut planner, &cx.shard.settings);
+    }
+
+    fn finish_commands(&mut self, routes: &Routes) {
+        let (session, out) = (&mut self.session, &mut self.output.queued);
+        out.protocol = session.identity.protocol();
+        self.round.finish_commands(|merge, replies| match merge {
+            Merge::Session(effect) => session.apply(*effect, replies, out),
+            merge => merge.write(replies, routes, out),
+        });
+        session.is_blocking &= !self.round.is_empty();
+    }
+
+    fn send_wave<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        links: &mut Links,
+        routes: &Routes,
+    ) {
+        let Self { key: client, session, round, links: used, .. } = self;
+        round.send_wave(|index, dispatch, commands| {
+            let link = match dispatch.lane {
+                Lane::Watched(link) => Some(link),
+                lane => routes
+                    .resolve(dispatch.target)
+                    .and_then(|node| used.get(cx, links, (node, lane), (*client, session))),
+            };
+            if dispatch.lane == Lane::Private {
+                session.last_private_link = link;
+            }
+            let requester = Requester::Client(*client, index);
+            link.is_some_and(|link| links.send(link, commands, dispatch.replies, requester))
+        });
+    }
+
+    /// Closes the client's private links, and forgets the shared ones.
+    pub(super) fn close_links(&mut self, driver: &mut impl Driver, links: &mut Links) {
+        for (_, lane, key) in self.links.0.drain(..) {
+            if matches!(lane, Lane::Private | Lane::Subscriptions) {
+                links.close(driver, key);
+            }
+        }
+    }
+
+    fn limit_input<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> Result<(), CloseReason> {
+        let is_stalled = self.session.is_blocking || self.output.len() > MAX_OUTPUT_BYTES;
+        let limit = if is_stalled { MAX_STALLED_INPUT_BYTES } else { MAX_INPUT_BYTES };
+        let is_parsing = self.input.needs_more && self.round.is_empty() && !is_stalled;
+        if is_parsing && self.input.len() > max_query_bytes(cx) {
+            return Err(CloseReason::QueryTooLarge);
+        }
+        let must_pause = !is_parsing && self.input.len() > limit;
+        match (std::mem::replace(&mut self.is_paused, must_pause), must_pause) {
+            (false, true) => cx.driver.pause(self.key),
+            (true, false) if !self.has_ended => cx.driver.resume(self.key),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn limit_output<D: Driver>(&mut self, cx: &Context<'_, D>) -> Result<(), CloseReason> {
+        let subscriptions = &self.session.subscriptions;
+        let (buffered, limit) =
+            (self.output.len() + subscriptions.held_bytes(), cx.shard.settings.pubsub_limit.hard);
+        if !subscriptions.is_empty() && limit > 0 && buffered as u64 > limit {
+            return Err(CloseReason::NotReading);
+        }
+        if buffered <= MAX_OUTPUT_BYTES {
+            self.stall = None;
+        } else if self.stall.is_none_or(|(at, _)| at <= cx.now.mono) {
+            // A client that is still sending its pipeline makes progress too.
+            let progress = cx.driver.send_pending(self.key) + self.input.len();
+            if self.stall.is_some_and(|(_, before)| before == progress) {
+                return Err(CloseReason::NotReading);
+            }
+            self.stall = Some((cx.now.mono.after(STALL_TIMEOUT), progress));
+        }
+        Ok(())
+    }
+}
+
+fn max_query_bytes<D: Driver>(cx: &Context<'_, D>) -> usize {
+    cx.shard.settings.client_query_buffer_limit.min(MAX_QUERY_BYTES) as usize
+}
+
+impl UsedLinks {
+    /// The client's link to a node, which is opened if needed.
+    #[inline]
+    fn get<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        links: &mut Links,
+        (node, lane): (Node, Lane),
+        (client, session): (ConnKey, &Session),
+    ) -> Option<ConnKey> {
+        let known = self.0.iter().find(|it| (it.0, it.1) == (node, lane)).map(|it| it.2);
+        if let Some(key) = known.filter(|key| links.table.has(*key)) {
+            return Some(key);
+        }
+        self.0.retain(|(_, _, key)| links.table.has(*key));
+        let identity = session.identity.clone();
+        let key = match lane {
+            Lane::Shared => links.shared(cx, node, Role::Commands(identity)),
+            Lane::Logins => links.shared(cx, node, Role::Logins),
+            Lane::Private | Lane::Watched(_) => {
+                links.open(cx, node, Role::Commands(identity), Some(client))
+            }
+            Lane::Subscriptions => {
+                links.open(cx, node, Role::Subscriptions(identity.login), Some(client))
+            }
+        }?;
+        self.0.push((node, lane, key));
+        Some(key)
+    }
+}

@@ -1,0 +1,136 @@
+//! Sends this primary's users, function libraries and scripts to the other primaries.
+//!
+//! It runs on the first shard. [`shards::command::SharedDefinitions`] has the rules for merging.
+
+use std::collections::BTreeMap;
+
+use shards::command::{DefinitionVersions, SharedDefinitions};
+use shards::replication::millis;
+use shards::time::Nanos;
+
+use super::frames::is_error;
+use super::link::{Failure, Requester, Role};
+use super::links::Links;
+use super::routes::{Node, Routes};
+use crate::driver::Driver;
+use crate::replication::port::Route;
+use crate::shard::Context;
+
+/// Time without a change before changes are sent. A cluster client that sends a command to each
+/// primary has usually finished by then.
+const QUIET_TIME: Nanos = millis(50);
+/// Maximum delay of a change while further ones follow.
+const MAX_DELAY: Nanos = millis(500);
+const MIN_RETRY_DELAY: Nanos = millis(20);
+/// The longest delay after failures. A primary of an older release rejects every attempt.
+const MAX_RETRY_DELAY: Nanos = millis(2_000);
+
+#[derive(Default)]
+struct Peer {
+    /// The versions that the peer has confirmed.
+    confirmed: DefinitionVersions,
+    /// The versions in the request that awaits its reply.
+    in_flight: Option<DefinitionVersions>,
+    /// When to compare the peer with the catalog again.
+    due: Option<Nanos>,
+    retry_delay: Nanos,
+}
+
+#[derive(Default)]
+pub(super) struct DefinitionSync {
+    /// The primaries, including this node, which receives the versions of its own changes.
+    peers: BTreeMap<Node, Peer>,
+    /// The routes under which the peers have confirmed. A failover may lose what they confirmed.
+    routes_version: u64,
+    catalog_revision: u64,
+    /// The times of the first and the last change that has not been examined.
+    changes: Option<(Nanos, Nanos)>,
+}
+
+impl DefinitionSync {
+    pub(super) fn work<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        links: &mut Links,
+        routes: &Routes,
+    ) {
+        if cx.shard.id.0 != 0 || cx.route() != Route::Local || !cx.shard.shares_definitions() {
+            self.peers.retain(|_, peer| peer.in_flight.is_some());
+            self.peers.values_mut().for_each(|peer| peer.due = None);
+            (self.changes, self.catalog_revision) = (None, u64::MAX);
+            return;
+        }
+        let (now, revision) = (cx.now.mono, cx.shard.store.catalog.revision());
+        if std::mem::replace(&mut self.catalog_revision, revision) != revision {
+            self.changes = Some((self.changes.map_or(now, |(first, _)| first), now));
+        }
+        let is_quiet = self.quiet_at().is_some_and(|at| at <= now);
+        self.changes.take_if(|_| is_quiet);
+        self.follow_routes(routes, now);
+        for (node, peer) in &mut self.peers {
+            if is_quiet {
+                peer.due.get_or_insert(now);
+            }
+            if peer.in_flight.is_none() && peer.due.take_if(|at| *at <= now).is_some() {
+                peer.send(cx, links, *node);
+            }
+        }
+    }
+
+    fn quiet_at(&self) -> Option<Nanos> {
+        self.changes.map(|(first, last)| first.after(MAX_DELAY).min(last.after(QUIET_TIME)))
+    }
+
+    fn follow_routes(&mut self, routes: &Routes, now: Nanos) {
+        let version = routes.version();
+        if std::mem::replace(&mut self.routes_version, version) != version {
+            for peer in self.peers.values_mut() {
+                let in_flight = peer.in_flight.as_ref().map(|_| DefinitionVersions::default());
+                *peer = Peer { in_flight, due: Some(now), ..Peer::default() };
+            }
+        }
+        let is_primary = |node: &Node| routes.primaries().any(|primary| primary == *node);
+        self.peers.retain(|node, peer| peer.in_flight.is_some() || is_primary(node));
+        for node in routes.primaries() {
+            self.peers.entry(node).or_insert_with(|| Peer { due: Some(now), ..Peer::default() });
+        }
+    }
+
+    /// Records the outcome of the request to a node.
+    pub(super) fn complete(&mut self, node: Node, outcome: Result<&[u8], Failure>, now: Nanos) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let sent = peer.in_flight.take().unwrap_or_default();
+        if outcome.is_ok_and(|reply| !is_error(reply)) {
+            peer.confirmed.extend(sent);
+            (peer.due, peer.retry_delay) = (Some(now), Nanos(0));
+        } else {
+            peer.retry_later(now);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let idle = self.peers.values().filter(|peer| peer.in_flight.is_none());
+        idle.filter_map(|peer| peer.due).chain(self.quiet_at()).min()
+    }
+}
+
+impl Peer {
+    fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, links: &mut Links, node: Node) {
+        let definitions = SharedDefinitions::of(cx.shard);
+        let update = match node {
+            Node::Local => definitions.stamp_request(cx.now.wall_us),
+            Node::Remote(_) => definitions.merge_request(&self.confirmed),
+        };
+        let Some((request, versions)) = update else { return };
+        let link = links.shared(cx, node, Role::Definitions);
+        match link.is_some_and(|link| links.send(link, &request, 1, Requester::Definitions(node))) {
+            true => self.in_flight = Some(versions),
+            false => self.retry_later(cx.now.mono),
+        }
+    }
+
+    fn retry_later(&mut self, now: Nanos) {
+        self.retry_delay = Nanos(2 * self.retry_delay.0).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        self.due = Some(now.after(self.retry_delay));
+    }
+}

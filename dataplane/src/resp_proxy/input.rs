@@ -1,0 +1,89 @@
+//! The unparsed requests of a proxied client. No I/O.
+
+use shards::command::{Args, Span};
+use shards::settings::Settings;
+
+use super::output::recycle;
+use super::plan::{Planned, Planner};
+use crate::resp::{Parser, ParserLimits, Step};
+
+#[derive(Default)]
+pub(super) struct Input {
+    bytes: Vec<u8>,
+    /// Offset of the first request that is not part of a round.
+    start: usize,
+    parser: Parser,
+    spans: Vec<Span>,
+    /// Whether the last attempt to parse ended at an incomplete request.
+    pub(super) needs_more: bool,
+}
+
+impl Input {
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len() - self.start
+    }
+
+    pub(super) fn extend(&mut self, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+        self.needs_more = false;
+    }
+
+    /// Passes requests to the planner until its round is complete, or the input is used up.
+    pub(super) fn fill_round(&mut self, planner: &mut Planner<'_>, settings: &Settings) {
+        self.needs_more = false;
+        while !planner.is_complete() && self.plan_request(planner, settings) {}
+        if self.len() == 0 {
+            recycle(&mut self.bytes);
+            recycle(&mut self.spans);
+            (self.start, self.parser) = (0, Parser::new());
+        } else if self.start >= self.len() {
+            self.bytes.drain(..self.start);
+            self.parser.rebase(std::mem::take(&mut self.start), &mut self.spans);
+        }
+    }
+
+    /// Returns whether a request was added to the round.
+    #[inline]
+    fn plan_request(&mut self, planner: &mut Planner<'_>, settings: &Settings) -> bool {
+        let limits = match planner.session.is_authenticated() {
+            true => ParserLimits {
+                args: i32::MAX as u32,
+                bulk: settings.proto_max_bulk_len,
+                large: u32::MAX,
+                unauthenticated: false,
+            },
+            false => ParserLimits::UNAUTHENTICATED,
+        };
+        let (end, planned) = match self.parser.advance(&self.bytes, limits, &mut self.spans) {
+            Ok(Step::Request { end }) => (end, plan(planner, &self.bytes, &self.spans)),
+            Ok(Step::Unquoted { end, bytes, spans }) => (end, plan(planner, &bytes, &spans)),
+            Ok(Step::More | Step::Large { .. }) => {
+                self.needs_more = true;
+                return false;
+            }
+            Err(error) => {
+                planner.reply(|out| out.error(format!("ERR {error}").as_bytes()));
+                planner.session.is_closing = true;
+                return false;
+            }
+        };
+        self.spans.clear();
+        match planned {
+            Planned::Added => self.start = end,
+            Planned::Deferred => self.parser.skip_to(self.start),
+        }
+        planned == Planned::Added
+    }
+}
+
+#[inline]
+fn plan(planner: &mut Planner<'_>, bytes: &[u8], spans: &[Span]) -> Planned {
+    let args = Args::new(bytes, spans, &[]);
+    let Some(name) = args.get(0) else { return Planned::Added };
+    // A web page could make a browser send commands in the body of an HTTP request.
+    if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+        planner.session.is_closing = true;
+        return Planned::Added;
+    }
+    planner.plan(&args)
+}

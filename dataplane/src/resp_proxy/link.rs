@@ -1,0 +1,309 @@
+//! One pipelined connection to a primary, which sees it as a relayed client.
+//!
+//! ```text
+//! Connecting --TLS--> Accepting --'+'--> LoggingIn --replies to AUTH, HELLO--> Ready
+//! ```
+//! Requests are sent only in `Ready`, so none can run as the wrong user.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use shards::reply::{Protocol, Reply};
+use shards::time::Nanos;
+
+use super::frames::{FrameScanner, is_error, put_request};
+use super::output::{Output, recycle};
+use super::routes::Node;
+use crate::conn::Keyed;
+use crate::driver::{ConnKey, Driver};
+use crate::relay::{ACCEPTED, ClientKind};
+
+/// Maximum size of one reply of a primary. A larger one closes the link.
+const MAX_REPLY_BYTES: usize = 1 << 30;
+
+/// The credentials and protocol of a link. Clients share a link only if these are equal.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Identity {
+    /// The encoded request that logs in: AUTH, or PING for the default user without a password.
+    pub(super) login: Rc<[u8]>,
+    pub(super) is_resp3: bool,
+}
+
+impl Identity {
+    pub(super) fn anonymous() -> Self {
+        Self::new(&[b"PING"], false)
+    }
+
+    pub(super) fn new(login: &[&[u8]], is_resp3: bool) -> Self {
+        let mut request = Reply::default();
+        put_request(&mut request, login);
+        Self { login: request.bytes.into(), is_resp3 }
+    }
+
+    pub(super) fn protocol(&self) -> Protocol {
+        if self.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+    }
+}
+
+/// The purpose of a link.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    /// Carries the commands of clients with this identity.
+    Commands(Identity),
+    /// Carries one client's subscriptions. It uses RESP3, so messages differ from replies.
+    Subscriptions(Rc<[u8]>),
+    /// Checks the credentials of new clients.
+    Logins,
+    /// Carries users, functions and scripts to another primary.
+    Definitions,
+}
+
+impl Role {
+    pub(super) fn client_kind(&self) -> ClientKind {
+        if *self == Self::Definitions { ClientKind::Definitions } else { ClientKind::Redis }
+    }
+}
+
+/// The receiver of a reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Requester {
+    /// A client, with the index of the request in its round.
+    Client(ConnKey, usize),
+    /// The synchronization of definitions with this node.
+    Definitions(Node),
+}
+
+/// Why a request got no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The request has not left this node.
+    NotSent,
+    /// The request has not left this node, because the primary rejected the link's credentials.
+    Denied,
+    /// The request may or may not have been executed.
+    Lost,
+}
+
+/// A complete frame from a primary.
+pub(super) enum Delivery<'a> {
+    /// The first error among the replies to a request, or else the last reply.
+    Reply(Requester, &'a [u8]),
+    /// A Pub/Sub push for a subscriber.
+    Push(ConnKey, &'a [u8]),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Connecting,
+    Accepting,
+    /// Waits for this many replies to the login.
+    LoggingIn(usize),
+    Ready,
+}
+
+pub(super) struct Link {
+    pub(super) key: ConnKey,
+    pub(super) node: Node,
+    pub(super) role: Role,
+    /// The only client of a private link.
+    pub(super) owner: Option<ConnKey>,
+    /// When the link was opened or, once it is ready, when it last sent a request.
+    pub(super) last_used: Nanos,
+    /// Since when the node has not been a reachable primary.
+    pub(super) obsolete_since: Option<Nanos>,
+    pub(super) output: Output,
+    phase: Phase,
+    /// Requests that wait for the end of the login.
+    early_requests: Vec<u8>,
+    /// The requesters in order, each with its number of outstanding replies.
+    pending: VecDeque<(Requester, usize)>,
+    /// Number of entries at the end of `pending` that have not been handed to the driver.
+    unsent: usize,
+    /// The first error among the replies to the oldest request.
+    first_error: Vec<u8>,
+    /// The beginning of an incomplete frame.
+    partial: Vec<u8>,
+    scanner: FrameScanner,
+}
+
+impl Keyed for Link {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl Link {
+    pub(super) fn new(
+        key: ConnKey,
+        node: Node,
+        role: Role,
+        owner: Option<ConnKey>,
+        now: Nanos,
+    ) -> Self {
+        Self {
+            key,
+            node,
+            role,
+            owner,
+            last_used: now,
+            obsolete_since: None,
+            output: Output::default(),
+            phase: if node == Node::Local { Phase::Accepting } else { Phase::Connecting },
+            early_requests: Vec::new(),
+            pending: VecDeque::new(),
+            unsent: 0,
+            first_error: Vec::new(),
+            partial: Vec::new(),
+            scanner: FrameScanner::default(),
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready
+    }
+
+    /// The client whose subscriptions the link carries.
+    pub(super) fn subscriber(&self) -> Option<ConnKey> {
+        self.owner.filter(|_| matches!(self.role, Role::Subscriptions(_)))
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.subscriber().is_none()
+    }
+
+    /// Queues the relay header, without client addresses, after the TLS handshake.
+    pub(super) fn connected(&mut self) {
+        self.phase = Phase::Accepting;
+        self.output.extend(b" ");
+        self.output.extend(self.role.client_kind().suffix().as_bytes());
+    }
+
+    /// Queues commands that have `replies` replies. Returns whether the link now needs a flush.
+    #[inline]
+    pub(super) fn send(&mut self, commands: &[u8], replies: usize, requester: Requester) -> bool {
+        match self.phase {
+            Phase::Ready => self.output.extend(commands),
+            _ => self.early_requests.extend_from_slice(commands),
+        }
+        self.pending.push_back((requester, replies));
+        self.unsent += 1;
+        self.unsent == 1
+    }
+
+    pub(super) fn flush(&mut self, driver: &mut impl Driver, now: Nanos) {
+        if self.output.flush(driver, self.key) && self.is_ready() {
+            (self.unsent, self.last_used) = (0, now);
+        }
+    }
+
+    /// Delivers the frames that `bytes` complete. After an error the link must be closed.
+    pub(super) fn receive(
+        &mut self,
+        mut bytes: &[u8],
+        deliver: &mut impl FnMut(Delivery<'_>),
+    ) -> Result<(), Failure> {
+        if self.phase == Phase::Accepting {
+            bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(Failure::NotSent)?;
+            self.log_in();
+        }
+        if self.partial.is_empty() {
+            let used = self.deliver_frames(bytes, deliver)?;
+            self.partial.extend_from_slice(&bytes[used..]);
+            return Ok(());
+        }
+        let mut input = std::mem::take(&mut self.partial);
+        input.extend_from_slice(bytes);
+        let used = self.deliver_frames(&input, deliver)?;
+        input.drain(..used);
+        if input.is_empty() {
+            recycle(&mut input);
+        }
+        self.partial = input;
+        if self.partial.len() > MAX_REPLY_BYTES { Err(Failure::NotSent) } else { Ok(()) }
+    }
+
+    fn log_in(&mut self) {
+        let (login, is_resp3) = match &self.role {
+            Role::Commands(identity) => (&identity.login, identity.is_resp3),
+            Role::Subscriptions(login) => (login, true),
+            Role::Logins | Role::Definitions => return self.await_login_replies(0),
+        };
+        self.output.extend(login);
+        if is_resp3 {
+            put_request(&mut self.output.queued, &[b"HELLO", b"3"]);
+        }
+        self.await_login_replies(1 + usize::from(is_resp3));
+    }
+
+    fn await_login_replies(&mut self, count: usize) {
+        self.phase = if count == 0 { Phase::Ready } else { Phase::LoggingIn(count) };
+        if count == 0 {
+            self.output.extend(&std::mem::take(&mut self.early_requests));
+        }
+    }
+
+    /// Returns the length of the complete frames in `input`.
+    fn deliver_frames(
+        &mut self,
+        input: &[u8],
+        deliver: &mut impl FnMut(Delivery<'_>),
+    ) -> Result<usize, Failure> {
+        let mut used = 0;
+        while let Some(len) = self.scanner.advance(&input[used..]).map_err(|_| Failure::NotSent)? {
+            let frame = &input[used..used + len];
+            used += len;
+            match (self.phase, self.subscriber()) {
+                (Phase::LoggingIn(count), _) if is_logged_in(frame) => {
+                    self.await_login_replies(count - 1)
+                }
+                (Phase::LoggingIn(_), _) if frame.starts_with(b"-LOADING") => {
+                    return Err(Failure::NotSent);
+                }
+                (Phase::LoggingIn(_), _) => return Err(Failure::Denied),
+                (_, Some(client)) if frame[0] == b'>' => deliver(Delivery::Push(client, frame)),
+                _ => self.deliver_reply(frame, deliver).ok_or(Failure::NotSent)?,
+            }
+        }
+        Ok(used)
+    }
+
+    /// Returns `None` if no request expects a reply.
+    #[inline]
+    fn deliver_reply(
+        &mut self,
+        frame: &[u8],
+        deliver: &mut impl FnMut(Delivery<'_>),
+    ) -> Option<()> {
+        // SUBSCRIBE has a reply only if it fails, so errors are not counted.
+        let is_counted = !is_error(frame) || self.subscriber().is_none();
+        let (requester, missing) = self.pending.front_mut()?;
+        *missing -= usize::from(is_counted);
+        if *missing > 0 {
+            if is_error(frame) && self.first_error.is_empty() {
+                self.first_error.extend_from_slice(frame);
+            }
+            return Some(());
+        }
+        let reply = if self.first_error.is_empty() { frame } else { &self.first_error };
+        deliver(Delivery::Reply(*requester, reply));
+        self.first_error.clear();
+        self.pending.pop_front().map(drop)
+    }
+
+    /// The outstanding requests of a closed link. Unsent ones fail with `cause`.
+    pub(super) fn into_failures(
+        self,
+        cause: Failure,
+    ) -> impl Iterator<Item = (Requester, Failure)> {
+        let sent = self.pending.len().saturating_sub(self.unsent);
+        let failure = move |index| if index < sent { Failure::Lost } else { cause };
+        let requesters = self.pending.into_iter().enumerate();
+        requesters.map(move |(index, (requester, _))| (requester, failure(index)))
+    }
+}
+
+/// Whether the reply to a login shows an authenticated connection. A user may lack the permission
+/// for PING.
+pub(super) fn is_logged_in(reply: &[u8]) -> bool {
+    !is_error(reply) || reply.starts_with(b"-NOPERM")
+}

@@ -1,0 +1,147 @@
+//! A shard's links to the primaries: opening, sharing, flushing and expiry.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
+use shards::replication::millis;
+use shards::time::Nanos;
+
+use super::link::{Link, Requester, Role};
+use super::routes::{Node, Routes};
+use crate::conn::Table;
+use crate::driver::{ConnKey, Driver};
+use crate::relay::{self, RelayedClient};
+use crate::replication::port::Route;
+use crate::shard::{Context, Owner};
+
+/// Time for connecting and logging in.
+const CONNECT_TIMEOUT: Nanos = millis(3_000);
+const IDLE_TIMEOUT: Nanos = millis(60_000);
+/// How long a former primary may take to send its last replies.
+const OBSOLETE_TIMEOUT: Nanos = millis(500);
+const CHECK_INTERVAL: Nanos = millis(250);
+
+#[derive(Default)]
+pub(super) struct Links {
+    pub(super) table: Table<Link>,
+    shared: BTreeMap<(Node, Role), ConnKey>,
+    /// Links that may have bytes to send.
+    pub(super) dirty: Vec<ConnKey>,
+    /// The server ends of new links to this node, which the Redis server is to adopt.
+    pub(super) local_ends: Vec<RelayedClient>,
+    /// When the links are next checked for timeouts; `None` without links.
+    pub(super) next_check: Option<Nanos>,
+}
+
+impl Links {
+    /// The shared link with this role to a node. It is opened if there is none.
+    pub(super) fn shared<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        node: Node,
+        role: Role,
+    ) -> Option<ConnKey> {
+        let id = (node, role);
+        if let Some(key) = self.shared.get(&id) {
+            return Some(*key);
+        }
+        let key = self.open(cx, node, id.1.clone(), None)?;
+        self.shared.insert(id, key);
+        Some(key)
+    }
+
+    /// Opens a link. `owner` is the client of a private link.
+    pub(super) fn open<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        node: Node,
+        role: Role,
+        owner: Option<ConnKey>,
+    ) -> Option<ConnKey> {
+        let preface =
+            if role == Role::Definitions { relay::DEFINITIONS_PREFACE } else { relay::PREFACE };
+        let key = match node {
+            Node::Local => self.open_local(cx, &role)?,
+            Node::Remote(member) => cx.dial_link(member, preface, Owner::RespProxy).ok()?,
+        };
+        self.table.put(Box::new(Link::new(key, node, role, owner, cx.now.mono)));
+        self.next_check.get_or_insert(cx.now.mono.after(CHECK_INTERVAL));
+        Some(key)
+    }
+
+    /// Connects to this node's Redis server through a socket pair, which needs no TLS.
+    fn open_local<D: Driver>(&mut self, cx: &mut Context<'_, D>, role: &Role) -> Option<ConnKey> {
+        if cx.route() != Route::Local || cx.node[0].is_leaving() {
+            return None;
+        }
+        let (near, far) = UnixStream::pair().ok()?;
+        near.set_nonblocking(true).and(far.set_nonblocking(true)).ok()?;
+        let near = cx.open(OwnedFd::from(near).into(), Owner::RespProxy).ok()?;
+        let Ok(key) = cx.open(OwnedFd::from(far).into(), Owner::Resp) else {
+            cx.driver.close(near);
+            return None;
+        };
+        let id = cx.node[0].clients(Owner::Resp).admit(u64::MAX)?;
+        cx.loop_stats().relay_links.add(1);
+        let (addresses, kind) = ((None, None), role.client_kind());
+        self.local_ends.push(RelayedClient { key, id, addresses, kind });
+        Some(near)
+    }
+
+    /// Queues commands on a link. Returns `false` if the link is closed.
+    #[inline]
+    pub(super) fn send(
+        &mut self,
+        key: ConnKey,
+        commands: &[u8],
+        replies: usize,
+        requester: Requester,
+    ) -> bool {
+        let Some(link) = self.table.get(key) else { return false };
+        if link.send(commands, replies, requester) {
+            self.dirty.push(key);
+        }
+        true
+    }
+
+    pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for key in self.dirty.drain(..) {
+            if let Some(link) = self.table.get(key) {
+                link.flush(cx.driver, cx.now.mono);
+            }
+        }
+    }
+
+    /// Closes a link. The caller fails its outstanding requests.
+    pub(super) fn close(&mut self, driver: &mut impl Driver, key: ConnKey) -> Option<Box<Link>> {
+        let link = self.table.take(key)?;
+        driver.close(key);
+        if link.owner.is_none() {
+            self.shared.remove(&(link.node, link.role.clone()));
+        }
+        Some(link)
+    }
+
+    /// The links that do not connect in time, are unused, or lead to a former or silent primary.
+    pub(super) fn expired(&mut self, routes: &Routes, now: Nanos) -> Vec<ConnKey> {
+        let mut expired = Vec::new();
+        if self.next_check.take_if(|at| *at <= now).is_none() {
+            return expired;
+        }
+        let primaries: Vec<Node> = routes.primaries().collect();
+        for link in self.table.iter_mut() {
+            self.next_check = Some(now.after(CHECK_INTERVAL));
+            let is_obsolete = !primaries.contains(&link.node);
+            link.obsolete_since = is_obsolete.then(|| link.obsolete_since.unwrap_or(now));
+            let age = now.since(link.last_used);
+            if link.obsolete_since.is_some_and(|since| now.since(since) >= OBSOLETE_TIMEOUT)
+                || !link.is_ready() && age >= CONNECT_TIMEOUT
+                || link.is_idle() && age >= IDLE_TIMEOUT
+            {
+                expired.push(link.key);
+            }
+        }
+        expired
+    }
+}

@@ -1,0 +1,242 @@
+//! The proxy port (`--resp-proxy`): serves clients that know nothing of Redis Cluster, and sends
+//! each command to the primary that owns its keys.
+//!
+//! ```text
+//! client --> Input --> Planner --> Round --> Links --> the Redis server of a primary
+//! client <-- Output <-- Merge <---- Round <-- Links
+//! ```
+//! A request is sent again only if it was not executed, or if it only reads. The links also carry
+//! users, functions and scripts between the primaries.
+
+#![forbid(unsafe_code)]
+
+mod client;
+mod definition_sync;
+mod frames;
+mod input;
+mod link;
+mod links;
+mod merge;
+mod output;
+mod plan;
+mod round;
+mod routes;
+mod scan;
+mod session;
+mod subscriptions;
+mod transaction;
+
+use shards::time::{Nanos, Now};
+use shards::timer_wheel::TimerWheel;
+
+use crate::conn::{Keyed, Table};
+use crate::driver::{ConnKey, Driver, Event, Wait};
+use crate::relay::RelayedClient;
+use crate::shard::message::AcceptedConn;
+use crate::shard::{Context, Owner};
+use client::{Client, CloseReason, Next};
+use definition_sync::DefinitionSync;
+use link::{Delivery, Failure, Requester};
+use links::Links;
+use round::RoundError;
+use routes::Routes;
+
+const TIMERS_PER_TURN: usize = 256;
+
+/// One shard's clients of the proxy port, and its links to the primaries.
+pub(crate) struct RespProxy {
+    links: Links,
+    requesters: Requesters,
+    timers: TimerWheel<ConnKey>,
+}
+
+/// The receivers of the links' replies.
+#[derive(Default)]
+struct Requesters {
+    clients: Table<Client>,
+    /// Clients that have work.
+    runnable: Vec<ConnKey>,
+    definitions: DefinitionSync,
+}
+
+impl Requesters {
+    #[inline]
+    fn complete(&mut self, requester: Requester, outcome: Result<&[u8], Failure>, now: Nanos) {
+        match requester {
+            Requester::Client(key, index) => {
+                let Some(client) = self.clients.get(key) else { return };
+                client.round.complete(index, outcome);
+                if !client.round.is_waiting() {
+                    client.wake(&mut self.runnable);
+                }
+            }
+            Requester::Definitions(node) => self.definitions.complete(node, outcome, now),
+        }
+    }
+
+    /// Changes a client, and lets it run in this event loop iteration.
+    fn update(&mut self, key: ConnKey, change: impl FnOnce(&mut Client)) {
+        if let Some(client) = self.clients.get(key) {
+            change(client);
+            client.wake(&mut self.runnable);
+        }
+    }
+}
+
+impl RespProxy {
+    pub(crate) fn new(now: Now) -> Self {
+        let timers = TimerWheel::new(now.mono.0);
+        Self { links: Links::default(), requesters: Requesters::default(), timers }
+    }
+
+    /// Starts serving a client, which counts as one of the Redis server.
+    pub(crate) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
+        conn.socket.keep_alive(cx.shard.settings.tcp_keepalive);
+        let Ok(key) = cx.accept(conn.socket, conn.listener) else { return count_departure(cx) };
+        cx.set_owner(key, Owner::RespProxy);
+        cx.loop_stats().resp_proxy_connections.add(1);
+        self.requesters.clients.put(Box::new(Client::new(key, conn.client)));
+    }
+
+    pub(crate) fn event<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, event: Event) {
+        if self.links.table.has(key) {
+            return self.link_event(cx, key, event);
+        }
+        match event {
+            Event::Received(_, buffer) => self.requesters.update(key, |client| {
+                if !client.session.is_closing {
+                    client.input.extend(cx.driver.bytes(buffer));
+                }
+            }),
+            Event::Sent(_, payload) => self.requesters.update(key, |it| it.output.sent(payload)),
+            Event::PeerClosed(_) => self.requesters.update(key, |client| client.has_ended = true),
+            Event::Reset(..) | Event::SendFailed(..) => self.close(cx, key, CloseReason::Ended),
+            _ => {}
+        }
+    }
+
+    fn link_event<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, event: Event) {
+        let (Some(link), requesters) = (self.links.table.get(key), &mut self.requesters) else {
+            return;
+        };
+        let mut deliver = |delivery: Delivery<'_>| match delivery {
+            Delivery::Reply(requester, reply) => {
+                requesters.complete(requester, Ok(reply), cx.now.mono)
+            }
+            Delivery::Push(client, push) => requesters.update(client, |client| {
+                if !client.session.is_closing {
+                    client.session.subscriptions.receive(push, &mut client.output.queued);
+                }
+            }),
+        };
+        let handled = match event {
+            Event::Received(_, buffer) => link.receive(cx.driver.bytes(buffer), &mut deliver),
+            Event::Connected(_) => {
+                cx.authenticate_link(key).map(|_| link.connected()).ok_or(Failure::NotSent)
+            }
+            Event::Sent(_, payload) => {
+                link.output.sent(payload);
+                Ok(())
+            }
+            _ => Err(Failure::NotSent),
+        };
+        match handled {
+            Ok(()) => self.links.dirty.push(key),
+            Err(cause) => self.fail_link(cx, key, cause),
+        }
+    }
+
+    /// Closes a link and fails its requests. `cause` applies to those that were not sent.
+    fn fail_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, cause: Failure) {
+        let Some(link) = self.links.close(cx.driver, key) else { return };
+        if let Some(client) = link.subscriber() {
+            self.requesters.update(client, |it| it.session.subscriptions.needs_renewal = true);
+        }
+        for (requester, failure) in link.into_failures(cause) {
+            cx.loop_stats().resp_proxy_lost_requests.add((failure == Failure::Lost).into());
+            self.requesters.complete(requester, Err(failure), cx.now.mono);
+        }
+    }
+
+    fn close<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, reason: CloseReason) {
+        let Some(mut client) = self.requesters.clients.take(key) else { return };
+        client.close_links(cx.driver, &mut self.links);
+        cx.driver.close(key);
+        count_departure(cx);
+        let stats = cx.loop_stats();
+        let counter = match reason {
+            CloseReason::Ended => return stats.closed_peer.add(1),
+            CloseReason::Drained => return stats.closed_drained.add(1),
+            CloseReason::Round(RoundError::Denied) => &stats.closed_killed,
+            CloseReason::QueryTooLarge => &stats.closed_query,
+            CloseReason::NotReading | CloseReason::Round(_) => &stats.closed_output,
+        };
+        counter.add(1);
+        tracing::warn!(%reason, "closed a client of the proxy port");
+    }
+
+    /// Fires timers, advances the clients that have work, and sends.
+    pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (now, routes) = (cx.now.mono, Routes::of(cx));
+        for key in self.links.expired(&routes, now) {
+            self.fail_link(cx, key, Failure::NotSent);
+        }
+        if self.timers.next_deadline().is_some_and(|at| at <= now.0) {
+            let wake = |key| self.requesters.update(key, |client| client.timer = None);
+            self.timers.expire(now.0, TIMERS_PER_TURN, wake);
+        }
+        let count = self.requesters.runnable.len();
+        for index in 0..count {
+            self.advance(cx, self.requesters.runnable[index], &routes);
+        }
+        self.requesters.runnable.drain(..count);
+        self.requesters.definitions.work(cx, &mut self.links, &routes);
+        self.links.flush(cx);
+    }
+
+    fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, routes: &Routes) {
+        let Some(client) = self.requesters.clients.get(key) else { return };
+        client.is_runnable = false;
+        match client.advance(cx, &mut self.links, routes) {
+            Ok(Next::NextTurn) => client.wake(&mut self.requesters.runnable),
+            Ok(Next::At(at)) if client.timer.is_none_or(|pending| at < pending) => {
+                client.timer = Some(at);
+                self.timers.insert(at.0, key);
+            }
+            Ok(Next::At(_) | Next::Event) => {}
+            Err(reason) => self.close(cx, key, reason),
+        }
+    }
+
+    /// Takes the server end of a new link to this node.
+    pub(crate) fn next_local_link(&mut self) -> Option<RelayedClient> {
+        self.links.local_ends.pop()
+    }
+
+    /// How long the shard may sleep as far as the proxy is concerned.
+    pub(crate) fn wait(&self, wait: Wait, now: Now) -> Wait {
+        let timer = self.timers.next_deadline().map(Nanos);
+        let deadlines = [timer, self.links.next_check, self.requesters.definitions.next_deadline()];
+        match deadlines.into_iter().flatten().min() {
+            _ if !self.requesters.runnable.is_empty() => Wait::Poll,
+            Some(at) if at <= now.mono => Wait::Poll,
+            Some(at) => wait.at_most(at.since(now.mono).0),
+            None => wait,
+        }
+    }
+
+    /// Closes the clients that are idle or blocked, or all if `is_forced`.
+    pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>, is_forced: bool) {
+        let may_close = |client: &&Client| {
+            is_forced || client.may_drain() && cx.driver.recv_pending(client.key()) == 0
+        };
+        let keys: Vec<_> =
+            self.requesters.clients.iter().filter(may_close).map(Keyed::key).collect();
+        keys.into_iter().for_each(|key| self.close(cx, key, CloseReason::Drained));
+    }
+}
+
+fn count_departure<D: Driver>(cx: &Context<'_, D>) {
+    cx.loop_stats().departed_connections.add(1);
+    cx.node[0].clients(Owner::Resp).leave();
+}

@@ -1,0 +1,54 @@
+//! The send buffer of a client or link.
+
+use shards::reply::Reply;
+
+use crate::driver::{ConnKey, Driver, Payload};
+
+/// Maximum capacity that a buffer keeps while it is empty.
+const KEPT_BYTES: usize = 64 << 10;
+
+/// Empties a buffer, and frees it if it has grown large.
+pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
+    buffer.clear();
+    if buffer.capacity() * size_of::<T>() > KEPT_BYTES {
+        *buffer = Vec::new();
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Output {
+    /// Bytes that have not been handed to the driver.
+    pub(super) queued: Reply,
+    spare: Vec<u8>,
+    /// Length of the payload that the driver is sending.
+    in_flight: usize,
+}
+
+impl Output {
+    /// Bytes that are queued or being sent.
+    pub(super) fn len(&self) -> usize {
+        self.queued.bytes.len() + self.in_flight
+    }
+
+    pub(super) fn extend(&mut self, bytes: &[u8]) {
+        self.queued.bytes.extend_from_slice(bytes);
+    }
+
+    /// Hands the queued bytes to the driver, unless a send is in flight. Returns whether it did.
+    pub(super) fn flush(&mut self, driver: &mut impl Driver, key: ConnKey) -> bool {
+        if self.in_flight > 0 || self.queued.bytes.is_empty() {
+            return false;
+        }
+        let bytes = std::mem::replace(&mut self.queued.bytes, std::mem::take(&mut self.spare));
+        self.in_flight = bytes.len();
+        if let Some(payload) = driver.send(key, Payload::new(bytes, Vec::new())) {
+            self.sent(payload);
+        }
+        true
+    }
+
+    pub(super) fn sent(&mut self, payload: Payload) {
+        (self.in_flight, self.spare) = (0, payload.into_buffer());
+        recycle(&mut self.spare);
+    }
+}

@@ -1,0 +1,351 @@
+//! Turns a client's commands into the requests of a round. No I/O.
+
+use shards::command::{Args, CommandSpec, Flags, Group, lookup, resolve};
+use shards::ids::SlotId;
+use shards::number;
+use shards::reply::Reply;
+use shards::slot::slot_of;
+
+use super::merge::Merge;
+use super::round::{Dispatch, Lane, Round};
+use super::routes::{Routes, Target};
+use super::scan::Cursor;
+use super::session::Session;
+
+/// Why the proxy rejects a command by itself.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error("NOAUTH Authentication required.")]
+    Unauthenticated,
+    #[error("ERR unknown command '{0:.128}'")]
+    UnknownCommand(String),
+    #[error("ERR unknown subcommand '{0:.128}'. Try {1} HELP.")]
+    UnknownSubcommand(String, String),
+    #[error("ERR wrong number of arguments for '{0}' command")]
+    Arity(&'static str),
+    #[error("CROSSSLOT Keys in request don't hash to the same slot")]
+    CrossSlot,
+    #[error("ERR '{0}' is not supported on the proxy port; use the Redis port of a node")]
+    Unsupported(&'static str),
+    #[error("ERR Command '{0}' not allowed inside a transaction")]
+    InTransaction(&'static str),
+    #[error(
+        "ERR Can't execute '{0}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+         allowed in this context"
+    )]
+    Subscribed(&'static str),
+    #[error("{0}")]
+    Other(&'static str),
+}
+
+/// How the proxy handles a command.
+#[derive(Debug)]
+pub(super) enum Handling {
+    /// The command goes to the owner of its keys.
+    Keyed,
+    /// The command has no keys, and goes to one primary.
+    Keyless(Target),
+    /// The command goes to all primaries.
+    Broadcast(Merge, Lane),
+    Scan,
+    Transaction,
+    Subscription,
+    /// The command concerns the connection itself.
+    Connection,
+    Unsupported,
+}
+
+impl Handling {
+    #[inline]
+    pub(super) fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
+        match spec.group {
+            Group::Transactions => Self::Transaction,
+            Group::PubSub if spec.flags.has(Flags::NOSCRIPT) => Self::Subscription,
+            Group::Memcached => Self::Unsupported,
+            _ if spec.keys.is_none() => Self::without_keys(spec),
+            _ if spec.keys.is_single() || spec.keys.of(args).next().is_some() => Self::Keyed,
+            _ => Self::Keyless(Target::Set(0)),
+        }
+    }
+
+    fn without_keys(spec: &CommandSpec) -> Self {
+        let broadcast = |merge| Self::Broadcast(merge, Lane::Shared);
+        match spec.name {
+            "auth" | "hello" | "reset" | "quit" | "ping" | "echo" | "select" | "readonly"
+            | "readwrite" | "client|id" | "client|setname" | "client|getname"
+            | "client|setinfo" => Self::Connection,
+            "scan" => Self::Scan,
+            "dbsize" => broadcast(Merge::Sum),
+            "keys" | "pubsub|shardchannels" => broadcast(Merge::Concatenate),
+            "randomkey" => broadcast(Merge::Any),
+            "info" => broadcast(Merge::Info),
+            "script|exists" => broadcast(Merge::Minimum),
+            "flushall" | "flushdb" | "script|load" | "script|flush" | "function|load"
+            | "function|delete" | "function|flush" | "function|restore" | "acl|setuser"
+            | "acl|deluser" | "config|set" | "config|resetstat" | "config|rewrite" => {
+                broadcast(Merge::First)
+            }
+            // A shared link would wait for the script that is to be killed.
+            "script|kill" | "function|kill" => Self::Broadcast(Merge::Any, Lane::Private),
+            "wait" => Self::Broadcast(Merge::Minimum, Lane::Private),
+            // Subscribers are on the first set, so these commands count them.
+            "publish" | "pubsub|channels" | "pubsub|numsub" | "pubsub|numpat" => {
+                Self::Keyless(Target::Set(0))
+            }
+            "time" | "lolwut" | "role" | "config|get" | "script|show" | "function|list"
+            | "function|dump" | "function|stats" | "acl|whoami" | "acl|list" | "acl|users"
+            | "acl|getuser" | "acl|cat" | "acl|genpass" | "acl|dryrun" => {
+                Self::Keyless(Target::AnyPrimary)
+            }
+            name if name.starts_with("command") || name.ends_with("|help") => {
+                Self::Keyless(Target::AnyPrimary)
+            }
+            _ => Self::Unsupported,
+        }
+    }
+}
+
+/// The commands that may share a round. Commands of different groups take effect in order, even on
+/// different primaries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Concurrency {
+    Keyed,
+    Keyless,
+    /// The command shares its round with no other request.
+    Exclusive,
+}
+
+/// Whether a command became part of the round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Planned {
+    Added,
+    /// The command must wait for the next round.
+    Deferred,
+}
+
+/// Builds one round.
+pub(super) struct Planner<'a> {
+    pub(super) session: &'a mut Session,
+    pub(super) round: &'a mut Round,
+    pub(super) routes: &'a Routes,
+    /// Maximum size of a transaction.
+    pub(super) max_queued_bytes: usize,
+    /// The group of the round's requests; `None` while it has none.
+    pub(super) concurrency: Option<Concurrency>,
+}
+
+pub(super) fn put_args(out: &mut Reply, args: &Args<'_>) {
+    out.array(args.len());
+    args.from(0).for_each(|arg| out.bulk(arg));
+}
+
+impl Planner<'_> {
+    pub(super) fn is_complete(&self) -> bool {
+        self.concurrency == Some(Concurrency::Exclusive)
+            || self.round.is_full()
+            || self.session.is_closing
+    }
+
+    #[inline]
+    pub(super) fn plan(&mut self, args: &Args<'_>) -> Planned {
+        self.try_plan(args).unwrap_or_else(|rejection| {
+            self.session.transaction.fail();
+            self.reply(|out| out.error(rejection.to_string().as_bytes()))
+        })
+    }
+
+    #[inline]
+    fn try_plan(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+        let spec = self.check(args)?;
+        if self.session.transaction.is_open() && !spec.flags.has(Flags::IMMEDIATE) {
+            return self.queue(spec, args);
+        }
+        match Handling::of(spec, args) {
+            Handling::Keyed => self.plan_keyed(spec, args),
+            Handling::Keyless(target) => {
+                let is_repeatable = target == Target::AnyPrimary;
+                let dispatch = Dispatch { is_repeatable, ..Dispatch::to(target) };
+                Ok(self.forward(Concurrency::Keyless, dispatch, args))
+            }
+            Handling::Broadcast(merge, lane) => Ok(self.broadcast(spec, args, merge, lane)),
+            Handling::Scan => self.scan(args),
+            Handling::Transaction => self.plan_transaction(spec, args),
+            Handling::Subscription => self.plan_subscription(spec, args),
+            Handling::Connection => self.plan_connection(spec, args),
+            Handling::Unsupported if spec.group == Group::Cluster => {
+                Err(Rejection::Other("ERR This instance has cluster support disabled"))
+            }
+            Handling::Unsupported => Err(Rejection::Unsupported(spec.name)),
+        }
+    }
+
+    /// Finds the command, and checks that the client may send it now.
+    #[inline]
+    fn check(&self, args: &Args<'_>) -> Result<&'static CommandSpec, Rejection> {
+        let text = |index| String::from_utf8_lossy(args.at(index)).into_owned();
+        let spec = lookup(args.at(0)).map(|spec| resolve(spec, args));
+        if !self.session.is_authenticated() && spec.is_none_or(|it| !it.flags.has(Flags::NO_AUTH)) {
+            return Err(Rejection::Unauthenticated);
+        }
+        let spec = spec.ok_or_else(|| Rejection::UnknownCommand(text(0)))?;
+        if spec.flags.has(Flags::CONTAINER) && args.len() > 1 {
+            return Err(Rejection::UnknownSubcommand(text(1), spec.name.to_uppercase()));
+        }
+        if !spec.takes(args.len()) {
+            return Err(Rejection::Arity(spec.name));
+        }
+        if self.session.is_resp2_subscriber()
+            && !shards::command::is_confirmed(spec)
+            && !matches!(spec.name, "ping" | "quit")
+        {
+            return Err(Rejection::Subscribed(spec.name));
+        }
+        Ok(spec)
+    }
+
+    /// Lets a request of this group join the round. Returns `false` if it must wait.
+    #[inline]
+    pub(super) fn join(&mut self, concurrency: Concurrency) -> bool {
+        *self.concurrency.get_or_insert(concurrency) == concurrency
+    }
+
+    pub(super) fn reply(&mut self, encode: impl FnOnce(&mut Reply)) -> Planned {
+        self.round.add_reply(self.session.identity.protocol(), encode);
+        Planned::Added
+    }
+
+    /// Adds a command with one request.
+    #[inline]
+    pub(super) fn request(
+        &mut self,
+        concurrency: Concurrency,
+        dispatch: Dispatch,
+        merge: Merge,
+        encode: impl FnOnce(&mut Reply),
+    ) -> Planned {
+        if !self.join(concurrency) {
+            return Planned::Deferred;
+        }
+        self.round.add_request(dispatch, encode);
+        self.round.end_command(merge);
+        Planned::Added
+    }
+
+    #[inline]
+    fn forward(
+        &mut self,
+        concurrency: Concurrency,
+        dispatch: Dispatch,
+        args: &Args<'_>,
+    ) -> Planned {
+        self.request(concurrency, dispatch, Merge::First, |out| put_args(out, args))
+    }
+
+    /// The slot of a command's keys, which must also be the `earlier` one in a sharded cache.
+    #[inline]
+    pub(super) fn common_slot(
+        &self,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+        earlier: Option<SlotId>,
+    ) -> Result<Option<SlotId>, Rejection> {
+        let mut slots = spec.keys.of(args).map(|index| slot_of(args.at(index)));
+        let slot = earlier.or_else(|| slots.next());
+        match slots.any(|other| Some(other) != slot) && self.routes.is_sharded() {
+            true => Err(Rejection::CrossSlot),
+            false => Ok(slot),
+        }
+    }
+
+    #[inline]
+    fn plan_keyed(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<Planned, Rejection> {
+        let slot = match args.get(spec.keys.first as usize).filter(|_| spec.keys.is_single()) {
+            Some(key) => Some(slot_of(key)),
+            None => match self.common_slot(spec, args, None) {
+                Ok(slot) => slot,
+                Err(_) => return self.split(spec, args),
+            },
+        };
+        let target = slot.map_or(Target::Set(0), Target::Slot);
+        let is_repeatable = spec.flags.has(Flags::READONLY);
+        let dispatch = Dispatch { is_repeatable, ..Dispatch::to(target) };
+        Ok(match may_block(spec, args) {
+            true => {
+                self.session.is_blocking = self.concurrency.is_none();
+                let dispatch = Dispatch { lane: Lane::Private, ..dispatch };
+                self.forward(Concurrency::Exclusive, dispatch, args)
+            }
+            false => self.forward(Concurrency::Keyed, dispatch, args),
+        })
+    }
+
+    /// Sends a command with keys in several slots as one request per key.
+    fn split(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<Planned, Rejection> {
+        let merge = match spec.name {
+            "mget" => Merge::Concatenate,
+            "mset" if args.len().is_multiple_of(2) => return Err(Rejection::Arity(spec.name)),
+            "mset" => Merge::First,
+            "del" | "unlink" | "exists" | "touch" => Merge::Sum,
+            _ => return Err(Rejection::CrossSlot),
+        };
+        if !self.join(Concurrency::Keyed) {
+            return Ok(Planned::Deferred);
+        }
+        let (step, is_repeatable) = (spec.keys.step as usize, spec.flags.has(Flags::READONLY));
+        for index in spec.keys.of(args) {
+            let dispatch = Dispatch::to(Target::Slot(slot_of(args.at(index))));
+            self.round.add_request(Dispatch { is_repeatable, ..dispatch }, |out| {
+                out.array(1 + step);
+                out.bulk(args.at(0));
+                args.from(index).take(step).for_each(|arg| out.bulk(arg));
+            });
+        }
+        self.round.end_command(merge);
+        Ok(Planned::Added)
+    }
+
+    fn broadcast(
+        &mut self,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+        merge: Merge,
+        lane: Lane,
+    ) -> Planned {
+        if !self.join(Concurrency::Exclusive) {
+            return Planned::Deferred;
+        }
+        self.session.is_blocking = spec.name == "wait";
+        // Clients send INFO when they connect, which must work while a set is down.
+        let is_info = matches!(merge, Merge::Info);
+        let is_repeatable = spec.flags.has(Flags::READONLY)
+            || is_info
+            || matches!(spec.name, "script|load" | "script|exists");
+        let is_optional = is_info && self.routes.primaries().next().is_some();
+        for target in (0..self.routes.sets()).map(Target::Set) {
+            if !is_optional || self.routes.resolve(target).is_some() {
+                let dispatch = Dispatch { target, lane, replies: 1, is_repeatable };
+                self.round.add_request(dispatch, |out| put_args(out, args));
+            }
+        }
+        self.round.end_command(merge);
+        Planned::Added
+    }
+
+    fn scan(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+        let cursor = number::unsigned(args.at(1)).ok_or(Rejection::Other("ERR invalid cursor"))?;
+        let cursor = Cursor::decode(cursor, self.routes);
+        let dispatch = Dispatch { is_repeatable: true, ..Dispatch::to(Target::Set(cursor.set)) };
+        Ok(self.request(Concurrency::Exclusive, dispatch, Merge::Scan(cursor), |out| {
+            out.array(args.len());
+            out.bulk(b"SCAN");
+            out.text(cursor.position);
+            args.from(2).for_each(|arg| out.bulk(arg));
+        }))
+    }
+}
+
+#[inline]
+fn may_block(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    spec.flags.has(Flags::BLOCKING)
+        && (spec.group != Group::Stream || args.from(1).any(|it| it.eq_ignore_ascii_case(b"block")))
+}

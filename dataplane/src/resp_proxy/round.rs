@@ -1,0 +1,353 @@
+//! The commands that one client has in progress. No I/O.
+//!
+//! A *round* is a run of pipelined commands, each with one or more requests to primaries. The
+//! requests leave in *waves*. A wave is routed by one snapshot of the slots, and the next one
+//! begins only when every request has its outcome. Requests for one slot therefore travel in order
+//! on one link, and a retry cannot be overtaken.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use shards::replication::millis;
+use shards::reply::{Protocol, Reply};
+use shards::stripes::{STRIPES, stripe_of};
+use shards::time::Nanos;
+
+use super::frames::is_error;
+use super::link::Failure;
+use super::merge::Merge;
+use super::output::recycle;
+use super::routes::Target;
+use crate::driver::ConnKey;
+
+const MAX_COMMANDS: usize = 1_024;
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// Requests in a new client's first wave. The window doubles while replies are small.
+const INITIAL_WINDOW: usize = 32;
+const MAX_WINDOW: usize = 1_024;
+/// Bytes of replies per wave that the window aims at.
+const WAVE_BYTES: usize = 1 << 20;
+/// Buffered bytes above which replies to reads are dropped and fetched again later. A shared link
+/// cannot be paused for one client.
+const REREAD_BYTES: usize = 4 << 20;
+/// Buffered bytes above which a further reply closes the client.
+const MAX_REPLY_BYTES: usize = 128 << 20;
+
+const RETRY_INTERVAL: Nanos = millis(25);
+/// How long requests wait for a primary.
+const RETRY_TIMEOUT: Nanos = millis(5_000);
+/// How long a primary may reject the client's credentials: a new user may not have reached it yet.
+const DENIED_TIMEOUT: Nanos = millis(1_000);
+
+const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
+const OUTCOME_UNKNOWN: &[u8] =
+    b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
+const OVERTAKEN: &[u8] =
+    b"-TRYAGAIN The command was not executed, because its slot was changing its primary\r\n";
+
+/// The kind of link that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lane {
+    Shared,
+    /// The client's own link, for commands that block or leave state.
+    Private,
+    /// The private link that has the client's watches. The request is never retried.
+    Watched(ConnKey),
+    Subscriptions,
+    Logins,
+}
+
+/// How a request is sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Dispatch {
+    pub(super) target: Target,
+    pub(super) lane: Lane,
+    /// Number of replies. The first error among them counts, or else the last one.
+    pub(super) replies: usize,
+    /// Whether the request may be executed twice.
+    pub(super) is_repeatable: bool,
+}
+
+impl Dispatch {
+    /// One command on a shared link, which is never repeated.
+    pub(super) fn to(target: Target) -> Self {
+        Self { target, lane: Lane::Shared, replies: 1, is_repeatable: false }
+    }
+
+    /// Requests with the same index must take effect in order.
+    fn order_index(&self) -> usize {
+        match self.target {
+            Target::Slot(slot) => stripe_of(slot).into(),
+            Target::Set(set) => set % STRIPES,
+            Target::AnyPrimary => 0,
+        }
+    }
+
+    /// Whether a reply says that the request was not executed, because its slot is elsewhere. The
+    /// slot must match, since a script can return any error after it has written.
+    fn is_redirected_by(&self, reply: &[u8]) -> bool {
+        let Target::Slot(slot) = self.target else { return false };
+        is_error(reply)
+            && (reply == NO_PRIMARY
+                || reply.starts_with(format!("-MOVED {} ", slot.get()).as_bytes()))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum State {
+    Unsent,
+    InFlight,
+    /// The request had no effect in the current wave.
+    Bounced,
+    /// The request has this part of `Round::replies`.
+    Done(Range<usize>),
+}
+
+#[derive(Debug)]
+struct Request {
+    dispatch: Dispatch,
+    bytes: Range<usize>,
+    state: State,
+}
+
+/// The replies to the requests of one command.
+#[derive(Clone)]
+pub(super) struct Replies<'a> {
+    requests: std::slice::Iter<'a, Request>,
+    bytes: &'a [u8],
+}
+
+impl<'a> Iterator for Replies<'a> {
+    type Item = &'a [u8];
+
+    fn next(&mut self) -> Option<&'a [u8]> {
+        match &self.requests.next()?.state {
+            State::Done(range) => Some(&self.bytes[range.clone()]),
+            _ => None,
+        }
+    }
+}
+
+/// Why a client must be closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RoundError {
+    #[error("its replies exceed {} MiB", MAX_REPLY_BYTES >> 20)]
+    RepliesTooLarge,
+    #[error("a primary rejects its credentials")]
+    Denied,
+}
+
+#[derive(Debug, Default)]
+struct Wave {
+    /// Indexes of the wave's requests.
+    requests: Vec<usize>,
+    in_flight: usize,
+    /// Index after the last request that is not repeatable.
+    writes_end: usize,
+    reply_bytes: usize,
+    is_denied: bool,
+    has_overflowed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Round {
+    /// The commands without a reply to the client, each with the end of its requests.
+    commands: VecDeque<(Merge, usize)>,
+    requests: Vec<Request>,
+    /// Index of the first request of the first command.
+    first: usize,
+    /// Index of the first request that is not done.
+    first_open: usize,
+    encoded: Reply,
+    replies: Reply,
+    wave: Wave,
+    window: usize,
+    /// The first and the last time of the current series of failed attempts.
+    failures: Option<(Nanos, Nanos)>,
+}
+
+impl Default for Round {
+    fn default() -> Self {
+        Self {
+            commands: VecDeque::new(),
+            requests: Vec::new(),
+            first: 0,
+            first_open: 0,
+            encoded: Reply::default(),
+            replies: Reply::default(),
+            wave: Wave::default(),
+            window: INITIAL_WINDOW,
+            failures: None,
+        }
+    }
+}
+
+impl Round {
+    pub(super) fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.commands.len() >= MAX_COMMANDS
+            || self.encoded.bytes.len() + self.replies.bytes.len() >= MAX_REQUEST_BYTES
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.wave.in_flight > 0
+    }
+
+    /// Adds a request to the command that [`Round::end_command`] completes.
+    #[inline]
+    pub(super) fn add_request(&mut self, dispatch: Dispatch, encode: impl FnOnce(&mut Reply)) {
+        let start = self.encoded.bytes.len();
+        encode(&mut self.encoded);
+        let bytes = start..self.encoded.bytes.len();
+        self.requests.push(Request { dispatch, bytes, state: State::Unsent });
+    }
+
+    #[inline]
+    pub(super) fn end_command(&mut self, merge: Merge) {
+        self.commands.push_back((merge, self.requests.len()));
+    }
+
+    /// Adds a command that the proxy replies to by itself.
+    pub(super) fn add_reply(&mut self, protocol: Protocol, encode: impl FnOnce(&mut Reply)) {
+        let start = self.replies.bytes.len();
+        self.replies.protocol = protocol;
+        encode(&mut self.replies);
+        let state = State::Done(start..self.replies.bytes.len());
+        self.requests.push(Request {
+            dispatch: Dispatch::to(Target::AnyPrimary),
+            bytes: 0..0,
+            state,
+        });
+        self.end_command(Merge::First);
+    }
+
+    /// Passes the next requests to `send`, with their indexes. It returns `false` without a link.
+    pub(super) fn send_wave(&mut self, mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool) {
+        let open = self.requests.iter_mut().enumerate().skip(self.first_open);
+        for (index, request) in open.filter(|(_, it)| it.state == State::Unsent).take(self.window) {
+            let is_sent =
+                send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
+            request.state = if is_sent { State::InFlight } else { State::Bounced };
+            self.wave.in_flight += usize::from(is_sent);
+            self.wave.requests.push(index);
+            if !request.dispatch.is_repeatable {
+                self.wave.writes_end = index + 1;
+            }
+        }
+    }
+
+    /// Records the outcome of a request.
+    #[inline]
+    pub(super) fn complete(&mut self, index: usize, outcome: Result<&[u8], Failure>) {
+        self.wave.in_flight -= 1;
+        self.wave.reply_bytes += outcome.map_or(0, <[u8]>::len);
+        self.wave.is_denied |= outcome == Err(Failure::Denied);
+        let (dispatch, buffered) = (&self.requests[index].dispatch, self.replies.bytes.len());
+        let may_reread = || {
+            index >= self.wave.writes_end
+                && self.commands.front().is_some_and(|(_, end)| index >= *end)
+        };
+        self.requests[index].state = match outcome {
+            Ok(reply) if dispatch.is_redirected_by(reply) => State::Bounced,
+            Ok(_) if buffered > REREAD_BYTES && may_reread() => State::Unsent,
+            Ok(_) if buffered > MAX_REPLY_BYTES => {
+                self.wave.has_overflowed = true;
+                State::Unsent
+            }
+            Ok(reply) => self.store(reply),
+            Err(Failure::Lost) if !dispatch.is_repeatable => self.store(OUTCOME_UNKNOWN),
+            Err(_) => State::Bounced,
+        };
+    }
+
+    fn store(&mut self, reply: &[u8]) -> State {
+        let start = self.replies.bytes.len();
+        self.replies.bytes.extend_from_slice(reply);
+        State::Done(start..start + reply.len())
+    }
+
+    /// Ends a wave whose requests all have their outcome. Returns the time of a retry, if one is
+    /// needed.
+    pub(super) fn end_wave(&mut self, now: Nanos) -> Result<Option<Nanos>, RoundError> {
+        let mut wave = std::mem::take(&mut self.wave);
+        if wave.has_overflowed {
+            return Err(RoundError::RepliesTooLarge);
+        }
+        let sent = wave.requests.len();
+        if wave.reply_bytes > WAVE_BYTES {
+            self.window = (sent * WAVE_BYTES / wave.reply_bytes).max(1);
+        } else if sent == self.window {
+            self.window = MAX_WINDOW.min(2 * sent);
+        }
+        let has_bounced = wave.requests.iter().any(|it| self.requests[*it].state == State::Bounced);
+        let must_retry = has_bounced && self.retry_bounced(&wave, now)?;
+        wave.requests.clear();
+        self.wave.requests = wave.requests;
+        Ok(must_retry.then(|| now.after(RETRY_INTERVAL)))
+    }
+
+    /// Queues the bounced requests again, or fails them. Returns whether any was queued.
+    fn retry_bounced(&mut self, wave: &Wave, now: Nanos) -> Result<bool, RoundError> {
+        // A blocking command can be redirected again much later.
+        let series = self.failures.filter(|(_, last)| now.since(*last) < RETRY_TIMEOUT);
+        let since = series.map_or(now, |(first, _)| first);
+        self.failures = Some((since, now));
+        if wave.is_denied && now.since(since) >= DENIED_TIMEOUT {
+            return Err(RoundError::Denied);
+        }
+        let (mut is_overtaken, mut must_retry) = ([false; STRIPES], false);
+        for &index in wave.requests.iter().rev() {
+            let Request { dispatch, state, .. } = &self.requests[index];
+            let is_overtaken = &mut is_overtaken[dispatch.order_index()];
+            *is_overtaken |= matches!(state, State::Done(_));
+            if *state != State::Bounced {
+                continue;
+            }
+            self.requests[index].state = match dispatch.lane {
+                Lane::Watched(_) => self.store(b"*-1\r\n"),
+                _ if *is_overtaken => self.store(OVERTAKEN),
+                _ if now.since(since) >= RETRY_TIMEOUT => self.store(NO_PRIMARY),
+                _ => State::Unsent,
+            };
+            must_retry |= self.requests[index].state == State::Unsent;
+        }
+        Ok(must_retry)
+    }
+
+    /// Passes the leading commands that have all their replies to `finish`, and removes them.
+    pub(super) fn finish_commands(&mut self, mut finish: impl FnMut(Merge, Replies<'_>)) {
+        let open = &self.requests[self.first_open..];
+        self.first_open += open.iter().take_while(|it| matches!(it.state, State::Done(_))).count();
+        let before = self.first;
+        while self.commands.front().is_some_and(|(_, end)| *end <= self.first_open)
+            && let Some((merge, end)) = self.commands.pop_front()
+        {
+            let requests = self.requests[self.first..end].iter();
+            finish(merge, Replies { requests, bytes: &self.replies.bytes });
+            self.first = end;
+        }
+        if self.commands.is_empty() {
+            (self.first, self.first_open, self.failures) = (0, 0, None);
+            recycle(&mut self.requests);
+            recycle(&mut self.encoded.bytes);
+            recycle(&mut self.replies.bytes);
+        } else if self.first > before && self.replies.bytes.len() > WAVE_BYTES {
+            self.drop_finished_replies();
+        }
+    }
+
+    fn drop_finished_replies(&mut self) {
+        let old = std::mem::take(&mut self.replies.bytes);
+        for index in self.first..self.requests.len() {
+            if let State::Done(range) = self.requests[index].state.clone() {
+                self.requests[index].state = self.store(&old[range]);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,76 @@
+//! The cursor of a SCAN over all replica sets.
+//!
+//! ```text
+//! version of the routes (6 bits) | index of the replica set (8) | the primary's cursor (39)
+//! ```
+//! It stays below 2^53, because some clients parse it as a double. A slot move or failover changes
+//! the version. The scan then starts again, so it repeats keys but misses none.
+
+use shards::number;
+use shards::reply::Reply;
+
+use super::frames::{header, string};
+use super::routes::Routes;
+
+const POSITION_BITS: u32 = 39;
+const SET_BITS: u32 = 8;
+const VERSIONS: u64 = 1 << 6;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cursor {
+    version: u64,
+    pub(super) set: usize,
+    /// The cursor of the set's primary.
+    pub(super) position: u64,
+    is_last_set: bool,
+}
+
+impl Cursor {
+    pub(super) fn decode(cursor: u64, routes: &Routes) -> Self {
+        let version = routes.version() % VERSIONS;
+        let set = (cursor >> POSITION_BITS) as usize % (1 << SET_BITS);
+        let is_valid = cursor >> (POSITION_BITS + SET_BITS) == version && set < routes.sets();
+        let (set, position) = if is_valid { (set, cursor % (1 << POSITION_BITS)) } else { (0, 0) };
+        Self { version, set, position, is_last_set: set + 1 == routes.sets() }
+    }
+
+    /// The client's next cursor, after the primary has returned `position`.
+    fn next(self, position: u64, version: u64) -> u64 {
+        let (set, position) = match position {
+            0 if self.version != version % VERSIONS => (0, 1), // outdated, so the scan restarts
+            0 if self.is_last_set => return 0,
+            0 => (self.set + 1, 0),
+            _ => (self.set, position),
+        };
+        (self.version << SET_BITS | set as u64) << POSITION_BITS | position
+    }
+
+    /// Appends the primary's reply with the client's next cursor.
+    pub(super) fn write_page(self, reply: &[u8], version: u64, out: &mut Reply) {
+        let page = header(reply).and_then(|(_, elements)| string(elements));
+        match page.and_then(|(position, keys)| Some((number::unsigned(position)?, keys))) {
+            Some((position, keys)) => {
+                out.array(2);
+                out.text(self.next(position, version));
+                out.bytes.extend_from_slice(keys);
+            }
+            None => out.bytes.extend_from_slice(reply),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_ends_only_under_the_routes_that_it_began_with() {
+        let routes = Routes::Single(None);
+        let cursor = Cursor::decode(77, &routes);
+        assert_eq!((cursor.position, cursor.next(78, 0), cursor.next(0, 0)), (77, 78, 0));
+        assert_ne!(cursor.next(0, 1), 0);
+        let outdated = Cursor { version: VERSIONS - 1, set: 255, ..cursor }.next(78, 0);
+        assert!(outdated < 1 << 53);
+        assert_eq!(Cursor::decode(outdated, &routes), Cursor::decode(0, &routes));
+    }
+}

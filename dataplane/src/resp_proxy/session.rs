@@ -1,0 +1,262 @@
+//! The protocol state of a proxied client, and the commands on the connection itself. No I/O.
+//!
+//! This node may be a spare without users, so a primary checks all credentials.
+
+use shards::command::{Args, CommandSpec, REDIS_VERSION};
+use shards::ids::{ClientId, SlotId};
+use shards::number;
+use shards::pubsub::Topic;
+use shards::reply::Reply;
+
+use super::frames::{is_error, put_request};
+use super::link::{Identity, is_logged_in};
+use super::merge::Merge;
+use super::plan::{Concurrency, Planned, Planner, Rejection};
+use super::round::{Dispatch, Lane, Replies};
+use super::routes::Target;
+use super::subscriptions::Subscriptions;
+use super::transaction::TransactionState;
+use crate::driver::ConnKey;
+use crate::resp::ParserLimits;
+
+const SYNTAX_ERROR: Rejection = Rejection::Other("ERR syntax error");
+
+/// A change of the session that depends on the replies of a primary.
+#[derive(Debug)]
+pub(super) enum Effect {
+    /// Learns whether the default user needs a password.
+    ProbeDefaultUser,
+    Login(Login),
+    Multi,
+    Watch(SlotId),
+    Subscribe(Topic, Vec<Box<[u8]>>),
+    Unsubscribe(Topic, Vec<Box<[u8]>>),
+    Resubscribe,
+}
+
+/// The settings of an AUTH or HELLO command.
+#[derive(Debug)]
+pub(super) struct Login {
+    identity: Identity,
+    name: Option<Vec<u8>>,
+    is_hello: bool,
+}
+
+pub(super) struct Session {
+    id: ClientId,
+    pub(super) identity: Identity,
+    /// Whether the client is authenticated; `None` until the default user has been probed.
+    authenticated: Option<bool>,
+    name: Vec<u8>,
+    pub(super) transaction: TransactionState,
+    pub(super) subscriptions: Subscriptions,
+    /// The private link of the client's last request on one.
+    pub(super) last_private_link: Option<ConnKey>,
+    /// Whether the client's private links must be closed, because their identity is outdated.
+    pub(super) has_outdated_links: bool,
+    /// Whether the current round is a command that may wait for long.
+    pub(super) is_blocking: bool,
+    /// Whether the connection closes after the current round.
+    pub(super) is_closing: bool,
+}
+
+impl Session {
+    pub(super) fn new(id: ClientId) -> Self {
+        Self {
+            id,
+            identity: Identity::anonymous(),
+            authenticated: None,
+            name: Vec::new(),
+            transaction: TransactionState::default(),
+            subscriptions: Subscriptions::default(),
+            last_private_link: None,
+            has_outdated_links: false,
+            is_blocking: false,
+            is_closing: false,
+        }
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.authenticated == Some(true)
+    }
+
+    pub(super) fn is_resp2_subscriber(&self) -> bool {
+        !self.identity.is_resp3 && !self.subscriptions.is_empty()
+    }
+
+    /// Applies the replies of a command that changes the session, and appends its reply.
+    pub(super) fn apply(&mut self, effect: Effect, mut replies: Replies<'_>, out: &mut Reply) {
+        let error = replies.find(|reply| is_error(reply));
+        match (effect, error) {
+            (Effect::ProbeDefaultUser, Some(error)) if error.starts_with(b"-NOAUTH") => {
+                self.authenticated = Some(false)
+            }
+            // PING is rejected while the keys are loaded, but only after the authentication check.
+            (Effect::ProbeDefaultUser, error)
+                if error.is_none_or(|it| is_logged_in(it) || it.starts_with(b"-LOADING")) =>
+            {
+                self.authenticated = Some(true)
+            }
+            (Effect::ProbeDefaultUser | Effect::Resubscribe, error) => {
+                out.bytes.extend_from_slice(error.unwrap_or_default());
+                self.is_closing |= error.is_some();
+            }
+            (Effect::Unsubscribe(topic, names), error) => {
+                self.subscriptions.confirm_unsubscribe(topic, &names, out);
+                self.has_outdated_links |= error.is_some() || self.subscriptions.is_empty();
+            }
+            (_, Some(error)) => out.bytes.extend_from_slice(error),
+            (Effect::Login(login), None) => self.log_in(login, out),
+            (Effect::Multi, None) => self.transaction.begin(out),
+            (Effect::Watch(slot), None) => {
+                self.transaction.watch(slot, self.last_private_link, out)
+            }
+            (Effect::Subscribe(topic, names), None) => {
+                self.subscriptions.confirm_subscribe(topic, names, out)
+            }
+        }
+        self.subscriptions.release_messages(out);
+    }
+
+    fn log_in(&mut self, Login { identity, name, is_hello }: Login, out: &mut Reply) {
+        self.authenticated = Some(true);
+        if identity != self.identity {
+            (self.identity, self.has_outdated_links) = (identity, true);
+            self.transaction.forget_permission();
+        }
+        self.name = name.unwrap_or_else(|| std::mem::take(&mut self.name));
+        out.protocol = self.identity.protocol();
+        if !is_hello {
+            return out.ok();
+        }
+        out.map(7);
+        ["server", "redis", "version", REDIS_VERSION, "proto"].iter().for_each(|it| out.text(it));
+        out.integer(2 + i64::from(self.identity.is_resp3));
+        out.text("id");
+        out.integer(self.id.0 as i64);
+        ["mode", "standalone", "role", "master", "modules"].iter().for_each(|it| out.text(it));
+        out.array(0);
+    }
+}
+
+fn client_name(name: &[u8]) -> Result<Vec<u8>, Rejection> {
+    let text = "ERR Client names cannot contain spaces, newlines or special characters.";
+    name.iter().all(u8::is_ascii_graphic).then(|| name.to_vec()).ok_or(Rejection::Other(text))
+}
+
+impl Planner<'_> {
+    /// Adds the work that must precede the client's next command, if there is any.
+    pub(super) fn prepare(&mut self) {
+        match self.session.authenticated {
+            None => _ = self.check_login(&Identity::anonymous(), Effect::ProbeDefaultUser),
+            Some(_) => self.resubscribe(),
+        }
+    }
+
+    fn check_login(&mut self, identity: &Identity, effect: Effect) -> Planned {
+        let (target, lane) = (Target::AnyPrimary, Lane::Logins);
+        let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true };
+        self.request(Concurrency::Exclusive, dispatch, Merge::Session(effect.into()), |out| {
+            put_request(out, &[b"RESET"]); // logs out the previous client
+            out.bytes.extend_from_slice(&identity.login);
+        })
+    }
+
+    pub(super) fn plan_connection(
+        &mut self,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+    ) -> Result<Planned, Rejection> {
+        Ok(match spec.name {
+            "auth" if args.len() > 3 => return Err(SYNTAX_ERROR),
+            "auth" => {
+                let identity = self.identity_for(args.from(1), self.session.identity.is_resp3)?;
+                let login = Login { identity: identity.clone(), name: None, is_hello: false };
+                self.check_login(&identity, Effect::Login(login))
+            }
+            "hello" => self.hello(args)?,
+            "reset" if !self.join(Concurrency::Exclusive) => Planned::Deferred,
+            "reset" => {
+                *self.session =
+                    Session { has_outdated_links: true, ..Session::new(self.session.id) };
+                self.reply(|out| out.simple("RESET"))
+            }
+            "quit" => {
+                self.session.is_closing = true;
+                self.reply(Reply::ok)
+            }
+            "ping" if args.len() > 2 => return Err(Rejection::Arity(spec.name)),
+            "ping" if self.session.is_resp2_subscriber() => {
+                self.reply(|out| put_request(out, &[b"pong", args.get(1).unwrap_or_default()]))
+            }
+            "ping" if args.len() == 1 => self.reply(|out| out.simple("PONG")),
+            "ping" | "echo" => self.reply(|out| out.bulk(args.at(1))),
+            "select" if args.at(1) != b"0" => {
+                return Err(Rejection::Other("ERR DB index is out of range"));
+            }
+            "client|id" => {
+                let id = self.session.id.0 as i64;
+                self.reply(|out| out.integer(id))
+            }
+            "client|getname" => match self.session.name.clone() {
+                name if name.is_empty() => self.reply(Reply::null),
+                name => self.reply(|out| out.bulk(&name)),
+            },
+            "client|setname" => {
+                self.session.name = client_name(args.at(2))?;
+                self.reply(Reply::ok)
+            }
+            _ => self.reply(Reply::ok),
+        })
+    }
+
+    fn identity_for<'a>(
+        &self,
+        credentials: impl Iterator<Item = &'a [u8]>,
+        is_resp3: bool,
+    ) -> Result<Identity, Rejection> {
+        let words: Vec<&[u8]> = std::iter::once(&b"AUTH"[..]).chain(credentials).collect();
+        // A longer word would be a protocol error on the link, which other clients share.
+        if words.iter().any(|word| word.len() > ParserLimits::UNAUTHENTICATED.bulk as usize) {
+            let text = "WRONGPASS invalid username-password pair or user is disabled.";
+            return Err(Rejection::Other(text));
+        }
+        Ok(Identity::new(&words, is_resp3))
+    }
+
+    fn hello(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+        let is_resp3 = match args.get(1).map(number::integer) {
+            None => self.session.identity.is_resp3,
+            Some(Some(version @ 2..=3)) => version == 3,
+            Some(Some(_)) => return Err(Rejection::Other("NOPROTO unsupported protocol version")),
+            Some(None) => {
+                let text = "ERR Protocol version is not an integer or out of range";
+                return Err(Rejection::Other(text));
+            }
+        };
+        let (mut credentials, mut name, mut index) = (None, None, 2);
+        while let Some(word) = args.get(index) {
+            if word.eq_ignore_ascii_case(b"auth") && index + 2 < args.len() {
+                credentials = Some(self.identity_for(args.from(index + 1).take(2), is_resp3)?);
+                index += 3;
+            } else if word.eq_ignore_ascii_case(b"setname") && index + 1 < args.len() {
+                name = Some(client_name(args.at(index + 1))?);
+                index += 2;
+            } else {
+                return Err(SYNTAX_ERROR);
+            }
+        }
+        let current = Identity { is_resp3, ..self.session.identity.clone() };
+        let login =
+            Login { identity: credentials.clone().unwrap_or(current), name, is_hello: true };
+        match credentials {
+            Some(identity) => Ok(self.check_login(&identity, Effect::Login(login))),
+            None if !self.session.is_authenticated() => Err(Rejection::Unauthenticated),
+            None if !self.join(Concurrency::Exclusive) => Ok(Planned::Deferred),
+            None => {
+                self.round.end_command(Merge::Session(Effect::Login(login).into()));
+                Ok(Planned::Added)
+            }
+        }
+    }
+}
