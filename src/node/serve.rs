@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use controlplane::admin::{self, Access, AdminHandle, AdminListeners};
+use controlplane::api::RedisPort;
 use controlplane::configuration::ConfigState;
 use controlplane::dns::{NameStats, Names};
 use controlplane::jobs::Jobs as KnownJobs;
@@ -267,6 +268,7 @@ struct Prepared {
 /// Everything needed to start the control plane and the control thread.
 struct ControlSetup {
     links: PeerLinks,
+    redis_port: Option<RedisPort>,
     compiler: Arc<Compiler>,
     admin: Option<TcpListener>,
     admin_tls: Option<TcpListener>,
@@ -377,6 +379,13 @@ impl Prepared {
             bootstrap: Bootstrap::read(options, shards.handles[0].clone())
                 .map_err(|error| error.to_string())?,
             inherited_peer_port: inherited.peer_port(),
+            redis_port: addresses.resp.map(|address| {
+                let file = options
+                    .requirepass_file
+                    .as_deref()
+                    .map(crate::node::startup::data_dir::absolute);
+                RedisPort { address, password_file: file.map(|it| it.display().to_string()) }
+            }),
             listeners: sockets.http,
             ports: sockets.ports,
             certificates,
@@ -488,6 +497,7 @@ impl ControlSetup {
         let is_forming = Arc::new(AtomicBool::new(self.bootstrap.discovery.is_some()));
         let bridge = Arc::new(ClusterBridge {
             is_forming: is_forming.clone(),
+            redis_port: self.redis_port,
             links: self.links,
             limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),

@@ -103,6 +103,11 @@ impl Client {
         Ok(Self { server, runtime, token, tls })
     }
 
+    /// The address of the admin port.
+    pub fn server(&self) -> &ServerAddress {
+        &self.server
+    }
+
     /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors

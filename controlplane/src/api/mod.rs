@@ -286,6 +286,20 @@ pub struct Status {
     /// How the responding node uses its shards; absent if it has only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<ShardPlacement>,
+    /// The plaintext Redis port of the responding node, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redis_port: Option<RedisPort>,
+}
+
+/// A node's Redis port, which `cluster backup --all` connects to.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RedisPort {
+    /// The address that the node listens on.
+    pub address: std::net::SocketAddr,
+    /// Path of `--requirepass-file`, for clients on the same machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_file: Option<String>,
 }
 
 /// The Raft group of jobs. Its leader schedules.

@@ -14,7 +14,7 @@ use crate::configuration::{Change, ConfigState, DocumentChange};
 use crate::resources::Key;
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus};
-pub(crate) use topology::{TopologyError, check_topology, first_set};
+pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};
 
 const KIND: &str = "Keyspace";
 
@@ -80,13 +80,38 @@ pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<Con
     spec_of(state)?;
     let mut document: Value = serde_json::from_str(&state.documents().get(&key())?.text).ok()?;
     document["spec"].as_object_mut()?.remove("cluster");
+    with_keyspace(state, &document, "remove spec.cluster", at_ms)
+}
+
+/// Adds a revision with this `spec.cluster`. The Keyspace comes from `fallback` if `state` has none.
+pub(crate) fn with_replication(
+    state: &ConfigState,
+    fallback: &ConfigState,
+    spec: ClusterSpec,
+    at_ms: u64,
+) -> Option<ConfigState> {
+    if spec_of(state) == Some(spec) {
+        return Some(state.clone());
+    }
+    let keyspace = state.documents().get(&key()).or_else(|| fallback.documents().get(&key()))?;
+    let mut document: Value = serde_json::from_str(&keyspace.text).ok()?;
+    document["spec"]["cluster"] = serde_json::to_value(spec).ok()?;
+    with_keyspace(state, &document, "set spec.cluster", at_ms)
+}
+
+fn with_keyspace(
+    state: &ConfigState,
+    document: &Value,
+    what: &str,
+    at_ms: u64,
+) -> Option<ConfigState> {
     let change = Change {
         base: state.revision(),
         id: crate::runtime::random(),
         at_ms,
         by: String::new(),
         from: String::new(),
-        what: "remove spec.cluster".into(),
+        what: what.into(),
         documents: vec![DocumentChange::to(key(), document.to_string().into())],
     };
     let mut state = state.clone();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::replica_map::{ClusterSpec, ReplicaSet};
+use base::replica_map::{Acknowledge, ClusterSpec, ReplicaSet};
 use raft::{GroupStatus, NodeId};
 
 use super::CacheReport;
@@ -59,6 +59,15 @@ pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(
     } else {
         Ok(())
     }
+}
+
+/// Shrinks a `spec.cluster` until it fits a number of nodes: first the primaries, then the
+/// replicas. `None` for a single node.
+pub(crate) fn fit_spec(spec: ClusterSpec, nodes: usize) -> Option<ClusterSpec> {
+    let replicas = if nodes < MIN_VOTERS { 0 } else { spec.replicas.min(nodes - 1) };
+    let acknowledge = if replicas == 0 { Acknowledge::Primary } else { spec.acknowledge };
+    let primaries = spec.primaries.min(nodes / (1 + replicas));
+    (nodes > 1).then_some(ClusterSpec { primaries, replicas, acknowledge })
 }
 
 /// Chooses the initial replica set. Its primary is the node that holds keys, or else the one with

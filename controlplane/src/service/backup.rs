@@ -14,7 +14,9 @@ use crate::api::{Action, Outcome, Written};
 use crate::configuration::plan::{PlanError, plan_documents};
 use crate::configuration::{AuditEntry, ConfigState, Writer};
 use crate::jobs::JobError;
-use crate::placement::{REPLICATION_DROPPED, without_replication};
+use crate::placement::{
+    REPLICATION_DROPPED, fit_spec, spec_of, with_replication, without_replication,
+};
 use crate::resources::Key;
 use crate::schedule::JobName;
 
@@ -34,6 +36,10 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<String>")]
     paused: BTreeSet<JobName>,
+    /// In a request to restore: keep this cluster's `spec.cluster`, or else apply the backup's as far
+    /// as the nodes suffice. By default `spec.cluster` is removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    replicates: bool,
 }
 
 impl Backup {
@@ -47,6 +53,23 @@ impl Backup {
     #[must_use]
     pub fn documents(&self) -> usize {
         self.state.documents().len()
+    }
+
+    /// Whether the backup's Keyspace has a `spec.cluster`.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        spec_of(&self.state).is_some()
+    }
+
+    /// Makes a restore of this backup leave the cache replicated.
+    #[must_use]
+    pub fn with_replication(self) -> Self {
+        Self { replicates: true, ..self }
+    }
+
+    /// A backup of other documents, without paused jobs.
+    fn with_state(&self, state: ConfigState) -> Self {
+        Self { at_ms: self.at_ms, state: state.into(), paused: BTreeSet::new(), replicates: false }
     }
 
     /// Atomically writes the backup to `path`, readable only by its owner.
@@ -75,6 +98,7 @@ impl ControlPlane {
             at_ms: now_ms(),
             state: self.known(),
             paused: self.jobs.paused().map_err(unavailable)?,
+            replicates: false,
         })
     }
 
@@ -82,23 +106,48 @@ impl ControlPlane {
     /// earlier ones.
     pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() {
-            return self.restore_unreplicated(writer, backup);
+            return self.restore_configuration(writer, backup);
         }
         let notify_scheduler =
             |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
         match notify_scheduler(backup.paused.clone(), false) {
             Err(JobError { status: 501, .. }) => {
-                let mut written = self.restore_unreplicated(writer, backup)?;
+                let mut written = self.restore_configuration(writer, backup)?;
                 let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
                 written.warnings.push(super::not_served(text.into()));
                 return Ok(written);
             }
             notified => notified.map_err(unavailable)?,
         }
-        let restored = self.restore_unreplicated(writer, backup);
+        let restored = self.restore_configuration(writer, backup);
         let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
         let notified = notify_scheduler(paused, true);
         restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
+    }
+
+    /// Restores the documents, with the `spec.cluster` that the request asks for.
+    fn restore_configuration(
+        &self,
+        writer: &Writer,
+        backup: &Backup,
+    ) -> Result<Written, WriteError> {
+        let (current, saved) = (self.known(), spec_of(&backup.state));
+        let fitted = || fit_spec(saved?, self.nodes().0.len());
+        let Some(spec) = spec_of(&current).or_else(fitted).filter(|_| backup.replicates) else {
+            return self.restore_unreplicated(writer, backup);
+        };
+        if current.revision() == 0 {
+            self.restore_unreplicated(writer, backup)?; // adopts the history
+        }
+        let state = with_replication(&backup.state, &current, spec, now_ms())
+            .ok_or_else(|| WriteError::Refused("the backup's Keyspace is invalid".into()))?;
+        let mut written = self.restore_documents(writer, &backup.with_state(state))?;
+        if saved.is_some_and(|saved| saved != spec) {
+            let spec = serde_json::to_string(&spec).unwrap_or_default();
+            let text = format!("spec.cluster is {spec} in this cluster, unlike in the backup");
+            written.warnings.push(super::replication::warning(&text));
+        }
+        Ok(written)
     }
 
     /// Restores a backup without its `spec.cluster`, because the replica map is not in a backup and
@@ -111,8 +160,7 @@ impl ControlPlane {
         let Some(state) = without_replication(&backup.state, now_ms()) else {
             return self.restore_documents(writer, backup);
         };
-        let backup = Backup { at_ms: backup.at_ms, state: state.into(), paused: BTreeSet::new() };
-        let mut written = self.restore_documents(writer, &backup)?;
+        let mut written = self.restore_documents(writer, &backup.with_state(state))?;
         written.warnings.push(super::replication::warning(REPLICATION_DROPPED));
         Ok(written)
     }

@@ -120,6 +120,7 @@ impl ControlPlane {
             stale,
             scheduler: self.scheduler_status(),
             placement: self.peer.data_plane.as_ref().and_then(|it| it.stats().shard_placement()),
+            redis_port: self.peer.data_plane.as_ref().and_then(|it| it.redis_port()),
             nodes,
         }
     }

@@ -9,6 +9,7 @@ use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
 use super::{Server, error_message, report, status, token};
 use crate::cli::salvage;
+use crate::cli::transfer::backup::{CacheAccess, backup_all, restore_all};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -51,10 +52,18 @@ enum ClusterCommand {
         #[command(flatten)]
         server: Server,
     },
-    /// Write the configuration with its history and its secrets to a file.
+    /// Write the configuration with its history and its secrets to a file. With --all, write it to a directory
+    /// together with the users, functions and keys of the cache.
     Backup(BackupFile),
-    /// Restore the documents of a backup and delete all others.
-    Restore(BackupFile),
+    /// Restore the documents of a backup and delete all others. With --all, also restore the users, functions and
+    /// keys of the cache, and replicate it as far as the nodes suffice.
+    Restore {
+        #[command(flatten)]
+        backup: BackupFile,
+        /// Restore into a cache that has keys, and overwrite those that the backup has too.
+        #[arg(long, requires = "all")]
+        replace: bool,
+    },
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
     /// can start a new cluster after the majority was lost.
     Leave {
@@ -69,9 +78,14 @@ enum ClusterCommand {
 
 #[derive(Debug, Args)]
 struct BackupFile {
-    /// Backup file.
+    /// Backup file, or with --all its directory.
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// Include the cache: its users, functions and keys.
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    cache: CacheAccess,
     #[command(flatten)]
     server: Server,
 }
@@ -93,7 +107,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),
-        ClusterCommand::Restore(options) => return restore(options),
+        ClusterCommand::Restore { backup, replace } => return restore(backup, *replace),
         ClusterCommand::Leave { directory, keep_configuration } => {
             return leave(directory, *keep_configuration);
         }
@@ -122,7 +136,10 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
     })
 }
 
-fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
+fn backup(BackupFile { file, all, cache, server }: &BackupFile) -> Result<(), String> {
+    if *all {
+        return backup_all(file, &server.client()?, cache);
+    }
     let backup: Backup =
         server.client()?.post("/api/v1/cluster/backup", &()).map_err(error_message)?;
     backup.save(file).map_err(|error| format!("{}: {error}", file.display()))?;
@@ -133,7 +150,13 @@ fn backup(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
     ))
 }
 
-fn restore(BackupFile { file, server }: &BackupFile) -> Result<(), String> {
+fn restore(
+    BackupFile { file, all, cache, server }: &BackupFile,
+    replaces: bool,
+) -> Result<(), String> {
+    if *all {
+        return restore_all(file, &server.client()?, cache, replaces);
+    }
     let backup = Backup::read(file).map_err(|error| error.to_string())?;
     let restored: Written =
         server.client()?.post("/api/v1/cluster/restore", &backup).map_err(error_message)?;

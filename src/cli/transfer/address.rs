@@ -29,6 +29,13 @@ pub(crate) struct TlsFiles {
     key: Option<PathBuf>,
 }
 
+impl TlsFiles {
+    /// Trusts the CAs in a file, or those of the system, and presents no certificate.
+    pub(super) fn trusting(cacert: Option<PathBuf>) -> Self {
+        Self { cacert, cert: None, key: None }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AddressError {
     #[error("expected HOST:PORT, or as in redis://:PASSWORD@HOST:PORT: {0}")]

@@ -8,6 +8,8 @@
 //! ```
 
 mod address;
+pub(crate) mod backup;
+mod backup_dir;
 mod connection;
 mod destination;
 mod expiry_hold;
@@ -210,7 +212,7 @@ pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     let (written, place) = if is_stdout {
         (export_to_stdout(&node, &mut left_out)?, "standard output".into())
     } else {
-        (export_to_file(path, &node, &mut left_out)?, path.display().to_string())
+        (export_to_file(path, 0o666, &node, &mut left_out)?, path.display().to_string())
     };
     let text = format!("{} exported to {place}", counted(written));
     if is_stdout {
@@ -221,10 +223,15 @@ pub(crate) fn export(options: &ExportOptions) -> Result<(), String> {
     left_out.result()
 }
 
-fn export_to_file(path: &Path, node: &Address, left_out: &mut LeftOut) -> Result<u64, String> {
+fn export_to_file(
+    path: &Path,
+    mode: u32,
+    node: &Address,
+    left_out: &mut LeftOut,
+) -> Result<u64, String> {
     let failed = |error: io::Error| format!("{}: {error}", path.display());
     path.file_name().ok_or("name a file")?;
-    let new = AtomicFile::create(path, 0o666).map_err(failed)?;
+    let new = AtomicFile::create(path, mode).map_err(failed)?;
     let (count, _) = write_keys(new.file().try_clone().map_err(failed)?, node, left_out, failed)?;
     new.commit().map_err(failed)?;
     Ok(count)

@@ -1,6 +1,6 @@
-//! Reports the ACL users of an import's source, because an import copies no users.
+//! ACL users: a backup saves and restores them, and an import reports those that it does not copy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use redis::Pipeline;
 
@@ -36,4 +36,69 @@ pub(super) fn report_uncopied(source: &Address, target: &Address) -> Result<(), 
         eprintln!("warning: users not copied: {}; create them with ACL SETUSER", names.join(", "));
     }
     Ok(())
+}
+
+/// The lines of ACL LIST on one server.
+fn list(server: &mut Server) -> Result<Vec<Vec<u8>>, String> {
+    let lines = strings(server.query_one(redis::cmd("ACL").arg("LIST").clone())?);
+    lines.ok_or_else(|| "unexpected reply to ACL LIST".into())
+}
+
+/// The words of a line of ACL LIST after `user`: the name, and then the rules.
+fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| *byte == b' ').skip(1)
+}
+
+fn is_default(line: &[u8]) -> bool {
+    line.starts_with(b"user default ")
+}
+
+/// The lines of ACL LIST for the users of all primaries.
+pub(super) fn list_all(address: &Address) -> Result<Vec<Vec<u8>>, String> {
+    let mut users = BTreeMap::new();
+    for mut server in Server::connect_all(address)? {
+        for line in list(&mut server)? {
+            let name = words(&line).next().unwrap_or_default().to_vec();
+            if *users.entry(name.clone()).or_insert_with(|| line.clone()) != line {
+                let name = String::from_utf8_lossy(&name);
+                eprintln!(
+                    "warning: the primaries differ in the user {name}; the backup has one version"
+                );
+            }
+        }
+    }
+    Ok(users.into_values().collect())
+}
+
+/// Creates the users of ACL LIST lines on all servers, and returns their number.
+pub(super) fn restore(text: &[u8], mut servers: Vec<&mut Server>) -> Result<usize, String> {
+    let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    for line in lines.clone().filter(|line| !is_default(line)) {
+        let set_user = set_user(words(line));
+        servers.iter_mut().try_for_each(|server| server.query_one(set_user.clone()).map(drop))?;
+    }
+    if let Some((line, (first, others))) =
+        lines.clone().find(|line| is_default(line)).zip(servers.split_first_mut())
+    {
+        let current = list(first)?.into_iter().find(|line| is_default(line)).unwrap_or_default();
+        // The new cluster's own password stays, so that its password file continues to work.
+        let own: Vec<_> = words(&current).filter(|word| word.starts_with(b"#")).collect();
+        let is_kept =
+            |word: &&[u8]| own.is_empty() || *word != b"nopass" && !word.starts_with(b"#");
+        let set_user = set_user(words(line).filter(is_kept).chain(own.iter().copied()));
+        if line != current {
+            first.query_one(set_user.clone())?;
+            // The others may get the change from the first one earlier, and then reject this client.
+            others.iter_mut().for_each(|server| drop(server.query_one(set_user.clone())));
+        }
+    }
+    Ok(lines.count())
+}
+
+/// The command that replaces all rules of a user.
+fn set_user<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> redis::Cmd {
+    let mut command = redis::cmd("ACL");
+    command.arg("SETUSER").arg(words.next()).arg("reset").arg("resetchannels");
+    words.for_each(|rule| _ = command.arg(rule));
+    command
 }

@@ -39,6 +39,7 @@ pub(crate) struct ClusterBridge {
     pub(crate) first_revision: u64,
     /// A flag that stays set until a node with `--initial-peers` has reached `first_revision`.
     pub(crate) is_forming: Arc<AtomicBool>,
+    pub(crate) redis_port: Option<controlplane::api::RedisPort>,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
 }
 
@@ -87,6 +88,10 @@ impl DataPlane for ClusterBridge {
 
     fn decide_limits(&self, calls: Vec<controlplane::mesh::LimitCall>) -> Vec<Vec<u8>> {
         self.limits.decide_for_sidecar(calls)
+    }
+
+    fn redis_port(&self) -> Option<controlplane::api::RedisPort> {
+        self.redis_port.clone()
     }
 
     fn mesh_gateway(&self) -> Option<std::net::SocketAddr> {

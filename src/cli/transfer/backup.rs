@@ -1,0 +1,193 @@
+//! `corelane cluster backup --all` and `restore --all`: the configuration through the admin port,
+//! and users, functions and keys through the Redis port.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use controlplane::Backup;
+use controlplane::api::{Client, ServerAddress, Status, Written};
+
+use super::address::{Address, TlsFiles};
+use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, verify};
+use super::destination::Destination;
+use super::server::Server;
+use super::target::{OnExisting, Target};
+use super::{LeftOut, export_to_file, source, users};
+use crate::counts::keys as counted;
+use crate::stdout::print_text;
+
+/// How long a restore waits for the replica sets before it writes keys.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Flags that say how `--all` reaches the cache.
+#[derive(Debug, Args)]
+pub(crate) struct CacheAccess {
+    /// Redis port of a node, as HOST:PORT or a URL. Default: that of the node at --server.
+    #[arg(long, value_name = "ADDRESS", requires = "all")]
+    resp: Option<String>,
+    /// File with the password of the Redis port. Default: the node's --requirepass-file, if it is on this
+    /// machine.
+    #[arg(long, value_name = "FILE", requires = "all")]
+    password_file: Option<std::path::PathBuf>,
+    /// PEM file with the CAs that may sign the certificates of a rediss:// URL. Default: those of the system.
+    #[arg(long, value_name = "FILE", requires = "resp")]
+    cacert: Option<std::path::PathBuf>,
+}
+
+impl CacheAccess {
+    fn address(&self, admin: &Client, status: &Status) -> Result<Address, String> {
+        let port = status.redis_port.as_ref();
+        let text = match (&self.resp, admin.server(), port.map(|port| port.address)) {
+            (Some(text), ..) => text.clone(),
+            (None, _, None) => return Err("the node names no Redis port; add --resp".into()),
+            (None, ServerAddress::Plain(_), Some(address)) => on_this_machine(address).to_string(),
+            (None, _, Some(address)) if address.ip().is_loopback() => {
+                return Err(format!("the node's Redis port is on its {address}; add --resp"));
+            }
+            (None, ServerAddress::Secure(host, _), Some(address)) if host.contains(':') => {
+                format!("[{host}]:{}", address.port())
+            }
+            (None, ServerAddress::Secure(host, _), Some(address)) => {
+                format!("{host}:{}", address.port())
+            }
+        };
+        let is_here = self.resp.is_none() && matches!(admin.server(), ServerAddress::Plain(_));
+        let own_file = port.and_then(|port| port.password_file.as_deref()).filter(|_| is_here);
+        let password_file = self.password_file.as_deref().or(own_file.map(Path::new));
+        let tls = TlsFiles::trusting(self.cacert.clone());
+        let address = Address::parse(&text, password_file, &tls).map_err(|it| it.to_string())?;
+        match address.db {
+            Some(_) => Err("--resp names a database, and --all covers all of them".into()),
+            None => Ok(address),
+        }
+    }
+}
+
+fn on_this_machine(address: SocketAddr) -> SocketAddr {
+    match address {
+        _ if !address.ip().is_unspecified() => address,
+        SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST, address.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST, address.port()).into(),
+    }
+}
+
+fn status_of(admin: &Client) -> Result<Status, String> {
+    admin.get("/api/v1/status").map_err(|error| error.to_string())
+}
+
+/// Writes the configuration, users, functions and keys into a directory.
+///
+/// # Errors
+/// A message with the cause. An earlier backup in the directory is left unchanged.
+pub(crate) fn backup_all(
+    directory: &Path,
+    admin: &Client,
+    access: &CacheAccess,
+) -> Result<(), String> {
+    let status = status_of(admin)?;
+    let cache = access.address(admin, &status)?;
+    // A backup also works on a node that rejects changes, such as one with --config.
+    let configuration: Backup = admin
+        .post_with(status.token_file.clone(), "/api/v1/cluster/backup", &())
+        .map_err(|error| error.to_string())?;
+    let new = NewBackup::create(directory)?;
+    let path = new.path(CONFIGURATION);
+    configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let mut left_out = LeftOut::default();
+    let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
+    left_out.result()?;
+    let users = users::list_all(&cache)?;
+    new.write(
+        USERS,
+        &users.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat(),
+    )?;
+    new.commit()?;
+    if status.nodes.len() > 1 && !configuration.is_replicated() {
+        eprintln!(
+            "warning: the cache is not replicated, so the backup has only the keys of {}",
+            cache.name()
+        );
+    }
+    let contents = contents(&configuration, users.len(), &left_out, keys);
+    print_text(&format!("{contents} are in {}\n", directory.display()))
+}
+
+fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64) -> String {
+    let count =
+        |n: usize, one: &str, many: &str| format!("{n} {}", if n == 1 { one } else { many });
+    format!(
+        "{}, {}, {} and {}",
+        count(configuration.documents(), "document", "documents"),
+        count(users, "user", "users"),
+        count(left_out.libraries.len(), "library", "libraries"),
+        counted(keys)
+    )
+}
+
+/// Restores a directory of [`backup_all`]. With `replaces`, the cache may already have keys.
+///
+/// # Errors
+/// A message with the cause, which says whether a part was restored.
+pub(crate) fn restore_all(
+    directory: &Path,
+    admin: &Client,
+    access: &CacheAccess,
+    replaces: bool,
+) -> Result<(), String> {
+    verify(directory)?;
+    let configuration = Backup::read(&directory.join(CONFIGURATION));
+    let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
+    let cache = access.address(admin, &status_of(admin)?)?;
+    for mut server in Server::connect_all(&cache)? {
+        if !server.databases()?.is_empty() && !replaces {
+            return Err(
+                "the cache has keys; add --replace to overwrite those that the backup has too"
+                    .into(),
+            );
+        }
+    }
+    let written: Written =
+        admin.post("/api/v1/cluster/restore", &configuration).map_err(|error| error.to_string())?;
+    written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
+    let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
+    let (users, left_out, keys) = restored.map_err(|reason| {
+        format!("{reason}\nthe restore is incomplete; repeat it with --replace")
+    })?;
+    print_text(&format!("{} restored\n", contents(&configuration, users, &left_out, keys)))
+}
+
+/// Waits until the sets have their slots and replicas. A degraded cache is used after a timeout.
+fn wait_for_replica_sets(admin: &Client) -> Result<(), String> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    loop {
+        let nodes = status_of(admin)?.nodes;
+        let mut running = nodes.iter().filter(|node| node.silent.is_none());
+        let is_ready = running.all(|node| {
+            let share = node.cache.as_ref().and_then(|cache| cache.share);
+            node.sync_fault().is_none()
+                && share.is_none_or(|it| it.is_balanced() && it.takes_clients)
+        });
+        if is_ready || Instant::now() >= deadline {
+            return Ok(());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the number of users, the libraries, and the number of keys.
+fn restore_cache(directory: &Path, cache: &Address) -> Result<(usize, LeftOut, u64), String> {
+    let mut target = Target::new(Destination::connect(cache)?, None, OnExisting::Replace)?;
+    let mut left_out = LeftOut::default();
+    source::read_file(&directory.join(KEYS), &mut left_out, &mut |keys| target.write(keys, None))?;
+    left_out.result()?;
+    target.load_libraries(&left_out.libraries)?;
+    target.check_evictions()?;
+    // Last, because the users may deny this connection its commands.
+    let path = directory.join(USERS);
+    let lines = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let users = users::restore(&lines, target.destination().servers())?;
+    Ok((users, left_out, target.written))
+}

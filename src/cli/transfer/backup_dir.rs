@@ -1,0 +1,114 @@
+//! The directory of `cluster backup --all`: its files and their checksums.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use atomic_file::{AtomicFile, PRIVATE};
+use sha2::{Digest, Sha256};
+
+pub(super) const CONFIGURATION: &str = "configuration.backup";
+pub(super) const USERS: &str = "users.acl";
+pub(super) const KEYS: &str = "keys.rdb";
+/// The list of the other files, in the format of `sha256sum`.
+const CHECKSUMS: &str = "SHA256SUMS";
+const CONTENTS: [&str; 3] = [CONFIGURATION, USERS, KEYS];
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BackupDirError {
+    #[error("{}: {error}", path.display())]
+    Io { path: PathBuf, error: io::Error },
+    #[error("{} exists and belongs to no complete backup; choose another directory", .0.display())]
+    Occupied(PathBuf),
+    #[error("{} is no complete backup: it has no file {CHECKSUMS}", .0.display())]
+    Incomplete(PathBuf),
+    #[error("{} is damaged: its checksum differs from the one in {CHECKSUMS}", .0.display())]
+    Damaged(PathBuf),
+    #[error("{} lists further files: it is damaged, or from a later release", .0.display())]
+    UnknownFiles(PathBuf),
+}
+
+impl From<BackupDirError> for String {
+    fn from(error: BackupDirError) -> Self {
+        error.to_string()
+    }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> BackupDirError {
+    move |error| BackupDirError::Io { path: path.to_owned(), error }
+}
+
+/// A file's line in [`CHECKSUMS`].
+fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError> {
+    let path = directory.join(name);
+    let mut file = File::open(&path).map_err(at(&path))?;
+    let (mut digest, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
+    while let len @ 1.. = file.read(&mut buffer).map_err(at(&path))? {
+        digest.update(&buffer[..len]);
+    }
+    let hex: String = digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
+    Ok(format!("{hex}  {name}\n"))
+}
+
+/// Checks that a directory holds a complete and undamaged backup.
+pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
+    let path = directory.join(CHECKSUMS);
+    let list = fs::read(&path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => BackupDirError::Incomplete(directory.to_owned()),
+        _ => at(&path)(error),
+    })?;
+    let mut rest = &list[..];
+    for name in CONTENTS {
+        let after = rest.strip_prefix(checksum_line(directory, name)?.as_bytes());
+        rest = after.ok_or_else(|| BackupDirError::Damaged(directory.join(name)))?;
+    }
+    if rest.is_empty() { Ok(()) } else { Err(BackupDirError::UnknownFiles(path)) }
+}
+
+/// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
+/// leaves an earlier backup whole.
+pub(super) struct NewBackup {
+    directory: PathBuf,
+    staging: PathBuf,
+}
+
+impl NewBackup {
+    pub(super) fn create(directory: &Path) -> Result<Self, BackupDirError> {
+        let taken = CONTENTS.iter().map(|name| directory.join(name)).find(|path| path.exists());
+        if let Some(path) = taken.filter(|_| !directory.join(CHECKSUMS).exists()) {
+            return Err(BackupDirError::Occupied(path));
+        }
+        let staging = directory.join(format!(".partial-{}", std::process::id()));
+        DirBuilder::new().recursive(true).mode(0o700).create(&staging).map_err(at(directory))?;
+        Ok(Self { directory: directory.to_owned(), staging })
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.staging.join(name)
+    }
+
+    pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), BackupDirError> {
+        let path = self.path(name);
+        let new = AtomicFile::create(&path, PRIVATE).map_err(at(&path))?;
+        new.file().write_all(content).map_err(at(&path))?;
+        new.commit().map(drop).map_err(at(&path))
+    }
+
+    /// Writes the checksums, and moves all files into the directory.
+    pub(super) fn commit(self) -> Result<(), BackupDirError> {
+        let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
+        self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
+        for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
+            let path = self.directory.join(name);
+            fs::rename(self.path(name), &path).map_err(at(&path))?;
+        }
+        File::open(&self.directory).and_then(|it| it.sync_all()).map_err(at(&self.directory))
+    }
+}
+
+impl Drop for NewBackup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.staging); // a leftover is harmless
+    }
+}
