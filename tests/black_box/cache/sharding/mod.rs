@@ -6,7 +6,9 @@ mod clients;
 mod data;
 mod ledger;
 mod operations;
+mod proxy;
 mod rebalancing;
+mod recovery;
 mod replica_reads;
 mod spares;
 
@@ -62,10 +64,18 @@ struct Cluster {
 impl Cluster {
     /// Starts `count` joined nodes, whose Redis ports begin at `first_port`.
     fn start(count: usize, first_port: usize) -> Self {
+        Self::start_with(count, first_port, |_, options| options)
+    }
+
+    fn start_with(
+        count: usize,
+        first_port: usize,
+        adjust: impl Fn(usize, Options) -> Options,
+    ) -> Self {
         let mut cluster = Self { nodes: Vec::new(), options: Vec::new(), dir: Folder::new() };
         for n in 0..count {
             let directory = cluster.dir.path(&n.to_string()).display().to_string();
-            let mut options = Options::default().arg("--data-dir").arg(directory);
+            let mut options = adjust(n, Options::default()).arg("--data-dir").arg(directory);
             options = options.arg("--shards").arg((2 - n % 2).to_string());
             options = options.arg("--peer").arg(format!("127.0.0.1:{}", first_port + 1_500 + n));
             options = options.arg("--resp").arg(format!("127.0.0.1:{}", first_port + n));
@@ -160,8 +170,16 @@ impl Cluster {
     }
 
     fn kill(&mut self, n: usize) {
+        self.end(n, Signal::KILL);
+    }
+
+    fn stop(&mut self, n: usize) {
+        self.end(n, Signal::TERM);
+    }
+
+    fn end(&mut self, n: usize, signal: Signal) {
         let mut node = self.nodes[n].take().expect("the node runs");
-        node.signal(Signal::KILL);
+        node.signal(signal);
         node.wait(SOON);
         // The kernel closes a ring's listener some time after its process has ended.
         eventually("the port is free", SOON, || Client::try_connect(node.resp).is_err());

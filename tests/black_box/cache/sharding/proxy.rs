@@ -1,0 +1,224 @@
+//! Plain clients on the proxy port (`--resp-proxy`).
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use support::resp::{render, request};
+use support::{Client, Value, eventually};
+
+use super::super::replication::try_call;
+use super::{Cluster, SOON, gauge, has_role, isolated, unreplicated};
+
+const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven',function()return(7)end)";
+
+/// Commands and the beginnings of their replies. The keys `d` and `b` are on different primaries.
+const CONVERSATION: &str = r#"
+    MSET d 1 b 2 c 3 => +OK
+    MGET c missing b d => ["3" $-1 "2" "1"]
+    EXISTS d b d missing => :3
+    DBSIZE => :3
+    DEL d c missing => :2
+    RENAME b d => -CROSSSLOT
+    KEYS * => ["b"]
+    RANDOMKEY => "b"
+    EVAL return(redis.call('incr',KEYS[1])) 1 b => :3
+    MULTI => +OK
+    INCR {d}1 => +QUEUED
+    GET {d}1 => +QUEUED
+    EXEC => [:1 "1"]
+    MULTI => +OK
+    INCR d => +QUEUED
+    INCR b => -CROSSSLOT
+    EXEC => -EXECABORT
+    WATCH b => +OK
+    INCR b => :4
+    MULTI => +OK
+    INCR b => +QUEUED
+    EXEC => *-1
+    WATCH b => +OK
+    MULTI => +OK
+    INCR b => +QUEUED
+    EXEC => [:5]
+    BLPOP list 0.01 => *-1
+    CLUSTER SLOTS => -ERR This instance has cluster support disabled
+    MONITOR => -ERR 'monitor' is not supported
+    ACL SETUSER reader on >secret ~b +get => +OK
+    AUTH reader wrong => -WRONGPASS
+    AUTH reader secret => +OK
+    GET b => "5"
+    GET d => -NOPERM
+    MULTI => -NOPERM
+    RESET => +RESET
+    HELLO 3 => %{"server"="redis"
+    MGET d b => [_ "5"]
+    FLUSHALL => +OK
+    DBSIZE => :0"#;
+
+fn start(spec: &str) -> Cluster {
+    let cluster = Cluster::start_with(3, 6381, |n, options| {
+        options.arg("--resp-proxy").arg(proxy(n).to_string())
+    });
+    cluster.apply(spec);
+    cluster
+}
+
+fn proxy(n: usize) -> SocketAddr {
+    ([127, 0, 0, 1], 6481 + n as u16).into()
+}
+
+fn converse(client: &mut Client) {
+    let steps = CONVERSATION.lines().filter_map(|line| line.trim().split_once(" => "));
+    let words = |(command, _): (&str, &str)| request(&command.split(' ').collect::<Vec<_>>());
+    client.send(&steps.clone().flat_map(words).collect::<Vec<_>>());
+    for (command, expected) in steps {
+        let reply = render(&client.reply());
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+}
+
+fn scan(client: &mut Client) -> BTreeSet<String> {
+    let (mut cursor, mut keys) = ("0".to_owned(), BTreeSet::new());
+    loop {
+        let page = client.call(&format!("SCAN {cursor} MATCH log:* COUNT 5"));
+        keys.extend(page.items()[1].items().iter().map(Value::text));
+        cursor = page.items()[0].text();
+        if cursor == "0" {
+            return keys;
+        }
+    }
+}
+
+/// Appends rising numbers to 20 lists through one pipelining connection while `disturb` runs. Each
+/// acknowledged number must then be there once and in order.
+fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
+    const LISTS: usize = 20;
+    let (is_stopped, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let write = || {
+        let (mut client, mut replies) = (Client::connect(address), Vec::new());
+        while !is_stopped.load(Ordering::Relaxed) {
+            let push =
+                |n: usize| request(&["RPUSH", &format!("log:{}", n % LISTS), &n.to_string()]);
+            client.send(&(replies.len()..).take(3 * LISTS).flat_map(push).collect::<Vec<_>>());
+            let round = client.replies(3 * LISTS);
+            rounds.fetch_add((!round.iter().any(Value::is_error)).into(), Ordering::Relaxed);
+            replies.extend(round);
+        }
+        (client, replies)
+    };
+    let (mut client, replies) = std::thread::scope(|scope| {
+        let (writer, _stop) = (scope.spawn(write), StopOnDrop(&is_stopped));
+        let await_writes = || {
+            let goal = rounds.load(Ordering::Relaxed) + 2;
+            eventually("writes succeed", SOON, || rounds.load(Ordering::Relaxed) >= goal);
+        };
+        await_writes();
+        disturb();
+        await_writes();
+        is_stopped.store(true, Ordering::Relaxed);
+        writer.join().expect("the writer")
+    });
+    for list in 0..LISTS {
+        let mut stored = Value::Null;
+        eventually("the list is read", SOON, || {
+            stored = client.call(&format!("LRANGE log:{list} 0 -1"));
+            !stored.is_error()
+        });
+        let stored: Vec<usize> =
+            stored.items().iter().map(|it| it.text().parse().unwrap()).collect();
+        assert!(stored.is_sorted_by(|a, b| a < b), "log:{list} repeats or reorders: {stored:?}");
+        for (n, reply) in replies.iter().enumerate().skip(list).step_by(LISTS) {
+            let is_unknown = reply.is_error() && reply.text().contains("may or may not");
+            let is_stored = stored.binary_search(&n).is_ok();
+            assert!(is_unknown || is_stored != reply.is_error(), "{n}: {reply:?}");
+        }
+    }
+    assert_eq!(scan(&mut client).len(), LISTS);
+}
+
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Publishes until a subscriber is counted, and checks that it gets the message.
+#[track_caller]
+fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client) {
+    eventually("the subscription is back", SOON, || publisher.call(command) == Value::Int(1));
+    assert_eq!(subscriber.reply().items()[2].text(), "hello");
+}
+
+#[test]
+fn plain_clients_and_definitions_follow_a_rebalancing() {
+    isolated(|| {
+        let cluster = start(&unreplicated(2));
+        cluster.wait_until_balanced(2, 0);
+        (0..3).for_each(|n| converse(&mut Client::connect(proxy(n))));
+
+        // Each definition goes to one primary only.
+        let primaries: Vec<_> = cluster.primaries().map(|node| node.resp).collect();
+        let [mut first, mut second] = [0, 1].map(|n| Client::connect(primaries[n]));
+        assert_eq!(first.command(&["FUNCTION", "LOAD", LIBRARY]).text(), "lib");
+        assert_eq!(first.call("ACL DELUSER reader"), Value::Int(1));
+        assert_eq!(second.call("ACL SETUSER app on >secret ~* +@all"), Value::ok());
+        let sha = second.call("SCRIPT LOAD return(8)").text();
+
+        let [mut client, mut blocked, mut subscriber] =
+            [0, 1, 2].map(|n| Client::connect(proxy(n)));
+        let moves = |name: &String| {
+            (120..128).contains(&(base::slot::slot_of(name.as_bytes()).get() % 256))
+        };
+        let moving = (0..).map(|n| format!("name{n}")).find(moves).expect("a name");
+        blocked.send(&request(&["BLPOP", &moving, "0"]));
+        assert_eq!(subscriber.call(&format!("SSUBSCRIBE {moving}")).items()[2], Value::Int(1));
+        check_writes_during(proxy(1), || {
+            cluster.apply(&unreplicated(3));
+            cluster.wait_until_balanced(3, 0);
+        });
+        check_delivery(&mut client, &format!("SPUBLISH {moving} hello"), &mut subscriber);
+        client.call(&format!("RPUSH {moving} element"));
+        assert_eq!(blocked.reply().items()[1].text(), "element");
+
+        let commands = ["AUTH app secret", "FCALL seven 0", &format!("EVALSHA {sha} 0")];
+        for node in cluster.running() {
+            eventually("the primary has all definitions", SOON, || {
+                commands.iter().all(|command| try_call(node.resp, command).is_some())
+                    && try_call(node.resp, "AUTH reader secret").is_none()
+            });
+        }
+        // A cluster client repeats its command on each primary.
+        assert_eq!(second.command(&["FUNCTION", "LOAD", LIBRARY]).text(), "lib");
+        assert!(second.command(&["FUNCTION", "LOAD", LIBRARY]).is_error());
+        assert!(first.call("CL.DEFINE MERGE x").text().contains("Only the nodes"));
+
+        assert_eq!(blocked.call("AUTH app secret"), Value::ok());
+        assert_eq!(client.call("ACL DELUSER app"), Value::Int(1));
+        blocked.send(&request(&["GET", "a"]));
+        assert_eq!(blocked.until_closed(), b"");
+    });
+}
+
+#[test]
+fn a_proxied_connection_survives_a_failover() {
+    isolated(|| {
+        let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
+        let mut primary = None;
+        eventually("all copies are in sync", SOON, || {
+            primary = (0..3).find(|n| has_role(cluster.node(*n), "primary"));
+            primary.is_some() && cluster.running().all(|node| gauge(node, "in_sync_copies") == 3)
+        });
+        let primary = primary.expect("a primary");
+        let address = proxy((primary + 1) % 3);
+        let [mut client, mut subscriber] = [address; 2].map(Client::connect);
+        let sha = client.call("SCRIPT LOAD return(8)").text();
+        assert_eq!(subscriber.call("SUBSCRIBE news").items()[2], Value::Int(1));
+        check_writes_during(address, || cluster.kill(primary));
+        check_delivery(&mut client, "PUBLISH news hello", &mut subscriber);
+        eventually("the script is known", SOON, || {
+            client.call(&format!("EVALSHA {sha} 0")) == Value::Int(8)
+        });
+    });
+}

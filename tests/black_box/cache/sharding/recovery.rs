@@ -1,0 +1,136 @@
+//! Backups of everything, and the recovery of a sharded cache.
+
+use std::fs;
+
+use support::commands::{Message, run_with};
+use support::http_node::Folder;
+use support::{Node, Options, Value, eventually};
+
+use super::super::replication::try_call;
+use super::super::transfer;
+use super::{Cluster, SOON, data, isolated, unreplicated};
+use crate::control::faults::FAKETIME;
+
+const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven',function()return(7)end)";
+const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\n\
+                   spec: {http: {url: 'http://127.0.0.1:1/'}}\n";
+
+fn run(node: &Node, words: &str) -> Message {
+    run_with(node.admin, &words.split(' ').collect::<Vec<_>>(), "")
+}
+
+/// The nodes of the first and the second replica set, and the spare.
+fn by_role(cluster: &Cluster) -> [usize; 3] {
+    let owner = |command| (0..3).find(|n| try_call(cluster.node(*n).resp, command).is_some());
+    let [first, second] = ["GET d", "GET b"].map(|command| owner(command).expect("an owner"));
+    assert_ne!(first, second);
+    [first, second, 3 - first - second]
+}
+
+#[test]
+fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
+    isolated(|| {
+        let mut lost = Cluster::start(3, 6381);
+        lost.apply(&unreplicated(2));
+        lost.wait_until_balanced(2, 0);
+        support::commands::apply_soon(lost.any().admin, JOB);
+        data::fill(&mut lost.client());
+        let samples = data::content(&mut lost.client());
+        let [survivor, second, spare] = by_role(&lost);
+        let mut client = lost.node(second).client();
+        client.call("ACL SETUSER app on >secret ~a* +@read (~b +set)");
+        client.command(&["FUNCTION", "LOAD", LIBRARY]);
+        let user = client.call("ACL GETUSER app");
+        let backup = lost.dir.path("backup").display().to_string();
+        let output = run(lost.node(spare), &format!("cluster backup --all {backup}"));
+        assert!(output.good && output.out.contains("2 users, 1 library"), "{output:?}");
+
+        lost.client().call("SET d newer");
+        lost.kill(second);
+        lost.kill(spare);
+        let newer = lost.dir.path("newer.rdb").display().to_string();
+        lost.stop(survivor);
+        let directory = lost.dir.path(&survivor.to_string()).display().to_string();
+        transfer::must(&["cluster", "leave", &directory]);
+        let alone = Node::start_with(Options::default().arg("--data-dir").arg(directory));
+        transfer::must(&["export", &newer, "--from", &alone.resp.to_string()]);
+
+        let (new, restore) = (Cluster::start(3, 6391), format!("cluster restore --all {backup}"));
+        for entry in fs::read_dir(&backup).expect("a directory") {
+            let path = entry.expect("a file").path();
+            let original = fs::read(&path).expect("read");
+            fs::write(&path, &original[..original.len() - 1]).expect("write");
+            let output = run(new.any(), &restore);
+            assert!(!output.good && output.err.contains("damaged"), "{path:?}: {output:?}");
+            fs::write(&path, original).expect("write");
+        }
+        let output = run(new.node(1), &restore);
+        assert!(output.good, "{output:?}");
+        assert!(run(new.node(1), &restore).err.contains("--replace"));
+        transfer::must(&["import", &newer, "--replace", "--to", &new.any().resp.to_string()]);
+        assert_eq!(new.client().call("GET d").text(), "newer");
+        data::assert_content(&mut new.client(), &samples);
+        assert_eq!(new.primaries().count(), 2);
+
+        // The cache also fits into a single node, whose password stays.
+        let single = Node::start_with(
+            Options { password: Some("own".into()), ..Options::default() }
+                .arg("--data-dir")
+                .arg(new.dir.path("single").display().to_string()),
+        );
+        let output = run(&single, &restore);
+        assert!(
+            output.good && output.out.contains(&format!("{} keys", samples.len())),
+            "{output:?}"
+        );
+        for node in new.primaries().chain([&single]) {
+            let mut client = support::Client::connect(node.resp);
+            client.call("AUTH own");
+            assert_eq!(client.call("ACL GETUSER app"), user);
+            assert_eq!(client.call("FCALL seven 0"), Value::Int(7));
+            assert!(run(node, "get ScheduledJob note").good);
+        }
+        assert!(try_call(single.resp, "PING").is_none());
+    });
+}
+
+#[test]
+fn an_export_waits_for_a_set_whose_node_returns_after_a_month() {
+    isolated(|| {
+        let clock_dir = Folder::new();
+        let clock = clock_dir.write("clock", "-30d");
+        let mut cluster = Cluster::start_with(3, 6381, |_, mut options| {
+            let variables = [
+                ("LD_PRELOAD", FAKETIME),
+                ("FAKETIME_TIMESTAMP_FILE", &clock.display().to_string()),
+                ("FAKETIME_CACHE_DURATION", "1"),
+                ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ];
+            options.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            options
+        });
+        cluster.apply(&unreplicated(2));
+        cluster.wait_until_balanced(2, 0);
+        let [staying, absent, _] = by_role(&cluster);
+        ["SET d 1", "SET b 2"].iter().for_each(|command| _ = cluster.client().call(command));
+        cluster.node(absent).client().call("ACL SETUSER former on >secret");
+        let knows_user = |node: &Node| try_call(node.resp, "AUTH former secret").is_some();
+        eventually("the user is shared", SOON, || knows_user(cluster.node(staying)));
+        cluster.stop(absent);
+
+        fs::rename(clock_dir.write("next", "+0"), &clock).expect("the clock advances");
+        eventually("the certificates are renewed", SOON, || {
+            cluster.running().all(|node| node.output().contains("is renewed"))
+        });
+        assert_eq!(cluster.node(staying).client().call("ACL DELUSER former"), Value::Int(1));
+        let (file, from) = (cluster.dir.path("keys.rdb"), cluster.node(staying).resp.to_string());
+        let export =
+            move || transfer::must(&["export", &file.display().to_string(), "--from", &from]);
+        let export = std::thread::spawn(export);
+        cluster.restart(absent);
+        let output = export.join().expect("the export");
+        assert!(output.starts_with("2 keys exported"), "{output}");
+        cluster.wait_until_balanced(2, 0);
+        eventually("the removal wins", SOON, || !cluster.primaries().any(knows_user));
+    });
+}
