@@ -119,6 +119,8 @@ fn documented_commands_work() {
         ("docs/proxy/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
         ("docs/cluster/replication.md", &["hello\n", "primary  0-16383"]),
         ("docs/cluster/sharding.md", &["move 2688 slots", "hello\n"]),
+        ("docs/cluster/resp-proxy.md", &["OK\n1\n2\n"]),
+        ("docs/cluster/backup.md", &["1 key restored\nhello\n"]),
         ("docs/cache/scripts.md", &["5\n"]),
         ("docs/cache/sketches.md", &["OK\n1\n0\nOK\n3\n3\n"]),
         ("docs/proxy/static-files.md", &["Content-Encoding: "]),
