@@ -194,6 +194,7 @@ pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
     if !may_define(c.session) {
         return Err(CommandError::Text("ERR Only the nodes of a cluster may send this command"));
     }
+    c.shard.check_new_formats()?;
     let (is_merge, mut payload) = (c.args.at(1) == b"MERGE", Bytes(c.args.at(2)));
     let mut entries = Vec::new();
     while !payload.0.is_empty() {
@@ -250,9 +251,8 @@ impl Shard {
 
     /// Whether this node is a primary that may journal scripts and stamps.
     fn stores_scripts(&self) -> bool {
-        self.replication.is_some()
+        self.replication.as_ref().is_some_and(|it| !it.topology.has_old_nodes)
             && self.availability == Availability::Open
-            && self.check_new_formats().is_ok()
     }
 
     fn has_room_for(&self, script: &Script) -> bool {
@@ -265,6 +265,7 @@ impl Shard {
         if self.stores_scripts()
             && self.has_room_for(script)
             && self.store.catalog.get(Section::Setting, &name).is_none()
+            && self.check_new_formats().is_ok()
         {
             self.define(Section::Setting, &name, &script.text);
         }
