@@ -39,7 +39,7 @@ const ALLOWED: [(&str, &[&str]); 15] = [
 const SHARDS: &[&str] = &[
     "ids link partition replica_map rng slot slot_map stripes swar time timer_wheel",
     "config_text counter fault glob lock_table notify number pause simd",
-    "latency",
+    "latency tap",
     "stats",
     "fetch_leases journal json persistence rdb sketch snapshot store watch",
     "limit memory_budget reply",

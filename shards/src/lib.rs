@@ -37,6 +37,7 @@ pub mod slow_log;
 pub mod snapshot;
 pub mod stats;
 pub mod store;
+pub mod tap;
 pub mod tracking;
 pub mod watch;
 

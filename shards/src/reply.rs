@@ -56,6 +56,11 @@ pub struct Mark {
     blobs: usize,
 }
 
+impl Mark {
+    /// The position before the first byte of a reply.
+    pub const START: Self = Self { bytes: 0, blobs: 0 };
+}
+
 impl Reply {
     /// Appends a stored value without any framing. A large one is referenced, not copied.
     #[inline]
@@ -135,6 +140,11 @@ impl Reply {
     /// Whether the output since the mark begins with an error.
     pub fn is_error_since(&self, mark: Mark) -> bool {
         self.bytes.get(mark.bytes) == Some(&b'-')
+    }
+
+    /// The text of the error that begins at `mark`, and all bytes after it.
+    pub(crate) fn error_since(&self, mark: Mark) -> Option<&[u8]> {
+        self.bytes.get(mark.bytes..)?.strip_prefix(b"-")
     }
 
     fn resp3(&self) -> bool {

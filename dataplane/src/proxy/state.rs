@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use shards::tap::Taps;
 use shards::time::Nanos;
 use shards::timer_wheel::TimerWheel;
 
@@ -120,13 +121,15 @@ pub(super) struct Observers {
     pub(super) latency: Latency,
     pub(super) log: AccessLog,
     pub(super) traces: Traces,
+    pub(super) taps: Taps,
     /// When an invalid response may be logged again.
     next_warning: Nanos,
 }
 
 impl Observers {
     pub(super) fn new(errors: Arc<ErrorCounts>, log: AccessLog, traces: Traces) -> Self {
-        Self { errors, latency: Latency::default(), log, traces, next_warning: Nanos(0) }
+        let (latency, taps) = Default::default();
+        Self { errors, latency, log, traces, taps, next_warning: Nanos(0) }
     }
 
     /// Allows one warning per second, so that a broken backend cannot fill the log.

@@ -11,6 +11,7 @@ use shards::stats::ShardStats;
 use shards::time::Nanos;
 
 use super::addresses::NewAddresses;
+use super::inspection::Inspection;
 use super::{Owner, ProtocolStats, SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
 use crate::driver::Waker;
 use crate::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
@@ -100,6 +101,7 @@ pub struct ShardHandle {
     pub stages: Mailbox<Stages>,
     /// Mailbox for requesting the latest SLOWLOG entries. Used only on the first shard's handle.
     pub slow_commands: Mailbox<Vec<shards::slow_log::SlowCommand>>,
+    pub(super) inspection: Inspection,
     /// The shard's state in a live upgrade, shared with the control plane.
     pub upgrade: UpgradeHandle,
 }

@@ -20,6 +20,7 @@ mod context;
 mod departures;
 mod dispatch;
 mod handle;
+mod inspection;
 mod key_shards;
 mod lazy_protocol;
 pub mod links;

@@ -635,6 +635,11 @@ impl Protocols {
         }
     }
 
+    /// The taps of the HTTP proxy, if the shard has one.
+    pub(super) fn http_taps(&mut self) -> Option<&mut shards::tap::Taps> {
+        Some(self.http.as_mut()?.get_mut().taps())
+    }
+
     pub(super) fn runs_script(&self) -> bool {
         self.resp.runs_script()
     }

@@ -138,6 +138,7 @@ impl<D: Driver> EventLoop<D> {
             monitor.end_turn(&self.shard, &self.node, &self.driver, end);
         }
         self.report();
+        self.answer_inspection();
         Ok(self.next_wait(tick))
     }
 
@@ -206,7 +207,6 @@ impl<D: Driver> EventLoop<D> {
             let has_others = all.clone().skip(1).any(|db| store.len(db) > 0);
             self.handle.has_other_databases.store(has_others, Ordering::Relaxed);
             counts.expiring_keys.set(all.map(|db| store.expires(db) as u64).sum());
-            counts.memory_used_bytes.set(store.memory_used() as u64);
             limiter.report();
         });
         self.handle.slow_commands.respond(|entries| {

@@ -15,5 +15,6 @@ pub mod slot;
 pub mod slot_map;
 pub mod stripes;
 pub mod swar;
+pub mod tap;
 pub mod time;
 pub mod timer_wheel;

@@ -19,6 +19,7 @@ mod eviction;
 mod functions;
 mod handover;
 mod incremental;
+mod key_browser;
 mod key_search;
 mod lookup;
 mod memcached;
@@ -34,6 +35,7 @@ mod sharded;
 mod spec;
 mod syntax;
 mod table;
+mod tapping;
 #[cfg(test)]
 pub(crate) mod tests;
 mod throttle;
@@ -63,6 +65,7 @@ pub use error::CommandError;
 pub(crate) use events::notify_as;
 pub use handover::Handover;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
+pub use key_browser::{KeyInfo, KeyQuery, KeyReport, ValuePreview};
 pub use key_search::KeySearch;
 pub(crate) use lookup::find as find_command;
 pub use lookup::lookup;
@@ -89,6 +92,7 @@ pub use sharded::{Admission, ImportError, READ_ONLY, admission};
 pub use spec::{CommandSpec, Flags, Group, Keys};
 pub use table::COMMANDS;
 pub(crate) use table::memcached::redis_equivalents;
+pub use tapping::FinishedCall;
 pub use throttle::{throttle_cost, throttle_reply};
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};
@@ -400,6 +404,10 @@ fn dispatch_slow(
     let flow = match (rejection, redirect) {
         (Some(text), _) => {
             refuse(shard, session, spec, &text, reply);
+            if shard.taps.is_active() {
+                let error = Some(text.as_bytes());
+                shard.tap_call(&FinishedCall::rejected(spec, args, session.peer, error), now);
+            }
             memcached::flow_after_rejection(session.protocol, args)
         }
         (None, Some(redirect)) => {
@@ -518,7 +526,7 @@ fn execute(
     in_exec: bool,
 ) -> Flow {
     // Within EXEC, the transaction was admitted as a whole and nothing is evicted.
-    if !in_exec && !admit(shard, spec, now, reply) {
+    if !in_exec && !admit(shard, session, (spec, args), now, reply) {
         return Flow::Done;
     }
     shard.stats.commands.add(1);
@@ -527,7 +535,8 @@ fn execute(
     let timed = is_timed(calls.get())
         || spec.flags.has(Flags::TIMED)
         || args.len() > MANY_ARGS
-        || shard.times_next_call();
+        || shard.times_next_call()
+        || shard.is_tapped(spec, args);
     let began = if timed { node.monotonic() } else { Nanos(0) };
     let flow = Flow::Done;
     let (resumed, counted) = (false, true);
@@ -548,7 +557,7 @@ fn execute(
         timing::note_reply(&mut context, encoded);
     }
     if timed {
-        timing::note_call(&mut context, began);
+        timing::note_call(&mut context, began, mark);
     }
     if context.shard.store.has_changes() {
         events::notify(context.shard, Some((context.session, spec, args)));
@@ -647,22 +656,39 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
 /// Checks availability and `maxmemory`, evicting keys if needed. Returns `false` after encoding an
 /// error.
 #[inline]
-pub fn admit(shard: &mut Shard, spec: &'static CommandSpec, now: Now, reply: &mut Reply) -> bool {
+pub fn admit(
+    shard: &mut Shard,
+    session: &Session,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+    now: Now,
+    reply: &mut Reply,
+) -> bool {
     if shard.availability != Availability::Open
         && let Some(reason) = shard.availability.rejection(spec)
     {
-        count_rejected(shard, spec, reason);
-        reply.error(reason.as_bytes());
+        reject_unadmitted(shard, session, (spec, args), reason, now, reply);
         return false;
     }
     if !spec.flags.has(Flags::DENYOOM) || shard.has_room(now) {
         return true;
     }
     shard.stats.refused_out_of_memory.add(1);
-    let text = CommandError::OutOfMemory.text();
-    count_rejected(shard, spec, &text);
-    reply.error(text.as_bytes());
+    reject_unadmitted(shard, session, (spec, args), &CommandError::OutOfMemory.text(), now, reply);
     false
+}
+
+#[cold]
+fn reject_unadmitted(
+    shard: &mut Shard,
+    session: &Session,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+    text: &str,
+    now: Now,
+    reply: &mut Reply,
+) {
+    count_rejected(shard, spec, text);
+    reply.error(text.as_bytes());
+    shard.tap_call(&FinishedCall::rejected(spec, args, session.peer, Some(text.as_bytes())), now);
 }
 
 fn refuse_unknown(

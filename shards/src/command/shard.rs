@@ -27,6 +27,7 @@ use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
 use crate::stats::{Baseline, ShardStats};
 use crate::store::{Hasher, Store, StoreConfig, UseCounting};
+use crate::tap::Taps;
 use crate::time::Now;
 use crate::tracking::Tracking;
 
@@ -81,6 +82,8 @@ pub struct Shard {
     pub tracking: Tracking,
     /// The node's monitors and tracking clients.
     pub observers: Observers,
+    /// The taps that report this shard's commands.
+    pub taps: Taps,
     /// The node's ACL LOG entries; used only on the first shard.
     pub(super) acl_log: AclLog,
     /// Recent changes of users and libraries that came through a cluster port.
@@ -143,6 +146,7 @@ impl Shard {
             has_hooks: false,
             tracking: Tracking::default(),
             observers: Observers::default(),
+            taps: Taps::default(),
             acl_log: AclLog::default(),
             catalog_changes: CatalogChanges::default(),
             has_expired_fields: false,
@@ -202,6 +206,8 @@ impl Shard {
     #[inline]
     pub fn measure(&mut self, now: Now, traffic: [u64; 2]) {
         let used = self.memory_used() as u64;
+        self.stats.memory_used_bytes.set(used - STARTUP_BYTES as u64);
+        self.taps.expire(now.mono);
         self.measured.note(now.mono, used, [self.stats.commands.get(), traffic[0], traffic[1]]);
     }
 

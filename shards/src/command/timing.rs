@@ -7,12 +7,13 @@
 use crate::effects::Slow;
 use crate::ids::ShardId;
 use crate::latency::Spike;
+use crate::reply::{Mark, Reply};
 use crate::session::Session;
 use crate::settings::{LogLimit, Settings};
 use crate::slow_log::{CommandLog, SlowCommand, TruncatedArgs};
 use crate::time::{Nanos, Now};
 
-use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
+use super::{Args, CommandSpec, Context, FinishedCall, Flags, Flow, Shard};
 
 /// Number of calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact
 /// statistics.
@@ -119,28 +120,35 @@ impl Shard {
         }
     }
 
-    /// Records the end of an incremental or blocking call, with its running time and reply size.
+    /// Records the end of an incremental or blocking call, with its running time and its reply,
+    /// which begins at the mark.
     pub fn end_call(
         &mut self,
         spec: &'static CommandSpec,
         took: Nanos,
-        bytes: usize,
+        reply: (&Reply, Mark),
+        now: Now,
         slow_entry: impl FnOnce() -> SlowCommand,
     ) {
         self.stats.record_call(spec, took, self.settings.latency_tracking);
-        self.note_end(spec, took, bytes, slow_entry);
+        self.note_end(spec, took, reply, now, slow_entry);
     }
 
     fn note_end(
         &mut self,
         spec: &'static CommandSpec,
         took: Nanos,
-        bytes: usize,
+        (reply, mark): (&Reply, Mark),
+        now: Now,
         slow_entry: impl FnOnce() -> SlowCommand,
     ) {
+        let bytes = reply.len_since(mark);
         let (is_slow, is_large) = (self.is_slow(took), bytes >= self.large[1]);
-        if is_slow || is_large {
+        if is_slow || is_large || self.taps.is_active() {
             let slow = SlowCommand { took, ..slow_entry() };
+            if self.taps.is_active() {
+                self.tap_long_call(spec, &slow, reply.error_since(mark), now);
+            }
             if is_large {
                 self.note_large_reply(spec, slow.clone(), bytes);
             }
@@ -186,9 +194,10 @@ pub(super) fn note_reply(c: &mut Context<'_>, bytes: usize) {
     c.shard.note_large_reply(c.spec, slow, bytes);
 }
 
-/// Records the duration of a timed call that started at `began`.
+/// Records the duration of a timed call that started at `began`, and whose reply begins at
+/// `mark`.
 #[inline(never)]
-pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
+pub(super) fn note_call(c: &mut Context<'_>, began: Nanos, mark: Mark) {
     let spent = c.node.monotonic().since(began);
     let (spec, shard) = (c.spec, &mut *c.shard);
     let slow_entry = |c: &Context<'_>| {
@@ -197,6 +206,14 @@ pub(super) fn note_call(c: &mut Context<'_>, began: Nanos) {
     match c.flow {
         Flow::Done | Flow::Close | Flow::Paused | Flow::Export(_) => {
             shard.stats.record_call(spec, spent, shard.settings.latency_tracking);
+            if shard.taps.is_active() {
+                let (args, client, error) = (*c.args, c.session.peer, c.reply.error_since(mark));
+                let queued = began.since(c.now.mono);
+                shard.tap_call(
+                    &FinishedCall { spec, args, client, queued, took: spent, error },
+                    c.now,
+                );
+            }
             if shard.is_slow(spent) {
                 let slow = slow_entry(c);
                 c.shard.note_slow(spec, slow);
@@ -237,12 +254,12 @@ impl OperationTimer {
 
     /// Records the operation's latency and reply size. The participating shards have counted its
     /// execution time.
-    pub fn stop(self, shard: &mut Shard, ended: Nanos, bytes: usize, now: Now) {
+    pub fn stop(self, shard: &mut Shard, ended: Nanos, reply: &Reply, now: Now) {
         let took = ended.since(self.began);
         if shard.settings.latency_tracking {
             shard.stats.latencies.record(self.spec, took, 1);
         }
         let slow = SlowCommand { at: now.unix_seconds(), ..self.slow };
-        shard.note_end(self.spec, took, bytes, || slow);
+        shard.note_end(self.spec, took, (reply, Mark::START), now, || slow);
     }
 }

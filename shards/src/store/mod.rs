@@ -323,6 +323,12 @@ impl Store {
         self.db(db, key.at.slot).info(key, now)
     }
 
+    /// Returns the metadata of an unexpired key, without changing the store.
+    pub(crate) fn peek_entry(&self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
+        let info = self.db(db, key.at.slot).info(key, now)?;
+        info.expiry.is_none_or(|at| at > now.unix_ms()).then_some(info)
+    }
+
     /// Reserves index space for `keys` new keys in a slot.
     pub(crate) fn expect_keys(&mut self, db: DbId, slot: SlotId, keys: usize) {
         self.db_mut(db, slot).expect_keys(slot, keys);

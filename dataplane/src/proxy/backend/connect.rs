@@ -100,6 +100,7 @@ impl HttpProxy {
         (attempt.upstream, attempt.target, attempt.has_failed) =
             (Some(upstream), Some(target), None);
         attempt.count = attempt.count.saturating_add(1);
+        attempt.started = self.now.mono;
         exchange.deadlines.start_attempt(self.now.mono);
     }
 

@@ -178,6 +178,10 @@ pub(super) enum Wait {
 pub(super) struct Attempt {
     pub(super) upstream: Option<Upstream>,
     pub(super) target: Option<Target>,
+    /// When the attempt began.
+    pub(super) started: Nanos,
+    /// When the last new connection of the request was established.
+    pub(super) connected: Nanos,
     /// Number of attempts so far, including failed connection attempts.
     pub(super) count: u8,
     /// How often the request was sent again after a backend may have processed it.

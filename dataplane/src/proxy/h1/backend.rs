@@ -198,6 +198,9 @@ impl HttpProxy {
         let State::Connecting(id) = backend.state else { return };
         backend.state = State::Busy(id);
         backend.timer.set(&mut self.io.wheel, key, FOREVER);
+        if let Some(exchange) = self.exchanges.get(id) {
+            exchange.attempt.connected = self.now.mono;
+        }
         if backend.out.pending() == 0 {
             return self.check_request_sent(id);
         }

@@ -172,6 +172,7 @@ impl HttpProxy {
             codec.send_end(out, stream, trailers);
         }
         exchange.attempt.upstream = Some(Upstream::Http2(key, stream));
+        exchange.attempt.connected = self.now.mono;
         exchange.restart_body_check(self.now.mono);
         exchange.await_client(self.now.mono);
     }

@@ -2,7 +2,9 @@
 
 pub(super) mod access_log;
 pub(super) mod access_writer;
+pub(super) mod limit_counts;
 pub(super) mod record;
 pub(super) mod request_counts;
 pub(super) mod request_id;
+mod tap;
 pub(super) mod traces;

@@ -32,6 +32,8 @@ pub(in crate::proxy) struct Record {
     /// The unfinished trace span. Empty unless the request is sampled.
     span: Vec<u8>,
     span_id: u64,
+    /// The request line. Empty unless a tap was active when the request began.
+    pub(super) tapped: Vec<u8>,
     has_route: bool,
     /// The cause of a rejection that is no error of the proxy, such as an injected abort.
     pub(in crate::proxy) cause: Option<&'static str>,
@@ -47,6 +49,7 @@ impl Record {
     pub(in crate::proxy) fn release(&mut self, buffers: &mut Buffers) {
         buffers.put(&mut self.line);
         buffers.put(&mut self.span);
+        buffers.put(&mut self.tapped);
     }
 
     /// The `traceparent` header line for the backend.
@@ -67,6 +70,9 @@ impl HttpProxy {
         bytes: &[u8],
         head: &RequestHead,
     ) {
+        if self.observers.taps.is_active() {
+            self.begin_tap(id, bytes, head);
+        }
         let (log, tracer) = (&mut self.observers.log, &self.observers.traces);
         if !log.is_on() && !tracer.spans.is_on() {
             return;
@@ -178,6 +184,9 @@ impl HttpProxy {
             {
                 served.note_outcome(target, has_failed, now);
             }
+        }
+        if !exchange.record.tapped.is_empty() {
+            super::tap::report(&mut self.observers.taps, served, exchange, self.now);
         }
         let (record, response) = (&mut exchange.record, &exchange.response);
         if record.line.is_empty() && record.span.is_empty() {

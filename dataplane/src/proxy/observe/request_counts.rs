@@ -8,17 +8,18 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use routing::config::{BackendId, CompiledConfig, RuleId};
+use routing::config::{BackendId, CompiledConfig, LimitId, RuleId};
 use shards::ids::ShardId;
 use shards::stats::Counter;
 use shards::time::Nanos;
 
+use super::limit_counts::LimitCounts;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::cache::CacheOutcome;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::grpc::GRPC_CODES;
 
-/// Maximum number of routes, and of Services, with their own metrics. Bounds the size of the
+/// Maximum number of routes, of Services and of limits with their own metrics. Bounds the size of the
 /// metrics page.
 const MAX_ROUTES: usize = 1_000;
 
@@ -60,11 +61,30 @@ pub struct RequestMetrics {
     pub cache: [[u64; 2]; CacheOutcome::ALL.len()],
 }
 
+impl RequestMetrics {
+    /// The counts that were added since `earlier`.
+    #[must_use]
+    pub fn since(mut self, earlier: &Self) -> Self {
+        let subtract = |counts: &mut [u64], earlier: &[u64]| {
+            counts
+                .iter_mut()
+                .zip(earlier)
+                .for_each(|(count, old)| *count = count.saturating_sub(*old));
+        };
+        subtract(&mut self.classes, &earlier.classes);
+        subtract(&mut self.within, &earlier.within);
+        subtract(&mut self.grpc_calls, &earlier.grpc_calls);
+        subtract(self.cache.as_flattened_mut(), earlier.cache.as_flattened());
+        Self { micros: self.micros.saturating_sub(earlier.micros), ..self }
+    }
+}
+
 /// The counters of all routes and Services, by name. Owned by the control thread.
 #[derive(Debug, Default)]
 pub(crate) struct CountRegistry {
     routes: HashMap<String, Counts>,
     services: HashMap<String, Counts>,
+    limits: HashMap<String, Arc<[LimitCounts]>>,
 }
 
 /// The request counters of one configuration generation.
@@ -73,6 +93,7 @@ pub(crate) struct RequestCounts {
     /// The counters of each rule's route.
     rules: Vec<Option<Counts>>,
     backends: Vec<Option<Counts>>,
+    pub(super) limits: Vec<Option<Arc<[LimitCounts]>>>,
 }
 
 impl CountRegistry {
@@ -80,22 +101,24 @@ impl CountRegistry {
     pub(crate) fn follow(&mut self, config: &CompiledConfig, shards: usize) -> RequestCounts {
         let rules = (0..config.rules()).map(|n| config.rule(RuleId(n)).route());
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)).name());
+        let limits = (0..config.limits()).map(|n| config.limit(LimitId(n)).name());
         RequestCounts {
+            limits: find(&mut self.limits, limits, shards),
             rules: find(&mut self.routes, rules, shards),
             backends: find(&mut self.services, backends, shards),
         }
     }
 }
 
-fn find<'n>(
-    known: &mut HashMap<String, Counts>,
+fn find<'n, T: Default>(
+    known: &mut HashMap<String, Arc<[T]>>,
     names: impl Iterator<Item = &'n str>,
     shards: usize,
-) -> Vec<Option<Counts>> {
+) -> Vec<Option<Arc<[T]>>> {
     known.retain(|_, counts| Arc::strong_count(counts) > 1);
     let counts = |name: &str| {
         if !known.contains_key(name) && known.len() < MAX_ROUTES {
-            let new = (0..shards).map(|_| ShardCounts::default()).collect();
+            let new = (0..shards).map(|_| T::default()).collect();
             known.insert(name.to_owned(), new);
         }
         known.get(name).cloned()
@@ -116,13 +139,20 @@ impl ShardCounts {
 }
 
 impl ActiveConfig {
+    /// The backend of a request's last attempt, or else the one that a sidecar meant to use.
+    #[inline]
+    pub(super) fn backend_of(&self, exchange: &Exchange) -> Option<BackendId> {
+        let own = self.config.generation();
+        let rule = exchange.routing.matched.filter(|(generation, _)| *generation == own);
+        let endpoint = exchange.attempt.target.as_ref().filter(|target| target.generation == own);
+        endpoint.map(|it| it.backend).or_else(|| self.intended_backend(&exchange.peer, rule?.1))
+    }
+
     /// Counts a finished request for its route and its Service.
     pub(in crate::proxy) fn count_request(&self, exchange: &Exchange, shard: ShardId, took: Nanos) {
         let own = self.config.generation();
         let rule = exchange.routing.matched.filter(|(generation, _)| *generation == own);
-        let endpoint = exchange.attempt.target.as_ref().filter(|target| target.generation == own);
-        let intended = || self.intended_backend(&exchange.peer, rule?.1);
-        let backend = endpoint.map(|it| it.backend).or_else(intended);
+        let backend = self.backend_of(exchange);
         let rule = rule.and_then(|(_, rule)| self.counts.rules.get(rule.0 as usize));
         let backend = backend.and_then(|it| self.counts.backends.get(it.0 as usize));
         // Locally rejected requests take no time and would hide the backends' latency.
@@ -212,7 +242,7 @@ mod tests {
 
     #[test]
     fn counts_stay_with_their_names() {
-        let mut known = HashMap::new();
+        let mut known = HashMap::<String, Counts>::new();
         let first = find(&mut known, ["a", "b", "a"].into_iter(), 2);
         let is_same = |one: &Option<Counts>, other: &Option<Counts>| match (one, other) {
             (Some(one), Some(other)) => Arc::ptr_eq(one, other),

@@ -43,7 +43,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::peer::{KnownBucket, Peer};
 use crate::proxy::phases::{Resume, Routed};
-use crate::proxy::{ActiveConfig, HttpProxy};
+use crate::proxy::{ActiveConfig, HttpProxy, LimitResult};
 use crate::shard::Context;
 
 /// Maximum length of a key value in a bucket name. Longer values are truncated and hashed.
@@ -70,6 +70,12 @@ pub(in crate::proxy) enum LimitReply {
     Shard(ThrottleReply),
     /// The decision of the limit service on a managed limit.
     Managed(Outcome),
+}
+
+impl LimitReply {
+    pub(in crate::proxy) fn is_dry_run_rejection(&self) -> bool {
+        matches!(self, Self::Managed(outcome) if outcome.is_dry_run_rejection)
+    }
 }
 
 /// Limit checks on their way to other shards, and the replies.
@@ -111,6 +117,14 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(routed.incoming.id) else { return Ok(true) };
         let (served, now, peer) = (self.served.get(), self.now.mono, routed.incoming.peer);
         let (rule, generation) = (served.config.rule(routed.rule), served.config.generation());
+        let count = |id, is_dry_run_rejection, decided: Result<(), ProxyError>| {
+            served.count_limit(
+                id,
+                buckets.me,
+                LimitResult::new(decided.is_ok(), is_dry_run_rejection),
+            );
+            decided
+        };
         let (progress, headers) = (&mut exchange.routing, &mut exchange.response.extra_headers);
         if progress.limits_generation != generation {
             // The limits of a new configuration are checked from the first one.
@@ -120,7 +134,7 @@ impl HttpProxy {
         } else if let Some(reply) = reply.transpose()?
             && let Some(id) = rule.limits().take(progress.limits_checked).last()
         {
-            note_reply(headers, served, id, reply)?;
+            count(id, reply.is_dry_run_rejection(), note_reply(headers, served, id, reply))?;
         }
         for id in rule.limits().skip(exchange.routing.limits_checked) {
             exchange.routing.limits_checked += 1;
@@ -150,7 +164,8 @@ impl HttpProxy {
             if let Some(decision) =
                 known.and_then(|it| buckets.limiter.hit_at(it.handle, rate, cost, now))
             {
-                note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
+                let headers = &mut exchange.response.extra_headers;
+                count(id, false, note_decision(headers, constant, &decision))?;
                 continue;
             }
             let name = &mut self.scratch.text;
@@ -175,7 +190,8 @@ impl HttpProxy {
                 }
                 name.clear();
                 let Some(outcome) = outcome else { return Ok(false) };
-                note_outcome(&mut exchange.response.extra_headers, managed, &outcome)?;
+                let headers = &mut exchange.response.extra_headers;
+                count(id, outcome.is_dry_run_rejection, note_outcome(headers, managed, &outcome))?;
                 continue;
             }
             let at = buckets.hasher.hash(name);
@@ -195,7 +211,8 @@ impl HttpProxy {
             if let Some(handle) = decision.place.filter(|_| is_same) {
                 peer.bucket.set(Some(KnownBucket { generation, limit: id, handle }));
             }
-            note_decision(&mut exchange.response.extra_headers, constant, &decision)?;
+            let headers = &mut exchange.response.extra_headers;
+            count(id, false, note_decision(headers, constant, &decision))?;
         }
         exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.commit());
         Ok(true)

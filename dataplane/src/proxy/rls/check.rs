@@ -15,7 +15,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::policy::limit_headers::{LimitStatus, ceil_seconds};
 use crate::proxy::policy::limits::{Buckets, LimitReply};
-use crate::proxy::{ActiveConfig, HttpProxy};
+use crate::proxy::{ActiveConfig, HttpProxy, LimitResult};
 
 const LOG_TARGET: &str = "dataplane::proxy::rls";
 
@@ -87,7 +87,11 @@ impl HttpProxy {
             let (status, retry_after) = match check {
                 Ok(Check::Decided(reply)) => {
                     let is_probe = call.hits(descriptor) == 0 && !descriptor.is_negative_hits;
-                    self.descriptor_status(descriptor, reply, is_probe)
+                    let decided = self.descriptor_status(descriptor, reply, is_probe);
+                    let result =
+                        LimitResult::new(decided.0.code == OK, reply.is_dry_run_rejection());
+                    self.count_descriptor(descriptor, result);
+                    decided
                 }
                 Ok(Check::Unknown) => self.unknown_descriptor(descriptor),
                 Ok(Check::Pending) => {
@@ -113,6 +117,15 @@ impl HttpProxy {
             exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.forfeit());
         }
         self.respond_to_rls_call(id, &call.response);
+    }
+
+    fn count_descriptor(&self, descriptor: &Descriptor, result: LimitResult) {
+        let served = self.served.get();
+        if let Some(id) =
+            descriptor.entries.first().and_then(|it| served.config.limit_named(&it.value))
+        {
+            served.count_limit(id, self.shard, result);
+        }
     }
 
     /// Charges a rejected descriptor's hits anyway, if its limit allows an overdraft. Envoy sends

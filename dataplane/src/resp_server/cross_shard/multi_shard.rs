@@ -273,7 +273,7 @@ impl RespServer {
         }
         count_operation(cx.shard, &specs, &outcome.reply);
         if let Some(timer) = timer {
-            timer.stop(cx.shard, cx.driver.monotonic(), outcome.reply.len(), cx.now);
+            timer.stop(cx.shard, cx.driver.monotonic(), &outcome.reply, cx.now);
         }
         if outcome.broken {
             cx.shard.stats.transactions_broken.add(1);

@@ -480,7 +480,8 @@ impl<D: Driver> RequestContext<'_, D> {
         let silent = self.takes_no_reply(spec, args);
         let mark = self.conn.reply.mark();
         let called = command::resolve(spec, args);
-        if !command::admit(self.shard, called, self.now, &mut self.conn.reply) {
+        let (session, reply) = (&self.conn.session, &mut self.conn.reply);
+        if !command::admit(self.shard, session, (called, args), self.now, reply) {
             if silent {
                 self.conn.reply.rewind(mark);
             }

@@ -354,7 +354,6 @@ impl RespServer {
                 let out = conn.order.buffer(&mut conn.reply);
                 let (began, mark) = (cx.driver.monotonic(), out.mark());
                 let done = op.step(cx.shard, cx.now, STEP_ENTRIES, out);
-                let encoded = out.len_since(mark);
                 if let Some(underway) = &mut conn.session.underway {
                     underway.took.0 += cx.driver.monotonic().since(began).0;
                 }
@@ -362,7 +361,7 @@ impl RespServer {
                     if let (Some(slow), Some(spec)) =
                         (conn.session.underway.take(), conn.session.last_command)
                     {
-                        cx.shard.end_call(spec, slow.took, encoded, || *slow);
+                        cx.shard.end_call(spec, slow.took, (out, mark), cx.now, || *slow);
                     }
                     self.reopen(&mut conn);
                     conn.send.enlist(key, &mut self.dirty);

@@ -17,7 +17,7 @@ use shards::ids::ClientId;
 
 use shards::lock_table::{LockRequest, OpId, SlotSet};
 use shards::multi_shard::TaskReply;
-use shards::reply::Reply;
+use shards::reply::{Mark, Reply};
 use shards::script::ScriptRun;
 use shards::slow_log::{SlowCommand, TruncatedArgs};
 use shards::time::{Nanos, Now};
@@ -190,7 +190,7 @@ impl RespServer {
         run.finish(&mut reply);
         self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));
         let session = &self.blocked.session;
-        cx.shard.end_call(command.spec, command.spent, reply.len(), || {
+        cx.shard.end_call(command.spec, command.spent, (&reply, Mark::START), cx.now, || {
             let args = TruncatedArgs::of(command.spec, &command.args.as_args());
             SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
         });

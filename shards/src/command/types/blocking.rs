@@ -143,7 +143,7 @@ pub fn resume_blocked(
     }
     let done = !matches!(flow, Flow::Blocked);
     if done {
-        shard.end_call(spec, took, reply.len_since(mark), || {
+        shard.end_call(spec, took, (reply, mark), now, || {
             SlowCommand::new(session, TruncatedArgs::of(spec, args), took, now.unix_seconds())
         });
     }

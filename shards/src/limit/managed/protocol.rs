@@ -47,6 +47,8 @@ pub struct Outcome {
     pub is_exhausted: bool,
     /// Whether the outcome is enforced; false for an exempt bucket and in a dry run.
     pub is_enforced: bool,
+    /// Whether a dry run has turned a rejection into an admission. Set by the shard, and never sent.
+    pub is_dry_run_rejection: bool,
     /// Time until the bucket gains its next token.
     pub more_after: Nanos,
     /// Time until the bucket is full.
@@ -65,6 +67,7 @@ impl Outcome {
             leased: 0,
             is_exhausted: false,
             is_enforced: false,
+            is_dry_run_rejection: false,
             more_after: Nanos(0),
             reset_after: Nanos(0),
             ticket: 0,
@@ -127,6 +130,7 @@ impl Reader<'_> {
             leased: self.tokens()?,
             is_exhausted: self.number()? != 0,
             is_enforced: self.number()? != 0,
+            is_dry_run_rejection: false,
             more_after: Nanos(self.number()?),
             reset_after: Nanos(self.number()?),
             ticket: self.number()?,

@@ -229,7 +229,13 @@ impl Limiter {
             self.managed.next_dry_run_sample = now.after(Nanos::SECOND);
             self.managed.dry_run_sample = Some(name.to_vec());
         }
-        Outcome { verdict: Verdict::Admit, is_enforced: false, ticket: 0, ..outcome }
+        Outcome {
+            verdict: Verdict::Admit,
+            is_enforced: false,
+            is_dry_run_rejection: true,
+            ticket: 0,
+            ..outcome
+        }
     }
 
     /// A bucket that a dry run would have rejected, at most once a second.

@@ -1,0 +1,160 @@
+//! Reports finished requests to `corelane tap`, without their headers and query values.
+
+use routing::config::CompiledConfig;
+use shards::tap::{MAX_TEXT_BYTES, TapEvent, TapFilter, Taps, printable};
+use shards::time::{Nanos, Now};
+
+use crate::http::RequestHead;
+use crate::proxy::exchange::{Exchange, ExchangeId};
+use crate::proxy::grpc::GrpcStatus;
+use crate::proxy::{ActiveConfig, HttpProxy, ProxyError};
+
+/// A finished request, with the names that filters compare.
+struct FinishedRequest<'a> {
+    exchange: &'a Exchange,
+    method: &'a [u8],
+    host: &'a [u8],
+    path: &'a [u8],
+    query: Option<&'a [u8]>,
+    duration: Nanos,
+}
+
+impl HttpProxy {
+    /// The taps that report this shard's requests.
+    pub(crate) fn taps(&mut self) -> &mut Taps {
+        &mut self.observers.taps
+    }
+
+    /// Keeps the request line for [`report`], as `METHOD HOST PATH[ QUERY]`.
+    pub(super) fn begin_tap(&mut self, id: ExchangeId, bytes: &[u8], head: &RequestHead) {
+        self.observers.taps.expire(self.now.mono);
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let line = &mut exchange.record.tapped;
+        self.io.buffers.fill(line);
+        let parts = [head.name.of(bytes), head.authority.of(bytes), head.target.path(bytes)];
+        for part in parts.into_iter().chain(head.target.query.map(|query| query.of(bytes))) {
+            line.extend_from_slice(&part[..part.len().min(MAX_TEXT_BYTES + 1)]);
+            line.push(b' ');
+        }
+        line.pop();
+    }
+}
+
+/// Reports a request that began while a tap was active.
+pub(super) fn report(taps: &mut Taps, served: &ActiveConfig, exchange: &Exchange, now: Now) {
+    let duration = now.mono.since(exchange.deadlines.started);
+    let matches = |filter: &TapFilter| {
+        duration.0 / 1_000 >= filter.slower_than_us
+            && filter
+                .status
+                .is_none_or(|it| it.matches(exchange.response.status, has_failed(exchange)))
+            && has_name(&filter.route, || route_of(exchange, &served.config))
+            && has_name(&filter.service, || service_of(exchange, served)?.split(':').next())
+            && filter.path.as_ref().is_none_or(|prefix| {
+                FinishedRequest::new(exchange, duration).path.starts_with(prefix.as_bytes())
+            })
+    };
+    taps.report(now.mono, matches, || FinishedRequest::new(exchange, duration).event(served, now));
+}
+
+/// Whether a filter's name, if any, equals `namespace/name`. The namespace `default` is optional.
+fn has_name<'a>(wanted: &Option<String>, name: impl FnOnce() -> Option<&'a str>) -> bool {
+    wanted.as_deref().is_none_or(|wanted| {
+        name().is_some_and(|name| name == wanted || name.strip_prefix("default/") == Some(wanted))
+    })
+}
+
+fn has_failed(exchange: &Exchange) -> bool {
+    let response = &exchange.response;
+    // A rejection with a 4xx status has a cause, too, but is the client's error.
+    let is_aborted = response.error.is_some() && !(400..500).contains(&response.status);
+    response.status >= 500 || is_aborted || failed_grpc_status(exchange).is_some()
+}
+
+fn failed_grpc_status(exchange: &Exchange) -> Option<GrpcStatus> {
+    exchange.response.grpc_status.filter(|status| *status != GrpcStatus::OK)
+}
+
+fn route_of<'a>(exchange: &Exchange, config: &'a CompiledConfig) -> Option<&'a str> {
+    let (generation, rule) = exchange.routing.matched?;
+    (generation == config.generation()).then(|| config.rule(rule).route())
+}
+
+fn service_of<'a>(exchange: &Exchange, served: &'a ActiveConfig) -> Option<&'a str> {
+    Some(served.config.backend(served.backend_of(exchange)?).name())
+}
+
+impl<'a> FinishedRequest<'a> {
+    fn new(exchange: &'a Exchange, duration: Nanos) -> Self {
+        let mut parts = exchange.record.tapped.splitn(4, |byte| *byte == b' ');
+        let [method, host, path] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        Self { exchange, method, host, path, query: parts.next(), duration }
+    }
+
+    fn event(&self, served: &ActiveConfig, now: Now) -> TapEvent {
+        let Exchange { attempt, response, request, .. } = self.exchange;
+        let mut target = [self.host, self.path].concat();
+        self.query.into_iter().for_each(|query| push_query_names(&mut target, query));
+        let grpc_error =
+            || Some(format!("grpc-status {}", failed_grpc_status(self.exchange)?.code()));
+        TapEvent {
+            time_us: now.wall_us,
+            client: Some(printable(self.exchange.client_address.text())),
+            operation: printable(self.method),
+            target: printable(&target),
+            status: Some(response.status),
+            error: response.error.map(|error| error.label().to_owned()).or_else(grpc_error),
+            route: route_of(self.exchange, &served.config).map(str::to_owned),
+            service: service_of(self.exchange, served).map(str::to_owned),
+            endpoint: attempt.target.as_ref().map(|it| printable(served.address_text(it).get())),
+            request_id: Some(printable(request.id_text())),
+            duration_us: self.duration.0 / 1_000,
+            phases_us: self.phases().map(|(name, us)| (name.to_owned(), us)).collect(),
+            ..TapEvent::default()
+        }
+    }
+
+    /// The microseconds of each phase that the request has reached. They add up to its duration.
+    fn phases(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let Exchange { attempt, response, deadlines, .. } = self.exchange;
+        let attempted = attempt.target.as_ref().map(|_| attempt.started);
+        let is_connected =
+            !matches!(response.error, Some(ProxyError::ConnectFailed | ProxyError::ConnectTimeout));
+        let connected = attempted.filter(|_| is_connected).map(|at| at.max(attempt.connected));
+        let starts = [
+            ("proxy", Some(deadlines.started)),
+            ("connect", attempted),
+            ("backend", connected),
+            ("transfer", connected.and(response.head_received)),
+        ];
+        let mut end = self.duration.0 / 1_000;
+        starts.into_iter().rev().filter_map(move |(name, start)| {
+            let start = (start?.since(deadlines.started).0 / 1_000).min(end);
+            Some((name, std::mem::replace(&mut end, start) - start))
+        })
+    }
+}
+
+/// Appends a query with all values replaced. A parameter without `=` may itself be a token.
+fn push_query_names(out: &mut Vec<u8>, query: &[u8]) {
+    for (n, parameter) in query.split(|byte| *byte == b'&').enumerate() {
+        out.push(if n == 0 { b'?' } else { b'&' });
+        let name = parameter.iter().position(|byte| *byte == b'=');
+        // Base64 text ends in `=`.
+        let name = name.filter(|end| parameter[*end..].iter().any(|byte| *byte != b'='));
+        out.extend_from_slice(name.map_or(&[][..], |end| &parameter[..=end]));
+        out.extend_from_slice(b"REDACTED");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_keep_only_their_names() {
+        let mut out = Vec::new();
+        push_query_names(&mut out, b"key=a=b&secret&c2VjcmV0dA==&n=1");
+        assert_eq!(out, b"?key=REDACTED&REDACTED&REDACTED&n=REDACTED");
+    }
+}

@@ -1,0 +1,191 @@
+//! Reads keys for the console, in steps of bounded work. It changes nothing: no key expires, and no
+//! read counts as a use.
+
+#![forbid(unsafe_code)]
+
+use super::{Availability, Shard};
+use crate::glob::GlobMatcher;
+use crate::ids::DbId;
+use crate::store::{
+    Document, End, EntryInfo, Hash, Kind, List, ScanCursor, ScanRange, Set, SortedSet,
+};
+use crate::time::Now;
+
+/// Number of keys that one step scans.
+const KEYS_PER_STEP: usize = 256;
+/// Maximum work of matching one key against the pattern. A key that needs more does not match.
+const MATCH_WORK: usize = 4_096;
+/// Maximum length of a key in a listing. Longer keys are truncated.
+const MAX_KEY_BYTES: usize = 1_024;
+/// Maximum number of elements in the preview of a collection.
+const MAX_ELEMENTS: usize = 100;
+/// Maximum length of a previewed string.
+const MAX_STRING_BYTES: usize = 16 << 10;
+/// Maximum memory of a JSON document that is serialized for a preview.
+const MAX_DOCUMENT_BYTES: usize = 64 << 10;
+/// Maximum length of a previewed element of a collection.
+const MAX_ELEMENT_BYTES: usize = 256;
+
+/// A request to read the keys of one shard.
+#[derive(Clone, Debug)]
+pub enum KeyQuery {
+    /// Lists some keys that match a glob pattern, if the shard owns the cursor's slot.
+    Scan {
+        /// The position of the scan; 0 at its start.
+        cursor: u64,
+        /// The glob pattern.
+        pattern: Vec<u8>,
+        /// The size below which keys are not listed.
+        min_bytes: usize,
+    },
+    /// Reads the start of a key's value, if the shard holds the key.
+    Value(Vec<u8>),
+}
+
+/// A key and its metadata.
+#[derive(Clone, Debug)]
+pub struct KeyInfo {
+    /// The key, or the start of a long one.
+    pub key: Vec<u8>,
+    /// The key's type, expiry and size.
+    pub entry: EntryInfo,
+}
+
+/// The start of a value.
+#[derive(Clone, Debug, Default)]
+pub struct ValuePreview {
+    /// The first elements, each with its field or member name, if it has one.
+    pub elements: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether `elements` lacks a part of the value.
+    pub is_truncated: bool,
+}
+
+/// A shard's response to a [`KeyQuery`].
+#[derive(Clone, Debug, Default)]
+pub struct KeyReport {
+    /// The keys that were found.
+    pub keys: Vec<KeyInfo>,
+    /// The number of keys that a scan has visited.
+    pub scanned: usize,
+    /// The cursor that continues a scan, or 0 at its end. `None` if the slot is another shard's.
+    pub cursor: Option<u64>,
+    /// The requested value.
+    pub value: ValuePreview,
+}
+
+impl ValuePreview {
+    fn push(&mut self, label: &[u8], element: &[u8], max_bytes: usize) -> bool {
+        let has_room = self.elements.len() < MAX_ELEMENTS;
+        self.is_truncated |= !has_room || label.len().max(element.len()) > max_bytes;
+        if has_room {
+            let start = |bytes: &[u8]| bytes[..bytes.len().min(max_bytes)].to_vec();
+            self.elements.push((start(label), start(element)));
+        }
+        has_room
+    }
+}
+
+impl Shard {
+    /// Responds to a query of the console. A shard that is loading its keys reports none.
+    pub fn browse_keys(&mut self, db: DbId, query: &KeyQuery, now: Now) -> KeyReport {
+        if self.availability == Availability::Loading || db.0 >= self.store.databases() {
+            return KeyReport { cursor: Some(0), ..KeyReport::default() };
+        }
+        match query {
+            KeyQuery::Scan { cursor, pattern, min_bytes } => {
+                self.scan_keys(db, ScanCursor(*cursor), (pattern, *min_bytes), now)
+            }
+            KeyQuery::Value(key) => {
+                let Some(info) = self.key_info(db, key, now) else { return KeyReport::default() };
+                // At the time 0 no key or field is due, so reading removes none.
+                let value = self.preview(db, key, &info.entry, Now { wall_us: 0, ..now });
+                KeyReport { keys: vec![info], value, ..KeyReport::default() }
+            }
+        }
+    }
+
+    fn key_info(&self, db: DbId, key: &[u8], now: Now) -> Option<KeyInfo> {
+        let entry = self.store.peek_entry(db, self.hasher.key(key), now)?;
+        Some(KeyInfo { key: key[..key.len().min(MAX_KEY_BYTES)].into(), entry })
+    }
+
+    fn scan_keys(
+        &self,
+        db: DbId,
+        from: ScanCursor,
+        (pattern, min_bytes): (&[u8], usize),
+        now: Now,
+    ) -> KeyReport {
+        let slots = self.partition.slots(self.id);
+        match from.slot() {
+            Some(slot) if slots.contains(&slot) => {}
+            Some(_) => return KeyReport::default(),
+            None => return KeyReport { cursor: Some(0), ..KeyReport::default() },
+        }
+        let (range, mut keys) =
+            (ScanRange { from, last: *slots.end(), expired: false }, Vec::new());
+        let (next, scanned) =
+            self.store.scan(db, range, KEYS_PER_STEP, KEYS_PER_STEP, now, &mut |key, _| {
+                let (key, mut work) = (key.bytes(), MATCH_WORK);
+                if GlobMatcher::default().resume(pattern, key, false, &mut work) == Some(true) {
+                    keys.extend(
+                        self.key_info(db, key, now).filter(|it| it.entry.bytes >= min_bytes),
+                    );
+                }
+            });
+        KeyReport { keys, scanned, cursor: Some(next.0), ..KeyReport::default() }
+    }
+
+    fn preview(&mut self, db: DbId, key: &[u8], entry: &EntryInfo, now: Now) -> ValuePreview {
+        let EntryInfo { kind, bytes, .. } = *entry;
+        let (store, key) = (&mut self.store, self.hasher.key(key));
+        let mut preview = ValuePreview::default();
+        let mut push = |label: &[u8], element: &[u8]| {
+            let max = if matches!(kind, Kind::String | Kind::Json) {
+                MAX_STRING_BYTES
+            } else {
+                MAX_ELEMENT_BYTES
+            };
+            preview.push(label, element, max)
+        };
+        let mut is_partial = false;
+        match kind {
+            Kind::String => {
+                if let Ok(Some(value)) = store.get(db, key, now, false) {
+                    push(b"", value.bytes());
+                }
+            }
+            Kind::List => {
+                if let Ok(Some(list)) = store.read::<List>(db, key, now, false) {
+                    list.walk(0..list.len(), End::Left, |element| push(b"", element));
+                }
+            }
+            Kind::Set => {
+                if let Ok(Some(set)) = store.read::<Set>(db, key, now, false) {
+                    set.walk(|member| push(b"", member));
+                }
+            }
+            Kind::SortedSet => {
+                if let Ok(Some(set)) = store.read::<SortedSet>(db, key, now, false) {
+                    set.walk(0..set.len(), false, |name, score| {
+                        push(name, score.to_string().as_bytes())
+                    });
+                }
+            }
+            Kind::Hash => {
+                if let Ok(Some(hash)) = store.read::<Hash>(db, key, now, false) {
+                    is_partial =
+                        hash.scan(0, MAX_ELEMENTS, |field, value| _ = push(field, value)) != 0;
+                }
+            }
+            Kind::Json if bytes <= MAX_DOCUMENT_BYTES => {
+                if let Ok(Some(json)) = store.read::<Document>(db, key, now, false) {
+                    push(b"", &json.document().root().to_text());
+                }
+            }
+            Kind::Stream | Kind::Bloom | Kind::CountMin | Kind::Json => is_partial = true,
+        }
+        preview.is_truncated |= is_partial;
+        preview
+    }
+}

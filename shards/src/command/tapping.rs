@@ -1,0 +1,128 @@
+//! Reports commands to `corelane tap`: their name, first key and error code, but never a value.
+
+#![forbid(unsafe_code)]
+
+use std::net::SocketAddr;
+
+use super::{Args, CommandSpec, OwnedArgs, Shard};
+use crate::glob;
+use crate::slow_log::SlowCommand;
+use crate::tap::{TapEvent, TapFilter, TapProtocol, printable};
+use crate::time::{Nanos, Now};
+
+/// Maximum number of bytes of a key that a tap's pattern is matched against.
+const MAX_MATCHED_BYTES: usize = 1_024;
+/// Maximum length of a reported error code.
+const MAX_CODE_BYTES: usize = 16;
+
+/// A command that has been executed or rejected.
+#[derive(Clone, Copy, Debug)]
+pub struct FinishedCall<'a> {
+    /// The command.
+    pub spec: &'static CommandSpec,
+    /// The command's arguments.
+    pub args: Args<'a>,
+    /// The client's address, if the client is connected to this shard.
+    pub client: Option<SocketAddr>,
+    /// The time for which the command has waited behind others of its event loop iteration.
+    pub queued: Nanos,
+    /// The command's execution time.
+    pub took: Nanos,
+    /// The text of the error reply, if any.
+    pub error: Option<&'a [u8]>,
+}
+
+impl<'a> FinishedCall<'a> {
+    /// Describes a command that was rejected with `error` before its execution.
+    pub fn rejected(
+        spec: &'static CommandSpec,
+        args: &Args<'a>,
+        client: Option<SocketAddr>,
+        error: Option<&'a [u8]>,
+    ) -> Self {
+        Self { spec, args: *args, client, queued: Nanos(0), took: Nanos(0), error }
+    }
+
+    fn event(&self, now: Now) -> TapEvent {
+        let phases = [("queue", self.queued.0 / 1_000), ("execute", self.took.0 / 1_000)];
+        TapEvent {
+            time_us: now.wall_us,
+            protocol: TapProtocol::Redis,
+            client: self.client.map(|address| address.to_string()),
+            operation: self.spec.name.to_ascii_uppercase().replace('|', " "),
+            target: first_key(self.spec, &self.args).map(printable).unwrap_or_default(),
+            error: self.error.map(error_code),
+            duration_us: self.duration_us(),
+            phases_us: phases.into_iter().map(|(name, us)| (name.into(), us)).collect(),
+            ..TapEvent::default()
+        }
+    }
+
+    fn duration_us(&self) -> u64 {
+        self.queued.0 / 1_000 + self.took.0 / 1_000
+    }
+}
+
+impl Shard {
+    /// Whether a tap may report this command, which must then be timed.
+    #[inline]
+    pub(super) fn is_tapped(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        self.taps.is_active() && self.any_tap_selects(spec, args)
+    }
+
+    #[cold]
+    fn any_tap_selects(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
+        self.taps.any(|filter| selects(filter, spec, args))
+    }
+
+    /// Reports a finished command to the taps that it matches.
+    #[cold]
+    pub fn tap_call(&mut self, call: &FinishedCall<'_>, now: Now) {
+        let matches = |filter: &TapFilter| {
+            call.duration_us() >= filter.slower_than_us
+                && filter.status.is_none_or(|status| status.matches(0, call.error.is_some()))
+                && selects(filter, call.spec, &call.args)
+        };
+        self.taps.report(now.mono, matches, || call.event(now));
+    }
+
+    /// Reports a command that took several steps, from its entry for the slow log.
+    #[cold]
+    pub(super) fn tap_long_call(
+        &mut self,
+        spec: &'static CommandSpec,
+        slow: &SlowCommand,
+        error: Option<&[u8]>,
+        now: Now,
+    ) {
+        let args = OwnedArgs::of(&slow.args.iter().collect::<Vec<_>>());
+        let (args, client, queued) = (args.as_args(), slow.peer, Nanos(0));
+        self.tap_call(&FinishedCall { spec, args, client, queued, took: slow.took, error }, now);
+    }
+}
+
+/// Whether a command has the name and the key that a filter asks for.
+fn selects(filter: &TapFilter, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    let has_name = |name: &String| {
+        name.eq_ignore_ascii_case(spec.name)
+            || spec.parent().is_some_and(|parent| name.eq_ignore_ascii_case(parent))
+    };
+    let has_key = |pattern: &String| {
+        first_key(spec, args).is_some_and(|key| {
+            glob::matches(pattern.as_bytes(), &key[..key.len().min(MAX_MATCHED_BYTES)], false)
+        })
+    };
+    filter.command.as_ref().is_none_or(has_name) && filter.key.as_ref().is_none_or(has_key)
+}
+
+fn first_key<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8]> {
+    spec.takes(args.len()).then(|| args.get(spec.keys.of(args).next()?))?
+}
+
+/// The leading code of an error reply. The rest of the text can quote arguments.
+fn error_code(text: &[u8]) -> String {
+    let code = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
+    let is_code =
+        (1..=MAX_CODE_BYTES).contains(&code.len()) && code.iter().all(u8::is_ascii_uppercase);
+    printable(if is_code { code } else { b"ERR" })
+}
