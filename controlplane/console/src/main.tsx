@@ -4,9 +4,9 @@ import { Component, type ComponentChildren, type ComponentType, render } from "p
 import { useEffect } from "preact/hooks";
 import { token } from "./api/client";
 import { Toast } from "./components/actions";
-import { Empty, Loaded, Notice, Time } from "./components/basics";
+import { Badge, Empty, Loaded, Notice, Time } from "./components/basics";
 import { SignInButton, SignInDialog } from "./components/sign-in";
-import { nodeLabel } from "./format";
+import { nodeLabel, plural } from "./format";
 import { type Cluster, cluster, watchCluster } from "./model/cluster";
 import { Link, navigate, useSegments, viewUrl } from "./router";
 import { useStore } from "./store";
@@ -14,10 +14,12 @@ import { theme, toggleTheme } from "./theme";
 import { Cache } from "./views/cache";
 import { Configuration } from "./views/configuration";
 import { Jobs } from "./views/jobs";
+import { Keys } from "./views/keys";
 import { Limits } from "./views/limits";
 import { Overview } from "./views/overview";
 import { Routes } from "./views/routes";
 import { Services } from "./views/services";
+import { Tap } from "./views/tap";
 
 interface View {
   path: string;
@@ -35,9 +37,11 @@ const VIEWS: View[] = [
   { path: "limits", title: "Limits", component: Limits, icon: "M5 19a9 9 0 1 1 14 0M12 14l4-5" },
   { path: "jobs", title: "Jobs", component: Jobs, icon: "M12 3a9 9 0 1 0 0 18 9 9 0 0 0 0-18M12 7v5l3 3" },
   { path: "configuration", title: "Configuration", component: Configuration, icon: "M5 3h9l5 5v13H5zM9 12h6M9 16h6" },
+  { path: "tap", title: "Tap", component: Tap, icon: "M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14M16 16l5 5" },
+  { path: "keys", title: "Keys", component: Keys, icon: "M8 11a5 5 0 1 0 0 10 5 5 0 0 0 0-10M12 12l8-8M17 7l3 3" },
 ];
 
-/** The keys 1 to 7 select a view, and / selects the search box. */
+/** The keys 1 to 9 select a view, and / selects the search box. */
 function handleShortcut(event: KeyboardEvent) {
   const isTyping = event.target instanceof Element && event.target.closest("input, select, dialog");
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
@@ -92,7 +96,7 @@ function Session() {
   );
 }
 
-function Sidebar({ current }: { current?: View }) {
+function Sidebar({ current, problems }: { current?: View; problems: number }) {
   return (
     <aside>
       <div class="brand">
@@ -106,6 +110,7 @@ function Sidebar({ current }: { current?: View }) {
               <path d={view.icon} />
             </svg>
             {view.title}
+            {view.path === "" && problems > 0 && <Badge tone="bad" title={plural(problems, "problem")}>{problems}</Badge>}
             <kbd aria-hidden="true">{index + 1}</kbd>
           </Link>
         ))}
@@ -145,7 +150,7 @@ function App() {
       <a class="skip" href="#content">
         Skip to content
       </a>
-      <Sidebar current={view} />
+      <Sidebar current={view} problems={state.data?.status.problems?.length ?? 0} />
       <main id="content" tabIndex={-1}>
         {isUnreachable && <Unreachable updatedAtMs={state.data?.updatedAtMs} />}
         <div class={isUnreachable ? "view outdated" : "view"}>

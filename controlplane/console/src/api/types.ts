@@ -13,6 +13,16 @@ export interface Status {
   stale?: string;
   nodes: NodeStatus[];
   scheduler?: { node: number | null };
+  problems?: Problem[];
+}
+
+export interface Problem {
+  kind: string;
+  severity: "critical" | "warning";
+  subject: string;
+  cause: string;
+  remedy: string;
+  nodes: string[];
 }
 
 export interface NodeStatus {
@@ -57,7 +67,84 @@ export interface NodeStats {
   limits: { admitted: number; rejected: number; dryRunRejected: number };
   certificates: Record<string, number>;
   unhealthyBackends: { name: string; ready: number; endpoints: number; circuitOpen: boolean }[];
-  jobsWithFailures: string[];
+  /** A node of an older release lacks the following fields. */
+  resources?: { cache: Usage; process: Usage; disk: Usage };
+  placement?: { shards: number; keyShards: number } | null;
+  responseCache?: Usage;
+  proxyErrors?: Record<string, number>;
+  eachLimit?: Record<string, NodeStats["limits"]>;
+}
+
+export interface Usage {
+  usedBytes: number;
+  /** 0 without a limit. */
+  limitBytes: number;
+}
+
+export interface RouteTrafficPage {
+  latencyBoundsMs: number[];
+  total: number;
+  routes: RouteTraffic[];
+}
+
+export interface RouteTraffic {
+  route: string;
+  requests: number;
+  errors: number;
+  latency: number[];
+  clientErrors: number;
+  cacheLookups: number;
+  cacheHits: number;
+}
+
+export interface TapFilter {
+  protocol?: string;
+  route?: string;
+  service?: string;
+  key?: string;
+  status?: string;
+  slowerThanUs?: number;
+}
+
+export interface TapReport {
+  events: TapEvent[];
+  dropped: number;
+  missing: string[];
+}
+
+export interface TapEvent {
+  timeUs: number;
+  source: string;
+  protocol: "http" | "redis";
+  client?: string;
+  operation: string;
+  target: string;
+  status?: number;
+  error?: string;
+  route?: string;
+  service?: string;
+  endpoint?: string;
+  durationUs: number;
+  phasesUs: Record<string, number>;
+}
+
+export interface KeyPage {
+  keys: KeyEntry[];
+  scanned: number;
+  cursor: number;
+}
+
+export interface KeyEntry {
+  key: string;
+  hex: string;
+  type: string;
+  bytes: number;
+  expiresAtMs: number | null;
+}
+
+export interface KeyValue extends KeyEntry {
+  elements: [name: string, value: string][];
+  truncated: boolean;
 }
 
 export interface RequestStats {
@@ -145,6 +232,7 @@ export interface RejectedBuckets {
 export interface JobPage {
   stale?: string;
   total: number;
+  partial?: boolean;
   jobs: Job[];
 }
 
@@ -160,6 +248,7 @@ export interface Job {
   /** For a job with items: the number of runs of the latest start in each state. */
   lastItems?: Record<string, number>;
   reason: string | null;
+  parameters?: Record<string, string>;
 }
 
 export interface Run {
@@ -176,6 +265,8 @@ export interface Run {
   node?: number;
   item?: string;
   parameters?: Record<string, string>;
+  /** The outputs that the run passes to later steps. */
+  values?: Record<string, string>;
 }
 
 export interface JobGraph {
@@ -191,7 +282,7 @@ export interface OutputPart {
   onlyTail?: string;
 }
 
-export type JobRequest = { run: string } | { pause: string } | { resume: string } | { again: number } | { cancel: number };
+export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number };
 
 export interface DocumentKey {
   kind: string;

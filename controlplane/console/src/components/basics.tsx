@@ -3,12 +3,14 @@
 import type { ComponentChildren } from "preact";
 import type { Query } from "../api/poll";
 import { count, relativeTime, UNKNOWN } from "../format";
-import { navigate, urlWith, useNumberParam, useParam } from "../router";
+import { Link, navigate, urlWith, useNumberParam, useParam } from "../router";
 import { SignInButton } from "./sign-in";
 
 export type Tone = "good" | "warn" | "bad" | "info" | "neutral";
 
 export const PAGE_SIZE = 50;
+/** A table with more columns does not fit a phone. */
+const MAX_NARROW_COLUMNS = 3;
 
 interface WithChildren {
   children: ComponentChildren;
@@ -98,9 +100,11 @@ export function Time({ at }: { at: number | string | null | undefined }) {
 
 /** Columns whose title begins with `#` hold numbers, and are aligned to the right. */
 export function Table(props: WithChildren & { columns: string[] }) {
+  // On a phone each row is a block, whose cells take their labels from these properties.
+  const labels = props.columns.map((column, index) => [`--column-${index + 1}`, JSON.stringify(column.replace(/^#/, ""))]);
   return (
     <div class="scroll">
-      <table>
+      <table class={props.columns.length > MAX_NARROW_COLUMNS ? "stacked" : undefined} style={Object.fromEntries(labels)}>
         <thead>
           <tr>
             {props.columns.map((column) => (
@@ -149,6 +153,37 @@ export function SearchBox({ label }: { label: string }) {
       value={useParam("q")}
       onInput={(event) => navigate(urlWith({ q: event.currentTarget.value, offset: undefined }), "replaceState")}
     />
+  );
+}
+
+/** Edits a parameter of the URL. The option with the empty value is the default. */
+export function Choice({ param, label, options }: { param: string; label: string; options: Record<string, string> }) {
+  return (
+    <select
+      aria-label={label}
+      value={useParam(param)}
+      onChange={(event) => navigate(urlWith({ [param]: event.currentTarget.value, offset: undefined }), "replaceState")}
+    >
+      {Object.entries(options).map(([value, text]) => (
+        <option key={value} value={value}>
+          {text}
+        </option>
+      ))}
+    </select>
+  );
+}
+
+/** Links between the parts of a view, which the parameter `view` of the URL selects. */
+export function Tabs({ label, tabs }: { label: string; tabs: Record<string, string> }) {
+  const current = useParam("view");
+  return (
+    <nav class="tabs" aria-label={label}>
+      {Object.entries(tabs).map(([view, title]) => (
+        <Link key={view} to={urlWith({ view, offset: undefined })} current={view === current}>
+          {title}
+        </Link>
+      ))}
+    </nav>
   );
 }
 

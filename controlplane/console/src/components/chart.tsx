@@ -46,7 +46,7 @@ function plotOptions(spec: ChartSpec, width: number, onCursor: (index?: number) 
       y: { range: (_plot, _min, max) => [0, spec.max ?? (max > 0 ? max * 1.15 : 1)] },
     },
     axes: [
-      { ...axis, size: 26, space: 80, incrs: [15, 30, 60, 120, 300], grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
+      { ...axis, size: 26, space: 80, incrs: [15, 30, 60, 120, 300, 600, 900, 1_800], grid: { show: false }, values: (_, ticks) => ticks.map(clock) },
       { ...axis, size: 66, space: 32, grid: { stroke: color("border"), width: 1 }, values: (_, ticks) => ticks.map(spec.format) },
     ],
     series: [{}, ...spec.series.map(({ tone }) => ({ stroke: color(tone), fill: `${color(tone)}1a`, width: 1.75, points: { show: false } }))],

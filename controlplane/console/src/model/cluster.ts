@@ -6,7 +6,9 @@ import type { ClusterStats, Status, User } from "../api/types";
 import { Store } from "../store";
 import { type Rates, ratesOf } from "./rates";
 
-export const HISTORY_MS = 5 * 60_000;
+export const HISTORY_MS = 60 * 60_000;
+/** The spacing of the points that the nodes record. */
+const RECORDED_INTERVAL_MS = 10_000;
 /** Rates are averaged over this time, since a p99 of two seconds is mostly noise. */
 const RATE_WINDOW_MS = 10_000;
 /** The first rates need two samples. */
@@ -33,25 +35,38 @@ export function primariesOf(status: Status): string[] | undefined {
 
 let samples: { atMs: number; stats: ClusterStats }[] = [];
 
-function record(status: Status, stats: ClusterStats, user: User): Cluster {
+/** The last hour as the nodes have recorded it, with gaps where none was running. */
+async function recordedHistory(): Promise<Cluster["history"]> {
+  const { points } = await request<{ points: (Omit<Rates, "shardLoad"> & { atMs: number })[] }>("stats/history", { timeoutMs: TIMEOUT_MS });
+  return points.flatMap(({ atMs, ...rates }, index) => {
+    const point = { atMs, rates: { ...rates, shardLoad: {} } };
+    const hasGap = atMs - (points[index - 1]?.atMs ?? atMs) > RECORDED_INTERVAL_MS;
+    return hasGap ? [{ atMs: atMs - RECORDED_INTERVAL_MS }, point] : [point];
+  });
+}
+
+function record(status: Status, stats: ClusterStats, user: User, earlier: Cluster["history"]): Cluster {
   const atMs = Date.now();
   samples = samples.filter((sample) => atMs - sample.atMs <= RATE_WINDOW_MS);
   const rates = ratesOf(samples.map((sample) => sample.stats), stats);
   samples.push({ atMs, stats });
-  const history = (cluster.value.data?.history ?? []).filter((point) => atMs - point.atMs <= HISTORY_MS);
-  return { status, stats, user, updatedAtMs: atMs, history: [...history, { atMs, rates }] };
+  const history = earlier.filter((point) => point.atMs < atMs && atMs - point.atMs <= HISTORY_MS);
+  return { status, stats, user, updatedAtMs: atMs, history: rates ? [...history, { atMs, rates }] : history };
 }
 
 function poll(): () => void {
   const options = { timeoutMs: TIMEOUT_MS };
   return repeat(async (isActive) => {
     try {
+      const { data } = cluster.value;
+      // A hidden tab does not poll, so the nodes fill the gap.
+      const isFirst = !data || Date.now() - data.updatedAtMs > RATE_WINDOW_MS;
       const responses = await Promise.all([
-        request<Status>("status", options),
+        request<Status>("status?problems=true", options),
         request<ClusterStats>("stats", options),
         request<User>("user", options),
+        isFirst ? recordedHistory() : data.history,
       ]);
-      const isFirst = !cluster.value.data;
       if (isActive()) cluster.value = { data: record(...responses) };
       return isFirst ? SECOND_SAMPLE_DELAY_MS : POLL_INTERVAL_MS;
     } catch (thrown) {

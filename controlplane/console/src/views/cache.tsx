@@ -44,6 +44,7 @@ function State({ cache }: { cache: CacheStatus }) {
 function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }) {
   const { cache } = node;
   const used = stats?.cache.usedBytes;
+  const limit = cache?.limitBytes ?? stats?.resources?.cache.limitBytes;
   const unreplicated = stats ? <Badge tone="good">Serving</Badge> : <Badge tone="bad">No response</Badge>;
   return (
     <tr>
@@ -59,8 +60,8 @@ function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }
         ))}
       </td>
       <td>
-        {cache && used !== undefined ? (
-          <Meter share={used / cache.limitBytes} label={`${bytes(used)} of ${bytes(cache.limitBytes)}`} />
+        {limit && used !== undefined ? (
+          <Meter share={used / limit} label={`${bytes(used)} of ${bytes(limit)}`} />
         ) : (
           orUnknown(used, bytes)
         )}
@@ -70,6 +71,7 @@ function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }
       <td class="number">{orUnknown(cache?.epoch, count)}</td>
       <td class="number">{orUnknown(cache?.offset, count)}</td>
       <td class="number">{cache?.role === "replica" ? count(cache.lag) : UNKNOWN}</td>
+      <td class="number">{stats ? `${stats.placement?.keyShards ?? stats.shards.length} of ${stats.shards.length}` : UNKNOWN}</td>
     </tr>
   );
 }
@@ -131,7 +133,7 @@ export function Cache({ cluster }: { cluster: Cluster }) {
         <Chart spec={HIT_RATE} history={history} />
       </div>
       <Card title="Nodes">
-        <Table columns={["Node", "Role", "State", "Memory", "#Keys", "#Slots", "#Epoch", "#Offset", "#Lag"]}>
+        <Table columns={["Node", "Role", "State", "Memory", "#Keys", "#Slots", "#Epoch", "#Offset", "#Lag", "#Key shards"]}>
           {status.nodes.map((node) => (
             <NodeRow key={node.name} node={node} stats={stats.nodes[node.name]} />
           ))}

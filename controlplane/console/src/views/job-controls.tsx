@@ -1,9 +1,11 @@
 // The states and actions of jobs and runs, for both the list and the page of a job.
 
+import { useState } from "preact/hooks";
 import { request } from "../api/client";
 import type { Job, JobRequest, Run } from "../api/types";
 import { ActionButton, perform } from "../components/actions";
 import { Badge } from "../components/basics";
+import { Dialog } from "../components/dialog";
 import { canRetry, isActive, runTone, stateLabel } from "../model/runs";
 
 const MAX_NAMED_PARENTS = 3;
@@ -38,15 +40,37 @@ function send(body: JobRequest, success: string, onRun?: (run: number) => void) 
   });
 }
 
+/** Asks for the parameters of a run. Only edited ones are sent, since the defaults of secrets are masked. */
+function RunDialog({ job, onRun, onClose }: { job: Job; onRun?: (run: number) => void; onClose: () => void }) {
+  const [parameters, setParameters] = useState<Record<string, string>>({});
+  const submit = () => {
+    onClose();
+    void send({ start: { job: job.name, parameters } }, `Started ${job.name}.`, onRun);
+  };
+  return (
+    <Dialog title={`Run ${job.name}`} submitLabel="Run" canSubmit onSubmit={submit} onClose={onClose}>
+      {Object.entries(job.parameters ?? {}).map(([name, initial]) => (
+        <label key={name}>
+          {name}
+          <input value={parameters[name] ?? initial} onInput={(event) => setParameters({ ...parameters, [name]: event.currentTarget.value })} />
+        </label>
+      ))}
+    </Dialog>
+  );
+}
+
 /** `onRun` gets the number of a run that the user has started. */
 export function JobActions({ job, onRun }: { job: Job; onRun?: (run: number) => void }) {
   const { name } = job;
   const isPaused = job.state === "Paused";
+  const [isAsking, setAsking] = useState(false);
+  const run = () => (job.parameters ? setAsking(true) : send({ run: name }, `Started ${name}.`, onRun));
   const toggle = () => (isPaused ? send({ resume: name }, `Resumed ${name}.`) : send({ pause: name }, `Paused ${name}.`));
   return (
     <>
       <ActionButton label={isPaused ? "Resume" : "Pause"} onAction={toggle} />
-      <ActionButton label="Run now" primary={onRun !== undefined} onAction={() => send({ run: name }, `Started ${name}.`, onRun)} />
+      <ActionButton label="Run now" primary={onRun !== undefined} onAction={run} />
+      {isAsking && <RunDialog job={job} onRun={onRun} onClose={() => setAsking(false)} />}
     </>
   );
 }

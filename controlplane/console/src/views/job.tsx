@@ -1,5 +1,6 @@
 // One job: its graph, its runs, and the output of the selected run.
 
+import { Fragment } from "preact";
 import { useQuery } from "../api/poll";
 import type { JobGraph, JobPage, Run } from "../api/types";
 import { Card, Empty, Loaded, Notice, PageHeader, Pager, Table, Time } from "../components/basics";
@@ -71,6 +72,23 @@ function History({ runs, selected }: { runs: Run[]; selected?: Run }) {
   );
 }
 
+/** The parameters of a run, and the outputs that it passes to the later steps of its pipeline. */
+function Variables({ title, variables }: { title: string; variables?: Record<string, string> }) {
+  if (!variables) return null;
+  return (
+    <Card title={title}>
+      <dl>
+        {Object.entries(variables).map(([name, value]) => (
+          <Fragment key={name}>
+            <dt class="mono">{name}</dt>
+            <dd class="mono wrap">{value}</dd>
+          </Fragment>
+        ))}
+      </dl>
+    </Card>
+  );
+}
+
 export function JobDetails({ name }: { name: string }) {
   const jobs = useQuery<Pick<JobPage, "jobs" | "stale">>(withQuery("jobs", { job: name }));
   const history = useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { job: name, limit: MAX_RUNS }), LIVE);
@@ -106,6 +124,8 @@ export function JobDetails({ name }: { name: string }) {
                   <Empty title={wanted ? `Run ${wanted} is not in the history` : "No output yet"} />
                 </Card>
               )}
+              <Variables title="Parameters of the run" variables={selected?.parameters} />
+              <Variables title="Values for later steps" variables={selected?.values} />
             </div>
           </>
         )}

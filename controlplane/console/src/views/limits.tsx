@@ -1,7 +1,7 @@
 // Rate limits: their decisions, the most rejected keys, and what each limit guarantees.
 
 import { useQuery } from "../api/poll";
-import type { DocumentPage, Guarantee, RejectedBuckets } from "../api/types";
+import type { DocumentPage, Guarantee, NodeStats, RejectedBuckets } from "../api/types";
 import { Badge, Card, Empty, Loaded, Meter, Notice, PageHeader, Pager, SearchBox, Table } from "../components/basics";
 import { Chart, type ChartSpec } from "../components/chart";
 import { SignInButton } from "../components/sign-in";
@@ -89,7 +89,18 @@ function GuaranteeCard({ limit }: { limit: string }) {
   );
 }
 
-function PolicyRows({ item, selected }: { item: DocumentPage<Policy>["items"][number]; selected?: string }) {
+function Decisions({ limit, cluster }: { limit: string; cluster: Cluster }) {
+  const nodes = Object.values(cluster.stats.nodes).flatMap((stats) => stats?.eachLimit?.[limit] ?? []);
+  const total = (value: (node: NodeStats["limits"]) => number) => (nodes.length > 0 ? count(sum(nodes, value)) : UNKNOWN);
+  return (
+    <>
+      <td class="number">{total((node) => node.admitted)}</td>
+      <td class="number">{total((node) => node.rejected + node.dryRunRejected)}</td>
+    </>
+  );
+}
+
+function PolicyRows({ item, selected, cluster }: { item: DocumentPage<Policy>["items"][number]; selected?: string; cluster: Cluster }) {
   const { dryRun, targetRefs = [], limits = [] } = item.document.spec;
   const policy = `${item.namespace}/${item.name}`;
   return limits.map((limit) => (
@@ -110,6 +121,7 @@ function PolicyRows({ item, selected }: { item: DocumentPage<Policy>["items"][nu
       <td>
         <Link to={viewUrl("configuration", { kind: item.kind, q: policy })}>{shortName(policy)}</Link>
       </td>
+      <Decisions limit={limit.name} cluster={cluster} />
     </tr>
   ));
 }
@@ -142,9 +154,9 @@ export function Limits({ cluster }: { cluster: Cluster }) {
               </Empty>
             ) : (
               <>
-                <Table columns={["Limit", "Rate", "Algorithm", "Scope", "Key", "Targets", "Policy"]}>
+                <Table columns={["Limit", "Rate", "Algorithm", "Scope", "Key", "Targets", "Policy", "#Admitted", "#Rejected"]}>
                   {items.map((item) => (
-                    <PolicyRows key={`${item.namespace}/${item.name}`} item={item} selected={selected} />
+                    <PolicyRows key={`${item.namespace}/${item.name}`} item={item} selected={selected} cluster={cluster} />
                   ))}
                 </Table>
                 <Pager total={total} size={POLICIES_PER_PAGE} />

@@ -1,15 +1,15 @@
 // The overview: problems first, then traffic and nodes.
 
-import { useQuery } from "../api/poll";
-import type { InstanceList, JobPage, NodeStatus } from "../api/types";
+import { useState } from "preact/hooks";
+import type { NodeStatus, Problem, Usage } from "../api/types";
 import { Badge, Card, Meter, Notice, PageHeader, Table } from "../components/basics";
 import { Chart, type ChartSpec } from "../components/chart";
-import { duration, millis, nodeLabel, orUnknown, percent, plural, rate, UNKNOWN } from "../format";
+import { bytes, duration, millis, nodeLabel, orUnknown, percent, plural, rate, UNKNOWN } from "../format";
 import type { Cluster } from "../model/cluster";
-import { isDown, problemsOf } from "../model/problems";
-import { Link, withQuery } from "../router";
+import { detailsOf, isDown } from "../model/problems";
+import { Link } from "../router";
 
-const MAX_PROBLEMS = 12;
+const MAX_PROBLEMS = 8;
 /** A shard above this load has no reserve. */
 const HIGH_LOAD = 0.85;
 
@@ -48,31 +48,35 @@ const CHARTS: ChartSpec[] = [
   },
 ];
 
-function Problems({ cluster }: { cluster: Cluster }) {
-  const names = Object.values(cluster.stats.nodes).flatMap((stats) => stats?.jobsWithFailures ?? []);
-  const jobs = useQuery<JobPage>(names.length > 0 ? withQuery("jobs/search", { names: names.toSorted().join(",") }) : undefined);
-  const instances = useQuery<InstanceList>("instances", { intervalMs: 5_000 });
-  const problems = problemsOf(cluster, instances.data?.items ?? [], jobs.data?.jobs ?? []);
-  if (problems.length === 0) {
-    const error = jobs.error ?? instances.error;
-    if (error) return <Notice tone="warn">Cannot check jobs and services: {error.message}</Notice>;
-    const isChecked = instances.data && (jobs.data || names.length === 0);
-    return <Notice tone={isChecked ? "good" : "neutral"}>{isChecked ? "Everything is healthy." : "Checking…"}</Notice>;
-  }
+function Problems({ problems }: { problems: Problem[] }) {
+  const [showsAll, setShowsAll] = useState(false);
+  if (problems.length === 0) return <Notice tone="good">Everything is healthy.</Notice>;
+  const shown = showsAll ? problems : problems.slice(0, MAX_PROBLEMS);
   return (
     <section class="problems" aria-label="Problems">
-      {problems.slice(0, MAX_PROBLEMS).map(({ tone, subject, text, link }) => (
-        <Notice key={subject + text} tone={tone}>
-          <span>
-            <strong>{subject}:</strong> {text}
-          </span>
-          {link && <Link to={link}>Details</Link>}
-        </Notice>
-      ))}
-      {problems.length > MAX_PROBLEMS && <p class="muted">and {plural(problems.length - MAX_PROBLEMS, "more problem")}</p>}
+      {shown.map((problem, index) => {
+        const { severity, subject, cause, remedy } = problem;
+        const link = detailsOf(problem);
+        return (
+          <Notice key={index} tone={severity === "critical" ? "bad" : "warn"}>
+            <span>
+              <strong>{subject}:</strong> {cause}
+              <small class="muted">{remedy.split("`").map((part, n) => (n % 2 === 1 ? <code key={n}>{part}</code> : part))}</small>
+            </span>
+            {link && <Link to={link}>Details</Link>}
+          </Notice>
+        );
+      })}
+      {shown.length < problems.length && (
+        <button type="button" onClick={() => setShowsAll(true)}>
+          Show {plural(problems.length - shown.length, "more problem")}
+        </button>
+      )}
     </section>
   );
 }
+
+const usedShare = (usage?: Usage) => orUnknown(usage && usage.usedBytes / usage.limitBytes, percent);
 
 function ShardLoad({ loads }: { loads?: number[] }) {
   if (!loads) return <>{UNKNOWN}</>;
@@ -94,7 +98,8 @@ function ShardLoad({ loads }: { loads?: number[] }) {
 }
 
 function NodeRow({ node, cluster }: { node: NodeStatus; cluster: Cluster }) {
-  const hasFaults = node.refused || node.failures?.length || node.faults?.length || !cluster.stats.nodes[node.name];
+  const resources = cluster.stats.nodes[node.name]?.resources;
+  const hasFaults = cluster.status.problems?.some(({ subject }) => subject === nodeLabel(node.name)) || !cluster.stats.nodes[node.name];
   const up = hasFaults ? <Badge tone="warn">Degraded</Badge> : <Badge tone="good">Up</Badge>;
   return (
     <tr>
@@ -112,6 +117,8 @@ function NodeRow({ node, cluster }: { node: NodeStatus; cluster: Cluster }) {
       <td>
         <ShardLoad loads={cluster.history.at(-1)?.rates?.shardLoad[node.name]} />
       </td>
+      <td class="number">{orUnknown(resources?.process.usedBytes, bytes)}</td>
+      <td class="number">{usedShare(resources?.disk)}</td>
       <td class="number">{node.silent && node.serves === 0 ? UNKNOWN : node.serves}</td>
       <td class="number">{orUnknown(cluster.stats.nodes[node.name]?.uptimeMs, duration)}</td>
     </tr>
@@ -125,14 +132,14 @@ export function Overview({ cluster }: { cluster: Cluster }) {
   return (
     <>
       <PageHeader title="Overview" subtitle={`${up.length} of ${plural(nodes.length, "node")} up · revision ${revision}`} />
-      <Problems cluster={cluster} />
+      <Problems problems={cluster.status.problems ?? []} />
       <div class="grid">
         {CHARTS.map((spec) => (
           <Chart key={spec.title} spec={spec} history={cluster.history} />
         ))}
       </div>
       <Card title="Nodes">
-        <Table columns={["Node", "State", "Control plane", "Cache", "Shard load", "#Revision", "#Uptime"]}>
+        <Table columns={["Node", "State", "Control plane", "Cache", "Shard load", "#Memory", "#Disk used", "#Revision", "#Uptime"]}>
           {[...down, ...up].map((node) => (
             <NodeRow key={node.name} node={node} cluster={cluster} />
           ))}

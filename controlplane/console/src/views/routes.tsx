@@ -7,6 +7,7 @@ import { count, nodeLabel, percent, plural, shortName, sum, UNKNOWN } from "../f
 import type { Cluster } from "../model/cluster";
 import { certificateTone } from "../model/problems";
 import { Link, useNumberParam, useParam, viewUrl, withQuery } from "../router";
+import { ProxyStats, Traffic } from "./route-traffic";
 
 const MAX_ENDPOINTS = 4;
 const MAX_CERTIFICATES = 20;
@@ -98,7 +99,7 @@ function RouteRows({ route, breakers }: { route: Route; breakers: RoutePage["cir
         </td>
       </tr>
       {others.map((cells, index) => (
-        <tr key={index}>{cells}</tr>
+        <tr key={index} class="continued">{cells}</tr>
       ))}
     </>
   );
@@ -154,6 +155,7 @@ export function Routes({ cluster }: { cluster: Cluster }) {
       <PageHeader title="Routes" subtitle={`As ${nodeLabel(cluster.stats.node).toLowerCase()} serves them. Unhealthy routes come first.`}>
         <SearchBox label="Search host, path or backend" />
       </PageHeader>
+      <Traffic />
       <Card title="Routing table" aside={summary}>
         <Loaded query={page}>
           {({ total, routes, circuitBreakers }) => {
@@ -175,6 +177,7 @@ export function Routes({ cluster }: { cluster: Cluster }) {
           }}
         </Loaded>
       </Card>
+      <ProxyStats cluster={cluster} />
       <Certificates cluster={cluster} />
     </>
   );
