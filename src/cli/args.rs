@@ -143,8 +143,22 @@ pub(crate) enum Command {
     Audit(client::AuditOptions),
     /// Restore the configuration of an earlier revision.
     Rollback(client::RollbackOptions),
-    /// Show the nodes and the configuration revision that each of them serves.
+    /// Show the nodes, the configuration revision that each of them serves, and all problems.
     Status(client::StatusOptions),
+    /// Print live HTTP requests and Redis commands of all nodes and sidecars, with the time of each phase.
+    Tap(client::TapOptions),
+    /// Print a script that completes the commands and flags of corelane in a shell. Needs no node.
+    #[command(alias = "completion")]
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command into a directory. Needs no node.
+    Man {
+        /// The directory, such as /usr/local/share/man/man1.
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
     /// Replace the process of a running node with the installed binary, without refusing connections.
     Upgrade(client::UpgradeOptions),
     /// Add nodes that share one configuration, and manage them.
@@ -327,8 +341,7 @@ pub(crate) enum Output {
     Json,
 }
 
-/// The clap definition of all commands, for generating the reference page.
-#[cfg(test)]
+/// The clap definition of all commands, for the reference page, completions and man pages.
 pub(crate) fn command() -> clap::Command {
     Cli::command()
 }

@@ -4,6 +4,7 @@ pub(crate) mod args;
 pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod convert;
+pub(crate) mod help_files;
 pub(crate) mod jobs;
 pub(crate) mod redis_server;
 pub(crate) mod salvage;

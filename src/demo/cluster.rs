@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use controlplane::api::{
     CallError, Client, Invitation, ServerAddress, Status, TOKEN_FILE, Written,
 };
-use controlplane::jobs::{JobRequest, JobResponse};
+use controlplane::jobs::{JobList, JobRequest, JobResponse};
 use controlplane::light::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -128,7 +128,12 @@ impl Cluster {
         for job in ["export-orders", "sync-rates"] {
             api.post::<JobResponse>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
         }
-        Ok(Self { primary: api.wait_for_replicas(nodes.len())?, nodes, sidecars })
+        let primary = api.wait_for_replicas(nodes.len())?;
+        // The failed first run stays in the history, and the demo starts without a problem.
+        api.wait_for_runs("sync-rates")?;
+        api.post::<JobResponse>("/api/v1/jobs", &JobRequest::Run("sync-rates".into()))?;
+        api.wait_for_runs("sync-rates")?;
+        Ok(Self { primary, nodes, sidecars })
     }
 
     pub(super) fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
@@ -180,6 +185,21 @@ impl Api<'_> {
                 None if Instant::now() > deadline => return Err(DemoError::Replication),
                 None => std::thread::sleep(RETRY_DELAY),
             }
+        }
+        Err(DemoError::Interrupted)
+    }
+
+    /// Waits until a job has no active run, or until the retry timeout.
+    fn wait_for_runs(&self, job: &str) -> Result<(), DemoError> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while !self.launcher.is_interrupted() {
+            let list = self.client.get::<JobList>(&format!("/api/v1/jobs?job={job}"));
+            if list.is_ok_and(|list| list.jobs.iter().all(|job| job.active == 0))
+                || Instant::now() > deadline
+            {
+                return Ok(());
+            }
+            std::thread::sleep(RETRY_DELAY);
         }
         Err(DemoError::Interrupted)
     }

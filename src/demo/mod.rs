@@ -128,7 +128,7 @@ Try these in another terminal, and watch the console:
   kill -9 {primary}; sleep 2
   redis-cli -p {resp_port} get greeting
 
-The job sync-rates fails once, so that you can retry it. Ctrl-C removes everything.
+The job sync-rates has a failed run that you can inspect and retry. Ctrl-C removes everything.
 ready
 "
     )

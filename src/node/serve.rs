@@ -50,6 +50,7 @@ use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::observe::access_log::{self, LogThread};
 use crate::node::observe::logging::Log;
 use crate::node::observe::metrics::NodeView;
+use crate::node::observe::stats::NodeStatsSource;
 use crate::node::observe::traces;
 use crate::node::options::ServeOptions;
 use crate::node::redis_server::first_start;
@@ -495,6 +496,10 @@ impl ControlSetup {
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
         let served_revision = self.applied.as_ref().map(|state| state.revision());
         let is_forming = Arc::new(AtomicBool::new(self.bootstrap.discovery.is_some()));
+        let (job_service, data_dir) = (jobs.service.clone(), storage.path.clone());
+        let source =
+            NodeStatsSource::start(shards, served.clone(), stats.clone(), job_service, data_dir)
+                .map_err(|error| format!("cannot start a thread: {error}"))?;
         let bridge = Arc::new(ClusterBridge {
             is_forming: is_forming.clone(),
             redis_port: self.redis_port,
@@ -502,12 +507,7 @@ impl ControlSetup {
             limits: limits.clone(),
             mesh: (mesh.clone(), orders.clone()),
             replication: replication.clone(),
-            stats: Arc::new(super::observe::stats::NodeStatsSource::new(
-                (&shards.handles, &shards.wakers),
-                served.clone(),
-                stats.clone(),
-                jobs.service.clone(),
-            )),
+            stats: source.clone(),
             first_revision: awaited_revision.max(served_revision).unwrap_or(0),
             shards: (shards.handles.clone(), shards.wakers.clone()),
         });
@@ -547,7 +547,7 @@ impl ControlSetup {
             health: self.health,
             access: Access::new(jobs.token.clone(), options.admin_access.clone())?,
         };
-        let view = node.view(stats.clone(), self.names.stats(), limits, is_forming);
+        let view = node.view(stats.clone(), self.names.stats(), limits, is_forming, source);
         let admin = admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let reload = Reload {
@@ -595,8 +595,10 @@ impl Node<'_> {
         names: Arc<NameStats>,
         limits: Arc<NodeLimits>,
         is_forming: Arc<AtomicBool>,
+        source: Arc<NodeStatsSource>,
     ) -> NodeView {
         NodeView {
+            source,
             was_in_sync: false.into(),
             node: self.shards.handles.clone(),
             wakers: self.shards.wakers.clone(),

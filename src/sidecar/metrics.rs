@@ -2,21 +2,25 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use base::tap::{TapBatch, TapPoll};
 use controlplane::admin::exposition::Page;
 use controlplane::light::MemberName;
 use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
+use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
 
 use super::proxy::MeshProxy;
-use crate::node::observe::metrics::{family, show_requests};
+use crate::node::observe::metrics::{family, show_limits, show_requests};
+use crate::node::observe::process;
 
 /// The sidecar state that its admin port exposes.
 pub(super) struct Status {
     name: MemberName,
     shard: Arc<ShardHandle>,
+    waker: Waker,
     served: Publisher<ActiveConfig>,
     gauges: Mutex<Gauges>,
 }
@@ -50,7 +54,8 @@ impl Status {
     pub(super) fn new(name: MemberName, proxy: &MeshProxy) -> Self {
         let unready = Some("waiting for the control plane");
         let gauges = Mutex::new(Gauges { unready, revision: 0, certificate_expiry: 0 });
-        Self { name, shard: proxy.handle.clone(), served: proxy.served.clone(), gauges }
+        let (shard, waker) = (proxy.handle.clone(), proxy.waker.clone());
+        Self { name, shard, waker, served: proxy.served.clone(), gauges }
     }
 
     pub(super) fn set_unready(&self, reason: Option<&'static str>) {
@@ -138,6 +143,10 @@ impl SidecarStatus for Status {
         crate::node::observe::stats::outbound_traffic(self.served.subscribe().get())
     }
 
+    fn poll_tap(&self, poll: &TapPoll) -> TapBatch {
+        self.shard.poll_tap(poll, &self.waker).unwrap_or_default()
+    }
+
     fn metrics(&self) -> String {
         let (mut page, gauges, served) = (Page::default(), *self.gauges(), self.served.subscribe());
         for (name, help, value) in [
@@ -171,6 +180,8 @@ impl SidecarStatus for Status {
         show_table(&mut page, PROXY_METRICS, &self.shard.protocols.http);
         show_table(&mut page, TCP_METRICS, &self.shard.protocols.tcp);
         show_table(&mut page, TLS_METRICS, &self.shard.tls_stats);
+        show_limits(&mut page, served.get());
+        process::show_metrics(&mut page);
         page.finish()
     }
 }

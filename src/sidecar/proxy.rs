@@ -102,7 +102,7 @@ pub(crate) struct MeshProxy {
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) listeners: ListenerTable,
     tls: Publisher<TlsConfigs>,
-    waker: Waker,
+    pub(crate) waker: Waker,
     endpoints: EndpointRegistry,
     config: CompiledConfig,
     thread: Option<JoinHandle<std::io::Result<()>>>,

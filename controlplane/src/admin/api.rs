@@ -29,9 +29,11 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
         ("namespace", "Of this namespace.", false),
         ("name", "Of this name.", false),
     ];
+    let problems = [("problems", "With `true`, also list the problems of all nodes.", false)];
     let mut routes = Routes::new()
-        .read("/api/v1/status", "Which configuration nodes serve.", &[], |control, _| {
-            Ok(control.status())
+        .read("/api/v1/status", "Which configuration nodes serve.", &problems, |control, query| {
+            let has_problems = query.get("problems").is_some_and(|value| value != "false");
+            Ok(if has_problems { control.status_with_problems() } else { control.status() })
         })
         .read("/api/v1/process", "The process of this node.", &[], |_, _| {
             Ok(Process { pid: std::process::id() })
@@ -47,7 +49,13 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             "/api/v1/apply",
             "Add documents, or change them.",
             |request: &ApplyRequest| request.dry_run,
-            |it, by, request| it.apply(by, request),
+            |control, by, request| {
+                let mut written = control.apply(by, request)?;
+                if !request.dry_run {
+                    super::job_warnings::add(control, &mut written);
+                }
+                Ok(written)
+            },
         )
         .change(
             "/api/v1/delete",
@@ -120,9 +128,11 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     super::limits::describe(&mut routes);
     super::explain::describe(&mut routes);
     super::purge::describe(&mut routes);
+    super::inspect::describe(&mut routes);
     let routes = super::browse::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
+    let routes = routes.merge(super::inspect::router());
     // JSON escaping inflates files, and a request may carry several.
     routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
 }

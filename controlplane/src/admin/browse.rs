@@ -11,11 +11,12 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use schemars::JsonSchema;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::loaded::Route;
 use super::routes::{Parameter, QueryPairs, Refused, Routes, json_text, rejection, response};
 use super::{Role, Source, Visitor};
-use crate::jobs::{self, JobBrowser, JobGraph, JobPage};
+use crate::jobs::{self, JobBrowser, JobGraph, JobPage, JobSearch};
 use crate::resources::{find_kind, unknown_kind};
 pub use crate::service::Search;
 use crate::service::{ControlPlane, SlowCommands};
@@ -61,6 +62,15 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
     let revision = [("revision", "Its number.", true)];
     let mut routes = routes
         .read("/api/v1/stats", "The counters of all nodes.", &[], |control, _| Ok(control.stats()))
+        .read("/api/v1/stats/history", "The traffic of the last hour.", &[], |control, _| {
+            Ok(control.traffic_history())
+        })
+        .read(
+            "/api/v1/routes/traffic",
+            "A page of the request rates of routes on all nodes.",
+            &[TEXT, OFFSET, LIMIT],
+            |control, query| Ok(control.route_traffic(&search(query)?)),
+        )
         .read("/api/v1/edges", "Request rates between services.", &[], |control, _| {
             Ok(control.edges())
         })
@@ -108,7 +118,9 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
     routes.describe::<(), RoutePage>(ROUTES, "get", summary, &page, Role::Read);
     let summary = "The slow Redis commands of all nodes. Their arguments need the role `write`.";
     routes.describe::<(), SlowCommands>(SLOW_COMMANDS, "get", summary, &[], Role::Read);
-    let parameters = [TEXT, OFFSET, LIMIT, names];
+    let only = ("only", "Only jobs that are `failed`, `active` or `paused`.", false);
+    let sort = ("sort", "`name` (default), `last` for the latest run first, or `next`.", false);
+    let parameters = [TEXT, OFFSET, LIMIT, names, only, sort];
     routes.describe::<(), JobPage>(JOB_SEARCH, "get", "A page of jobs.", &parameters, Role::Read);
     let summary = "The steps of a graph of jobs, and their runs.";
     routes.describe::<(), JobGraph>(JOB_GRAPH, "get", summary, &graph, Role::Read);
@@ -147,7 +159,11 @@ async fn search_jobs(
                 let names: Vec<_> = names.split(',').take(limit).map(str::to_owned).collect();
                 jobs.by_names(&names).await
             }
-            None => jobs.search(text, offset, limit).await,
+            None => {
+                let (condition, order) =
+                    (choice(&query, "only")?, choice(&query, "sort")?.unwrap_or_default());
+                jobs.search(JobSearch { text, condition, order, offset, limit }).await
+            }
         };
         page.map(|page| json_text(&page)).map_err(job_error)
     };
@@ -172,16 +188,28 @@ fn job_error(error: jobs::JobError) -> Refused {
     rejection(StatusCode::from_u16(error.status).unwrap_or(StatusCode::CONFLICT), error.message)
 }
 
-fn missing(parameter: &str) -> Refused {
+pub(super) fn missing(parameter: &str) -> Refused {
     rejection(StatusCode::BAD_REQUEST, format!("the parameter `{parameter}` is missing"))
 }
 
-fn number<T: FromStr>(query: &QueryPairs, parameter: &str) -> Result<Option<T>, Refused> {
+pub(super) fn number<T: FromStr>(
+    query: &QueryPairs,
+    parameter: &str,
+) -> Result<Option<T>, Refused> {
     let invalid = |_| rejection(StatusCode::BAD_REQUEST, format!("{parameter}: expected a number"));
     query.get(parameter).map(|text| text.parse().map_err(invalid)).transpose()
 }
 
-fn search(query: &QueryPairs) -> Result<Search, Refused> {
+/// Parses a parameter that names a variant of an enum.
+fn choice<T: DeserializeOwned>(query: &QueryPairs, parameter: &str) -> Result<Option<T>, Refused> {
+    let invalid = |error| rejection(StatusCode::BAD_REQUEST, format!("{parameter}: {error}"));
+    query
+        .get(parameter)
+        .map(|text| serde_json::from_value(text.as_str().into()).map_err(invalid))
+        .transpose()
+}
+
+pub(super) fn search(query: &QueryPairs) -> Result<Search, Refused> {
     Ok(Search {
         text: query.get("q").map_or_else(String::new, |text| text.trim().to_lowercase()),
         offset: number(query, "offset")?.unwrap_or(0),

@@ -12,9 +12,12 @@ mod control_metrics;
 pub mod explain;
 pub mod exposition;
 mod health;
+pub mod inspect;
+mod job_warnings;
 mod jobs;
 pub mod limits;
 pub mod loaded;
+mod problem_metrics;
 pub mod purge;
 mod readiness;
 mod routes;
@@ -154,7 +157,7 @@ pub fn spawn(
 }
 
 fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
-    let loaded = source.clone();
+    let (loaded, problems) = (source.clone(), problem_metrics::ProblemMetrics::default());
     let readiness = readiness::router(&source, &control);
     let browse = browse::router(source.clone(), control.clone());
     Router::new()
@@ -164,7 +167,9 @@ fn router(source: Arc<dyn Source>, control: Arc<ControlPlane>) -> Router {
             "/metrics",
             get(move || async move {
                 let kind = [(header::CONTENT_TYPE, exposition::CONTENT_TYPE)];
-                (kind, source.metrics() + &control_metrics::render(&control)).into_response()
+                let problems = problems.render(&control).await;
+                (kind, source.metrics() + &control_metrics::render(&control) + &problems)
+                    .into_response()
             }),
         )
         .merge(loaded::router(loaded))

@@ -4,9 +4,11 @@
 
 mod client;
 pub mod jobs;
+mod problem;
 mod token;
 
 pub use client::{CallError, Client, ServerAddress, tls_config};
+pub use problem::{Problem, Severity};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
 pub use crate::cluster::stats::ShardPlacement;
@@ -286,6 +288,9 @@ pub struct Status {
     /// How the responding node uses its shards; absent if it has only one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<ShardPlacement>,
+    /// The problems of all nodes, critical ones first. Only with `?problems=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problems: Option<Vec<Problem>>,
     /// The plaintext Redis port of the responding node, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<RedisPort>,

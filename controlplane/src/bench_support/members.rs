@@ -76,6 +76,7 @@ async fn poll(
     loop {
         let wanted = Requested::Named([watched.clone()].into());
         let poll = Poll {
+            tapped: Vec::new(),
             traffic: Default::default(),
             instance: Some(instance.clone()),
             wanted,

@@ -23,15 +23,21 @@ const MAX_AGE: Duration = POLL_TIME.saturating_mul(2);
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Edge {
     /// `namespace/name` of the caller; `corelane/gateway` for the routes of the nodes.
-    source: String,
+    pub(crate) source: String,
     /// `namespace/name` of the callee.
-    destination: String,
+    pub(crate) destination: String,
     /// The request rates and latencies of the edge.
     #[serde(flatten)]
-    traffic: Traffic,
+    pub(crate) traffic: Traffic,
 }
 
 impl Edge {
+    /// Whether the caller is the routes of the nodes.
+    pub(crate) fn is_from_gateway(&self) -> bool {
+        let gateway = MemberName::gateway();
+        self.source.split_once('/') == Some((gateway.namespace(), gateway.name()))
+    }
+
     /// Builds the service graph edges from one caller's traffic rates.
     pub(crate) fn all_from(caller: &MemberName, rates: &TrafficByCallee) -> Vec<Self> {
         let source = format!("{}/{}", caller.namespace(), caller.name());

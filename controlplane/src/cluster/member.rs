@@ -24,7 +24,7 @@ use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
-use super::{NODES, NodeStatus, stats};
+use super::{NODES, NodeStatus, health, stats, tap};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// The RPC number of a join request. RPC numbers are part of the protocol between nodes.
@@ -501,6 +501,10 @@ impl Member {
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),
+            health::HEALTH => written(&self.read_source(|source| source.health()).await),
+            health::HISTORY => written(&self.read_source(|source| source.history()).await),
+            health::ROUTE_TRAFFIC => written(&self.read_source(|it| it.route_traffic()).await),
+            tap::TAP => written(&self.tap(read(body)?).await),
             FEATURE_LEVEL => written(&LEVEL),
             PURGE => written(&self.purge(read(body)?).await),
             ACME_VERSION => written(&self.served_acme.get()),

@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use base::tap::{TapBatch, TapPoll};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 use super::edges::Edge;
+pub use super::health::{
+    INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources, RouteTraffic, Usage,
+};
+pub use super::keys::{KeyEntry, KeyPage, KeySearch, KeyValue, ShardStalled};
 use super::member::{Member, lock};
 use crate::light::MemberName;
-use crate::mesh::TrafficByCallee;
+use crate::mesh::{TapHub, TrafficByCallee};
 
 /// RPC number of the statistics call, which is part of the protocol between nodes.
 pub(super) const STATS: u8 = 50;
@@ -29,6 +34,26 @@ pub trait StatsSource: Send + Sync {
     fn slow_commands(&self) -> Vec<SlowCommand>;
     /// The rates of requests that the node's routes send to services.
     fn gateway_traffic(&self) -> TrafficByCallee;
+    /// The facts from which the node's problems are derived. Wakes no shard.
+    fn health(&self) -> NodeHealth;
+    /// The counts of the last hour, oldest first.
+    fn history(&self) -> Vec<Interval>;
+    /// The rates of the routes that have had requests in the last seconds.
+    fn route_traffic(&self) -> BTreeMap<String, RouteTraffic>;
+    /// The taps that are active on this node and its sidecars.
+    fn taps(&self) -> Arc<TapHub>;
+    /// Polls a tap on the node's shards.
+    fn poll_shards(&self, poll: &TapPoll) -> TapBatch;
+    /// Lists some of the node's keys.
+    ///
+    /// # Errors
+    /// If a shard does not respond.
+    fn keys(&self, search: &KeySearch) -> Result<KeyPage, ShardStalled>;
+    /// Reads the start of a key's value; `None` if the node does not hold the key.
+    ///
+    /// # Errors
+    /// If a shard does not respond.
+    fn key_value(&self, db: u8, key: &[u8]) -> Result<Option<KeyValue>, ShardStalled>;
 }
 
 /// The placement of keys and Redis connections on the shards of one node.
@@ -69,6 +94,16 @@ pub struct NodeStats {
     pub unhealthy_backends: Vec<BackendHealth>,
     /// Up to 20 jobs with failed runs, on the node that schedules. The oldest success comes first.
     pub jobs_with_failures: Vec<String>,
+    /// The use of memory and disk.
+    pub resources: Resources,
+    /// The placement of keys on the shards; null on a node with one shard.
+    pub placement: Option<ShardPlacement>,
+    /// The memory of the HTTP response cache.
+    pub response_cache: Usage,
+    /// Requests that the proxy has rejected or aborted, by cause, such as `bad_credentials`.
+    pub proxy_errors: BTreeMap<String, u64>,
+    /// The decisions of up to 200 rate limits with the most rejections.
+    pub each_limit: BTreeMap<String, LimitStats>,
 }
 
 /// The load of one shard.
@@ -155,7 +190,10 @@ pub(crate) fn gateway_edges(source: &dyn StatsSource) -> Vec<Edge> {
 }
 
 impl Member {
-    async fn read_source<T: Send + 'static>(&self, read: fn(&dyn StatsSource) -> T) -> Option<T> {
+    pub(super) async fn read_source<T: Send + 'static>(
+        &self,
+        read: fn(&dyn StatsSource) -> T,
+    ) -> Option<T> {
         let source: Arc<dyn StatsSource> = self.own.data_plane.as_ref()?.stats();
         tokio::task::spawn_blocking(move || read(&*source)).await.ok()
     }
@@ -180,7 +218,7 @@ impl Member {
 pub(crate) type ByNode<T> = BTreeMap<String, Option<T>>;
 
 impl Cluster {
-    fn collect<T: DeserializeOwned>(
+    pub(super) fn collect<T: DeserializeOwned>(
         &self,
         call: u8,
         own: impl Future<Output = Option<T>>,

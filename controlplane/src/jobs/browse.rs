@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::job_state::{JobState, lock};
+use super::scheduler::{FoundJobs, JobOrder, JobSearch};
 use super::{JobError, JobQueries, JobService, JobStatus, Jobs, RunFilter, RunStatus};
 
 /// Maximum number of steps in a graph response. The steps nearest to the job are kept.
@@ -26,7 +27,10 @@ pub(crate) struct JobPage {
     stale: Option<String>,
     /// The number of jobs that match.
     total: usize,
-    /// The jobs on the page, by name.
+    /// Whether a search with `only` or `sort` has stopped after 50,000 jobs or runs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
+    /// The jobs on the page.
     jobs: Vec<JobStatus>,
 }
 
@@ -84,20 +88,25 @@ impl JobBrowser {
         Self { state, queries, neighbours: Mutex::default() }
     }
 
-    /// A page of the jobs whose names contain `text`.
-    pub(crate) async fn search(
-        &self,
-        text: String,
-        offset: usize,
-        limit: usize,
-    ) -> Result<JobPage, JobError> {
+    /// A page of the jobs that match a search.
+    pub(crate) async fn search(&self, search: JobSearch) -> Result<JobPage, JobError> {
+        if search.condition.is_some() || search.order != JobOrder::Name {
+            let FoundJobs { total, is_partial, jobs } = self.queries.search(search).await?;
+            return Ok(JobPage {
+                stale: self.queries.staleness(),
+                total,
+                partial: is_partial,
+                jobs,
+            });
+        }
+        let JobSearch { text, offset, limit, .. } = search;
         let jobs = self.state.documents().jobs;
         if text.is_empty() {
             // Consecutive jobs need only one query.
             let total = jobs.len();
             let previous = move || jobs.names_after("").take(offset).last().map(str::to_owned);
             let jobs = self.queries.job_page(blocking(previous).await?, limit).await?;
-            return Ok(JobPage { stale: self.queries.staleness(), total, jobs });
+            return Ok(JobPage { stale: self.queries.staleness(), total, partial: false, jobs });
         }
         let (names, total) = blocking(move || {
             let matches = || jobs.names_after("").filter(|name| name.contains(&text));
@@ -116,7 +125,7 @@ impl JobBrowser {
                 jobs.extend(empty_if_deleted(found)?);
             }
         }
-        Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), jobs })
+        Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), partial: false, jobs })
     }
 
     /// Returns a job's dependency graph with the step runs of `run`, or of the job's latest run by

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
-use super::scheduler::{Restore, RunFilter};
+use super::scheduler::{JobSearch, Restore, RunFilter};
 use super::state::{RunId, WorkerId};
 
 /// A query or request for the scheduler.
@@ -19,6 +19,7 @@ pub(super) enum SchedulerCall {
     JobsAfter(Option<String>, usize),
     Runs(Option<String>),
     RunPage(RunFilter),
+    Search(JobSearch),
     Workers,
     Pools,
     /// Lists the attempts of a run and their workers.
@@ -39,6 +40,7 @@ impl SchedulerCall {
             | Self::JobsAfter(..)
             | Self::Runs(_)
             | Self::RunPage(_)
+            | Self::Search(_)
             | Self::Workers
             | Self::Pools
             | Self::Attempts(_)

@@ -1,7 +1,7 @@
 //! State shared by a node's scheduler, worker and API: the job documents, the orders for workers,
 //! and the route to the current scheduler.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,6 +79,8 @@ pub(super) struct JobState {
     /// The paused jobs of a node without a cluster, so that a backup works even if its scheduler is stuck.
     pub(super) paused: Mutex<BTreeSet<JobName>>,
     pub(super) results: Mutex<JobResults>,
+    /// The jobs that no worker can run, each with the reason.
+    pub(super) blocked: Mutex<BTreeMap<JobName, String>>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
@@ -113,6 +115,7 @@ impl JobState {
             own_listeners: Arc::default(),
             paused: Mutex::default(),
             results: Mutex::default(),
+            blocked: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),
         }
@@ -180,6 +183,7 @@ impl JobState {
             self.outboxes.close_all();
             self.show(JobMetrics::default());
             lock(&self.results).0.clear();
+            lock(&self.blocked).clear();
             *lock(&self.failure) = None;
         }
     }

@@ -36,6 +36,7 @@ impl JobState {
             SchedulerCall::JobsAfter(..)
                 | SchedulerCall::Runs(_)
                 | SchedulerCall::RunPage(_)
+                | SchedulerCall::Search(_)
                 | SchedulerCall::Attempts(_)
         );
         let stale = self.staleness().filter(|_| is_read)?;

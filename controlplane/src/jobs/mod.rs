@@ -55,14 +55,15 @@ pub use replication::leave::DIR;
 pub(crate) use replication::leave::export_standalone_jobs;
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
+pub use results::JobHealth;
 pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
-pub(crate) use scheduler::RunFilter;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobStatus, Lateness, Launch, Offer, ParameterError, PoolStatus,
     RequestError, Rerun, RunStatus, Scheduler, StepContext, UnknownJob, UnknownWorker, WorkerHello,
     WorkerStatus, WorkspaceUse,
 };
+pub(crate) use scheduler::{JobSearch, RunFilter};
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};

@@ -8,10 +8,13 @@ use super::api::{JobList, JobRequest, OutputPart, RunList};
 use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
 use super::protocol::OutputRequest;
-use super::scheduler::{JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus};
+use super::scheduler::{
+    FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus, blocked,
+};
 use super::service::JobService;
 use super::state::RunId;
 use super::worker::{self, OUTPUT_PART};
+use crate::schedule::JobName;
 
 /// Number of jobs per query. The scheduler does nothing else while it builds a page.
 const PAGE: usize = 1_000;
@@ -57,6 +60,14 @@ impl JobQueries {
         self.ask(SchedulerCall::JobsAfter(after, limit)).await
     }
 
+    pub(crate) async fn search(&self, search: JobSearch) -> Result<FoundJobs, JobError> {
+        self.0.wait_until_started().await?;
+        if self.0.has_none() {
+            return Ok(FoundJobs::default());
+        }
+        self.ask(SchedulerCall::Search(search)).await
+    }
+
     pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, JobError> {
         self.ask(SchedulerCall::Pools).await.map_err(|error| match error.status {
             501 => JobError::unknown("pools need a newer version of Corelane on all nodes".into()),
@@ -66,6 +77,15 @@ impl JobQueries {
 
     pub(crate) async fn workers(&self) -> Result<Vec<WorkerStatus>, JobError> {
         self.ask(SchedulerCall::Workers).await
+    }
+
+    /// Returns those of the named jobs that no current worker can run, each with the reason.
+    pub(crate) async fn without_worker(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<(JobName, String)>, JobError> {
+        let (workers, jobs) = (self.workers().await?, self.0.documents().jobs);
+        Ok(blocked::without_worker(&workers, names.iter().filter_map(|name| jobs.get(name))))
     }
 
     /// Applies a request, and returns the runs that it affects.

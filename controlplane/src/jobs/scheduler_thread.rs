@@ -18,7 +18,7 @@ use super::replication::log::{Log, LogError};
 use super::scheduler::listing::Listing;
 use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
-use super::state::{Ending, Phase, RunId, WorkerId};
+use super::state::{RunId, WorkerId};
 
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
@@ -39,6 +39,8 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 const SETTLED: Duration = Duration::from_secs(3);
 /// Minimum interval between two counts of the waiting runs, each of which reads the whole queue.
 const WAITING_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two searches for jobs that no worker can run.
+const BLOCKED_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A message to the scheduler thread.
 pub(super) enum Input {
@@ -85,17 +87,14 @@ pub(super) struct Conductor<L> {
     listings: Vec<Listing>,
     /// The number of runs that wait for a worker, and when they were counted.
     waiting: (usize, Instant),
+    /// When to search for blocked jobs next.
+    next_blocked_search: Instant,
 }
 
 impl<L: Log> Conductor<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
-        // The last successes outlive a restart and a change of the leader.
-        for (_, run) in scheduler.state().runs() {
-            if let Phase::Ended(Ending::Succeeded, at) = run.phase {
-                lock(&shared.results).record(&run.job, Ending::Succeeded, at);
-            }
-        }
+        lock(&shared.results).restore(scheduler.state());
         Self {
             scheduler,
             log,
@@ -107,6 +106,7 @@ impl<L: Log> Conductor<L> {
             early: Vec::new(),
             listings: Vec::new(),
             waiting: (0, Instant::now()),
+            next_blocked_search: Instant::now() + SETTLED,
         }
     }
 
@@ -240,11 +240,25 @@ impl<L: Log> Conductor<L> {
     fn report_ended_runs(&self) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
         for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
-            results.record(job, *ending, now);
+            results.record(job, (*run, *ending, detail), now);
             if ending.is_failure() {
                 tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
             }
         }
+    }
+
+    /// Publishes the jobs that no worker can run. The log names one when the first are found.
+    fn report_blocked_jobs(&mut self) {
+        if Instant::now() < self.next_blocked_search || self.shared.is_ending() {
+            return;
+        }
+        self.next_blocked_search = Instant::now() + BLOCKED_INTERVAL;
+        let blocked = self.scheduler.blocked_jobs();
+        let mut known = lock(&self.shared.blocked);
+        if let Some((job, cause)) = blocked.first_key_value().filter(|_| known.is_empty()) {
+            tracing::warn!(target: LOG_TARGET, "job {job} cannot start: {cause}");
+        }
+        *known = blocked;
     }
 
     /// Commits the changes, and only then sends their orders. Returns the number of changes.
@@ -275,6 +289,7 @@ impl<L: Log> Conductor<L> {
             *lock(&self.shared.failure) = None;
         }
         self.report_ended_runs();
+        self.report_blocked_jobs();
         self.notifier.send_new(self.scheduler.state().notifications());
         self.shared.track_pauses(&changes);
         self.log.share(self.scheduler.state(), &changes);
@@ -335,6 +350,9 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         SchedulerCall::Jobs => unreachable!("`Listing` asks for parts"),
         SchedulerCall::JobsAfter(name, max) => {
             json(serde_json::to_value(scheduler.job_list(name.as_deref(), max, now)))
+        }
+        SchedulerCall::Search(search) => {
+            json(serde_json::to_value(scheduler.search_jobs(&search, now)))
         }
         SchedulerCall::Workers => json(serde_json::to_value(scheduler.worker_list())),
         SchedulerCall::Pools => json(serde_json::to_value(scheduler.pool_list())),

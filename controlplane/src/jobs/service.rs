@@ -7,7 +7,6 @@
 //! A standalone node starts no thread until it has a job. The data path never waits for these
 //! threads.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -23,7 +22,6 @@ use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
 use super::replication::log_file::LogFile;
 use super::replication::member::Member;
-use super::results::JobResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
 use super::scheduler_thread::{Conductor, Input};
@@ -35,7 +33,6 @@ use super::worker::{
 use crate::job_index::Jobs;
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::runtime::start_runtime;
-use crate::schedule::JobName;
 
 /// How long a new leader waits for the configuration revision that its predecessor had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
@@ -173,11 +170,6 @@ impl JobService {
     #[must_use]
     pub fn metrics(&self) -> JobMetrics {
         self.shared.metrics()
-    }
-
-    /// The run results of each job. Only the scheduler's node has them.
-    pub(crate) fn results(&self) -> BTreeMap<JobName, JobResult> {
-        lock(&self.shared.results).0.clone()
     }
 
     /// The Raft group of jobs, in a cluster.

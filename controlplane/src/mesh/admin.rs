@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::routing::get;
+use base::tap::{TapBatch, TapPoll};
 use tokio::net::TcpListener;
 
 use super::probes::{self, LocalAddress, Prober};
@@ -17,6 +18,10 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn metrics(&self) -> String;
     /// The counters of outbound requests.
     fn traffic(&self) -> super::TrafficByCallee;
+    /// Polls a tap on the sidecar's proxy. This method may block briefly.
+    fn poll_tap(&self, _poll: &TapPoll) -> TapBatch {
+        TapBatch::default()
+    }
 }
 
 pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>, prober: Prober) {

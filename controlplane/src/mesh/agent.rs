@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::tap::TapPoll;
 use raft::peer::NodeKey;
 use raft::stored_file::{self, PreparedFile};
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use tokio::sync::watch;
 
 use super::{
     Credentials, Instance, POLL_TIME, Poll, Requested, SidecarSpec, SidecarStatus, Snapshot,
-    TrafficWindow, Update, Version, View, admin, dns,
+    TrafficWindow, Update, Version, View, admin, dns, taps,
 };
 use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
 use crate::runtime::start_runtime;
@@ -68,6 +69,8 @@ struct Poller {
     report: Box<dyn Fn(AgentEvent) + Send + Sync>,
     status: Arc<dyn SidecarStatus>,
     traffic: TrafficWindow,
+    /// The taps of the last update.
+    taps: Vec<TapPoll>,
 }
 
 impl Agent {
@@ -101,6 +104,7 @@ impl Agent {
             report,
             status,
             traffic: TrafficWindow::new(Instant::now()),
+            taps: Vec::new(),
         };
         let is_restored = poller.restore();
         let (runtime, (instance, instances)) = (start_runtime("agent")?, watch::channel(None));
@@ -216,9 +220,14 @@ impl Poller {
         let is_ready = instance.as_ref().is_some_and(|instance| instance.ready);
         let View { version, checksum, .. } = self.view;
         let traffic = self.traffic.rates(Instant::now(), self.status.traffic());
-        let poll = Poll { instance, wanted: self.wanted.clone(), version, checksum, traffic };
-        let update: Update =
+        let mut tapped =
+            self.taps.drain(..).map(|tap| (tap.id, self.status.poll_tap(&tap))).collect();
+        taps::fit_into_poll(&mut tapped);
+        let poll =
+            Poll { instance, wanted: self.wanted.clone(), version, checksum, traffic, tapped };
+        let mut update: Update =
             self.client.call_json(calls::POLL, &poll, POLL_TIME + CALL_TIMEOUT).await?;
+        self.taps = std::mem::take(&mut update.taps);
         if let Some(address) = update.registered {
             (self.report)(AgentEvent::Registered(address, is_ready));
         }

@@ -22,6 +22,7 @@ mod ports;
 mod probes;
 mod protocol;
 mod spec;
+mod taps;
 mod traffic;
 mod view;
 
@@ -41,6 +42,7 @@ pub use pod::{Peer, Peers, PodPort, PodView, Probe};
 pub use ports::{ADMIN_PORT, INBOUND_PORT, InvalidPorts, OUTBOUND_PORT, PortRanges, SIDECAR_PORTS};
 pub use probes::{PROBES_VARIABLE, ProbeTable, ProbeTarget, Prober};
 pub use spec::{FlagError, LocalPort, SidecarSpec, Upstream};
+pub use taps::{SidecarEvents, TapError, TapHub};
 pub use traffic::{LATENCY_BOUNDS_MS, MAX_CALLEES, Traffic, TrafficByCallee, TrafficWindow};
 pub use view::{
     AppProtocol, Common, Instance, POLL_TIME, Poll, RemoteView, Requested, ServiceView, Update,

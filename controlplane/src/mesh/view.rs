@@ -157,6 +157,9 @@ pub struct Poll {
     /// The rates of the sidecar's outbound requests.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub traffic: super::TrafficByCallee,
+    /// The events of the taps in the previous [`Update`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tapped: super::SidecarEvents,
 }
 
 /// The response to a long poll: the parts of the view that have changed.
@@ -170,6 +173,9 @@ pub struct Update {
     /// The instance's address, once the cluster has stored the registration of this poll.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registered: Option<SocketAddr>,
+    /// The taps that are active.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub taps: Vec<base::tap::TapPoll>,
     /// Whether `services` and `peers` replace all earlier ones.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_complete: bool,

@@ -14,13 +14,16 @@ mod browse;
 mod certificates;
 mod config_store;
 mod health;
+mod history;
 mod job_options;
 mod light_members;
 mod loaded;
 mod nodes;
+mod problems;
 mod purge;
 mod replication;
 mod stats;
+mod tap;
 mod upgrade;
 mod views;
 mod voters;
@@ -53,9 +56,11 @@ pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
+pub(crate) use problems::KINDS as PROBLEM_KINDS;
 pub use purge::PurgeReport;
 pub(crate) use stats::ServiceGraph;
 pub(crate) use stats::SlowCommands;
+pub use tap::TapReport;
 
 /// Maximum attempts of a change that conflicts with concurrent changes.
 const ATTEMPTS: usize = 10;

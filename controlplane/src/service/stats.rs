@@ -1,5 +1,6 @@
 //! Statistics of all nodes, for the admin API.
 
+use base::tap::{TapBatch, TapPoll};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -10,7 +11,7 @@ use crate::cluster::{
 use crate::mesh::LATENCY_BOUNDS_MS;
 
 /// The name of a node without a cluster, as in its status.
-const SINGLE_NODE: &str = "this node";
+pub(super) const SINGLE_NODE: &str = "this node";
 
 /// Response of `GET /api/v1/stats`.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -35,7 +36,7 @@ pub(crate) struct EdgeList {
     /// The upper bounds of the latency buckets. The last bucket has none.
     latency_bounds_ms: Vec<u64>,
     /// The edges, busiest first.
-    edges: Vec<Edge>,
+    pub(super) edges: Vec<Edge>,
     /// Nodes that do not respond. Their traffic and that of their sidecars is missing.
     missing_nodes: Vec<String>,
 }
@@ -46,6 +47,8 @@ pub(crate) trait ServiceGraph: Send + Sync {
     fn edges(&self) -> ByNode<Vec<Edge>>;
     /// The instances with a sidecar that get requests.
     fn instances(&self) -> InstanceList;
+    /// Polls a tap on the sidecars of each replica of the control plane.
+    fn tap(&self, poll: &TapPoll) -> ByNode<TapBatch>;
 }
 
 impl ControlPlane {
@@ -54,7 +57,7 @@ impl ControlPlane {
         let _ = self.service_graph.set(graph);
     }
 
-    fn by_node<T>(
+    pub(super) fn by_node<T>(
         &self,
         all: fn(&Cluster) -> ByNode<T>,
         own: fn(&dyn StatsSource) -> T,

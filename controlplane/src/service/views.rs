@@ -122,6 +122,7 @@ impl ControlPlane {
             placement: self.peer.data_plane.as_ref().and_then(|it| it.stats().shard_placement()),
             redis_port: self.peer.data_plane.as_ref().and_then(|it| it.redis_port()),
             nodes,
+            problems: None,
         }
     }
 

@@ -4,12 +4,10 @@ use clap::{Args, Subcommand};
 use controlplane::admin::limits::{
     BucketRequest, BucketStatus, CHECK, EXPLAIN, Guarantee, RESET, RejectedBuckets, TOP, TopRequest,
 };
-use controlplane::api::Status;
-use controlplane::jobs::JobList;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Format, Server, error_message, show};
+use super::{Format, Server, error_message, show, token_file};
 use crate::stdout::print_text;
 
 /// Flags of `corelane limit`.
@@ -72,11 +70,7 @@ impl Common {
         body: &impl Serialize,
     ) -> Result<T, String> {
         let client = self.server.client()?;
-        let status: Status = client.get("/api/v1/status").map_err(error_message)?;
-        // Under --config only the list of jobs names the file.
-        let token_file =
-            status.token_file.or_else(|| client.get::<JobList>("/api/v1/jobs").ok()?.token_file);
-        client.post_with(token_file, path, body).map_err(error_message)
+        client.post_with(token_file(&client)?, path, body).map_err(error_message)
     }
 
     pub(super) fn print<T: Serialize>(

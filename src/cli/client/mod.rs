@@ -9,6 +9,7 @@ mod limit;
 mod purge;
 mod server;
 mod show;
+mod tap;
 mod token;
 mod upgrade;
 
@@ -18,9 +19,10 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use controlplane::api::{
-    Action, ApplyRequest, CallError, DeleteRequest, DocumentList, Fault, History, RollbackRequest,
-    Status, Written,
+    Action, ApplyRequest, CallError, Client, DeleteRequest, DocumentList, Fault, History,
+    RollbackRequest, Status, Written,
 };
+use controlplane::jobs::JobList;
 use controlplane::resources::{Diagnostic, Key, Places, document_keys, find_kind, unknown_kind};
 
 use crate::node::config::load::described;
@@ -32,6 +34,7 @@ pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use purge::{PurgeOptions, purge};
 pub(crate) use server::Server;
+pub(crate) use tap::{TapOptions, tap};
 pub(crate) use upgrade::{UpgradeOptions, upgrade};
 
 /// The input files of `apply` and `diff`.
@@ -150,7 +153,7 @@ pub(crate) struct StatusOptions {
     #[arg(long)]
     exit_code: bool,
     /// Like --exit-code, and also exit with status 1 until all copies of a replicated cache are in sync, and
-    /// new nodes have their votes.
+    /// new nodes have their votes. Together with --exit-code, exit with status 1 for any listed problem.
     #[arg(long)]
     strict: bool,
     /// Output format.
@@ -346,7 +349,8 @@ pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
 
 /// Runs `corelane status`.
 pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
-    let status: Status = options.server.client()?.get("/api/v1/status").map_err(error_message)?;
+    let status = options.server.client()?.get("/api/v1/status?problems=true");
+    let status: Status = status.map_err(error_message)?;
     print_text(&match options.output {
         Format::Table => show::status(&status),
         Format::Yaml => show::yaml_of(&status)?,
@@ -359,7 +363,20 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
     if let Some((name, fault)) = unsynced.filter(|_| options.strict) {
         return Err(format!("node {name}: {fault}"));
     }
-    status.voter_fault().filter(|_| options.strict).map_or(Ok(()), |fault| Err(fault.into()))
+    if let Some(fault) = status.voter_fault().filter(|_| options.strict) {
+        return Err(fault.into());
+    }
+    match status.problems.iter().flatten().next().filter(|_| options.strict && options.exit_code) {
+        Some(problem) => Err(format!("{}: {}", problem.subject, problem.cause)),
+        None => Ok(()),
+    }
+}
+
+/// The path of the node's admin token, also if its configuration comes from files.
+fn token_file(client: &Client) -> Result<Option<String>, String> {
+    let status: Status = client.get("/api/v1/status").map_err(error_message)?;
+    // Under --config only the list of jobs names the file.
+    Ok(status.token_file.or_else(|| client.get::<JobList>("/api/v1/jobs?limit=0").ok()?.token_file))
 }
 
 fn kind(word: &str) -> Result<&'static str, String> {

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use controlplane::api::{
-    Action, History, Item, NodeStatus, Outcome, ShardPlacement, Status, Written,
+    Action, History, Item, NodeStatus, Outcome, Problem, ShardPlacement, Status, Written,
 };
 use controlplane::placement::{CacheMove, CacheRole, CacheShare, CacheStatus};
 use controlplane::table::table;
@@ -147,6 +147,22 @@ pub(super) fn status(status: &Status) -> String {
     text + &table(&rows)
         + &cache(&status.nodes)
         + &status.placement.map(placement).unwrap_or_default()
+        + &problems(status.problems.as_deref().unwrap_or_default())
+}
+
+/// Formats the problems at the end of `corelane status`, each with its remedy below it.
+fn problems(problems: &[Problem]) -> String {
+    let lines =
+        problems.iter().map(|Problem { kind, severity, subject, cause, remedy, .. }| {
+            // The cause can quote the output of a job.
+            let cause = cause.replace(char::is_control, " ");
+            format!("{} {kind}: {subject}: {cause}\n  {remedy}\n", severity.name())
+        });
+    if problems.is_empty() {
+        String::new()
+    } else {
+        format!("\nPROBLEMS\n{}", lines.collect::<String>())
+    }
 }
 
 /// Formats the shard placement lines of `corelane status`, for a node with several shards.

@@ -35,6 +35,11 @@ fn container_memory() -> Option<u64> {
     jobs::memory_limit().filter(|limit| *limit < machine_memory())
 }
 
+/// The memory of the node's cgroup or machine.
+pub(crate) fn available_memory() -> u64 {
+    container_memory().unwrap_or_else(machine_memory)
+}
+
 /// Warns if the kernel would kill the node before the cache reaches its own limit.
 pub(crate) fn check_memory_limit(maxmemory: u64) {
     if let Some(limit) = container_memory().filter(|limit| maxmemory == 0 || maxmemory >= *limit) {
@@ -57,7 +62,7 @@ pub(crate) fn machine_offer() -> Offer {
         commands: COMMANDS,
         requests: REQUESTS,
         cpu: cores * 1_000,
-        memory: container_memory().unwrap_or_else(machine_memory),
+        memory: available_memory(),
         containers: jobs::find_container_engine().is_some(),
         pipelines: true,
         ..Offer::default()

@@ -12,8 +12,9 @@ use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::dns::NameStats;
 use controlplane::jobs::{Ending, JobMetrics, JobService, Lateness};
+use controlplane::stats::Resources;
 use dataplane::driver::{DriverKind, Waker};
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, LimitResult, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::MeshStats;
@@ -25,7 +26,8 @@ use shards::stats::{CommandCounts, METRICS};
 
 use crate::node::cluster::replication;
 use crate::node::config::reload::ConfigStats;
-use crate::node::observe::{response_cache, route_list};
+use crate::node::observe::stats::NodeStatsSource;
+use crate::node::observe::{process, response_cache, route_list};
 use crate::node::startup::storage::JournalView;
 
 /// How long a shard may take to copy its histograms.
@@ -70,6 +72,7 @@ pub(crate) struct NodeView {
     pub(crate) limits: Arc<crate::node::cluster::limits::NodeLimits>,
     pub(crate) served: Publisher<ActiveConfig>,
     pub(crate) jobs: Arc<JobService>,
+    pub(crate) source: Arc<NodeStatsSource>,
     /// The token that authorizes writes on the admin port.
     pub(crate) token: Option<AdminToken>,
 }
@@ -159,6 +162,9 @@ impl Source for NodeView {
         for (service, is_open) in served.get().circuits() {
             page.sample("", &[("service", service)], u8::from(is_open));
         }
+        show_limits(&mut page, served.get());
+        show_resources(&mut page, self.source.resources());
+        process::show_metrics(&mut page);
         self.mesh_metrics(&mut page);
         show_stages(&mut page, &stages);
         page.finish()
@@ -257,6 +263,39 @@ impl NodeView {
                     }
                 }
             }
+        }
+    }
+}
+
+fn show_resources(page: &mut Page, Resources { cache, process, disk, .. }: Resources) {
+    let free_bytes = disk.limit_bytes - disk.used_bytes;
+    for (name, help, value) in [
+        ("maxmemory_bytes", "The cache's maxmemory; 0 without a limit.", cache.limit_bytes),
+        (
+            "memory_available_bytes",
+            "Memory of the node's cgroup, or else of its machine.",
+            process.limit_bytes,
+        ),
+        (
+            "disk_size_bytes",
+            "Usable size of the data directory's file system; 0 without one.",
+            disk.limit_bytes,
+        ),
+        ("disk_free_bytes", "Free space of the data directory's file system.", free_bytes),
+    ] {
+        family(page, name, false, help);
+        page.sample("", &[], value);
+    }
+}
+
+/// Writes the decisions of each rate limit, summed over all shards.
+pub(crate) fn show_limits(page: &mut Page, served: &ActiveConfig) {
+    let help =
+        "Decisions of each limit on HTTP requests and descriptors of --rls. At most 1,000 limits.";
+    family(page, "limit_decisions", true, help);
+    for (limit, counts) in served.counted_limits() {
+        for (result, count) in LimitResult::LABELS.into_iter().zip(counts) {
+            page.sample("", &[("limit", limit), ("result", result)], count);
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Logs, metrics, traces and statistics of a node.
 
 pub(crate) mod access_log;
+mod keys;
 pub(crate) mod log_options;
 pub(crate) mod logging;
 pub(crate) mod metrics;
+pub(crate) mod process;
+mod recorder;
 mod response_cache;
 pub(crate) mod route_list;
 pub(crate) mod stats;

@@ -1,25 +1,40 @@
 //! Reads the statistics of this node for `/api/v1/stats` and its related routes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
 
+use base::tap::{TapBatch, TapPoll};
 use controlplane::api::ShardPlacement;
 use controlplane::jobs::JobService;
-use controlplane::mesh::{INBOUND, LATENCY_BOUNDS_MS, Traffic, TrafficByCallee, TrafficWindow};
-use controlplane::stats::{NodeStats, RequestStats, ShardLoad, SlowCommand, StatsSource};
+use controlplane::mesh::{
+    INBOUND, LATENCY_BOUNDS_MS, TapHub, Traffic, TrafficByCallee, TrafficWindow,
+};
+use controlplane::stats::{
+    BackendHealth, INTERVAL_SECONDS, Interval, KeyPage, KeySearch, KeyValue, LimitStats,
+    NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad, ShardStalled,
+    SlowCommand, StatsSource, Usage,
+};
 use dataplane::driver::Waker;
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, RequestMetrics};
+use dataplane::proxy::{ActiveConfig, BOUNDS_MS, ProxyError, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
+use shards::settings::Settings;
+use shards::store::EvictionPolicy;
 
+use crate::node::cluster::scheduler::available_memory;
 use crate::node::config::reload::ConfigStats;
-use crate::node::observe::{metrics, route_list};
+use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
+use crate::node::observe::{keys, metrics, process, route_list};
+use crate::node::startup::shard_threads::ShardThreads;
 
 /// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
+/// Maximum number of rate limits that the statistics list.
+const MAX_LIMITS: usize = 200;
 /// How long the first shard may take to copy its slow commands.
 const SLOW_LOG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The gRPC codes that are the server's fault: `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`,
@@ -35,6 +50,10 @@ pub(crate) struct NodeStatsSource {
     config: Arc<ConfigStats>,
     jobs: Arc<JobService>,
     traffic: Mutex<TrafficWindow>,
+    settings: Publisher<Settings>,
+    data_dir: Option<PathBuf>,
+    recorder: Mutex<Recorder>,
+    taps: Arc<TapHub>,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -44,31 +63,79 @@ impl std::fmt::Debug for NodeStatsSource {
 }
 
 impl NodeStatsSource {
-    pub(crate) fn new(
-        (handles, wakers): (&[Arc<ShardHandle>], &[Waker]),
+    /// Creates the source, and starts the thread that records its history.
+    pub(crate) fn start(
+        threads: &ShardThreads,
         served: Publisher<ActiveConfig>,
         config: Arc<ConfigStats>,
         jobs: Arc<JobService>,
-    ) -> Self {
+        data_dir: Option<PathBuf>,
+    ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
-        let shards = handles.iter().cloned().zip(wakers.iter().cloned()).collect();
-        Self { started, shards, served, config, jobs, traffic: TrafficWindow::new(started).into() }
+        let source = Arc::new(Self {
+            started,
+            shards: threads.handles.iter().cloned().zip(threads.wakers.iter().cloned()).collect(),
+            served,
+            config,
+            jobs,
+            traffic: TrafficWindow::new(started).into(),
+            settings: threads.settings.clone(),
+            data_dir,
+            recorder: Recorder::new(started).into(),
+            taps: Arc::default(),
+        });
+        let recorded = source.clone();
+        std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
+        Ok(source)
     }
-}
 
-impl StatsSource for NodeStatsSource {
-    fn stats(&self) -> NodeStats {
+    /// Samples the counters at even seconds of the wall clock, so that the intervals of all nodes
+    /// coincide.
+    fn record(&self) -> ! {
+        let since_epoch = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let interval_end = || since_epoch().as_secs() / INTERVAL_SECONDS * INTERVAL_SECONDS;
+        let (mut last_end, mut last_totals) = (interval_end(), Totals::default());
+        loop {
+            let elapsed = since_epoch().as_nanos() % SAMPLE_INTERVAL.as_nanos();
+            std::thread::sleep(SAMPLE_INTERVAL - Duration::from_nanos(elapsed as u64));
+            let (sample, end) = (self.sample(), interval_end());
+            let totals = sample.totals;
+            self.recorder().add_sample(sample);
+            if std::mem::replace(&mut last_end, end) != end {
+                let is_idle = std::mem::replace(&mut last_totals, totals) == totals;
+                let stats = (!is_idle).then(|| self.counters());
+                self.recorder().end_interval(end, stats);
+            }
+        }
+    }
+
+    fn recorder(&self) -> MutexGuard<'_, Recorder> {
+        self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sample(&self) -> Sample {
+        let mut totals = Totals::default();
+        self.shards.iter().for_each(|(shard, _)| add_totals(&mut totals, shard));
+        let latest = self.recorder().latest().clone();
+        // Listing the routes takes time in proportion to the size of the configuration.
+        let routes = match latest.totals.http_responses == totals.http_responses {
+            true => latest.routes,
+            false => {
+                let served = self.served.subscribe();
+                Arc::new(
+                    served.get().counted_routes().map(|(name, it)| (name.into(), it)).collect(),
+                )
+            }
+        };
+        Sample { at: Instant::now(), totals, routes }
+    }
+
+    /// The counters and the latency histograms of the shards, which this wakes.
+    fn counters(&self) -> NodeStats {
         // First, since a shard updates its gauges when it responds.
         let stages: Vec<_> =
             self.shards.iter().map(|(shard, waker)| metrics::ask((shard, waker))).collect();
-        let unhealthy = route_list::unhealthy_backends(self.served.subscribe().get());
-        let mut stats = NodeStats {
-            uptime_ms: self.started.elapsed().as_millis() as u64,
-            certificates: self.config.certificate_expiries(),
-            unhealthy_backends: unhealthy.into_values().take(MAX_NAMED).collect(),
-            jobs_with_failures: self.jobs.jobs_with_failures(MAX_NAMED),
-            ..NodeStats::default()
-        };
+        let mut stats = NodeStats::default();
         self.shards.iter().for_each(|(shard, _)| add_counters(&mut stats, shard));
         // The histograms of some shards alone would look like counters that have fallen.
         for stages in stages.into_iter().collect::<Option<Vec<Box<Stages>>>>().iter().flatten() {
@@ -78,6 +145,95 @@ impl StatsSource for NodeStatsSource {
             }
         }
         stats
+    }
+
+    pub(super) fn resources(&self) -> Resources {
+        let settings = self.settings.subscribe();
+        let used = self.shards.iter().map(|(shard, _)| shard.shard_stats.memory_used_bytes.get());
+        Resources {
+            cache: Usage { used_bytes: used.sum(), limit_bytes: settings.get().maxmemory },
+            cache_evicts: settings.get().policy != EvictionPolicy::NoEviction,
+            process: Usage {
+                used_bytes: process::resident_bytes(),
+                limit_bytes: available_memory(),
+            },
+            disk: self.data_dir.as_deref().and_then(process::disk_usage).unwrap_or_default(),
+        }
+    }
+
+    fn unhealthy_backends(&self) -> Vec<BackendHealth> {
+        let unhealthy = route_list::unhealthy_backends(self.served.subscribe().get());
+        unhealthy.into_values().take(MAX_NAMED).collect()
+    }
+
+    fn each_limit(&self) -> BTreeMap<String, LimitStats> {
+        let served = self.served.subscribe();
+        let mut limits: Vec<_> = served.get().counted_limits().collect();
+        limits.sort_by_key(|(_, [_, rejected, dry_run])| std::cmp::Reverse(rejected + dry_run));
+        let stats = |(name, [admitted, rejected, dry_run_rejected]): (&str, [u64; 3])| {
+            (name.into(), LimitStats { admitted, rejected, dry_run_rejected })
+        };
+        limits.into_iter().take(MAX_LIMITS).map(stats).collect()
+    }
+}
+
+impl StatsSource for NodeStatsSource {
+    fn stats(&self) -> NodeStats {
+        let cached = self.shards[0].0.response_cache.usage();
+        NodeStats {
+            uptime_ms: self.started.elapsed().as_millis() as u64,
+            certificates: self.config.certificate_expiries(),
+            unhealthy_backends: self.unhealthy_backends(),
+            jobs_with_failures: self.jobs.jobs_with_failures(MAX_NAMED),
+            resources: self.resources(),
+            placement: self.shard_placement(),
+            response_cache: Usage {
+                used_bytes: cached.used_bytes,
+                limit_bytes: cached.limit_bytes,
+            },
+            each_limit: self.each_limit(),
+            ..self.counters()
+        }
+    }
+
+    fn health(&self) -> NodeHealth {
+        let sample = self.sample();
+        let recent = self.recorder().recent_errors(&sample, MAX_NAMED);
+        NodeHealth {
+            resources: self.resources(),
+            recent,
+            certificates: self.config.certificate_expiries(),
+            unhealthy_backends: self.unhealthy_backends(),
+            jobs: self.jobs.health(MAX_NAMED),
+        }
+    }
+
+    fn history(&self) -> Vec<Interval> {
+        self.recorder().history()
+    }
+
+    fn route_traffic(&self) -> BTreeMap<String, RouteTraffic> {
+        let sample = self.sample();
+        self.recorder().route_traffic(&sample)
+    }
+
+    fn taps(&self) -> Arc<TapHub> {
+        self.taps.clone()
+    }
+
+    fn poll_shards(&self, poll: &TapPoll) -> TapBatch {
+        let mut all = TapBatch::default();
+        let batches = self.shards.iter().filter_map(|(shard, waker)| shard.poll_tap(poll, waker));
+        batches.for_each(|batch| all.append(batch));
+        all
+    }
+
+    fn keys(&self, search: &KeySearch) -> Result<KeyPage, ShardStalled> {
+        keys::page(&self.shards, search)
+    }
+
+    fn key_value(&self, db: u8, key: &[u8]) -> Result<Option<KeyValue>, ShardStalled> {
+        keys::value(&self.shards, db, key)
     }
 
     fn shard_placement(&self) -> Option<ShardPlacement> {
@@ -136,6 +292,27 @@ fn add_counters(stats: &mut NodeStats, shard: &ShardHandle) {
     stats.limits.rejected +=
         counts.limit_refused.get() + counts.limit_never.get() + counts.limit_full.get();
     stats.limits.dry_run_rejected += counts.limit_would_refuse.get();
+    for (cause, _, count) in shard.protocols.http_errors.all().filter(|(.., count)| *count > 0) {
+        *stats.proxy_errors.entry(cause.into()).or_default() += count;
+    }
+}
+
+fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
+    let (counts, http, turns) = (&shard.shard_stats, &shard.protocols.http, &shard.loop_stats);
+    let responses =
+        [&http.answered_1xx, &http.answered_2xx, &http.answered_3xx, &http.answered_4xx];
+    let refused =
+        [&turns.refused_clients, &turns.refused_descriptors, &shard.protocols.tcp.refused_clients];
+    let mut errors = shard.protocols.http_errors.all();
+    let refused_http = errors.find(|(cause, ..)| *cause == ProxyError::TooManyClients.label());
+    totals.commands += counts.commands.get();
+    totals.http_requests += http.requests.get();
+    totals.http_responses +=
+        responses.map(|it| it.get()).iter().sum::<u64>() + http.answered_5xx.get();
+    totals.http_errors += http.answered_5xx.get();
+    totals.out_of_memory += counts.refused_out_of_memory.get();
+    totals.refused_connections += refused.map(|it| it.get()).iter().sum::<u64>()
+        + refused_http.map_or(0, |(.., count)| count);
 }
 
 fn add_latency(stats: &mut RequestStats, nanos: &Histogram<u64>) {
@@ -162,15 +339,21 @@ pub(crate) fn outbound_traffic(served: &ActiveConfig) -> TrafficByCallee {
     callees
 }
 
-fn traffic(counts: &RequestMetrics) -> Traffic {
-    let [no_response, .., server_errors] = counts.classes;
-    let requests: u64 = counts.classes.iter().sum();
+/// The responses with a 5xx status, and the gRPC calls whose status blames the server.
+pub(super) fn server_errors(counts: &RequestMetrics) -> u64 {
     let grpc_errors: u64 = GRPC_SERVER_ERRORS.iter().map(|code| counts.grpc_calls[*code]).sum();
+    (counts.classes[5] + grpc_errors).min(counts.classes.iter().sum())
+}
+
+pub(super) fn traffic(counts: &RequestMetrics) -> Traffic {
+    let (no_response, requests) = (counts.classes[0], counts.classes.iter().sum::<u64>());
     let below = |bucket: usize| bucket.checked_sub(1).map_or(0, |lower| counts.within[lower]);
     Traffic {
         requests: requests as f64,
-        errors: (no_response + server_errors + grpc_errors).min(requests) as f64,
-        latency: std::array::from_fn(|bucket| (counts.within[bucket] - below(bucket)) as f64),
+        errors: (no_response + server_errors(counts)).min(requests) as f64,
+        latency: std::array::from_fn(|bucket| {
+            counts.within[bucket].saturating_sub(below(bucket)) as f64
+        }),
     }
 }
 

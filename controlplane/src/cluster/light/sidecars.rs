@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
 use crate::cluster::member::{Member, lock};
 use crate::light::{LightError, MemberName};
-use crate::mesh::{Instance, LimitCall, POLL_TIME, Poll, Signed, Update};
+use crate::mesh::{Instance, LimitCall, Poll, Signed, Update};
 
 /// Maximum number of ports of one instance.
 const MAX_PORTS: usize = 64;
@@ -20,7 +20,8 @@ impl Session<'_> {
     /// Handles a sidecar's long poll: renews its lease, and returns once the view or the
     /// registration has changed.
     pub(super) async fn poll(&mut self, mut poll: Poll) -> Result<Update, LightError> {
-        let deadline = Instant::now() + POLL_TIME;
+        let (start, taps) = (Instant::now(), self.server.member.taps());
+        taps.deliver(|| format!("sidecar {}", self.claims.name), std::mem::take(&mut poll.tapped));
         // A rotation of the CA then leaves time for each step to reach the sidecars.
         lock(&self.server.member.programs).note_request(std::time::Instant::now());
         let (sidecar, rates) =
@@ -46,10 +47,15 @@ impl Session<'_> {
                 && (is_due || catalog.checksum(name, &poll.wanted, &mut self.sent) != poll.checksum)
             {
                 let update = catalog.update((name, &poll.wanted), poll.checksum, &mut self.sent);
-                return Ok(Update { registered: stored.map(|it| it.address), ..update });
+                let registered = stored.map(|it| it.address);
+                return Ok(Update { registered, taps: taps.for_sidecars(), ..update });
             }
             drop(catalog);
-            is_due = !matches!(timeout_at(deadline, catalogs.changed()).await, Ok(Ok(())));
+            is_due = tokio::select! {
+                biased;
+                changed = catalogs.changed() => changed.is_err(),
+                () = taps.poll_timeout(start) => true,
+            };
         }
     }
 

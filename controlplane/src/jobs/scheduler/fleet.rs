@@ -254,7 +254,7 @@ impl Fleet {
         })
     }
 
-    fn explain(&self, demand: &Demand, target: Target) -> String {
+    pub(super) fn explain(&self, demand: &Demand, target: Target) -> String {
         let suitable = self.suitable(demand, target);
         if suitable.is_empty() {
             return self.why_unsuitable(demand, target);

@@ -57,6 +57,11 @@ impl Queue {
         self.0.values().flatten().map(|(_, since, run)| (*since, *run))
     }
 
+    /// The queue time and the ID of the first entry of up to `max` queues, including stale ones.
+    pub(super) fn oldest_runs(&self, max: usize) -> impl Iterator<Item = (Timestamp, RunId)> {
+        self.0.values().filter_map(BTreeSet::first).take(max).map(|(_, since, run)| (*since, *run))
+    }
+
     /// Removes the first run queued for `need`, and returns the queue position of the next one.
     pub(super) fn pop(&mut self, need: &Need) -> Option<Place> {
         let runs = self.0.get_mut(need)?;

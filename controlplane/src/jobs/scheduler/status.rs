@@ -181,7 +181,7 @@ impl Scheduler {
         ids.into_iter().map(status).collect()
     }
 
-    fn job_status(&self, name: &str, now: Timestamp) -> Option<JobStatus> {
+    pub(super) fn job_status(&self, name: &str, now: Timestamp) -> Option<JobStatus> {
         let (known, job, runs) =
             (self.read(name)?, self.state.job(name)?, self.state.runs_of(name));
         let spec = &known.spec;

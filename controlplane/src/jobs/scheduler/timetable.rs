@@ -32,6 +32,11 @@ impl Timetable {
         due.into_iter().filter_map(|entry| entry.get(DIGITS..)).map(Into::into).collect()
     }
 
+    /// All entries in order, each as its encoded time and the name of its job.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter_after("").filter_map(|(entry, _)| entry.split_at_checked(DIGITS))
+    }
+
     /// Schedules a check of `job` at `at` or soon after.
     pub(crate) fn insert(&mut self, at: Timestamp, job: &str) {
         self.0.insert(&entry(ms_after(at), job), &[]);

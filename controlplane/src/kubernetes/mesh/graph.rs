@@ -6,6 +6,7 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use base::tap::{TapBatch, TapPoll};
 use futures_util::future::BoxFuture;
 use raft::peer::{CallRejection, Caller, Service};
 use tokio::runtime::Handle;
@@ -17,6 +18,8 @@ use crate::service::ServiceGraph;
 
 /// The service and call number by which a replica requests the edges of another one.
 const EDGES_CALL: (u8, u8) = (0, 0);
+/// The service and call number by which a replica polls a tap on the sidecars of another one.
+const TAP_CALL: (u8, u8) = (EDGES_CALL.0, 1);
 
 /// The edges and instances of the whole mesh.
 #[derive(Clone)]
@@ -40,10 +43,21 @@ impl ServiceGraph for Graph {
     fn edges(&self) -> ByNode<Vec<Edge>> {
         let own = self.server.traffic_reports().edges(Instant::now());
         let mut all = ByNode::from([("this replica".into(), Some(own))]);
-        let others = self.replicas.iter().map(|replicas| replicas.call_others(EDGES_CALL));
+        let others = self.replicas.iter().map(|replicas| replicas.call_others(EDGES_CALL, &[]));
         for (ip, response) in others.flat_map(|calls| self.runtime.block_on(calls)) {
             let edges = response.ok().and_then(|body| serde_json::from_slice(&body).ok());
             all.insert(ip.to_string(), edges);
+        }
+        all
+    }
+
+    fn tap(&self, poll: &TapPoll) -> ByNode<TapBatch> {
+        let mut all = ByNode::from([("this replica".into(), self.server.taps.poll(poll).ok())]);
+        let body = serde_json::to_vec(poll).unwrap_or_default();
+        let others = self.replicas.iter().map(|replicas| replicas.call_others(TAP_CALL, &body));
+        for (ip, response) in others.flat_map(|calls| self.runtime.block_on(calls)) {
+            let batch = response.ok().and_then(|body| serde_json::from_slice(&body).ok());
+            all.insert(format!("replica {ip}"), batch.flatten());
         }
         all
     }
@@ -70,7 +84,7 @@ impl ServiceGraph for Graph {
     }
 }
 
-/// The handler of [`EDGES_CALL`], with its service number.
+/// The handler of [`EDGES_CALL`] and [`TAP_CALL`], with its service number.
 pub(in crate::kubernetes) fn graph_service(server: &Arc<MeshServer>) -> (u8, Arc<dyn Service>) {
     (EDGES_CALL.0, server.clone())
 }
@@ -86,14 +100,17 @@ impl Service for MeshServer {
         &self,
         caller: Caller,
         call: u8,
-        _: Vec<u8>,
+        body: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, CallRejection>> {
         Box::pin(async move {
-            if caller.node.is_none() || call != EDGES_CALL.1 {
-                return Err("only replicas may request the edges".into());
-            }
-            let edges = self.traffic_reports().edges(Instant::now());
-            serde_json::to_vec(&edges).map_err(|error| error.to_string().into())
+            let response = match (EDGES_CALL.0, call) {
+                _ if caller.node.is_none() => return Err("only replicas may call".into()),
+                EDGES_CALL => serde_json::to_vec(&self.traffic_reports().edges(Instant::now())),
+                TAP_CALL => serde_json::from_slice(&body)
+                    .and_then(|poll| serde_json::to_vec(&self.taps.poll(&poll).ok())),
+                _ => return Err(format!("there is no call {call} in this version").into()),
+            };
+            response.map_err(|error| error.to_string().into())
         })
     }
 }

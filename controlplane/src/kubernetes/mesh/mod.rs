@@ -31,6 +31,7 @@ use super::kind::Kind;
 use super::status::StatusBook;
 use super::store::{Changes, Store};
 use crate::cluster::TrafficReports;
+use crate::mesh::TapHub;
 use crate::resources::model::Id;
 use authority::Certificates;
 pub(super) use authority::webhook_path;
@@ -96,6 +97,7 @@ pub(super) struct MeshServer {
     catalog: watch::Sender<Option<Arc<Catalog>>>,
     /// The request rates of the sidecars and gateways that poll this replica.
     traffic: Mutex<TrafficReports>,
+    taps: TapHub,
 }
 
 /// Rebuilds the sidecars' catalog when the store changes.
@@ -131,6 +133,7 @@ impl Mesh {
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),
             traffic: Mutex::default(),
+            taps: TapHub::default(),
         });
         let register = |listener: TcpListener| {
             listener.set_nonblocking(true)?;

@@ -9,7 +9,7 @@ use raft::peer::{LightStream, enable_keepalive};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Part, Parts, PodEntry};
 use super::{MeshServer, TOKEN_AUDIENCE};
@@ -17,7 +17,7 @@ use crate::cluster::CertificateRequest;
 use crate::kubernetes::objects::{items, text};
 use crate::light::calls::{self, Hello};
 use crate::light::{Enrolment, LightError, MemberName};
-use crate::mesh::{Common, POLL_TIME, Poll, Requested, Signed, Update};
+use crate::mesh::{Common, Poll, Requested, Signed, Update};
 use crate::resources::model::Id;
 
 const MAX_CONNECTIONS: usize = 16_384;
@@ -240,17 +240,22 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Handles a long poll: returns once the mesh view has changed, or after [`POLL_TIME`].
+    /// Handles a long poll: returns once the mesh view has changed, or after its timeout.
     async fn poll(&mut self, poll: &Poll) -> Result<Update, LightError> {
         self.record_traffic(poll)?;
-        let (deadline, mut catalogs) =
-            (Instant::now() + POLL_TIME, self.server.catalog.subscribe());
+        let (start, server) = (Instant::now(), self.server);
+        server.taps.deliver(|| format!("sidecar {}", self.pod), poll.tapped.clone());
+        let mut catalogs = server.catalog.subscribe();
         loop {
             let update = self.update(poll)?;
-            if update.checksum != poll.checksum
-                || timeout_at(deadline, catalogs.changed()).await.is_err()
-            {
-                return Ok(update);
+            let is_due = update.checksum != poll.checksum
+                || tokio::select! {
+                    biased;
+                    _ = catalogs.changed() => false,
+                    () = server.taps.poll_timeout(start) => true,
+                };
+            if is_due {
+                return Ok(Update { taps: server.taps.for_sidecars(), ..update });
             }
         }
     }

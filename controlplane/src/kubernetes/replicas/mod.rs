@@ -127,6 +127,7 @@ impl Replicas {
     pub(super) async fn call_others(
         &self,
         (service, call): (u8, u8),
+        body: &[u8],
     ) -> Vec<(IpAddr, io::Result<Vec<u8>>)> {
         let Some(Membership { me, replicas, .. }) = self.membership.borrow().clone() else {
             return Vec::new();
@@ -134,7 +135,7 @@ impl Replicas {
         let others = replicas.into_iter().filter(|(id, _)| *id != me);
         join_all(others.map(async |(id, Replica { address, .. })| {
             let mut peer = Peer::at(self.endpoint.clone(), id, &address.to_string());
-            (address.ip(), peer.call(service, call, &[], CALL_TIMEOUT).await)
+            (address.ip(), peer.call(service, call, body, CALL_TIMEOUT).await)
         }))
         .await
     }

@@ -1,0 +1,38 @@
+//! Warns the user of `apply` about jobs that no worker can run.
+
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use crate::api::{Action, Fault, Written};
+use crate::jobs::JobQueries;
+use crate::resources::{JOB, job_name};
+use crate::service::ControlPlane;
+
+/// Maximum number of jobs of one request that are checked.
+const MAX_CHECKED: usize = 100;
+const MAX_WARNINGS: usize = 5;
+/// How long the response waits for the scheduler's list of workers.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Adds a warning for each new or changed job without a suitable worker. It must run on a blocking
+/// thread of the admin port's runtime.
+pub(super) fn add(control: &ControlPlane, written: &mut Written) {
+    let jobs =
+        written.documents.iter().filter(|it| it.key.kind == JOB && it.action != Action::Unchanged);
+    let names: Vec<String> =
+        jobs.take(MAX_CHECKED).map(|it| job_name(&it.key.namespace, &it.key.name).into()).collect();
+    if names.is_empty() {
+        return;
+    }
+    let queries = JobQueries::new(control.jobs());
+    let check = async { tokio::time::timeout(TIMEOUT, queries.without_worker(&names)).await };
+    // Without a response from the scheduler, `corelane status` reports the jobs later.
+    let Ok(Ok(blocked)) = Handle::current().block_on(check) else { return };
+    written.warnings.extend(blocked.into_iter().take(MAX_WARNINGS).map(|(job, cause)| Fault {
+        file: format!("job {job}"),
+        line: 0,
+        column: 0,
+        text: format!("cannot start: {cause}"),
+    }));
+}

@@ -1,0 +1,51 @@
+//! The metric `corelane_problems`, which counts the problems that `corelane status` lists.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+
+use super::exposition::Page;
+use crate::api::Problem;
+use crate::service::{ControlPlane, PROBLEM_KINDS};
+
+/// How long a scrape waits for other nodes. After that it reports the previous list, so that a
+/// frozen node delays no scrape for long.
+const TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The latest list of problems.
+#[derive(Clone)]
+pub(super) struct ProblemMetrics {
+    latest: Arc<Mutex<Vec<Problem>>>,
+    /// Allows one refresh at a time, however many clients scrape.
+    refresh: Arc<Semaphore>,
+}
+
+impl Default for ProblemMetrics {
+    fn default() -> Self {
+        Self { latest: Arc::default(), refresh: Arc::new(Semaphore::new(1)) }
+    }
+}
+
+impl ProblemMetrics {
+    pub(super) async fn render(&self, control: &Arc<ControlPlane>) -> String {
+        if let Ok(permit) = self.refresh.clone().try_acquire_owned() {
+            let (control, latest) = (control.clone(), self.latest.clone());
+            let refresh = tokio::task::spawn_blocking(move || {
+                let problems = control.status_with_problems().problems.unwrap_or_default();
+                *latest.lock().unwrap_or_else(PoisonError::into_inner) = problems;
+                drop(permit);
+            });
+            let _ = tokio::time::timeout(TIMEOUT, refresh).await;
+        }
+        let problems = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut page = Page::default();
+        let help = "Problems of the whole cluster, as `corelane status` on this node lists them.";
+        page.family("corelane_problems", "gauge", help);
+        for kind in PROBLEM_KINDS {
+            let count = problems.iter().filter(|problem| problem.kind == kind.name).count();
+            page.sample("", &[("kind", kind.name), ("severity", kind.severity.name())], count);
+        }
+        page.finish()
+    }
+}

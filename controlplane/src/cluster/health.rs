@@ -1,0 +1,120 @@
+//! A node's reports on its health and its recent traffic, and the calls that collect them.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats};
+use super::{ByNode, Cluster};
+use crate::jobs::JobHealth;
+use crate::mesh::Traffic;
+
+/// RPC numbers, which are part of the protocol between nodes.
+pub(super) const HEALTH: u8 = 70;
+pub(super) const HISTORY: u8 = 71;
+pub(super) const ROUTE_TRAFFIC: u8 = 72;
+
+/// The length of one [`Interval`] of a node's history, in seconds.
+pub const INTERVAL_SECONDS: u64 = 10;
+
+/// The facts from which the problems of one node are derived.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeHealth {
+    /// The use of memory and disk.
+    pub resources: Resources,
+    /// The errors of the last seconds.
+    pub recent: RecentErrors,
+    /// When each TLS certificate expires, in Unix time; 0 if it cannot be used.
+    pub certificates: BTreeMap<String, u64>,
+    /// Backends with an open circuit breaker or with endpoints that get no requests.
+    pub unhealthy_backends: Vec<BackendHealth>,
+    /// Jobs that have failed or cannot start.
+    pub jobs: JobHealth,
+}
+
+/// The use of a node's memory and disk.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Resources {
+    /// The memory of keys, and `maxmemory`.
+    pub cache: Usage,
+    /// Whether the cache evicts keys at `maxmemory`.
+    pub cache_evicts: bool,
+    /// The resident memory of the process, and the memory of its cgroup or machine.
+    pub process: Usage,
+    /// The file system of the data directory, without the blocks that are reserved for root.
+    pub disk: Usage,
+}
+
+/// The use of a resource.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Usage {
+    /// The bytes in use.
+    pub used_bytes: u64,
+    /// The limit; 0 if there is none.
+    pub limit_bytes: u64,
+}
+
+/// Counts of a node's errors in the last seconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RecentErrors {
+    /// The length of the period.
+    pub seconds: u64,
+    /// Responses with a 5xx status, and all HTTP requests.
+    pub http: (u64, u64),
+    /// Server errors and all requests of the routes with the highest share of errors.
+    pub routes: BTreeMap<String, (u64, u64)>,
+    /// Writes that were rejected because of `maxmemory`.
+    pub out_of_memory: u64,
+    /// Connections that were refused for lack of descriptors, or because of `maxclients`.
+    pub refused_connections: u64,
+}
+
+/// The requests of one route, as rates per second.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RouteTraffic {
+    /// All requests, server errors and latencies.
+    #[serde(flatten)]
+    pub traffic: Traffic,
+    /// Responses with a 4xx status, which include rejections by limits and authentication.
+    pub client_errors: f64,
+    /// Requests that a Cache filter has handled.
+    pub cache_lookups: f64,
+    /// Requests that were served from the response cache.
+    pub cache_hits: f64,
+}
+
+/// The counts of one node in [`INTERVAL_SECONDS`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Interval {
+    /// The end of the interval in Unix time, a multiple of [`INTERVAL_SECONDS`].
+    pub end: u64,
+    /// Requests of the HTTP proxy.
+    pub http: RequestStats,
+    /// Redis commands.
+    pub commands: RequestStats,
+    /// Lookups of keys.
+    pub cache: CacheStats,
+    /// Decisions of rate limits.
+    pub limits: LimitStats,
+}
+
+impl Cluster {
+    pub(crate) fn health(&self) -> ByNode<NodeHealth> {
+        self.collect(HEALTH, self.member.read_source(|source| source.health()))
+    }
+
+    pub(crate) fn history(&self) -> ByNode<Vec<Interval>> {
+        self.collect(HISTORY, self.member.read_source(|source| source.history()))
+    }
+
+    pub(crate) fn route_traffic(&self) -> ByNode<BTreeMap<String, RouteTraffic>> {
+        self.collect(ROUTE_TRAFFIC, self.member.read_source(|source| source.route_traffic()))
+    }
+}

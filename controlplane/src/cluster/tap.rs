@@ -1,0 +1,58 @@
+//! Polls a tap on all members of the cluster.
+
+use std::sync::Arc;
+
+use base::tap::{TapBatch, TapPoll};
+use futures_util::future::join_all;
+use raft::NodeId;
+
+use super::member::{Member, SHORT};
+use super::{ByNode, Cluster, StatsSource};
+use crate::mesh::{TapError, TapHub};
+
+/// The RPC number of a tap's poll.
+pub(super) const TAP: u8 = 73;
+
+/// Polls a tap on the shards and the sidecars of the node `name`. This function blocks.
+pub(crate) fn poll_node(
+    source: &dyn StatsSource,
+    name: &str,
+    poll: &TapPoll,
+) -> Result<TapBatch, TapError> {
+    let mut batch = source.taps().poll(poll)?;
+    let mut own = source.poll_shards(poll);
+    own.events.iter_mut().for_each(|event| event.source = name.into());
+    batch.append(own);
+    batch.thin_out(poll.max_rate() as usize);
+    Ok(batch)
+}
+
+impl Member {
+    /// Polls a tap on this node; `None` if it has too many.
+    pub(super) async fn tap(&self, poll: TapPoll) -> Option<TapBatch> {
+        let (source, name) = (self.stats_source()?, format!("node {}", self.id()));
+        tokio::task::spawn_blocking(move || poll_node(&*source, &name, &poll).ok()).await.ok()?
+    }
+
+    fn stats_source(&self) -> Option<Arc<dyn StatsSource>> {
+        Some(self.own.data_plane.as_ref()?.stats())
+    }
+
+    /// The taps of this node. A node without a data plane has none.
+    pub(super) fn taps(&self) -> Arc<TapHub> {
+        self.stats_source().map(|source| source.taps()).unwrap_or_default()
+    }
+}
+
+impl Cluster {
+    /// Polls a tap on the other members, and returns the results by their names.
+    pub(crate) fn tap_others(&self, poll: &TapPoll) -> ByNode<TapBatch> {
+        let ask = async |(node, address): (NodeId, String)| {
+            let batch = self.member.ask((node, &address), TAP, poll, SHORT).await;
+            (format!("node {node}"), batch.ok().flatten())
+        };
+        let members = self.member.group.status().members;
+        let others = members.into_iter().filter(|(node, _)| *node != self.member.id());
+        self.runtime.block_on(join_all(others.map(ask))).into_iter().collect()
+    }
+}

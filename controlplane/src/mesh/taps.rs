@@ -1,0 +1,163 @@
+//! The taps that are active on a node, and the events that its sidecars have sent for them.
+//!
+//! ```text
+//! client --poll--> node --poll--> every node --mailbox--> its shards
+//!                                     ^ \--active taps, in each update--> its sidecars
+//!                                     \------events, in their next poll------/
+//! ```
+//! Nothing is pushed. A tap ends everywhere once its client stops polling.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use base::tap::{LEASE, MAX_TAPS, TapBatch, TapPoll};
+use tokio::sync::Notify;
+
+use super::POLL_TIME;
+
+/// How long a node holds a sidecar's poll while a tap is active.
+const TAPPED_POLL_TIME: Duration = Duration::from_secs(1);
+/// Maximum size of the events in one poll of a sidecar, well below the size limit of its request.
+const MAX_POLL_BYTES: usize = 12 << 10;
+
+/// The events of a sidecar, by the ID of their tap.
+pub type SidecarEvents = Vec<(u64, TapBatch)>;
+
+/// Why a tap cannot start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TapError {
+    /// The node has [`MAX_TAPS`] taps.
+    #[error("{MAX_TAPS} taps are active; end one of them first")]
+    TooMany,
+}
+
+/// The active taps of a node.
+#[derive(Debug, Default)]
+pub struct TapHub {
+    sessions: Mutex<BTreeMap<u64, Session>>,
+    started: Notify,
+}
+
+#[derive(Debug)]
+struct Session {
+    poll: TapPoll,
+    polled: Instant,
+    /// The events of sidecars since the last poll.
+    pending: TapBatch,
+    /// A token bucket for the events that the tap's client may get.
+    tokens: f64,
+}
+
+impl TapHub {
+    fn sessions(&self) -> MutexGuard<'_, BTreeMap<u64, Session>> {
+        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        sessions.retain(|_, session| session.polled.elapsed() < LEASE);
+        sessions
+    }
+
+    pub(crate) fn is_active(&self, id: u64) -> bool {
+        self.sessions().contains_key(&id)
+    }
+
+    /// Starts or renews a tap, and returns the events of the sidecars.
+    pub(crate) fn poll(&self, poll: &TapPoll) -> Result<TapBatch, TapError> {
+        let (mut sessions, rate) = (self.sessions(), f64::from(poll.max_rate()));
+        let (batch, tokens) = match sessions.remove(&poll.id) {
+            Some(it) => {
+                (it.pending, rate.min(it.tokens + rate * it.polled.elapsed().as_secs_f64()))
+            }
+            None if sessions.len() >= MAX_TAPS => return Err(TapError::TooMany),
+            None => {
+                self.started.notify_waiters();
+                (TapBatch::default(), 0.0)
+            }
+        };
+        if !poll.last {
+            let (polled, pending) = (Instant::now(), TapBatch::default());
+            sessions.insert(poll.id, Session { poll: poll.clone(), polled, pending, tokens });
+        }
+        Ok(batch)
+    }
+
+    /// Drops the events of all nodes that exceed the rate of their tap.
+    pub(crate) fn limit(&self, poll: &TapPoll, batch: &mut TapBatch) {
+        match self.sessions().get_mut(&poll.id) {
+            Some(session) => {
+                batch.thin_out(session.tokens as usize);
+                session.tokens -= batch.events.len() as f64;
+            }
+            None => batch.thin_out(poll.max_rate() as usize),
+        }
+    }
+
+    /// The taps that sidecars must run.
+    pub(crate) fn for_sidecars(&self) -> Vec<TapPoll> {
+        let sessions = self.sessions();
+        let polls = sessions.values().map(|session| &session.poll);
+        polls.filter(|poll| poll.filter.includes(base::tap::TapProtocol::Http)).cloned().collect()
+    }
+
+    /// Stores the events of a sidecar until the next poll of their tap.
+    pub(crate) fn deliver(&self, source: impl Fn() -> String, events: SidecarEvents) {
+        let mut sessions = self.sessions();
+        for (id, mut batch) in events {
+            let Some(Session { poll, pending, .. }) = sessions.get_mut(&id) else { continue };
+            batch.thin_out((poll.max_rate() as usize).saturating_sub(pending.events.len()));
+            batch.events.iter_mut().for_each(|event| event.source = source());
+            pending.append(batch);
+        }
+    }
+
+    /// Resolves when a sidecar's poll that began at `start` must be answered.
+    pub(crate) async fn poll_timeout(&self, start: tokio::time::Instant) {
+        let started = self.started.notified();
+        let hold = if self.for_sidecars().is_empty() { POLL_TIME } else { TAPPED_POLL_TIME };
+        let _ = tokio::time::timeout_at(start + hold, started).await;
+    }
+}
+
+/// Thins out a sidecar's events until they fit into one poll.
+pub(super) fn fit_into_poll(events: &mut SidecarEvents) {
+    let max_bytes = MAX_POLL_BYTES / events.len().max(1);
+    for (_, batch) in events {
+        while let Ok(json) = serde_json::to_vec(batch)
+            && json.len() > max_bytes
+            && !batch.events.is_empty()
+        {
+            batch.thin_out(batch.events.len() * max_bytes / json.len());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::tap::TapEvent;
+
+    use super::*;
+
+    fn batch(events: usize) -> TapBatch {
+        TapBatch { events: vec![TapEvent::default(); events], dropped: 0 }
+    }
+
+    #[test]
+    fn taps_and_the_events_of_sidecars_are_bounded() {
+        let hub = TapHub::default();
+        let poll = |id, last| hub.poll(&TapPoll { id, last, rate: Some(5), ..TapPoll::default() });
+        (0..MAX_TAPS as u64).for_each(|id| assert!(poll(id, false).is_ok()));
+        assert_eq!(poll(99, false), Err(TapError::TooMany));
+        hub.deliver(|| "web".into(), vec![(0, batch(4)), (0, batch(4)), (99, batch(1))]);
+        let TapBatch { events, dropped } = poll(0, true).unwrap();
+        assert_eq!((events.len(), dropped, &*events[0].source), (5, 3, "web"));
+        assert!(poll(99, false).is_ok(), "the last poll has ended a tap");
+    }
+
+    #[test]
+    fn events_fit_into_a_poll() {
+        let mut events = vec![(1, batch(1_000)), (2, batch(1))];
+        fit_into_poll(&mut events);
+        assert!(serde_json::to_vec(&events).unwrap().len() < MAX_POLL_BYTES);
+        let (busy, quiet) = (&events[0].1, &events[1].1);
+        assert_eq!((busy.events.len() as u64 + busy.dropped, quiet.events.len()), (1_000, 1));
+    }
+}

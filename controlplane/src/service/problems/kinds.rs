@@ -1,0 +1,57 @@
+//! The kinds of problems, each with its severity and its remedy.
+
+use crate::api::{Problem, Severity};
+
+/// A kind of problem. Its name is a value of the label `kind` of `corelane_problems`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
+    pub(crate) severity: Severity,
+    remedy: &'static str,
+}
+
+impl Kind {
+    pub(super) fn problem(self, subject: impl Into<String>, cause: impl Into<String>) -> Problem {
+        Problem {
+            kind: self.name.into(),
+            severity: self.severity,
+            subject: subject.into(),
+            cause: cause.into(),
+            remedy: self.remedy.into(),
+            nodes: Vec::new(),
+        }
+    }
+}
+
+macro_rules! kinds {
+    ($($constant:ident $name:literal $severity:ident: $remedy:literal;)*) => {
+        $(pub(super) const $constant: Kind =
+            Kind { name: $name, severity: Severity::$severity, remedy: $remedy };)*
+
+        /// All kinds of problems.
+        pub(crate) const KINDS: &[Kind] = &[$($constant),*];
+    };
+}
+
+kinds! {
+    NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them.";
+    NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
+    TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
+    CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";
+    CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache.";
+    CACHE_FULL "cache_full" Critical: "Raise maxmemory, delete keys, or choose an eviction policy.";
+    CONNECTIONS_REFUSED "connections_refused" Critical: "Raise maxclients or the limit of open files, or close idle clients.";
+    HTTP_ERRORS "http_errors" Critical: "`corelane tap --status error` shows the failing requests with their endpoints and causes.";
+    BACKEND_DOWN "backend_down" Critical: "Start the backend, or correct its address. `/routes` on the admin port has its last error.";
+    CERTIFICATE_INVALID "certificate_invalid" Critical: "Replace the certificate. With ACME, the log says why it was not renewed.";
+    CONFIG_INCOMPLETE "config_incomplete" Warning: "Correct the cause that is named, on the node or in the documents.";
+    MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";
+    CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
+    REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
+    MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
+    DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
+    BACKEND_DEGRADED "backend_degraded" Warning: "Restart or remove the failing endpoints.";
+    CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";
+    JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";
+    JOB_BLOCKED "job_blocked" Warning: "Add a suitable worker, or change the job. `corelane job workers` lists the workers.";
+}

@@ -1,0 +1,175 @@
+//! The list of problems behind `corelane status`, the console and the metric `corelane_problems`.
+//!
+//! Nodes report facts, and the node that is asked judges all of them here.
+
+mod kinds;
+mod node;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use super::ControlPlane;
+use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
+use crate::cluster::health::NodeHealth;
+use crate::cluster::{ByNode, Cluster, Edge};
+use crate::placement::{CacheRole, CacheStatus};
+pub(crate) use kinds::KINDS;
+
+/// Maximum number of listed problems of one kind.
+const MAX_PER_KIND: usize = 20;
+/// The time over which sidecars average their request rates.
+const EDGE_SECONDS: f64 = 15.0;
+
+/// Everything that the list of problems is derived from.
+#[derive(Default)]
+struct Observations {
+    status: Status,
+    /// The report of each node; `None` if the node does not respond, or runs an older release.
+    health: ByNode<NodeHealth>,
+    instances: Vec<InstanceStatus>,
+    edges: Vec<Edge>,
+    /// The current time in Unix seconds.
+    now: u64,
+}
+
+impl ControlPlane {
+    /// The status of all nodes with their problems. A frozen node delays it by some seconds.
+    pub(crate) fn status_with_problems(&self) -> Status {
+        let instances = self.instances().items;
+        let seen = Observations {
+            status: self.status(),
+            health: self.by_node(Cluster::health, |source| source.health()),
+            edges: if instances.is_empty() { Vec::new() } else { self.edges().edges },
+            instances,
+            now: raft::now_ms() / 1_000,
+        };
+        Status { problems: Some(seen.problems()), ..seen.status }
+    }
+}
+
+impl Observations {
+    /// All problems, critical ones first. One that several nodes report is listed once.
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.cluster_problems();
+        problems.extend(self.mesh_problems());
+        for status in &self.status.nodes {
+            let subject = match status.name.parse::<u64>() {
+                Ok(number) => format!("Node {number}"),
+                Err(_) => "This node".into(),
+            };
+            let health = self.health.get(&status.name).and_then(Option::as_ref);
+            let own = health.map(|health| node::problems(&subject, health, self.now));
+            let reported = self.member_problems(&subject, status, health.is_some());
+            let earlier = problems.len();
+            for problem in reported.into_iter().chain(own.into_iter().flatten()) {
+                let is_same =
+                    |it: &Problem| (&it.kind, &it.subject) == (&problem.kind, &problem.subject);
+                match problems[..earlier].iter().position(is_same) {
+                    Some(index) => problems[index].nodes.push(status.name.clone()),
+                    None => problems.push(Problem { nodes: vec![status.name.clone()], ..problem }),
+                }
+            }
+        }
+        let mut counts = BTreeMap::<String, usize>::new();
+        problems.retain(|problem| {
+            let count = counts.entry(problem.kind.clone()).or_default();
+            *count += 1;
+            *count <= MAX_PER_KIND
+        });
+        problems.sort_by_key(|problem| problem.severity);
+        problems
+    }
+
+    fn cluster_problems(&self) -> Vec<Problem> {
+        let Status { stale, scheduler, nodes, .. } = &self.status;
+        let mut problems = Vec::new();
+        if let Some(reason) = stale {
+            problems.push(kinds::NO_QUORUM.problem("Cluster", format!("has no quorum: {reason}")));
+        }
+        if scheduler.as_ref().is_some_and(|scheduler| scheduler.node.is_none()) {
+            problems.push(kinds::NO_QUORUM.problem("Scheduler", "has no quorum, so no job starts"));
+        }
+        if problems.is_empty() && nodes.iter().all(|node| node.silent.is_none()) {
+            let fault = self.status.voter_fault();
+            problems.extend(fault.map(|fault| kinds::MEMBERSHIP.problem("Cluster", fault)));
+        }
+        let missing =
+            nodes.iter().filter_map(|node| Some(node.cache.as_ref()?.missing_copies)).max();
+        if let Some(missing @ 1..) = missing {
+            let cause = format!("replication lacks {missing} of the configured copies");
+            problems.push(kinds::REPLICATION.problem("Cache", cause));
+        }
+        problems
+    }
+
+    /// The problems in a node's row of the status. `responds` says whether it has sent its report.
+    fn member_problems(&self, subject: &str, node: &NodeStatus, responds: bool) -> Vec<Problem> {
+        // Without a leader all other nodes count as silent, although some may respond.
+        match &node.silent {
+            Some(_) if !responds => {
+                return vec![kinds::NODE_DOWN.problem(subject, "is down or unreachable")];
+            }
+            Some(silence) if self.status.stale.is_none() => {
+                let cause = format!("does not report to the cluster: {silence}");
+                return vec![kinds::MEMBERSHIP.problem(subject, cause)];
+            }
+            _ => {}
+        }
+        let mut found: Vec<_> =
+            node.failures.iter().map(|it| (kinds::TASK_FAILED, it.clone())).collect();
+        found.extend(node.faults.iter().map(|it| (kinds::CONFIG_INCOMPLETE, it.clone())));
+        if let Some((revision, reason)) = &node.refused {
+            found.push((
+                kinds::CONFIG_REJECTED,
+                format!("has rejected revision {revision}: {reason}"),
+            ));
+        }
+        if let Some(offset) = node.clock_offset_ms {
+            let seconds = offset.unsigned_abs() as f64 / 1e3;
+            found.push((kinds::CLOCK_SKEW, format!("its clock is off by {seconds:.1} s")));
+        }
+        if node.cache_pending {
+            found.push((kinds::REPLICATION, "takes no part in the cache's replication yet".into()));
+        }
+        found.extend(node.cache.iter().flat_map(cache_faults));
+        found.into_iter().map(|(kind, cause)| kind.problem(subject, cause)).collect()
+    }
+
+    fn mesh_problems(&self) -> Vec<Problem> {
+        let mut services = BTreeMap::<String, (usize, usize)>::new();
+        for instance in &self.instances {
+            let (down, all) = services.entry(instance.service.to_string()).or_default();
+            (*down, *all) = (*down + usize::from(!instance.ready), *all + 1);
+        }
+        let down = services.iter().filter(|(_, (down, _))| *down > 0).map(|(name, (down, all))| {
+            let kind = if down == all { kinds::BACKEND_DOWN } else { kinds::BACKEND_DEGRADED };
+            kind.problem(format!("Service {name}"), format!("{down} of {all} instances are down"))
+        });
+        let failing = self.edges.iter().filter(|edge| !edge.is_from_gateway()).filter_map(|edge| {
+            let (errors, requests) = (edge.traffic.errors, edge.traffic.requests);
+            node::is_failing(errors * EDGE_SECONDS, requests * EDGE_SECONDS).then(|| {
+                let (percent, caller) = (100.0 * errors / requests, short_name(&edge.source));
+                let cause = format!("{percent:.0} % of the requests from {caller} get an error");
+                kinds::HTTP_ERRORS
+                    .problem(format!("Service {}", short_name(&edge.destination)), cause)
+            })
+        });
+        down.chain(failing).collect()
+    }
+}
+
+fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {
+    let mut faults: Vec<_> =
+        cache.problems.iter().map(|it| (kinds::REPLICATION, it.clone())).collect();
+    if cache.primary.is_none() {
+        faults.push((kinds::CACHE_UNAVAILABLE, "no node serves its Redis clients".into()));
+    } else if cache.role == CacheRole::Replica && !cache.in_sync {
+        faults.push((kinds::REPLICATION, "replication to it has not caught up".into()));
+    }
+    faults
+}
+
+fn short_name(name: &str) -> &str {
+    name.strip_prefix("default/").unwrap_or(name)
+}

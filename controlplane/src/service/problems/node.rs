@@ -1,0 +1,126 @@
+//! The thresholds at which the health report of one node has problems.
+
+use super::kinds::{self, Kind};
+use super::short_name;
+use crate::api::Problem;
+use crate::cluster::health::{NodeHealth, RecentErrors, Resources, Usage};
+use crate::cluster::stats::BackendHealth;
+
+/// Used share of a memory limit or a disk from which it is a problem.
+const HIGH_USE: f64 = 0.9;
+/// Free bytes above which a disk is not a problem, whatever its size.
+const AMPLE_DISK_BYTES: u64 = 5 << 30;
+const DAY_SECONDS: u64 = 86_400;
+/// Remaining validity below which a certificate is a problem.
+const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
+
+/// Whether so many requests have failed that chance does not explain it.
+pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
+    errors >= 10.0 && errors >= 0.1 * requests || errors >= 3.0 && errors >= 0.5 * requests
+}
+
+/// The problems in the report of the node `subject`. `now` is in Unix seconds.
+pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
+    let mut problems = resource_problems(subject, &health.resources);
+    problems.extend(error_problems(subject, &health.recent));
+    problems.extend(health.unhealthy_backends.iter().map(backend_problem));
+    problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
+        let (kind, cause) = certificate_fault(*expiry, now)?;
+        Some(kind.problem(format!("Certificate {name}"), cause))
+    }));
+    let jobs = [
+        (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
+        (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
+    ];
+    for (kind, state, jobs) in jobs {
+        let problem =
+            |(job, cause)| kind.problem(format!("Job {job}"), format!("{state}: {cause}"));
+        problems.extend(jobs.iter().map(problem));
+    }
+    problems
+}
+
+fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
+    let Resources { cache, cache_evicts, process, disk } = *resources;
+    let is_disk_ample = disk.limit_bytes.saturating_sub(disk.used_bytes) > AMPLE_DISK_BYTES;
+    let checks = [
+        (kinds::MEMORY_HIGH, cache, !cache_evicts, "the cache uses", "of maxmemory"),
+        (
+            kinds::MEMORY_HIGH,
+            process,
+            true,
+            "the process uses",
+            "of the memory of its machine or cgroup",
+        ),
+        (kinds::DISK_LOW, disk, !is_disk_ample, "the disk of the data directory is", "full"),
+    ];
+    let check = |(kind, usage, applies, before, after): (Kind, Usage, bool, &str, &str)| {
+        let share = usage.used_bytes as f64 / usage.limit_bytes as f64;
+        (applies && usage.limit_bytes > 0 && share >= HIGH_USE).then(|| {
+            let [used, limit] =
+                [usage.used_bytes, usage.limit_bytes].map(|it| it as f64 / 1048576.0);
+            let percent = share * 100.0;
+            kind.problem(
+                subject,
+                format!("{before} {percent:.0} % {after} ({used:.1} of {limit:.1} MiB)"),
+            )
+        })
+    };
+    checks.into_iter().filter_map(check).collect()
+}
+
+fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
+    let within = format!("in the last {} s", recent.seconds);
+    let failing = |subject: String, (errors, requests): (u64, u64)| {
+        is_failing(errors as f64, requests as f64).then(|| {
+            let requests = requests.max(errors);
+            let cause = format!("{errors} of {requests} requests got a 5xx error {within}");
+            kinds::HTTP_ERRORS.problem(subject, cause)
+        })
+    };
+    let routes = recent.routes.iter();
+    let mut problems: Vec<_> = routes
+        .filter_map(|(route, counts)| failing(format!("Route {}", short_name(route)), *counts))
+        .collect();
+    if problems.is_empty() {
+        problems.extend(failing(subject.into(), recent.http));
+    }
+    if recent.out_of_memory > 0 {
+        let writes = recent.out_of_memory;
+        let cause =
+            format!("the cache has reached maxmemory: {writes} writes got an OOM error {within}");
+        problems.push(kinds::CACHE_FULL.problem(subject, cause));
+    }
+    if recent.refused_connections > 0 {
+        let count = recent.refused_connections;
+        let cause = format!("has too many clients: {count} connections were refused {within}");
+        problems.push(kinds::CONNECTIONS_REFUSED.problem(subject, cause));
+    }
+    problems
+}
+
+fn backend_problem(backend: &BackendHealth) -> Problem {
+    let BackendHealth { name, ready, endpoints, circuit_open } = backend;
+    let (kind, cause) = match (circuit_open, ready, endpoints) {
+        (true, ..) => (kinds::BACKEND_DOWN, "its circuit breaker is open".into()),
+        (_, _, 0) => (kinds::BACKEND_DOWN, "has no endpoint".into()),
+        (_, 0, _) => (kinds::BACKEND_DOWN, "all its endpoints are down".into()),
+        _ => (
+            kinds::BACKEND_DEGRADED,
+            format!("{} of {endpoints} endpoints are down", endpoints - ready),
+        ),
+    };
+    kind.problem(format!("Backend {}", short_name(name)), cause)
+}
+
+fn certificate_fault(expiry: u64, now: u64) -> Option<(Kind, String)> {
+    let at = || jiff::Timestamp::from_second(expiry as i64).unwrap_or_default();
+    match expiry.saturating_sub(now) {
+        _ if expiry == 0 => Some((kinds::CERTIFICATE_INVALID, "cannot be used".into())),
+        0 => Some((kinds::CERTIFICATE_INVALID, format!("expired at {}", at()))),
+        ..CERTIFICATE_WARNING_SECONDS => {
+            Some((kinds::CERTIFICATE_EXPIRING, format!("expires at {}", at())))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,79 @@
+//! Tests of the thresholds of problems, and of their order.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+const NOW: u64 = 2_000_000_000;
+
+/// The problems of nodes with these status fields and health reports, as `kind subject [nodes]`.
+fn problems(nodes: &[(Value, Value)]) -> Vec<String> {
+    let mut seen = Observations { now: NOW, ..Observations::default() };
+    for (number, (fields, health)) in (1..).zip(nodes) {
+        let mut status = json!({"name": format!("{number}"), "role": "member", "serves": 0});
+        fields.as_object().unwrap().iter().for_each(|(name, it)| status[name] = it.clone());
+        seen.status.nodes.push(serde_json::from_value(status).unwrap());
+        seen.health.insert(format!("{number}"), serde_json::from_value(health.clone()).unwrap());
+    }
+    let text = |it: &Problem| format!("{} {} [{}]", it.kind, it.subject, it.nodes.join(","));
+    seen.problems().iter().map(text).collect()
+}
+
+#[test]
+fn reports_become_problems_at_their_thresholds() {
+    let usage = |used: u64, limit: u64| json!({"usedBytes": used, "limitBytes": limit});
+    for (health, expected) in [
+        (json!({}), None),
+        (json!({"resources": {"cache": usage(89, 100)}}), None),
+        (json!({"resources": {"cache": usage(90, 100)}}), Some("memory_high Node 1")),
+        (json!({"resources": {"cache": usage(99, 100), "cacheEvicts": true}}), None),
+        (json!({"resources": {"cache": usage(99, 0)}}), None),
+        (json!({"resources": {"process": usage(95, 100)}}), Some("memory_high Node 1")),
+        (json!({"resources": {"disk": usage(95, 100)}}), Some("disk_low Node 1")),
+        (json!({"resources": {"disk": usage(950 << 30, 1_000 << 30)}}), None),
+        (json!({"recent": {"outOfMemory": 1}}), Some("cache_full Node 1")),
+        (json!({"recent": {"http": [2, 2]}}), None),
+        (json!({"recent": {"http": [3, 6]}}), Some("http_errors Node 1")),
+        (json!({"recent": {"http": [9, 50]}}), None),
+        (
+            json!({"recent": {"http": [10, 100], "routes": {"default/a": [10, 20]}}}),
+            Some("http_errors Route a"),
+        ),
+        (json!({"certificates": {"a": NOW + 15 * 86_400}}), None),
+        (json!({"certificates": {"a": NOW + 1}}), Some("certificate_expiring Certificate a")),
+        (json!({"certificates": {"a": NOW}}), Some("certificate_invalid Certificate a")),
+        (json!({"jobs": {"blocked": {"a": "no worker"}}}), Some("job_blocked Job a")),
+    ] {
+        let expected: Vec<_> = expected.iter().map(|text| format!("{text} [1]")).collect();
+        assert_eq!(problems(&[(json!({}), health.clone())]), expected, "{health}");
+    }
+}
+
+#[test]
+fn shared_problems_are_listed_once_and_critical_ones_first() {
+    let health = json!({"certificates": {"a": NOW + 1}});
+    let nodes = [
+        (json!({"clockOffsetMs": -900}), health.clone()),
+        (json!({}), health),
+        (json!({"silent": "silent for 3 s", "faults": ["outdated"]}), Value::Null),
+        (json!({}), Value::Null), // an older release
+    ];
+    let expected = [
+        "node_down Node 3 [3]",
+        "clock_skew Node 1 [1]",
+        "certificate_expiring Certificate a [1,2]",
+    ];
+    assert_eq!(problems(&nodes), expected);
+}
+
+#[test]
+fn the_manual_lists_each_kind() {
+    let page = include_str!("../../../../docs/operate/monitoring.md");
+    for kind in KINDS {
+        assert!(
+            page.contains(&format!("| `{}` | {} |", kind.name, kind.severity.name())),
+            "{}",
+            kind.name
+        );
+    }
+}

@@ -1,0 +1,254 @@
+//! `corelane tap`: prints the requests and commands that match a filter as they finish.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use base::tap::{
+    DEFAULT_RATE, MAX_RATE, PHASES, StatusFilter, TapEvent, TapFilter, TapPoll, TapProtocol,
+};
+use clap::{Args, ValueEnum};
+use controlplane::admin::inspect::{TAP, TapReport};
+use controlplane::api::CallError;
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::{Server, error_message, token_file};
+
+/// Time between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Flags of `corelane tap`.
+#[derive(Debug, Args)]
+pub(crate) struct TapOptions {
+    /// Only HTTP requests.
+    #[arg(long, conflicts_with_all = ["redis", "command", "key"])]
+    http: bool,
+    /// Only Redis commands.
+    #[arg(long, conflicts_with_all = ["route", "service", "path"])]
+    redis: bool,
+    /// Only requests of this route, as NAME or NAMESPACE/NAME.
+    #[arg(long, value_name = "NAME")]
+    route: Option<String>,
+    /// Only requests to this Service, as NAME or NAMESPACE/NAME.
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+    /// Only requests whose path begins with this text.
+    #[arg(long, value_name = "PREFIX")]
+    path: Option<String>,
+    /// Only this Redis command, such as GET.
+    #[arg(long, value_name = "NAME")]
+    command: Option<String>,
+    /// Only commands whose first key matches this glob pattern.
+    #[arg(long, value_name = "PATTERN")]
+    key: Option<String>,
+    /// Only this status, such as 503 or 5xx. `error` selects 5xx, aborted requests, failed gRPC calls and error replies.
+    #[arg(long, value_name = "STATUS")]
+    status: Option<StatusFilter>,
+    /// Only requests and commands that take at least this long, such as 250ms.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    slower_than: Option<Duration>,
+    /// Maximum number of lines per second. Further matches are only counted.
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE, value_parser = clap::value_parser!(u32).range(1..=MAX_RATE as i64))]
+    rate: u32,
+    /// Exit after this many lines.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Exit after this time, such as 30s.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    duration: Option<Duration>,
+    /// Output format.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Text)]
+    output: Format,
+    #[command(flatten)]
+    server: Server,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Format {
+    /// One line of text for each event.
+    Text,
+    /// One JSON object on each line.
+    Json,
+}
+
+impl TapOptions {
+    fn filter(&self) -> TapFilter {
+        TapFilter {
+            protocol: self
+                .http
+                .then_some(TapProtocol::Http)
+                .or(self.redis.then_some(TapProtocol::Redis)),
+            route: self.route.clone(),
+            service: self.service.clone(),
+            path: self.path.clone(),
+            command: self.command.clone(),
+            key: self.key.clone(),
+            status: self.status,
+            slower_than_us: self.slower_than.unwrap_or_default().as_micros() as u64,
+        }
+    }
+}
+
+/// Runs `corelane tap` until a signal, `--count` or `--duration` ends it.
+pub(crate) fn tap(options: &TapOptions) -> Result<(), String> {
+    let client = options.server.client()?;
+    let token_file = token_file(&client)?;
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        // A second signal does not wait for the node.
+        signal_hook::flag::register_conditional_default(signal, is_interrupted.clone())
+            .and_then(|_| signal_hook::flag::register(signal, is_interrupted.clone()))
+            .map_err(|error| format!("cannot catch signals: {error}"))?;
+    }
+    let (id, rate) = (fastrand::u64(..), Some(options.rate));
+    let mut poll = TapPoll { id, filter: options.filter(), rate, last: false };
+    let (mut printer, mut started) = (Printer::new(options), None);
+    loop {
+        let report =
+            client.post_with(token_file.clone(), TAP, &poll).map_err(|error| match error {
+                CallError::NoRoute(_) => "the node's release has no tap; upgrade it".into(),
+                error => error_message(error),
+            })?;
+        let started = *started.get_or_insert_with(|| {
+            eprintln!("corelane: tapping; Ctrl-C ends it");
+            Instant::now()
+        });
+        printer.print(report)?;
+        if poll.last {
+            return printer.finish();
+        }
+        if printer.left > 0 {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        poll.last = printer.left == 0
+            || is_interrupted.load(Ordering::Relaxed)
+            || options.duration.is_some_and(|limit| started.elapsed() >= limit);
+    }
+}
+
+/// Prints events to standard output, and notes about missing ones to standard error.
+struct Printer {
+    format: Format,
+    /// The number of lines that may still be printed.
+    left: u64,
+    /// The matches that were left out since the last note, and the time of that note.
+    dropped: (u64, Instant),
+    missing: BTreeSet<String>,
+}
+
+impl Printer {
+    fn new(options: &TapOptions) -> Self {
+        let left = options.count.unwrap_or(u64::MAX);
+        Self {
+            format: options.output,
+            left,
+            dropped: (0, Instant::now()),
+            missing: BTreeSet::new(),
+        }
+    }
+
+    fn print(&mut self, TapReport { events, dropped, missing }: TapReport) -> Result<(), String> {
+        for node in
+            missing.into_iter().filter(|node| !self.missing.contains(node)).collect::<Vec<_>>()
+        {
+            eprintln!(
+                "warning: {node} is not tapped: it does not respond, runs an older release, or has too many taps"
+            );
+            self.missing.insert(node);
+        }
+        for event in events.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
+            let line = match self.format {
+                Format::Text => text(event),
+                Format::Json => serde_json::to_string(event).map_err(|error| error.to_string())?,
+            };
+            match writeln!(std::io::stdout(), "{line}") {
+                Ok(()) => self.left -= 1,
+                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
+                    self.left = 0;
+                    break;
+                }
+                Err(error) => return Err(format!("standard output: {error}")),
+            }
+        }
+        self.dropped.0 += dropped;
+        if self.dropped.1.elapsed() >= Duration::from_secs(1) {
+            self.note_dropped();
+        }
+        Ok(())
+    }
+
+    fn note_dropped(&mut self) {
+        if let (count @ 1.., _) = std::mem::replace(&mut self.dropped, (0, Instant::now())) {
+            eprintln!(
+                "corelane: {count} more matches were dropped; narrow the filter, or raise --rate"
+            );
+        }
+    }
+
+    fn finish(mut self) -> Result<(), String> {
+        self.note_dropped();
+        match Vec::from_iter(self.missing).join(", ") {
+            nodes if nodes.is_empty() => Ok(()),
+            nodes => Err(format!("events of {nodes} may be missing")),
+        }
+    }
+}
+
+fn text(event: &TapEvent) -> String {
+    let time = jiff::Timestamp::from_microsecond(event.time_us as i64).unwrap_or_default();
+    let millis = |us: u64| format!("{:.3}ms", us as f64 / 1e3);
+    let result = match (event.status, &event.error) {
+        (Some(status), Some(error)) => format!("{status} {error}"),
+        (Some(status), None) => status.to_string(),
+        (None, error) => error.clone().unwrap_or_else(|| "OK".into()),
+    };
+    let phases = PHASES
+        .iter()
+        .filter_map(|name| Some(format!("{name}={}", millis(*event.phases_us.get(*name)?))));
+    let details = [
+        ("route", &event.route),
+        ("service", &event.service),
+        ("endpoint", &event.endpoint),
+        ("client", &event.client),
+        ("id", &event.request_id),
+    ];
+    let details =
+        details.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?)));
+    let start = [
+        time.strftime("%H:%M:%S%.3f").to_string(),
+        format!("[{}]", event.source),
+        event.operation.clone(),
+        event.target.clone(),
+        result,
+        millis(event.duration_us),
+    ];
+    let words = start.into_iter().filter(|word| !word.is_empty()).chain(phases).chain(details);
+    // A sidecar is less trusted than a node, and could send terminal escapes.
+    words.collect::<Vec<_>>().join(" ").replace(char::is_control, "?")
+}
+
+/// Parses a number with a unit, such as `250ms` or `1.5s`.
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let units = [("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
+    let parse = |(unit, seconds): (&str, f64)| {
+        let number: f64 = text.strip_suffix(unit)?.parse().ok()?;
+        Duration::try_from_secs_f64(number * seconds).ok()
+    };
+    units.into_iter().find_map(parse).ok_or("expected a duration such as 500us, 250ms, 1.5s or 2m")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_need_a_unit() {
+        assert_eq!(
+            ["500us", "250ms", "1.5s"].map(|it| duration(it).unwrap().as_micros()),
+            [500, 250_000, 1_500_000]
+        );
+        assert!(["", "5", "ms", "-1s", "infs"].iter().all(|text| duration(text).is_err()));
+    }
+}
