@@ -31,6 +31,21 @@ tracing:
 # The gateway and the sidecars write a JSON line for each request and connection to standard output.
 accessLog: false
 
+# Objects for the Prometheus Operator and for Grafana.
+monitoring:
+  # A ServiceMonitor for the pods of the gateway, the mesh's control plane and the cluster.
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+  # A PrometheusRule with the alerts of packaging/alerts.yaml.
+  prometheusRule:
+    enabled: false
+  # A ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads.
+  dashboard:
+    enabled: false
+  # Further labels of these objects, such as the `release` by which Prometheus selects them.
+  labels: {}
+
 # The Gateway API controller and its proxy.
 gateway:
   enabled: true

@@ -22,20 +22,26 @@ fn the_page_is_up_to_date() {
 }
 
 #[test]
-fn the_dashboard_queries_only_existing_metrics() {
+fn the_dashboard_and_the_alerts_query_only_existing_metrics() {
     let root = root();
     let read =
         |path: &str| std::fs::read_to_string(root.join(path)).expect("a file of the project");
-    let (page, dashboard) = (read("docs/reference/metrics.md"), read("packaging/grafana.json"));
-    let is_part = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-    let names: BTreeSet<&str> = dashboard
-        .split(|letter| !is_part(letter))
-        .filter(|word| word.starts_with("corelane_"))
-        .collect();
-    assert!(names.len() > 10, "{names:?}");
-    for name in names {
-        let name = name.trim_end_matches("_bucket"); // histogram suffix
-        assert!(page.contains(&format!("| `{name}` |")), "{name} is no metric");
+    let pages = read("docs/reference/metrics.md") + &read("docs/proxy/mesh.md");
+    for file in ["grafana.json", "alerts.yaml"] {
+        let text = read(&format!("packaging/{file}"));
+        assert!(
+            text == read(&format!("packaging/helm/corelane/files/{file}")),
+            "copy {file} into the chart"
+        );
+        let names: BTreeSet<&str> = text
+            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
+            .filter(|word| word.starts_with("corelane_") || word.starts_with("process_"))
+            .collect();
+        assert!(names.len() > 10, "{names:?}");
+        for name in names {
+            let name = name.trim_end_matches("_bucket"); // histogram suffix
+            assert!(pages.contains(&format!("`{name}`")), "{name} is no metric");
+        }
     }
 }
 
@@ -45,6 +51,11 @@ const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_job_failures_total", "`job_name`"),
     ("corelane_certificate_expiry_timestamp_seconds", "`certificate`: a file or a Secret"),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
+    (
+        "corelane_limit_decisions_total",
+        "`limit`; `result`: `admitted`, `rejected`, `dry_run_rejected`",
+    ),
+    ("corelane_problems", "`kind`, `severity`: see [problems](../operate/monitoring.md#problems)"),
     ("corelane_command_calls_total", "`command`"),
     ("corelane_command_failures_total", "`command`"),
     ("corelane_stage_seconds", "`stage`, `quantile`"),
@@ -60,9 +71,9 @@ fn page_of(sample: &str) -> String {
     let mut page = String::from(
         "# Metrics\n\n`http://127.0.0.1:9901/metrics` has these metrics in the Prometheus text format. The \
          values of names that end in `_total`\nonly grow. Most metrics also have the label `shard`. \
-         [Alerts](../operate/operations.md#alerts) lists the important ones.\n\nQuantiles cover the whole time since the \
-         node was started. This query has the mean duration of the last 5 minutes:\n\n```text\n\
-         rate(corelane_http_request_seconds_sum[5m]) / rate(corelane_http_request_seconds_count[5m])\n\
+         [Alerts](../operate/monitoring.md#alerts) lists the important ones.\n\nQuantiles cover the whole time since the \
+         node was started. This query has the 99th percentile of the last 5 minutes:\n\n```text\n\
+         histogram_quantile(0.99, sum by (le) (rate(corelane_route_request_seconds_bucket[5m])))\n\
          ```\n\n| metric | labels | meaning |\n| --- | --- | --- |\n",
     );
     let mut lines = sample.lines().peekable();

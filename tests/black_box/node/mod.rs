@@ -6,6 +6,7 @@ pub(crate) mod driver_choice;
 pub(crate) mod logging;
 pub(crate) mod manual;
 pub(crate) mod metrics_page;
+mod monitoring;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;

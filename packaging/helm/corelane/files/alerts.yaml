@@ -1,0 +1,77 @@
+# Prometheus alert rules for Corelane. List this file under `rule_files`.
+# The rules take the label `job` for the name of a cluster. docs/operate/monitoring.md describes them.
+groups:
+- name: corelane
+  rules:
+  - alert: CorelaneDown
+    expr: up{job=~".*corelane.*"} == 0 or (up == 0 and on (job, instance) last_over_time(corelane_info[1d]))
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $labels.instance }} does not respond to Prometheus.'
+  # Every node reports the problems of its whole cluster.
+  - alert: CorelaneCriticalProblem
+    expr: max by (job, kind) (corelane_problems{severity="critical"}) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $labels.job }} has the problem {{ $labels.kind }}. `corelane status` has its cause and remedy.'
+  - alert: CorelaneProblem
+    expr: max by (job, kind) (corelane_problems{severity="warning"}) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.job }} has the problem {{ $labels.kind }}. `corelane status` has its cause and remedy.'
+  - alert: CorelaneRouteErrors
+    expr: |
+      sum by (job, route) (rate(corelane_route_requests_total{class="5xx"}[5m]))
+        / sum by (job, route) (rate(corelane_route_requests_total[5m])) > 0.05
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'More than 5 % of the requests of route {{ $labels.route }} fail.'
+  - alert: CorelaneRouteSlow
+    expr: histogram_quantile(0.99, sum by (job, route, le) (rate(corelane_route_request_seconds_bucket[5m]))) > 1
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The 99th percentile of route {{ $labels.route }} is above 1 s.'
+  - alert: CorelaneShardBusy
+    expr: max by (job, instance) (rate(corelane_busy_seconds_total[5m])) > 0.8
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'A shard of {{ $labels.instance }} has no reserve. Add shards or nodes.'
+  - alert: CorelaneFileDescriptorsLow
+    expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) corelane_http_connections
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} uses 90 % of its file descriptors. Raise LimitNOFILE.'
+  - alert: CorelaneJournalSlow
+    expr: sum by (job, instance) (rate(corelane_journal_waits_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The disk of {{ $labels.instance }} is slower than the writes.'
+  - alert: CorelaneReloadRejected
+    expr: sum by (job, instance) (increase(corelane_config_reloads_total{outcome="refused"}[15m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} has rejected changed files, and keeps its old configuration.'
+  - alert: CorelaneLimitBucketsFull
+    expr: sum by (job, instance) (increase(corelane_limit_full_total[5m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} rejects requests for lack of buckets. Raise --limit-buckets.'
+  - alert: CorelaneAccessLogLosesLines
+    expr: sum by (job, instance) (increase(corelane_access_log_lines_total{fate=~"lost|failed"}[5m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: 'The access log of {{ $labels.instance }} is too slow, or cannot be written.'
+  - alert: CorelaneSidecarNotReady
+    expr: corelane_sidecar_ready == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The sidecar {{ $labels.instance }} is not ready. Its /readyz has the reason.'

@@ -1,0 +1,62 @@
+{{- $monitoring := .Values.monitoring | default dict }}
+{{- $name := include "corelane.name" . }}
+{{- $labels := merge (include "corelane.labels" (list $ "monitoring") | fromYaml) ($monitoring.labels | default dict) }}
+{{- if dig "serviceMonitor" "enabled" false $monitoring }}
+{{- range $component := list "gateway" "mesh" "cluster" }}
+{{- if (get $.Values $component).enabled }}
+---
+# The name of this Service becomes the label `job`.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name | trunc 47 | trimSuffix "-" }}-{{ $component }}-metrics
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "corelane.labels" (list $ "monitoring") | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "corelane.selectorLabels" (list $ $component) | nindent 4 }}
+  ports:
+  - {name: metrics, port: 9903, targetPort: health}
+{{- end }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "corelane.selectorLabels" (list $ "monitoring") | nindent 6 }}
+  endpoints:
+  - port: metrics
+    path: /metrics
+    interval: {{ $monitoring.serviceMonitor.interval | default "30s" }}
+    # Keeps the label `service` of corelane_service_requests_total.
+    honorLabels: true
+{{- end }}
+{{- if dig "prometheusRule" "enabled" false $monitoring }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec: {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- if dig "dashboard" "enabled" false $monitoring }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-dashboard
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    grafana_dashboard: "1"
+    {{- toYaml $labels | nindent 4 }}
+data:
+  corelane.json: | {{- .Files.Get "files/grafana.json" | nindent 4 }}
+{{- end }}
