@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::secret_ref::SecretKeyRef;
@@ -104,7 +105,7 @@ pub(crate) fn append_items(
     is_for_http: bool,
     items: &mut Vec<String>,
 ) -> Result<(), ListError> {
-    let elements: Vec<serde_json::Value> = serde_json::from_str(list).map_err(|error| {
+    let elements: Vec<IgnoredAny> = serde_json::from_str(list).map_err(|error| {
         // The message of a type error would quote the whole value.
         ListError::NotArray(match error.is_data() {
             true => r#"expected a list, as in ["a", "b"]"#.into(),
@@ -114,8 +115,8 @@ pub(crate) fn append_items(
     if items.len() + elements.len() > MAX_ITEMS {
         return Err(ListError::TooManyItems);
     }
-    for element in elements {
-        let item = element.as_str().map_or_else(|| element.to_string(), String::from);
+    for element in split_array(list) {
+        let item = serde_json::from_str::<String>(&element).unwrap_or(element);
         if item.len() > MAX_ITEM_BYTES || item.contains('\0') {
             return Err(ListError::InvalidItem(items.len()));
         }
@@ -125,6 +126,31 @@ pub(crate) fn append_items(
         items.push(item);
     }
     Ok(())
+}
+
+/// Splits a valid JSON array into its elements, without the whitespace between tokens. Parsing the
+/// elements would round long numbers and reorder the members of objects.
+fn split_array(array: &str) -> Vec<String> {
+    let (mut elements, mut element) = (Vec::new(), String::new());
+    let (mut depth, mut is_in_string, mut is_escaped) = (0, false, false);
+    for char in array.trim_start().chars().skip(1) {
+        match char {
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = true,
+            '"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            ',' | ']' if depth == 0 => {
+                elements.extend(Some(std::mem::take(&mut element)).filter(|it| !it.is_empty()));
+                continue;
+            }
+            '[' | '{' => depth += 1,
+            ']' | '}' => depth -= 1,
+            _ if char.is_ascii_whitespace() => continue,
+            _ => {}
+        }
+        element.push(char);
+    }
+    elements
 }
 
 #[cfg(test)]
@@ -140,6 +166,8 @@ mod tests {
     fn strings_stay_text_and_other_elements_become_json() {
         let list = r#"["a b", 7, {"k": [null]}, "", "x\ny"]"#;
         assert_eq!(items(list, false).unwrap(), ["a b", "7", r#"{"k":[null]}"#, "", "x\ny"]);
+        let exact = ["12345678901234567890123", "1.10", r#"{"b":"\\","a":"\"], "}"#];
+        assert_eq!(items(&format!(" [ {} ] ", exact.join(" , ")), false).unwrap(), exact);
         assert_eq!(items(list, true), Err(ListError::InvalidHeader(4)));
         assert_eq!(items(r#"["a", "\u0000"]"#, false), Err(ListError::InvalidItem(1)));
         for list in ["", "a,b", "{}", r#""a""#, "[1] [2]", "[1,"] {

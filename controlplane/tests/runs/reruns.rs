@@ -21,6 +21,27 @@ fn running_days(harness: &Harness) -> String {
 }
 
 #[test]
+fn a_run_waits_for_the_rerun_of_an_awaited_graph() {
+    let mut harness = Harness::new(&[
+        job("etl", "schedule: '0 2 * * *'"),
+        job("load", "dependsOn: [etl]"),
+        job("report", "schedule: '0 3 * * *', waitFor: {jobs: [load]}"),
+    ]);
+    let day = (at("2026-12-29T00:00:00Z"), at("2026-12-29T23:00:00Z"));
+    let rerun = |harness: &mut Harness, job| {
+        harness.scheduler.rerun(job, day, Some(Rerun::All), harness.now).expect("a valid range");
+        harness.after(0)
+    };
+    rerun(&mut harness, "etl");
+    harness.end("etl", Succeeded);
+    harness.end("load", Succeeded);
+    rerun(&mut harness, "etl");
+    assert_eq!(rerun(&mut harness, "report"), "etl");
+    assert_eq!(harness.end("etl", Succeeded), "load");
+    assert_eq!(harness.end("load", Succeeded), "report");
+}
+
+#[test]
 fn a_backfill_repeats_failed_or_all_graph_runs() {
     let mut harness =
         Harness::new(&[job("etl", "schedule: '0 2 * * *'"), job("load", "dependsOn: [etl]")]);

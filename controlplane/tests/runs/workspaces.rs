@@ -2,6 +2,7 @@
 
 use controlplane::jobs::Ending::{Failed, Succeeded};
 use controlplane::jobs::{RunId, WorkerHello, WorkerId, WorkspaceUse};
+use controlplane::schedule::Variables;
 
 use super::harness::{Harness, WORKER, document, job};
 use super::offer;
@@ -14,6 +15,8 @@ fn graph() -> Harness {
 fn a_workspace_lasts_as_long_as_its_graph_run() {
     let mut harness = graph();
     let workspace = |must_exist| Some(WorkspaceUse { run: RunId(1), must_exist });
+    let alone = harness.scheduler.queue_run("upload", &Variables::default(), harness.now);
+    assert!(alone.is_err_and(|error| error.to_string().contains("needs the workspace of dump")));
     harness.run("dump");
     assert_eq!(harness.running[0].step.workspace, workspace(false));
     harness.fail_over();

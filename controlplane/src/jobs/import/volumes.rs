@@ -23,6 +23,12 @@ pub(super) fn convert(
             notes.push(format!("{name}: left out: volumeMounts: the {kind} volume at {path}"));
             continue;
         };
+        for pointer in ["/hostPath/type", "/secret/optional", "/secret/defaultMode"] {
+            if volume.is_some_and(|volume| volume.pointer(pointer).is_some_and(has_effect)) {
+                let field = pointer[1..].replace('/', ".");
+                notes.push(format!("{name}: left out: {field} of the volume at {path}"));
+            }
+        }
         for mut entry in converted {
             if let Some(path) = entry["hostPath"].as_str() {
                 notes.push(format!("{name}: it needs a worker with --worker-volume {path}"));
@@ -62,6 +68,11 @@ fn entries(volume: &Value, mount: &Value) -> Option<Vec<Value>> {
             Some(vec![file(&selected["key"], path.into())])
         }
     }
+}
+
+/// Whether a volume option differs from the default that the API server fills in.
+fn has_effect(option: &Value) -> bool {
+    *option != "" && *option != false && *option != 0o644
 }
 
 fn join(directory: &str, name: &str) -> String {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use super::workspaces::can_use_workspace;
 use super::{RequestError, Scheduler};
 use crate::jobs::state::{Cause, Change, Run, RunId};
 use crate::schedule::{
@@ -59,6 +60,14 @@ impl Scheduler {
         self.ensure_pool(&name)?;
         if let Some(source) = self.known(&name).and_then(|it| it.spec.pipeline.items_from.clone()) {
             return Err(RequestError::NeedsList { job: name, source_job: source.job });
+        }
+        // Without its workspace, a step would expand `$CORELANE_WORKSPACE/x` to `/x`.
+        if let Some(root) = self.first_job_of(&name)
+            && root.spec.pipeline.has_workspace
+            && root.spec.name != name
+            && self.known(&name).is_some_and(|it| can_use_workspace(&it.spec))
+        {
+            return Err(RequestError::NeedsWorkspace { job: name, root: root.spec.name.clone() });
         }
         let first = self.create(&name, now, None, Cause::Request, now);
         if !parameters.is_empty() {

@@ -34,7 +34,8 @@ pub enum RequestError {
     NoWorker(JobName),
     #[error("{job} gets its items from {source_job}; start the first job of its graph instead")]
     NeedsList { job: JobName, source_job: JobName },
-
+    #[error("{job} needs the workspace of {root}; start that job instead")]
+    NeedsWorkspace { job: JobName, root: JobName },
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),
     #[error("run {} has ended already: {ending:?}", run.0)]

@@ -163,7 +163,7 @@ impl Scheduler {
     }
 
     /// The job whose schedule starts the graph of `job`.
-    fn first_job_of(&self, job: &JobName) -> Option<Arc<KnownJob>> {
+    pub(super) fn first_job_of(&self, job: &JobName) -> Option<Arc<KnownJob>> {
         let upstream = |known: &Arc<KnownJob>| self.known(known.spec.depends_on.first()?);
         std::iter::successors(self.known(job), upstream).last()
     }
@@ -177,7 +177,8 @@ impl Scheduler {
         })
     }
 
-    /// Whether a run of `job` in the period has ended without a failure, with all its items.
+    /// Whether a run of `job` in the period has ended without a failure, with all its items. A run
+    /// does not count once its scheduled time is being rerun.
     fn has_succeeded(&self, job: &JobName, root: &JobName, period: AwaitedPeriod) -> bool {
         let runs_of = |job: &str| {
             let runs =
@@ -196,15 +197,18 @@ impl Scheduler {
                 }
                 ending => matches!(ending, Some(Ending::Succeeded | Ending::Skipped)),
             };
-            *batches.entry(run.batch(id)).or_insert(true) &= is_whole && is_success;
+            *batches.entry((run.scheduled, run.batch(id))).or_insert(true) &= is_whole && is_success;
         }
+        let is_rerun = |(at, batch): (Timestamp, RunId)| {
+            runs_of(root).any(|(id, run)| run.scheduled == at && run.batch(id) > batch)
+        };
         // A finished instant that has left the history had no failure.
         let has_left_history = |at: Timestamp| {
             done.around(at).is_some()
                 && runs_of(job).all(|(_, run)| run.scheduled != at)
                 && runs_of(root).all(|(_, run)| run.scheduled != at || !run.open)
         };
-        batches.into_values().any(|is_success| is_success)
+        batches.into_iter().any(|(batch, is_success)| is_success && !is_rerun(batch))
             || period.instant.is_some_and(has_left_history)
     }
 }
