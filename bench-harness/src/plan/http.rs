@@ -44,6 +44,9 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
         if options.url.is_none() {
             return Err("--replay: expected the URL of the server that gets the requests".into());
         }
+        if options.url.as_ref().is_some_and(|url| url.contains('?')) {
+            return Err("--replay: expected a URL without a query; the log has the queries".into());
+        }
         if options.method.is_some() || options.body.is_some() || options.grpc {
             return Err("--replay: not with --method, --body or --grpc".into());
         }

@@ -32,22 +32,27 @@ pub(crate) struct ServerMetric {
 }
 
 impl Phases {
-    /// Records the durations in the value of a `Server-Timing` header.
+    /// Records the durations in the value of a `Server-Timing` header. A repeated metric counts
+    /// once, with the sum of its durations.
     pub(super) fn note_server_timing(&mut self, header: &[u8]) {
+        let mut sums = [None::<u64>; MAX_METRICS];
         for (name, duration) in split_unquoted(header, b',').filter_map(parse_metric) {
-            if let Some(durations) = self.server_metric(name) {
-                durations.record(duration);
+            if let Some(index) = self.server_metric_index(name) {
+                sums[index] = Some(sums[index].unwrap_or(0).saturating_add(duration.0));
             }
+        }
+        for (metric, sum) in self.server.iter_mut().zip(sums) {
+            sum.into_iter().for_each(|sum| metric.durations.record(Nanos(sum)));
         }
     }
 
-    fn server_metric(&mut self, name: &str) -> Option<&mut Latencies> {
+    fn server_metric_index(&mut self, name: &str) -> Option<usize> {
         let index = self.server.iter().position(|metric| metric.name == name);
         let index = index.unwrap_or(self.server.len());
         if index == self.server.len() && index < MAX_METRICS {
             self.server.push(ServerMetric { name: name.into(), ..ServerMetric::default() });
         }
-        self.server.get_mut(index).map(|metric| &mut metric.durations)
+        (index < MAX_METRICS).then_some(index)
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
@@ -56,8 +61,8 @@ impl Phases {
         self.first_byte.merge(&other.first_byte);
         self.body.merge(&other.body);
         for metric in &other.server {
-            if let Some(durations) = self.server_metric(&metric.name) {
-                durations.merge(&metric.durations);
+            if let Some(index) = self.server_metric_index(&metric.name) {
+                self.server[index].durations.merge(&metric.durations);
             }
         }
     }
@@ -96,7 +101,7 @@ mod tests {
     fn metrics_without_a_valid_duration_are_ignored() {
         let mut phases = Phases::default();
         phases.note_server_timing(
-            br#"miss, db;desc="a\", x;dur=9";DUR=0.001,a;dur=nan,b;dur=-1,;dur=1, app ; dur="0.002","#,
+            br#"miss, db;desc="a\", x;dur=9";DUR=0.001,a;dur=nan,b;dur=-1,;dur=1, app ; dur="0.001",app;dur=0.001"#,
         );
         let seen: Vec<_> = phases.server.iter().map(|m| (&*m.name, m.durations.max())).collect();
         assert_eq!(seen, [("db", 1_000), ("app", 2_000)]);

@@ -67,6 +67,10 @@ fn parse_entry(entry: &Value) -> Result<Logged, Skip> {
         }
     }
     request.body = text("/request/postData/text").unwrap_or_default().into();
+    // Browsers disagree on whether these values are encoded, so the body cannot be rebuilt.
+    if request.body.is_empty() && entry.pointer("/request/postData/params/0").is_some() {
+        return Err(Skip::Malformed("the body has only params; expected postData.text".into()));
+    }
     if let Ok(kind) = text("/request/postData/mimeType")
         && !has_content_type
         && !kind.is_empty()

@@ -203,11 +203,14 @@ mod tests {
              "url": "https://other/a?b", "headers": [{"name": ":path", "value": "/"},
              {"name": "Cookie", "value": "a"}, {"name": "Accept", "value": "b"}]}},
             {"startedDateTime": "2025-03-01T00:00:01Z", "request": {"method": "GET", "url": "data:,"}},
+            {"startedDateTime": "2025-03-01T00:00:02Z", "request": {"method": "POST", "url": "/",
+             "postData": {"params": [{"name": "a", "value": "b"}]}}},
             {}]}}"#;
         let replay = Replay::parse(har, 1.0, false).unwrap();
         assert_eq!(describe(&replay), ["0 GET /a?b"]);
         assert_eq!(replay.entries[0].request.headers, ["Accept: b"]);
-        assert!(replay.skipped.errors[0].starts_with("entry 3: "));
+        assert!(replay.skipped.errors[0].starts_with("entry 3: the body has only params"));
+        assert!(replay.skipped.errors[1].starts_with("entry 4: "));
         assert!(Replay::parse(&har[..99], 1.0, false).unwrap_err().contains("line 2"));
     }
 }

@@ -87,7 +87,7 @@ fn parse_line(
             entry
         }
         (Some(previous), _) if is_header => {
-            previous.request.headers.push(line.into());
+            previous.request.headers.extend((!is_framing(line)).then(|| line.into()));
             return previous.request.validate().map(|()| true);
         }
         _ if !second.is_empty() && !is_header => {
@@ -103,6 +103,13 @@ fn parse_line(
     };
     entries.push(validate(Entry { weight, ..entry })?);
     Ok(!is_bare_url)
+}
+
+/// Whether a header line states the body's framing. Such lines are often copied from another
+/// request, so the length is always computed instead.
+fn is_framing(header: &str) -> bool {
+    let name = header.split(':').next().unwrap_or_default();
+    ["content-length", "transfer-encoding"].iter().any(|it| name.eq_ignore_ascii_case(it))
 }
 
 fn validate(entry: Entry) -> Result<Entry, String> {
@@ -141,7 +148,8 @@ impl JsonTarget {
                 HeaderValues::One(value) => vec![value],
                 HeaderValues::Several(values) => values,
             };
-            entry.request.headers.extend(values.iter().map(|value| format!("{name}: {value}")));
+            let headers = values.iter().map(|value| format!("{name}: {value}"));
+            entry.request.headers.extend(headers.filter(|header| !is_framing(header)));
         }
         let body = BASE64_STANDARD.decode(self.body.unwrap_or_default());
         entry.request.body = body.map_err(|_| "expected the body in Base64")?;
@@ -196,7 +204,7 @@ mod tests {
         let expected = ["1 POST /a?b=c Referer: http://x/ hi", "3 GET /"];
         for text in [
             "# comment\nPOST http://h/a?b=c\nReferer: http://x/\n@hi\n\n3=GET http://h\n",
-            "POST\t/a?b=c\n Referer: http://x/\n@hi\n3=http://h/#top",
+            "POST\t/a?b=c\n Referer: http://x/\nContent-Length: 1\n@hi\n3=http://h/#top",
             r#"{"method":"POST","url":"http://h/a?b=c","header":{"Referer":["http://x/"]},"body":"aGk="}
                {"url":"http://h","weight":3,"name":"home","body":null}"#,
             r#"[{"method":"POST","url":"/a?b=c","header":{"Referer":"http://x/"},"body":"aGk="},

@@ -197,7 +197,8 @@ impl Scheduler {
                 }
                 ending => matches!(ending, Some(Ending::Succeeded | Ending::Skipped)),
             };
-            *batches.entry((run.scheduled, run.batch(id))).or_insert(true) &= is_whole && is_success;
+            *batches.entry((run.scheduled, run.batch(id))).or_insert(true) &=
+                is_whole && is_success;
         }
         let is_rerun = |(at, batch): (Timestamp, RunId)| {
             runs_of(root).any(|(id, run)| run.scheduled == at && run.batch(id) > batch)
