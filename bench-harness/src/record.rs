@@ -209,6 +209,7 @@ impl Record {
             Verdict::Missing if is_measured => self.counts.missing += 1,
             Verdict::Wrong(kind) if is_measured => self.counts.note_wrong(kind),
             Verdict::Wrong(_) if at >= self.measured.to => self.counts.wrong_later += 1,
+            _ if !is_measured && at >= self.measured.to => self.counts.right_later += 1,
             Verdict::Right | Verdict::Missing | Verdict::Wrong(_) => {}
         }
     }
@@ -364,6 +365,8 @@ mod tests {
         record.note_reply(Nanos(11), Verdict::Right);
         let Counts { answered, wrong_later, .. } = record.counts;
         assert_eq!((answered, record.counts.all_wrong(), wrong_later), (3, 2, 2));
+        (0..3).for_each(|_| record.note_reply(Nanos(20), Verdict::Right));
+        assert_eq!(record.counts.error_rate().to_bits(), 0.5_f64.to_bits());
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub(crate) struct Counts {
     pub(crate) protocol_errors: BTreeMap<String, u64>,
     /// Wrong replies after the window.
     pub(crate) wrong_later: u64,
+    /// Correct replies after the window.
+    pub(crate) right_later: u64,
     /// Requests that never got a reply.
     pub(crate) unanswered: u64,
     /// Scheduled requests that no connection could send.
@@ -99,7 +101,7 @@ impl Counts {
     pub(crate) fn error_rate(&self) -> f64 {
         let not_in_time = self.wrong_later + self.unanswered + self.unsent;
         let failed = self.all_wrong() + self.overdue + not_in_time;
-        failed as f64 / (self.answered + not_in_time).max(failed).max(1) as f64
+        failed as f64 / (self.answered + self.right_later + not_in_time).max(failed).max(1) as f64
     }
 
     pub(super) fn add(&mut self, other: Self) {
@@ -110,6 +112,7 @@ impl Counts {
         self.queued += other.queued;
         self.missing += other.missing;
         self.wrong_later += other.wrong_later;
+        self.right_later += other.right_later;
         self.unanswered += other.unanswered;
         self.unsent += other.unsent;
         self.reopened += other.reopened;
