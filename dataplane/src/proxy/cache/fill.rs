@@ -2,6 +2,7 @@
 //! pass.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use shards::time::{Nanos, Now};
 
@@ -218,6 +219,7 @@ impl ShardCache {
             state.status.is_stored = true;
             self.tables().mark_cacheable(state.uncacheable_key, now.mono);
             let old = state.entry.as_ref().map(|entry| &entry.object);
+            old.iter().for_each(|old| old.state.has_successor.store(true, Relaxed));
             let validated = old.filter(|old| Arc::ptr_eq(&old.content, &object.content)).cloned();
             let grant = if validated.is_some() { Grant::Validated } else { Grant::Response };
             self.tell_home(object.url_hash, Message::Store { object: object.clone(), validated });

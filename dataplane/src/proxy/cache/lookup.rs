@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use shards::time::Nanos;
 
@@ -142,12 +143,12 @@ impl Search<'_> {
             }
         }
         self.state.status.forward = Some(forward);
-        // These requests wait for no fetch, but the home may have responses that this shard lacks.
+        // The home may have responses that this shard lacks, and not every request waits for a fetch there.
         let is_known = self.cache.local.contains_key(&self.state.request.url_hash);
-        if (is_head || directives.only_if_cached || directives.no_cache)
-            && !is_known
-            && self.state.waits == 0
-        {
+        let is_replaced =
+            self.state.entry.as_ref().is_some_and(|it| it.object.state.has_successor.load(Relaxed));
+        let may_skip_home = is_head || directives.only_if_cached || directives.no_cache;
+        if (is_replaced || may_skip_home && !is_known) && self.state.waits == 0 {
             return self.ask_home(None);
         }
         if directives.only_if_cached {

@@ -73,6 +73,8 @@ pub(super) struct ObjectState {
     /// Recent hits, for eviction. The count saturates, so hits on a hot response do not write it.
     pub(super) frequency: AtomicU8,
     is_removed: AtomicBool,
+    /// Whether a newer response has been sent to the home shard.
+    pub(super) has_successor: AtomicBool,
     /// The monotonic time before which no other background refresh starts.
     next_refresh: AtomicU64,
 }
