@@ -18,6 +18,8 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum log entries that a new voter may lack, since it would delay commits.
 pub(super) const MAX_VOTER_LAG: u64 = 100;
+/// The feature level from which nodes report their zone.
+const ZONE_LEVEL: u32 = 4;
 /// Smallest clock offset that `status` shows.
 const NOTABLE_OFFSET_MS: i64 = 500;
 
@@ -134,9 +136,10 @@ impl MemberReports {
         self.last_contact.get(&node).is_some_and(|contact| !contact.detector.is_gone(now))
     }
 
-    /// The availability zone of a member that is alive.
+    /// The availability zone of a member that is alive. Older releases report none.
     pub(super) fn zone_of(&self, node: NodeId) -> Option<String> {
-        Some(self.last_contact.get(&node).filter(|_| self.is_here(node))?.report.zone.clone())
+        let report = &self.last_contact.get(&node).filter(|_| self.is_here(node))?.report;
+        (report.feature_level >= ZONE_LEVEL).then(|| report.zone.clone())
     }
 
     /// The number of the last CA rotation step that a member has applied.

@@ -13,12 +13,14 @@ pub(super) struct Location {
     pub(super) set: Option<usize>,
 }
 
-/// The number of pairs of voters that share a zone, and that share a replica set.
+/// The number of pairs of voters that share a zone, and that share a replica set. Zones count only
+/// if every node has one.
 fn shared_domains(voters: &BTreeSet<NodeId>, nodes: &BTreeMap<NodeId, Location>) -> (usize, usize) {
     let all: Vec<&Location> = voters.iter().filter_map(|node| nodes.get(node)).collect();
     let pairs =
         || (0..all.len()).flat_map(|n| all[..n].iter().map(|it| (*it, all[n])).collect::<Vec<_>>());
-    let zones = pairs().filter(|(a, b)| a.zone == b.zone).count();
+    let has_zones = nodes.values().all(|node| !node.zone.is_empty());
+    let zones = pairs().filter(|(a, b)| has_zones && a.zone == b.zone).count();
     (zones, pairs().filter(|(a, b)| a.set.is_some() && a.set == b.set).count())
 }
 
@@ -49,6 +51,7 @@ mod tests {
     fn votes_move_to_other_zones_first_and_then_to_other_sets() {
         for (zones, sets, expected) in [
             ("aaaa", "----", [1, 2, 3]),
+            ("---a", "----", [1, 2, 3]),
             ("abca", "----", [1, 2, 3]),
             ("aabc", "----", [1, 3, 4]),
             ("aaabbc", "------", [1, 4, 6]),
@@ -58,7 +61,7 @@ mod tests {
             ("abcabc", "000111", [1, 2, 6]),
         ] {
             let location = |(zone, set): (char, char)| Location {
-                zone: zone.into(),
+                zone: zone.to_string().replace('-', ""),
                 set: set.to_digit(10).map(|set| set as usize),
             };
             let nodes = (1..).zip(zones.chars().zip(sets.chars()).map(location)).collect();

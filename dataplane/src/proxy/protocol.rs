@@ -139,6 +139,7 @@ impl HttpProxy {
                 db: DbId(0),
                 protocol: RespVersion::Resp2,
                 no_touch: false,
+                is_replica_read: false,
             };
             // The other shard only echoes `conn`, so it can name the exchange.
             let ExchangeId { index, generation } = check.exchange;

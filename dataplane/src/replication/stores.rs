@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use shards::journal::{Batches, Position, Record, RecordError};
 use shards::partition::Partition;
-use shards::replication::{Capacity, ResyncChunk, Topology, Upstream, millis};
+use shards::replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
@@ -224,10 +224,15 @@ impl Stores {
         self.running().any(|flags| flags.fields_expire.load(Ordering::Relaxed))
     }
 
-    /// Whether a shard could not apply a batch since the last call.
-    pub(super) fn take_failure(&self) -> bool {
-        let failed = self.running().filter(|flags| flags.has_failed.swap(false, Ordering::AcqRel));
-        failed.count() > 0
+    /// Whether a shard could not apply a batch since the last call. If so, ends the read lease first,
+    /// because only the shard's flag has stopped its reads so far.
+    pub(super) fn take_failure(&mut self) -> bool {
+        let has_failed = self.running().any(|flags| flags.has_failed.load(Ordering::Acquire));
+        if has_failed {
+            self.reads.publish(GateLease::default(), false);
+            self.running().for_each(|flags| flags.has_failed.store(false, Ordering::Release));
+        }
+        has_failed
     }
 
     /// Takes the import failure since the last call, if any. `Some(true)` means that memory ran

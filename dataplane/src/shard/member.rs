@@ -176,7 +176,7 @@ impl ShardMember {
     pub(super) fn refresh_reads(&self, shard: &mut Shard) {
         if let Some((replica, applied)) = shard.replica.as_mut().zip(self.applied) {
             // After a failed batch the store is incomplete, so every lease counts as expired.
-            let has_failed = self.port.flags().has_failed.load(Ordering::Relaxed);
+            let has_failed = self.port.flags().has_failed.load(Ordering::Acquire);
             replica.now = if has_failed { Nanos(u64::MAX) } else { lease_clock() };
             replica.applied = applied;
         }

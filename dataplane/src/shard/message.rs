@@ -62,6 +62,8 @@ pub struct CommandHeader {
     pub protocol: Protocol,
     /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
+    /// See [`CommandInfo::is_replica_read`].
+    pub is_replica_read: bool,
     /// Whether the request has large arguments in [`CommandBatch::long`].
     pub long: bool,
 }
@@ -181,9 +183,19 @@ impl CommandBatch {
 
     /// Adds the header of a request whose arguments are the spans from `first_span` on.
     fn push_header(&mut self, head: CommandInfo, first_span: u32, long: bool, reply_to: ReplyTo) {
-        let CommandInfo { spec, at, db, protocol, no_touch } = head;
+        let CommandInfo { spec, at, db, protocol, no_touch, is_replica_read } = head;
         let spans = self.spans.len() as u32 - first_span;
-        let header = CommandHeader { spec, at, first_span, spans, db, protocol, no_touch, long };
+        let header = CommandHeader {
+            spec,
+            at,
+            first_span,
+            spans,
+            db,
+            protocol,
+            no_touch,
+            is_replica_read,
+            long,
+        };
         self.headers.push(header);
         self.reply_to.push(reply_to);
     }
@@ -224,6 +236,8 @@ pub struct CommandInfo {
     pub protocol: Protocol,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: bool,
+    /// Whether the sender has accepted the request as a replica, so that it needs a read lease.
+    pub is_replica_read: bool,
 }
 
 const _: () = {

@@ -51,6 +51,12 @@ impl Shard {
         !before.has_same_login(self.users.default_user())
     }
 
+    /// Whether a client's user has been removed, or may no longer have the client's subscriptions.
+    pub fn has_revoked(&self, session: &Session) -> bool {
+        let user = self.users.get(session.username());
+        user.is_none_or(|user| super::server::acl::has_denied_subscription(user, session))
+    }
+
     #[cold]
     fn parse_catalog(&mut self) {
         let changed = self.store.catalog.take_changed();
@@ -156,6 +162,12 @@ pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
         is_monitored: shard.observers.has_monitors(),
     };
     (caller.user.is_some() || caller.tracks_reads || caller.is_monitored).then_some(caller)
+}
+
+/// Whether a client may run the command `name` without arguments.
+pub(super) fn may_run(shard: &Shard, session: &Session, name: &[u8]) -> bool {
+    let args = super::OwnedArgs::of(&[name]);
+    super::lookup(name).is_some_and(|spec| !is_denied(shard, session, spec, &args.as_args()))
 }
 
 /// Checks a client's command. Within MULTI it is checked for the database that it will run in.

@@ -78,7 +78,9 @@ pub use policy::{
     needs_whole_shard, resolve,
 };
 pub use redirect::ClusterNode;
-pub use replica::{ReadTarget, execute_read, home_of_read, read_target, reads_from_replica};
+pub use replica::{
+    ReadTarget, execute_read, home_of_read, read_target, reads_from_replica, relayed_form,
+};
 pub use scripting::{
     BUSY, FUNCTION_BUSY, is_function_call, learn_script, resume_script, script_context,
 };

@@ -8,7 +8,10 @@
 use super::connection::pubsub::may_run_subscribed;
 use super::policy::{RequestPolicy, home_of_keys};
 use super::redirect::{Redirect, slots_of};
-use super::{Args, CommandSpec, Flags, Flow, Group, NodeApi, Shard, access, execute, resolve};
+use super::{
+    Args, CommandSpec, Flags, Flow, Group, NodeApi, OwnedArgs, Shard, access, execute, resolve,
+    script_of,
+};
 use crate::ids::{DbId, ShardId};
 use crate::replication::ReadTicket;
 use crate::reply::Reply;
@@ -113,6 +116,15 @@ pub fn read_target(
     };
     let is_exec = spec.request_policy == RequestPolicy::Exec;
     (is_exec && !transaction.refused && only_reads()).then_some(ReadTarget::Primary)
+}
+
+/// A read as it is sent to the primary, which may not know a script that was loaded on the replica.
+pub fn relayed_form(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> OwnedArgs {
+    let script = (spec.name == "evalsha_ro").then(|| script_of(&shard.scripts, spec, args));
+    let Some(script) = script.flatten() else { return args.to_owned() };
+    let words: Vec<&[u8]> =
+        [&b"eval_ro"[..], &script.text].into_iter().chain(args.from(2)).collect();
+    OwnedArgs::of(&words)
 }
 
 /// Whether a replica queues this command in the client's transaction, to relay it at EXEC.

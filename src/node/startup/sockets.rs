@@ -105,6 +105,7 @@ impl Addresses {
             .iter()
             .chain(&self.resp_tls)
             .chain(&self.resp_direct)
+            .chain(&self.sentinel)
             .chain(&self.resp_proxy)
             .chain(cluster)
     }

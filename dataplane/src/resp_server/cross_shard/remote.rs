@@ -7,8 +7,8 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, ConnStats, Flow, dispatch, each_slot, execute_read, home_of_read, learn_script,
-    needs_whole_shard, resolve,
+    Args, ConnStats, Flow, dispatch, each_slot, execute_read, learn_script, needs_whole_shard,
+    resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::fault;
@@ -110,8 +110,8 @@ impl RespServer {
         remote_session.stands_for = Some((*from, number_of(batch.reply_to[n].conn)));
         let reply_to = batch.reply_to[n];
         let client = RemoteConn { shard: *from, conn: reply_to.conn };
-        let read = cx.shard.replica.as_ref().map(|_| resolve(head.spec, &args));
-        let read = read.filter(|spec| home_of_read(cx.shard, spec, &args).is_some());
+        // The sender decides, since the shards change their role at different times.
+        let read = head.is_replica_read.then(|| resolve(head.spec, &args));
         if let Some(spec) = read {
             if reads.has(client) || !cx.shard.can_read_now(head.db, spec, &args, cx.now) {
                 let read =

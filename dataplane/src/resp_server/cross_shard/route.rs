@@ -435,6 +435,13 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// Forwards a request to the shard that owns its key.
     fn send(&mut self, home: ShardId, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
+        let is_replica_read = self.shard.replica.is_some()
+            && command::home_of_read(
+                self.shard,
+                command::resolve(spec, &request.args),
+                &request.args,
+            )
+            .is_some();
         let Some(open) = self.mesh.as_mut().and_then(|mesh| mesh.open(home)) else {
             if fault::is_active("drops_when_full") {
                 return Routed::Done(Flow::Done);
@@ -453,6 +460,7 @@ impl<D: Driver> RequestContext<'_, D> {
             db: session.db,
             protocol: session.protocol,
             no_touch: session.no_touch,
+            is_replica_read,
         };
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
         self.conn.in_flight.sent(home, reply_to.write);

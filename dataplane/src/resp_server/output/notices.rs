@@ -19,7 +19,8 @@ use crate::shard::{Context, message};
 
 impl RespServer {
     /// Picks up MONITOR and tracking changes from other shards, and closes all clients if loaded
-    /// users have changed the default user's login. Runs before any command does.
+    /// users have changed the default user's login. A replica also closes the clients that the
+    /// primary's changes of users affect. Runs before any command does.
     #[inline]
     pub(in crate::resp_server) fn refresh_hooks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let version = cx.node[0].observers_version.load(Ordering::Acquire);
@@ -35,8 +36,12 @@ impl RespServer {
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
             cx.shard.follow_stored_settings(&mut node, may_write);
         }
-        if cx.shard.follow_catalog() {
-            let keys: Vec<_> = self.conns.iter().map(|conn| conn.key).collect();
+        let has_new_users = cx.shard.replica.is_some() && cx.shard.store.catalog.has_changes();
+        let closes_all = cx.shard.follow_catalog();
+        if closes_all || has_new_users {
+            let doomed =
+                self.conns.iter().filter(|it| closes_all || cx.shard.has_revoked(&it.session));
+            let keys: Vec<_> = doomed.map(|conn| conn.key).collect();
             keys.into_iter().for_each(|key| self.close(cx, key, Reason::Killed));
         }
     }

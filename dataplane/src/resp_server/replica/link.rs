@@ -195,7 +195,10 @@ impl RespServer {
                     return self.close_primary_link(cx);
                 };
                 for (client, reply) in replies {
-                    let read = self.cross.as_mut().and_then(|it| it.reads.pop_relayed(client));
+                    let read = self
+                        .cross
+                        .as_mut()
+                        .and_then(|it| it.reads.pop_relayed(client, cx.now.mono));
                     if let Some(reply_to) = read {
                         self.answer_blocked(cx, client, reply_to, reply);
                     }

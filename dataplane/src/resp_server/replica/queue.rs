@@ -6,6 +6,7 @@ use std::collections::{HashMap, VecDeque};
 
 use shards::command::{
     Args, CommandSpec, ConnStats, NodeApi, OwnedArgs, Shard, execute_read, home_of_read,
+    relayed_form,
 };
 use shards::ids::{ClientId, DbId};
 use shards::replication::{PendingRead, ReadOutcome};
@@ -64,7 +65,7 @@ impl QueuedRead {
         Self {
             reply_to,
             spec,
-            args: args.to_owned(),
+            args: relayed_form(shard, spec, args),
             transaction: None,
             db: session.db,
             protocol: session.protocol,
@@ -83,9 +84,8 @@ impl QueuedRead {
         is_first: bool,
         now: Now,
     ) -> ReadOutcome<Reply> {
-        let Some(replica) = &shard.replica else {
-            return ReadOutcome::Ready(self.error(PROMOTED));
-        };
+        // A shard that is still stepping down is about to become a replica.
+        let Some(replica) = &shard.replica else { return ReadOutcome::Waiting };
         let State::Local(pending) = &mut self.state else { return ReadOutcome::Relay };
         let args = self.args.as_args();
         let latest = shard.admit_read(self.spec, &args);
@@ -130,8 +130,11 @@ impl ReadQueues {
     }
 
     /// Removes a client's first read, which the primary has answered.
-    pub(super) fn pop_relayed(&mut self, client: RemoteConn) -> Option<ReplyTo> {
-        self.0.get_mut(&client)?.pop_front().map(|read| read.reply_to)
+    pub(super) fn pop_relayed(&mut self, client: RemoteConn, now: Nanos) -> Option<ReplyTo> {
+        let queue = self.0.get_mut(&client)?;
+        // The later reads have waited for this one, not for a primary.
+        queue.iter_mut().for_each(|read| read.deadline = now.after(READ_TIMEOUT));
+        queue.pop_front().map(|read| read.reply_to)
     }
 
     /// Makes the reads of a closed link wait again. Unlike writes, they can be repeated.
@@ -165,7 +168,7 @@ impl RespServer {
             return replies;
         };
         let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
-        let mut needs_link = false;
+        let (mut needs_link, is_promoted) = (false, cx.takes_writes());
         for (&client, queue) in &mut reads.0 {
             let mut index = queue.iter().take_while(|read| read.is_relayed).count();
             while let Some(read) = queue.get_mut(index) {
@@ -173,6 +176,7 @@ impl RespServer {
                 let link = self.primary_link.as_mut().filter(|link| link.is_open());
                 let reply = match (outcome, link) {
                     (ReadOutcome::Ready(reply), _) => reply,
+                    _ if is_promoted => read.error(PROMOTED),
                     _ if index == 0 && cx.now.mono >= read.deadline => read.error(NO_PRIMARY),
                     (ReadOutcome::Relay, Some(link)) => {
                         link.relay(client, read, cx.now.mono);

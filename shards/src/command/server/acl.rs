@@ -37,7 +37,7 @@ pub(super) fn close_clients(c: &mut Context<'_>, matches: impl Fn(&Session) -> b
     }
 }
 
-fn has_denied_subscription(user: &User, session: &Session) -> bool {
+pub(in crate::command) fn has_denied_subscription(user: &User, session: &Session) -> bool {
     let Some(topics) = &session.topics else { return false };
     Topic::ALL.into_iter().any(|topic| {
         topics.0[topic as usize]

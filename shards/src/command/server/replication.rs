@@ -237,6 +237,7 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
     }
     let is_known = !is_named || c.args.at(2) == SERVICE_NAME.as_bytes();
     let has_successor = super::failover::candidates(c).next().is_some();
+    let may_fail_over = crate::command::access::may_run(c.shard, c.session, b"failover");
     let reply = &mut *c.reply;
     match &*subcommand {
         name if name.starts_with("get-") && !is_known => reply.null_array(),
@@ -246,6 +247,12 @@ pub(crate) fn sentinel(c: &mut Context<'_>) -> Done {
             reply.text(topology.primary.port);
         }
         _ if !is_known => return Err(CommandError::Text("ERR No such master with that name")),
+        // Users have been given SENTINEL only to find the primary.
+        "failover" if !may_fail_over => {
+            return Err(CommandError::Text(
+                "NOPERM This user has no permissions to run the 'failover' command",
+            ));
+        }
         "failover" if !has_successor => {
             return Err(CommandError::Text("NOGOODSLAVE No suitable replica to promote"));
         }

@@ -59,7 +59,7 @@ impl Shard {
         let Some(replication) = &self.replication else { return Ok(()) };
         if replication.topology.has_old_nodes {
             return Err(CommandError::Text(
-                "ERR this needs a newer version of Corelane on all nodes; upgrade all nodes first",
+                "ERR this needs a newer version of Corelane on all nodes; upgrade all nodes first, and start or remove those that are down",
             ));
         }
         if !replication.has_new_records.load(Ordering::Relaxed) {

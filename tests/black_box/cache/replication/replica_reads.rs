@@ -83,6 +83,9 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
     assert_eq!(reader.call("GET a").text(), "3");
     assert!(reader.call("MGET a b").text().starts_with("NOPERM"));
 
+    writer.call("ACL DELUSER app");
+    assert!(reader.until_closed().is_empty(), "the replica closes the clients of a removed user");
+
     let mut subscriber = Client::connect(direct(n));
     subscriber.call("SUBSCRIBE news");
     writer.call("PUBLISH news hello");
@@ -112,6 +115,14 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
                 cluster.wait_until_in_sync() != primary
             })
             && (!is_targeted || cluster.wait_until_in_sync() == wanted)
+    });
+    let local_reads = || {
+        let reads = |(_, node)| counter(node, "corelane_replica_reads_total", &[]);
+        cluster.running().map(reads).collect::<Vec<_>>()
+    };
+    let before = local_reads();
+    eventually("both replicas serve reads under the new primary", SOON, || {
+        local_reads().iter().zip(&before).filter(|(now, before)| now > before).count() >= 2
     });
 }
 
