@@ -7,8 +7,9 @@ use super::directives::{Directives, seconds};
 use super::headers::Headers;
 use crate::proxy::date;
 
-/// The statuses to which `defaultTTL` applies even without `public` (RFC 9110 section 15.1).
-const DEFAULT_TTL_STATUSES: [u16; 11] = [200, 203, 204, 300, 301, 308, 404, 405, 410, 414, 501];
+/// The statuses to which `defaultTTL` applies. RFC 9110 section 15.1 also allows 405, 414 and 501,
+/// but one client can provoke those with parts of its request that are not in the key.
+const DEFAULT_TTL_STATUSES: [u16; 8] = [200, 203, 204, 300, 301, 308, 404, 410];
 
 /// The credentials of a request, which restrict what it shares with other requests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -197,9 +198,7 @@ fn default_lifetime_ms<'a>(
     let is_stream =
         || headers.first(b"content-type").is_some_and(|it| it.starts_with(b"text/event-stream"));
     let applies = || {
-        // A backend that adds `public` to all its responses does not mean its server errors.
-        (DEFAULT_TTL_STATUSES.contains(&status)
-            || directives.public && !(500..=504).contains(&status))
+        DEFAULT_TTL_STATUSES.contains(&status)
             && !is_stream()
             && !headers.members(b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
     };
@@ -248,9 +247,9 @@ mod tests {
             (200, "Expires: 0\nETag: \"a\"", Some(0)),
             (200, "Cache-Control: no-cache, max-age=9\nETag: \"a\"", Some(0)),
             (404, "A: b", Some(5)),
-            (414, "A: b", Some(5)),
+            (414, "A: b", None),
             (500, "A: b", None),
-            (403, "Cache-Control: public", Some(5)),
+            (429, "Cache-Control: public", None),
             (503, "Cache-Control: public", None),
             (403, "Cache-Control: must-revalidate, stale-if-error=9", None),
             (200, "Pragma: no-cache", None),
