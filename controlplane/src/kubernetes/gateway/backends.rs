@@ -166,9 +166,13 @@ impl<'a, 's> Backends<'a, 's> {
         }
     }
 
-    /// Adds the AuthPolicies of a rule's Services after its own. A TCP rule has no credentials, so it
+    /// Adds the AuthPolicies of a rule's backends and mirrors after its own. A TCP rule has no credentials, so it
     /// loses such backends.
     pub(super) fn enforce_service_auth(&self, rule: &mut Rule, is_tcp: bool) {
+        let mirrors: Vec<_> = rule.filters.iter().flat_map(|it| it.mirrors()).collect();
+        for policies in mirrors.into_iter().filter_map(|it| self.service_auth.get(&(it as usize))) {
+            policies.append_to(rule.filters.get_or_insert_default());
+        }
         for (_, backend) in &mut rule.backends {
             let Some(policies) = backend.and_then(|it| self.service_auth.get(&it)) else {
                 continue;
@@ -250,7 +254,9 @@ impl<'a, 's> Backends<'a, 's> {
             _ => None,
         });
         let auth = self.policies.auth_of(Kind::Service, &service.model.id, &port.name);
-        let needs_sidecar = self.is_in_mesh && auth.needs_credentials();
+        // Even an optional service may reject a request, and its headers must not be forged.
+        let has_forward = auth.auth.iter().any(|it| it.forward.is_some());
+        let needs_sidecar = self.is_in_mesh && (auth.needs_credentials() || has_forward);
         if !self.is_in_mesh && auth != ListenerPolicies::default() {
             self.service_auth.insert(self.inputs.len(), auth);
         }

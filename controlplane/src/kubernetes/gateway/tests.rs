@@ -370,6 +370,13 @@ fn no_request_passes_an_auth_policy_that_nothing_enforces() {
     fixture.apply(Kind::AuthPolicy, "login", policy("Service", "shop"));
     assert_eq!((enforced(&fixture), fixture.endpoints().len()), (1, 1));
 
+    let mirror = json!({"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "shop", "port": 80}}});
+    let mut mirroring = route();
+    mirroring["spec"]["rules"][0] =
+        json!({"filters": [mirror], "backendRefs": [{"name": "open", "port": 80}]});
+    fixture.apply(Kind::HttpRoute, "shop", mirroring);
+    assert_eq!(enforced(&fixture), 1);
+
     let http = json!({"name": "http", "port": 80, "protocol": "HTTP"});
     fixture.gateway("web", json!([http, {"name": "tcp", "port": 81, "protocol": "TCP"}]));
     fixture.apply(Kind::TcpRoute, "db", route());
