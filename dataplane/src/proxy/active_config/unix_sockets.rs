@@ -8,6 +8,7 @@ use std::ffi::OsStr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
@@ -50,26 +51,30 @@ impl UnixSockets {
 /// Keeps the owner of a socket's directory from redirecting connections with a symbolic link.
 #[derive(Debug)]
 pub(in crate::proxy) struct SocketGuard {
+    policy: Arc<PathPolicy>,
     /// The policy as of the generation's start; `None` if it allows all paths.
-    policy: Option<ResolvedPolicy>,
+    resolved: Option<ResolvedPolicy>,
 }
 
 impl SocketGuard {
-    pub(super) fn new(policy: &PathPolicy) -> Self {
-        Self { policy: (!policy.is_unrestricted).then(|| policy.resolved()) }
+    pub(super) fn new(policy: &Arc<PathPolicy>) -> Self {
+        Self {
+            policy: policy.clone(),
+            resolved: (!policy.is_unrestricted).then(|| policy.resolved()),
+        }
     }
 
     /// Opens the Unix socket that `address` currently resolves to, if the path policy allows that
     /// socket. A connection through the descriptor reaches the same socket even if the path
     /// changes. Returns `None` if the address can be used directly.
     ///
-    /// The only path lookup is the one that `connect` would make. A bound socket keeps its
+    /// Usually the only path lookup is the one that `connect` would make. A bound socket keeps its
     /// directories in the kernel's cache.
     pub(in crate::proxy) fn pin(
         &self,
         address: EndpointAddress,
     ) -> Result<Option<OwnedFd>, ProxyError> {
-        let Some((path, policy)) = socket_path(address).zip(self.policy.as_ref()) else {
+        let Some((path, resolved)) = socket_path(address).zip(self.resolved.as_ref()) else {
             return Ok(None);
         };
         let socket = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
@@ -79,7 +84,9 @@ impl SocketGuard {
         // Without /proc, only the path can be checked and used.
         let actual =
             pinned.or_else(|_| path.canonicalize()).map_err(|_| ProxyError::ConnectFailed)?;
-        policy.check(&actual).map_err(|_| ProxyError::PathNotAllowed)?;
+        // An allowed directory may be a link that has moved since the generation began.
+        let checked = resolved.check(&actual).or_else(|_| self.policy.check(&actual));
+        checked.map_err(|_| ProxyError::PathNotAllowed)?;
         Ok(is_pinned.then_some(socket))
     }
 }
@@ -87,4 +94,37 @@ impl SocketGuard {
 fn socket_path(address: EndpointAddress) -> Option<&'static Path> {
     let EndpointAddress::Unix(socket) = address else { return None };
     Some(Path::new(OsStr::from_bytes(socket.path_bytes()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn an_allowed_directory_may_move_to_a_new_release() {
+        let dir = std::env::temp_dir().join(format!("corelane-releases-{}", std::process::id()));
+        let (current, socket) = (dir.join("current"), dir.join("current/socket"));
+        let release = |name: &str| {
+            fs::create_dir_all(dir.join(name))
+                .and_then(|()| fs::write(dir.join(name).join("socket"), ""))
+                .unwrap();
+            symlink(name, dir.join("new"))
+                .and_then(|()| fs::rename(dir.join("new"), &current))
+                .unwrap();
+        };
+        release("1");
+        let policy =
+            Arc::new(PathPolicy { allowed: vec![current.clone()], ..PathPolicy::default() });
+        let address = UnixSockets::default().address(socket.to_str().unwrap(), &policy).unwrap();
+        let guard = SocketGuard::new(&policy);
+        release("2");
+        assert!(guard.pin(address).is_ok());
+        fs::write(dir.join("outside"), "").and_then(|()| fs::remove_file(&socket)).unwrap();
+        symlink("../outside", &socket).unwrap();
+        assert_eq!(guard.pin(address).err(), Some(ProxyError::PathNotAllowed));
+        fs::remove_dir_all(dir).unwrap();
+    }
 }
