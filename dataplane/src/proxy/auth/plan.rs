@@ -85,13 +85,13 @@ impl RuleAuth {
 
     /// Whether a request that has passed `other` would pass this rule's policies in the same way.
     pub(super) fn has_same_policies(&self, other: &Self) -> bool {
+        let is_same = |(own, other): (&AuthPlan, &AuthPlan)| {
+            own.config == other.config && own.secrets().eq(other.secrets())
+        };
         std::ptr::eq(self, other)
             || self.template_headers == other.template_headers
-                && self
-                    .policies
-                    .iter()
-                    .map(|it| &it.config)
-                    .eq(other.policies.iter().map(|it| &it.config))
+                && self.policies.len() == other.policies.len()
+                && self.policies.iter().zip(&other.policies).all(is_same)
     }
 
     /// The first policy of this rule that is not among the policies of `passed`, and that a request
@@ -123,6 +123,11 @@ impl AuthPlan {
             }),
             config: auth.clone(),
         }
+    }
+
+    /// The addresses of the policy's credentials, which change with their Secrets.
+    fn secrets(&self) -> impl Iterator<Item = *const Credentials> {
+        self.api_keys.iter().chain(&self.users).map(Arc::as_ptr)
     }
 
     /// Appends a `WWW-Authenticate` line for each method (RFC 9110 section 11.6.1).
