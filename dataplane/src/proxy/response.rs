@@ -158,7 +158,9 @@ impl HttpProxy {
             charges.read_head(fields, bytes);
         }
         if let Some(invalidation) = exchange.routing.invalidation.take() {
-            self.cache.finish_invalidation(invalidation, head.status, ParsedHeaders(fields, bytes));
+            let (routes, headers) =
+                ((self.served.get(), exchange.peer.listener), ParsedHeaders(fields, bytes));
+            self.cache.finish_invalidation(invalidation, routes, head.status, headers);
         }
         if head.names_fields && head.body == Framing::Chunked {
             fields.connection_options(bytes, &mut response.hop_headers);

@@ -10,26 +10,52 @@ use routing::route;
 use super::headers::{Headers, ParsedHeaders};
 use super::key::{Url, push_query};
 use super::shard::{Message, ShardCache};
-use crate::http::Method;
-use crate::proxy::HttpProxy;
+use crate::http::{self, Method};
 use crate::proxy::filter::FilterPlan;
 use crate::proxy::phases::{Incoming, Routed};
+use crate::proxy::{ActiveConfig, HttpProxy};
 
 /// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.
 const MAX_SPARE: usize = 256;
 
 /// The URL of an unsafe request, kept until the response shows whether the request has succeeded.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::proxy) struct Invalidation {
     /// The host, the path and the query.
     url: Vec<u8>,
-    /// The filters of the rule that caches the URL.
-    plan: Arc<FilterPlan>,
+    /// The filters of the rule that caches the URL, if any.
+    plan: Option<Arc<FilterPlan>>,
+}
+
+/// The headers of a GET that no client has sent.
+struct NoHeaders;
+
+impl route::Headers for NoHeaders {
+    fn get(&self, _: &[u8]) -> Option<&[u8]> {
+        None
+    }
+}
+
+impl ActiveConfig {
+    fn caching_plan(&self, rule: RuleId) -> Option<&Arc<FilterPlan>> {
+        self.rule_plans[rule.0 as usize].filters.as_ref().filter(|plan| plan.has_cache)
+    }
+
+    /// The filters of the rule that caches a GET for `url` at a listener.
+    fn caching_plan_of(&self, listener: u16, url: &Url<'_>) -> Option<&Arc<FilterPlan>> {
+        let (port, mut scratch) = ((*self.ports.get(usize::from(listener))?)?, Vec::new());
+        let path = if url.path.is_empty() { b"/" } else { url.path };
+        let path =
+            http::path::validate(path).and_then(|()| http::path::routable(path, &mut scratch));
+        let query = url.query.unwrap_or_default();
+        let get = route::Request { host: url.host, path: path.ok()?, query, method: b"GET" };
+        let found = route::find_match(&self.config, &self.patterns, port, &get, &NoHeaders);
+        self.caching_plan(found.ok()?.rule)
+    }
 }
 
 impl HttpProxy {
-    /// Prepares the invalidation of the request's URL, if the method is unsafe and a rule caches
-    /// that URL.
+    /// Prepares the invalidation of the request's URL, if the method is unsafe.
     pub(in crate::proxy) fn prepare_invalidation(&mut self, routed: &Routed<'_>) {
         let Incoming { id, bytes, head, .. } = routed.incoming;
         if matches!(head.method, Method::Get | Method::Head | Method::Options | Method::Trace) {
@@ -38,17 +64,13 @@ impl HttpProxy {
         let as_get = route::Request { method: b"GET", ..routed.query };
         let get_rule = self.find_rule(routed.port, &as_get, bytes).ok().map(|it| it.rule);
         let served = self.served.get();
-        let caching_plan = |rule: RuleId| {
-            served.rule_plans[rule.0 as usize].filters.as_ref().filter(|plan| plan.has_cache)
-        };
-        let plan = get_rule.and_then(caching_plan).or_else(|| caching_plan(routed.rule));
-        let Some((plan, exchange)) = plan.zip(self.exchanges.get(id)) else { return };
+        let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
+        let Some(exchange) = self.exchanges.get(id) else { return };
         let spare = exchange.routing.invalidation.take().or_else(|| self.cache.spare.pop());
-        let mut invalidation =
-            spare.unwrap_or_else(|| Box::new(Invalidation { url: Vec::new(), plan: plan.clone() }));
+        let mut invalidation = spare.unwrap_or_default();
         // A reused reference saves a write to the count that all shards share.
-        if !Arc::ptr_eq(&invalidation.plan, plan) {
-            invalidation.plan = plan.clone();
+        if invalidation.plan.as_ref().map(Arc::as_ptr) != plan.map(Arc::as_ptr) {
+            invalidation.plan = plan.cloned();
         }
         let url = &mut invalidation.url;
         url.clear();
@@ -68,6 +90,7 @@ impl ShardCache {
     pub(in crate::proxy) fn finish_invalidation(
         &mut self,
         invalidation: Box<Invalidation>,
+        (served, listener): (&ActiveConfig, u16),
         status: u16,
         headers: ParsedHeaders<'_>,
     ) {
@@ -75,12 +98,13 @@ impl ShardCache {
         if status < 400 {
             let (host, target) = url.split_at(url.iter().position(|it| *it == b'/').unwrap_or(0));
             let own = Url::on_host(host, target);
-            self.invalidate(&own, plan);
+            plan.iter().for_each(|plan| self.invalidate(&own, plan));
             for name in [&b"location"[..], b"content-location"] {
                 let mut path = Vec::new();
                 let related = headers.first(name).map(|it| resolve(&own, it, &mut path));
                 if let Some(related) = related.filter(|it| it.host.eq_ignore_ascii_case(host)) {
-                    self.invalidate(&related, plan);
+                    let plan = served.caching_plan_of(listener, &related).or(plan.as_ref());
+                    plan.iter().for_each(|plan| self.invalidate(&related, plan));
                 }
             }
         }

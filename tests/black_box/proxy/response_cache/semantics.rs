@@ -221,6 +221,8 @@ fn unsafe_methods_invalidate_through_any_rule_and_rules_share_nothing() {
     assert_ne!(new, old);
     load("{path: {value: /a}}");
     assert_ne!(serial(&site.get("/a?x=1", FRESH)), new);
+    request(&site.node, "POST", "/uncached", "X-Status: 303\nX-Reply: Location: /a?utm=1&x=1\n");
+    assert_eq!(status(&site.get("/a?x=1", FRESH)), "fwd=uri-miss; stored");
 
     let mut client = HttpClient::connect(site.node.http[0]);
     client.send("GET /a?x=1 HTTP/1.1\r\nHost: SITE.test\r\n\r\n");
