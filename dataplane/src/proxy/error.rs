@@ -102,6 +102,7 @@ causes! {
     UpstreamReset 502 "upstream_reset": "The backend reset the connection before it responded.";
     EarlySwitch 502 "early_switch": "The backend switched protocols before it had received the whole request.";
     BadResponse 502 "bad_response": "The response of the backend is not valid HTTP. The log has the details.";
+    UnreadableUsage 502 "unreadable_usage": "The backend has compressed its response in a way that chargeAfter cannot decode.";
     NoDescriptor 503 "no_descriptor": "The node has no free file descriptor for a connection to the backend.";
     TooManyClients 503 "too_many_clients": "The node has reached its maximum number of clients.";
     Draining 503 "draining": "The node is shutting down.";

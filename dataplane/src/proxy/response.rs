@@ -55,12 +55,10 @@ impl HttpProxy {
         if head.status == 101 && !exchange.request.is_complete {
             return Err(Rejection::Invalid(ProxyError::EarlySwitch)); // RFC 9110 section 7.8
         }
-        if exchange.cannot_read_response_body(&self.scratch.fields, bytes) {
-            if self.observers.may_warn(self.now.mono) {
-                let address = target.address;
-                tracing::warn!(target: LOG_TARGET, %address, "chargeAfter cannot decode the Content-Encoding of a backend's response");
-            }
-            return Err(invalid);
+        if exchange.cannot_read_response_body(&self.scratch.fields, bytes)
+            && head.body != Framing::None
+        {
+            return Err(Rejection::Invalid(ProxyError::UnreadableUsage));
         }
         exchange.response.interim_count += u16::from(head.is_interim());
         if exchange.response.interim_count > MAX_INTERIM_RESPONSES {
@@ -269,7 +267,7 @@ impl HttpProxy {
         id: ExchangeId,
         error: ProxyError,
     ) {
-        if error != ProxyError::EarlySwitch {
+        if !matches!(error, ProxyError::EarlySwitch | ProxyError::UnreadableUsage) {
             self.attempt_failed(id, error);
         }
         self.abort_exchange(cx, id, error);

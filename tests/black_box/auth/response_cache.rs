@@ -43,7 +43,7 @@ fn every_method_keeps_its_responses_out_of_the_cache() {
 }
 
 #[test]
-fn a_stored_response_is_charged() {
+fn the_fetch_that_fills_the_cache_is_charged() {
     let backend =
         Mock::start(|_| response(200, "Cache-Control: max-age=99\r\n", r#"{"used":"500"}"#));
     let rule =
