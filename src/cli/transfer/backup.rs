@@ -10,7 +10,7 @@ use controlplane::Backup;
 use controlplane::api::{Client, ServerAddress, Status, Written};
 
 use super::address::{Address, TlsFiles};
-use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, verify};
+use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
 use super::destination::Destination;
 use super::server::Server;
 use super::target::{OnExisting, Target};
@@ -138,7 +138,7 @@ pub(crate) fn restore_all(
     replaces: bool,
 ) -> Result<(), String> {
     verify(directory)?;
-    let configuration = Backup::read(&directory.join(CONFIGURATION));
+    let configuration = Backup::read(&locate(directory, CONFIGURATION));
     let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
     let cache = access.address(admin, &status_of(admin)?)?;
     for mut server in Server::connect_all(&cache)? {
@@ -181,12 +181,14 @@ fn wait_for_replica_sets(admin: &Client) -> Result<(), String> {
 fn restore_cache(directory: &Path, cache: &Address) -> Result<(usize, LeftOut, u64), String> {
     let mut target = Target::new(Destination::connect(cache)?, None, OnExisting::Replace)?;
     let mut left_out = LeftOut::default();
-    source::read_file(&directory.join(KEYS), &mut left_out, &mut |keys| target.write(keys, None))?;
+    source::read_file(&locate(directory, KEYS), &mut left_out, &mut |keys| {
+        target.write(keys, None)
+    })?;
     left_out.result()?;
     target.load_libraries(&left_out.libraries)?;
     target.check_evictions()?;
     // Last, because the users may deny this connection its commands.
-    let path = directory.join(USERS);
+    let path = locate(directory, USERS);
     let lines = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let users = users::restore(&lines, target.destination().servers())?;
     Ok((users, left_out, target.written))

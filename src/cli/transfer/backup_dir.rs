@@ -1,4 +1,7 @@
 //! The directory of `cluster backup --all`: its files and their checksums.
+//!
+//! A new backup is written into `.partial`, takes effect when that is renamed to `.complete`, and is
+//! then moved into the directory file by file. So a crash leaves the old backup or the new one.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -13,6 +16,8 @@ pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
 /// The list of the other files, in the format of `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
+const PARTIAL: &str = ".partial";
+const COMPLETE: &str = ".complete";
 const CONTENTS: [&str; 3] = [CONFIGURATION, USERS, KEYS];
 
 #[derive(Debug, thiserror::Error)]
@@ -27,6 +32,8 @@ pub(super) enum BackupDirError {
     Damaged(PathBuf),
     #[error("{} lists further files: it is damaged, or from a later release", .0.display())]
     UnknownFiles(PathBuf),
+    #[error("another backup is being written to {}", .0.display())]
+    Busy(PathBuf),
 }
 
 impl From<BackupDirError> for String {
@@ -39,9 +46,28 @@ fn at(path: &Path) -> impl Fn(io::Error) -> BackupDirError {
     move |error| BackupDirError::Io { path: path.to_owned(), error }
 }
 
+/// The path of one of a backup's files.
+pub(super) fn locate(directory: &Path, name: &str) -> PathBuf {
+    let unmoved = directory.join(COMPLETE).join(name);
+    if unmoved.exists() { unmoved } else { directory.join(name) }
+}
+
+/// Moves the files of a complete backup to their places.
+fn move_complete(directory: &Path) -> io::Result<()> {
+    let complete = directory.join(COMPLETE);
+    if !complete.exists() {
+        return Ok(());
+    }
+    for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
+        fs::rename(locate(directory, name), directory.join(name))?;
+    }
+    File::open(directory)?.sync_all()?;
+    fs::remove_dir(complete)
+}
+
 /// A file's line in [`CHECKSUMS`].
 fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError> {
-    let path = directory.join(name);
+    let path = locate(directory, name);
     let mut file = File::open(&path).map_err(at(&path))?;
     let (mut digest, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
     while let len @ 1.. = file.read(&mut buffer).map_err(at(&path))? {
@@ -53,7 +79,7 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
 
 /// Checks that a directory holds a complete and undamaged backup.
 pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
-    let path = directory.join(CHECKSUMS);
+    let path = locate(directory, CHECKSUMS);
     let list = fs::read(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => BackupDirError::Incomplete(directory.to_owned()),
         _ => at(&path)(error),
@@ -71,17 +97,28 @@ pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
 pub(super) struct NewBackup {
     directory: PathBuf,
     staging: PathBuf,
+    /// The open directory, which is locked.
+    lock: File,
 }
 
 impl NewBackup {
     pub(super) fn create(directory: &Path) -> Result<Self, BackupDirError> {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(directory).map_err(at(directory))?;
+        let lock = File::open(directory).map_err(at(directory))?;
+        // Some network file systems cannot lock a directory.
+        if let Err(fs::TryLockError::WouldBlock) = lock.try_lock() {
+            return Err(BackupDirError::Busy(directory.to_owned()));
+        }
+        move_complete(directory).map_err(at(directory))?;
         let taken = CONTENTS.iter().map(|name| directory.join(name)).find(|path| path.exists());
         if let Some(path) = taken.filter(|_| !directory.join(CHECKSUMS).exists()) {
             return Err(BackupDirError::Occupied(path));
         }
-        let staging = directory.join(format!(".partial-{}", std::process::id()));
-        DirBuilder::new().recursive(true).mode(0o700).create(&staging).map_err(at(directory))?;
-        Ok(Self { directory: directory.to_owned(), staging })
+        let staging = directory.join(PARTIAL);
+        let _ = fs::remove_dir_all(&staging); // the leftover of a killed backup
+        builder.create(&staging).map_err(at(&staging))?;
+        Ok(Self { directory: directory.to_owned(), staging, lock })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -99,11 +136,10 @@ impl NewBackup {
     pub(super) fn commit(self) -> Result<(), BackupDirError> {
         let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
-        for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
-            let path = self.directory.join(name);
-            fs::rename(self.path(name), &path).map_err(at(&path))?;
-        }
-        File::open(&self.directory).and_then(|it| it.sync_all()).map_err(at(&self.directory))
+        fs::rename(&self.staging, self.directory.join(COMPLETE))
+            .and_then(|()| self.lock.sync_all())
+            .and_then(|()| move_complete(&self.directory))
+            .map_err(at(&self.directory))
     }
 }
 

@@ -86,10 +86,15 @@ pub(super) fn restore(text: &[u8], mut servers: Vec<&mut Server>) -> Result<usiz
         let is_kept =
             |word: &&[u8]| own.is_empty() || *word != b"nopass" && !word.starts_with(b"#");
         let set_user = set_user(words(line).filter(is_kept).chain(own.iter().copied()));
-        if line != current {
-            first.query_one(set_user.clone())?;
-            // The others may get the change from the first one earlier, and then reject this client.
-            others.iter_mut().for_each(|server| drop(server.query_one(set_user.clone())));
+        first.query_one(set_user.clone())?;
+        // The others may get the change from the first one earlier, and then reject this client.
+        let is_locked_out =
+            |error: &str| ["NOPERM", "closed", "reset", "pipe"].iter().any(|it| error.contains(it));
+        for server in others {
+            match server.query_one(set_user.clone()) {
+                Err(error) if !is_locked_out(&error) => return Err(error),
+                _ => {}
+            }
         }
     }
     Ok(lines.count())
