@@ -34,6 +34,8 @@ struct Peer {
     /// When to compare the peer with the catalog again.
     due: Option<Nanos>,
     retry_delay: Nanos,
+    /// For this node: whether the changes from before it served as a primary have been stamped.
+    has_stamped_old_changes: bool,
 }
 
 #[derive(Default)]
@@ -56,7 +58,9 @@ impl DefinitionSync {
     ) {
         if cx.shard.id.0 != 0 || cx.route() != Route::Local || !cx.shard.shares_definitions() {
             self.peers.retain(|_, peer| peer.in_flight.is_some());
-            self.peers.values_mut().for_each(|peer| peer.due = None);
+            self.peers
+                .values_mut()
+                .for_each(|peer| (peer.due, peer.has_stamped_old_changes) = (None, false));
             (self.changes, self.catalog_revision) = (None, u64::MAX);
             return;
         }
@@ -85,8 +89,8 @@ impl DefinitionSync {
         let version = routes.version();
         if std::mem::replace(&mut self.routes_version, version) != version {
             for peer in self.peers.values_mut() {
-                let in_flight = peer.in_flight.as_ref().map(|_| DefinitionVersions::default());
-                *peer = Peer { in_flight, due: Some(now), ..Peer::default() };
+                peer.in_flight.iter_mut().chain([&mut peer.confirmed]).for_each(BTreeMap::clear);
+                (peer.due, peer.retry_delay) = (Some(now), Nanos(0));
             }
         }
         let is_primary = |node: &Node| routes.primaries().any(|primary| primary == *node);
@@ -118,9 +122,14 @@ impl Peer {
     fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, links: &mut Links, node: Node) {
         let definitions = SharedDefinitions::of(cx.shard);
         let update = match node {
-            Node::Local => definitions.stamp_request(cx.now.wall_us),
+            Node::Local if self.has_stamped_old_changes => {
+                definitions.stamp_request(cx.now.wall_us)
+            }
+            // The time of an old change is unknown, so it loses against any later one elsewhere.
+            Node::Local => definitions.stamp_request(0),
             Node::Remote(_) => definitions.merge_request(&self.confirmed),
         };
+        self.has_stamped_old_changes |= update.is_none();
         let Some((request, versions)) = update else { return };
         let link = links.shared(cx, node, Role::Definitions);
         match link.is_some_and(|link| links.send(link, &request, 1, Requester::Definitions(node))) {

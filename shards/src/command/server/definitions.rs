@@ -23,9 +23,9 @@ use crate::store::Section;
 const SCRIPT: &[u8] = b"script ";
 const STAMP: &[u8] = b"stamp ";
 
-/// Limits of the scripts that SCRIPT LOAD stores. Further or larger ones are only cached.
+/// Number and total size of the cached scripts above which SCRIPT LOAD stores no further one.
 const MAX_SCRIPTS: usize = 10_000;
-const MAX_SCRIPT_BYTES: usize = 1 << 20;
+const MAX_SCRIPT_BYTES: usize = 16 << 20;
 /// Size of a request above which further definitions wait for the next one.
 const REQUEST_BYTES: usize = 1 << 20;
 
@@ -142,7 +142,8 @@ impl<'a> SharedDefinitions<'a> {
             }
         });
         // Scripts that were loaded before the cache was replicated are only cached.
-        let cached = self.0.scripts.loaded().filter(|script| self.0.has_room_for(script));
+        let has_room = self.0.has_room_for_scripts();
+        let cached = self.0.scripts.loaded().filter(|_| has_room);
         let cached = cached.map(|script| (Section::Setting, script_name(script)));
         names(Section::User).chain(names(Section::Library)).chain(settings).chain(cached).collect()
     }
@@ -255,16 +256,17 @@ impl Shard {
             && self.availability == Availability::Open
     }
 
-    fn has_room_for(&self, script: &Script) -> bool {
-        self.scripts.len() <= MAX_SCRIPTS && (1..=MAX_SCRIPT_BYTES).contains(&script.text.len())
+    fn has_room_for_scripts(&self) -> bool {
+        self.scripts.len() <= MAX_SCRIPTS && self.scripts.text_bytes() <= MAX_SCRIPT_BYTES
     }
 
     /// Stores a script of SCRIPT LOAD, so that the replicas get it.
     pub(in crate::command) fn store_script(&mut self, script: &Script) {
         let name = script_name(script);
         if self.stores_scripts()
-            && self.has_room_for(script)
+            && !script.text.is_empty()
             && self.store.catalog.get(Section::Setting, &name).is_none()
+            && self.has_room_for_scripts()
             && self.check_new_formats().is_ok()
         {
             self.define(Section::Setting, &name, &script.text);
