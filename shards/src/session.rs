@@ -16,6 +16,9 @@ use crate::reply::Protocol;
 use crate::slow_log::SlowCommand;
 use crate::time::Now;
 
+/// The client name of the proxy port's connections to a primary.
+pub const PROXY_LINK_NAME: &[u8] = b"corelane-resp-proxy";
+
 /// Whether a client wants replies (CLIENT REPLY).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {

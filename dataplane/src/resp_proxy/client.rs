@@ -157,7 +157,11 @@ impl Client {
     ) -> Result<bool, RoundError> {
         let (now, mut has_planned) = (cx.now.mono, false);
         while !self.round.is_waiting() {
-            self.retry_at = self.round.end_wave(now)?.or(self.retry_at).filter(|at| *at > now);
+            self.retry_at = self
+                .round
+                .end_wave(routes.is_sharded(), now)?
+                .or(self.retry_at)
+                .filter(|at| *at > now);
             self.finish_commands(routes);
             if std::mem::take(&mut self.session.has_outdated_links) {
                 self.close_links(cx.driver, links);
@@ -209,7 +213,7 @@ impl Client {
         routes: &Routes,
     ) {
         let Self { key: client, session, round, links: used, .. } = self;
-        round.send_wave(|index, dispatch, commands| {
+        round.send_wave(routes.version(), |index, dispatch, commands| {
             let link = match dispatch.lane {
                 Lane::Watched(link) => Some(link),
                 lane => routes

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use shards::reply::{Protocol, Reply};
+use shards::session::PROXY_LINK_NAME;
 use shards::time::Nanos;
 
 use super::frames::{FrameScanner, is_error, put_request};
@@ -229,10 +230,9 @@ impl Link {
             Role::Logins | Role::Definitions => return self.await_login_replies(0),
         };
         self.output.extend(login);
-        if is_resp3 {
-            put_request(&mut self.output.queued, &[b"HELLO", b"3"]);
-        }
-        self.await_login_replies(1 + usize::from(is_resp3));
+        let version = if is_resp3 { b"3" } else { b"2" };
+        put_request(&mut self.output.queued, &[b"HELLO", version, b"SETNAME", PROXY_LINK_NAME]);
+        self.await_login_replies(2);
     }
 
     fn await_login_replies(&mut self, count: usize) {
@@ -303,7 +303,7 @@ impl Link {
 }
 
 /// Whether the reply to a login shows an authenticated connection. A user may lack the permission
-/// for PING.
+/// for PING, and a busy function delays it.
 pub(super) fn is_logged_in(reply: &[u8]) -> bool {
-    !is_error(reply) || reply.starts_with(b"-NOPERM")
+    !is_error(reply) || reply.starts_with(b"-NOPERM") || reply.starts_with(b"-BUSY")
 }

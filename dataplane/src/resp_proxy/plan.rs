@@ -268,7 +268,8 @@ impl Planner<'_> {
         };
         let target = slot.map_or(Target::Set(0), Target::Slot);
         let is_repeatable = spec.flags.has(Flags::READONLY);
-        let dispatch = Dispatch { is_repeatable, ..Dispatch::to(target) };
+        let is_script = spec.group == Group::Scripting;
+        let dispatch = Dispatch { is_repeatable, is_script, ..Dispatch::to(target) };
         Ok(match may_block(spec, args) {
             true => {
                 self.session.is_blocking = self.concurrency.is_none();
@@ -323,7 +324,8 @@ impl Planner<'_> {
         let is_optional = is_info && self.routes.primaries().next().is_some();
         for target in (0..self.routes.sets()).map(Target::Set) {
             if !is_optional || self.routes.resolve(target).is_some() {
-                let dispatch = Dispatch { target, lane, replies: 1, is_repeatable };
+                let dispatch =
+                    Dispatch { target, lane, replies: 1, is_repeatable, is_script: false };
                 self.round.add_request(dispatch, |out| put_args(out, args));
             }
         }

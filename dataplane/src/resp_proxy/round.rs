@@ -25,6 +25,8 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Requests in a new client's first wave. The window doubles while replies are small.
 const INITIAL_WINDOW: usize = 32;
 const MAX_WINDOW: usize = 1_024;
+/// Maximum reads before a write in one wave. Their replies cannot be dropped and fetched again.
+const MAX_READS_BEFORE_WRITE: usize = 64;
 /// Bytes of replies per wave that the window aims at.
 const WAVE_BYTES: usize = 1 << 20;
 /// Buffered bytes above which replies to reads are dropped and fetched again later. A shared link
@@ -66,12 +68,14 @@ pub(super) struct Dispatch {
     pub(super) replies: usize,
     /// Whether the request may be executed twice.
     pub(super) is_repeatable: bool,
+    /// Whether the request is a script, which can return an error that looks like a redirect.
+    pub(super) is_script: bool,
 }
 
 impl Dispatch {
     /// One command on a shared link, which is never repeated.
     pub(super) fn to(target: Target) -> Self {
-        Self { target, lane: Lane::Shared, replies: 1, is_repeatable: false }
+        Self { target, lane: Lane::Shared, replies: 1, is_repeatable: false, is_script: false }
     }
 
     /// Requests with the same index must take effect in order.
@@ -83,8 +87,7 @@ impl Dispatch {
         }
     }
 
-    /// Whether a reply says that the request was not executed, because its slot is elsewhere. The
-    /// slot must match, since a script can return any error after it has written.
+    /// Whether a reply says that the request was not executed, because its slot is elsewhere.
     fn is_redirected_by(&self, reply: &[u8]) -> bool {
         let Target::Slot(slot) = self.target else { return false };
         is_error(reply)
@@ -108,6 +111,9 @@ struct Request {
     dispatch: Dispatch,
     bytes: Range<usize>,
     state: State,
+    /// A script's redirect, with the version of the routes that it was sent under. The script is
+    /// sent again only if the routes change.
+    redirect: Option<Box<(u64, Vec<u8>)>>,
 }
 
 /// The replies to the requests of one command.
@@ -141,6 +147,7 @@ pub(super) enum RoundError {
 struct Wave {
     /// Indexes of the wave's requests.
     requests: Vec<usize>,
+    routes_version: u64,
     in_flight: usize,
     /// Index after the last request that is not repeatable.
     writes_end: usize,
@@ -164,6 +171,8 @@ pub(super) struct Round {
     window: usize,
     /// The first and the last time of the current series of failed attempts.
     failures: Option<(Nanos, Nanos)>,
+    /// Since when primaries reject the client's credentials.
+    denied_since: Option<Nanos>,
 }
 
 impl Default for Round {
@@ -178,6 +187,7 @@ impl Default for Round {
             wave: Wave::default(),
             window: INITIAL_WINDOW,
             failures: None,
+            denied_since: None,
         }
     }
 }
@@ -202,7 +212,7 @@ impl Round {
         let start = self.encoded.bytes.len();
         encode(&mut self.encoded);
         let bytes = start..self.encoded.bytes.len();
-        self.requests.push(Request { dispatch, bytes, state: State::Unsent });
+        self.requests.push(Request { dispatch, bytes, state: State::Unsent, redirect: None });
     }
 
     #[inline]
@@ -220,16 +230,32 @@ impl Round {
             dispatch: Dispatch::to(Target::AnyPrimary),
             bytes: 0..0,
             state,
+            redirect: None,
         });
         self.end_command(Merge::First);
     }
 
     /// Passes the next requests to `send`, with their indexes. It returns `false` without a link.
-    pub(super) fn send_wave(&mut self, mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool) {
-        let open = self.requests.iter_mut().enumerate().skip(self.first_open);
+    pub(super) fn send_wave(
+        &mut self,
+        routes_version: u64,
+        mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool,
+    ) {
+        self.wave.routes_version = routes_version;
+        let (open, mut reads) = (self.requests.iter_mut().enumerate().skip(self.first_open), 0);
+        let mut is_held = [false; STRIPES];
         for (index, request) in open.filter(|(_, it)| it.state == State::Unsent).take(self.window) {
-            let is_sent =
-                send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
+            reads += usize::from(request.dispatch.is_repeatable);
+            if reads > MAX_READS_BEFORE_WRITE && !request.dispatch.is_repeatable {
+                return;
+            }
+            let is_held = &mut is_held[request.dispatch.order_index()];
+            *is_held |= request.redirect.as_ref().is_some_and(|it| it.0 == routes_version);
+            let is_sent = !*is_held
+                && send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
+            if is_sent {
+                request.redirect = None;
+            }
             request.state = if is_sent { State::InFlight } else { State::Bounced };
             self.wave.in_flight += usize::from(is_sent);
             self.wave.requests.push(index);
@@ -251,7 +277,11 @@ impl Round {
                 && self.commands.front().is_some_and(|(_, end)| index >= *end)
         };
         self.requests[index].state = match outcome {
-            Ok(reply) if dispatch.is_redirected_by(reply) => State::Bounced,
+            Ok(reply) if dispatch.is_redirected_by(reply) => {
+                let redirect = || Box::new((self.wave.routes_version, reply.to_vec()));
+                self.requests[index].redirect = dispatch.is_script.then(redirect);
+                State::Bounced
+            }
             Ok(_) if buffered > REREAD_BYTES && may_reread() => State::Unsent,
             Ok(_) if buffered > MAX_REPLY_BYTES => {
                 self.wave.has_overflowed = true;
@@ -271,7 +301,11 @@ impl Round {
 
     /// Ends a wave whose requests all have their outcome. Returns the time of a retry, if one is
     /// needed.
-    pub(super) fn end_wave(&mut self, now: Nanos) -> Result<Option<Nanos>, RoundError> {
+    pub(super) fn end_wave(
+        &mut self,
+        is_sharded: bool,
+        now: Nanos,
+    ) -> Result<Option<Nanos>, RoundError> {
         let mut wave = std::mem::take(&mut self.wave);
         if wave.has_overflowed {
             return Err(RoundError::RepliesTooLarge);
@@ -283,34 +317,46 @@ impl Round {
             self.window = MAX_WINDOW.min(2 * sent);
         }
         let has_bounced = wave.requests.iter().any(|it| self.requests[*it].state == State::Bounced);
-        let must_retry = has_bounced && self.retry_bounced(&wave, now)?;
+        let must_retry = has_bounced && self.retry_bounced(&wave, is_sharded, now)?;
         wave.requests.clear();
         self.wave.requests = wave.requests;
         Ok(must_retry.then(|| now.after(RETRY_INTERVAL)))
     }
 
     /// Queues the bounced requests again, or fails them. Returns whether any was queued.
-    fn retry_bounced(&mut self, wave: &Wave, now: Nanos) -> Result<bool, RoundError> {
+    fn retry_bounced(
+        &mut self,
+        wave: &Wave,
+        is_sharded: bool,
+        now: Nanos,
+    ) -> Result<bool, RoundError> {
         // A blocking command can be redirected again much later.
         let series = self.failures.filter(|(_, last)| now.since(*last) < RETRY_TIMEOUT);
         let since = series.map_or(now, |(first, _)| first);
         self.failures = Some((since, now));
-        if wave.is_denied && now.since(since) >= DENIED_TIMEOUT {
+        self.denied_since = wave.is_denied.then(|| self.denied_since.unwrap_or(now));
+        if self.denied_since.is_some_and(|since| now.since(since) >= DENIED_TIMEOUT) {
             return Err(RoundError::Denied);
         }
         let (mut is_overtaken, mut must_retry) = ([false; STRIPES], false);
         for &index in wave.requests.iter().rev() {
             let Request { dispatch, state, .. } = &self.requests[index];
-            let is_overtaken = &mut is_overtaken[dispatch.order_index()];
+            // Without sharding, a command may have keys of any slot.
+            let is_overtaken =
+                &mut is_overtaken[if is_sharded { dispatch.order_index() } else { 0 }];
             *is_overtaken |= matches!(state, State::Done(_));
             if *state != State::Bounced {
                 continue;
             }
-            self.requests[index].state = match dispatch.lane {
-                Lane::Watched(_) => self.store(b"*-1\r\n"),
-                _ if *is_overtaken => self.store(OVERTAKEN),
-                _ if now.since(since) >= RETRY_TIMEOUT => self.store(NO_PRIMARY),
-                _ => State::Unsent,
+            let error = match dispatch.lane {
+                Lane::Watched(_) => Some(&b"*-1\r\n"[..]),
+                _ if *is_overtaken => Some(OVERTAKEN),
+                _ => (now.since(since) >= RETRY_TIMEOUT).then_some(NO_PRIMARY),
+            };
+            let redirect = self.requests[index].redirect.take_if(|_| error.is_some());
+            self.requests[index].state = match redirect.as_ref().map(|it| &it.1[..]).or(error) {
+                Some(reply) => self.store(reply),
+                None => State::Unsent,
             };
             must_retry |= self.requests[index].state == State::Unsent;
         }
@@ -330,7 +376,7 @@ impl Round {
             self.first = end;
         }
         if self.commands.is_empty() {
-            (self.first, self.first_open, self.failures) = (0, 0, None);
+            (self.first, self.first_open, self.failures, self.denied_since) = (0, 0, None, None);
             recycle(&mut self.requests);
             recycle(&mut self.encoded.bytes);
             recycle(&mut self.replies.bytes);

@@ -105,6 +105,12 @@ impl Session {
                 self.subscriptions.confirm_unsubscribe(topic, &names, out);
                 self.has_outdated_links |= error.is_some() || self.subscriptions.is_empty();
             }
+            // The client may have sent the commands already, and they must not run one by one.
+            (Effect::Multi, Some(error)) if !error.starts_with(b"-NOPERM") => {
+                self.transaction.begin(out);
+                self.transaction.fail();
+                self.transaction.forget_permission();
+            }
             (_, Some(error)) => out.bytes.extend_from_slice(error),
             (Effect::Login(login), None) => self.log_in(login, out),
             (Effect::Multi, None) => self.transaction.begin(out),
@@ -155,7 +161,7 @@ impl Planner<'_> {
 
     fn check_login(&mut self, identity: &Identity, effect: Effect) -> Planned {
         let (target, lane) = (Target::AnyPrimary, Lane::Logins);
-        let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true };
+        let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true, is_script: false };
         self.request(Concurrency::Exclusive, dispatch, Merge::Session(effect.into()), |out| {
             put_request(out, &[b"RESET"]); // logs out the previous client
             out.bytes.extend_from_slice(&identity.login);

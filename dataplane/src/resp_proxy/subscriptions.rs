@@ -168,8 +168,13 @@ impl Planner<'_> {
     fn add_subscription_request(&mut self, commands: [&str; 3], topic: Topic, names: &[Box<[u8]>]) {
         let sharded = names.first().filter(|_| topic == Topic::Sharded);
         let target = sharded.map_or(Target::Set(0), |name| Target::Slot(slot_of(name)));
-        let dispatch =
-            Dispatch { target, lane: Lane::Subscriptions, replies: 1, is_repeatable: true };
+        let dispatch = Dispatch {
+            target,
+            lane: Lane::Subscriptions,
+            replies: 1,
+            is_repeatable: true,
+            is_script: false,
+        };
         self.round.add_request(dispatch, |out| {
             out.array(1 + names.len());
             out.text(commands[topic as usize]);

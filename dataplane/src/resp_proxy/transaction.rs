@@ -130,7 +130,7 @@ impl Planner<'_> {
         // UNWATCH and DISCARD leave the watches on the link, so the next first WATCH removes them.
         let replies = 1 + usize::from(earlier.is_none());
         let (target, lane) = (Target::Slot(slot), Lane::Private);
-        let dispatch = Dispatch { target, lane, replies, is_repeatable: true };
+        let dispatch = Dispatch { target, lane, replies, is_repeatable: true, is_script: false };
         let merge = Merge::Session(Effect::Watch(slot).into());
         Ok(self.request(Concurrency::Exclusive, dispatch, merge, |out| {
             if earlier.is_none() {
@@ -163,7 +163,13 @@ impl Planner<'_> {
             Some(None) => return Ok(self.reply(Reply::null_array)),
         };
         let target = queue.slot.map_or(Target::Set(0), Target::Slot);
-        let dispatch = Dispatch { target, lane, replies: queue.count + 2, is_repeatable: false };
+        let dispatch = Dispatch {
+            target,
+            lane,
+            replies: queue.count + 2,
+            is_repeatable: false,
+            is_script: false,
+        };
         Ok(self.request(concurrency, dispatch, Merge::Exec, |out| {
             put_request(out, &[b"MULTI"]);
             out.bytes.extend_from_slice(&queue.commands.bytes);

@@ -497,6 +497,10 @@ fn refuse(
         shard.stats.count_error(&text);
         return reply.error(text.as_bytes());
     }
+    // The proxy has told its client that the commands are queued, so they must not run one by one.
+    if spec.name == "multi" && session.labels().name == crate::session::PROXY_LINK_NAME {
+        session.transaction.get_or_insert_default();
+    }
     if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;
     }

@@ -25,12 +25,12 @@ fn wave<'a>(
     outcome: impl Fn(usize) -> Result<&'a [u8], Failure>,
 ) -> (Vec<usize>, Vec<Vec<u8>>) {
     let (mut sent, mut finished) = (Vec::new(), Vec::new());
-    round.send_wave(|index, _, _| {
+    round.send_wave(0, |index, _, _| {
         sent.push(index);
         true
     });
     sent.iter().for_each(|index| round.complete(*index, outcome(*index)));
-    round.end_wave(now).unwrap();
+    round.end_wave(true, now).unwrap();
     round.finish_commands(|_, replies| finished.extend(replies.map(Vec::from)));
     (sent, finished)
 }
@@ -57,8 +57,11 @@ fn a_write_is_neither_repeated_nor_reordered() {
     assert_eq!(wave(&mut round, Nanos(0), |index| Ok([MOVED, OK][index])).1, [OVERTAKEN, OK]);
 
     // A script returns an error that looks like a redirect.
-    let mut round = round_of(&[(2, false)]);
-    assert_eq!(wave(&mut round, Nanos(0), |_| Ok(MOVED)).1, [MOVED]);
+    let mut round = round_of(&[(1, false)]);
+    round.requests[0].dispatch.is_script = true;
+    assert_eq!(wave(&mut round, Nanos(0), |_| Ok(MOVED)).0, [0]);
+    assert!(wave(&mut round, millis(3_000), |_| Ok(MOVED)).0.is_empty());
+    assert_eq!(wave(&mut round, RETRY_TIMEOUT, |_| Ok(OK)).1, [MOVED]);
 }
 
 #[test]
