@@ -13,7 +13,7 @@ async function served(command) {
     try {
       return await command();
     } catch (error) {
-      if (!/CLUSTERDOWN|READONLY|TRYAGAIN/.test(error.message)) throw error;
+      if (!/CLUSTERDOWN|READONLY|TRYAGAIN|Connection is closed/.test(error.message)) throw error;
       await sleep(50);
     }
   }
@@ -22,7 +22,9 @@ async function served(command) {
 function connect(options) {
   const reconnectOnError = (error) => error.message.includes("READONLY");
   const common = { sentinels, name: "mymaster", maxRetriesPerRequest: null, sentinelCommandTimeout: 500 };
-  return new Redis({ ...common, reconnectOnError, ...options }).on("error", () => {});
+  const client = new Redis({ ...common, reconnectOnError, ...options }).on("error", () => {});
+  // An event that arrives during a reconnection ends the client.
+  return client.on("end", () => client.connect().catch(() => {}));
 }
 
 async function main() {

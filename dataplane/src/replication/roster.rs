@@ -6,9 +6,13 @@ use std::sync::Arc;
 use shards::link::MemberId;
 use shards::replica_map::epoch_number;
 use shards::replication::{Endpoint, Offset};
+use shards::time::Nanos;
 
 use super::links::Links;
 use super::session::Session;
+
+/// How long no primary may serve before the last one counts as failed. A handover is shorter.
+const HANDOVER_TIME: Nanos = Nanos::SECOND;
 
 /// One node's view of the cache's replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,10 +25,10 @@ pub struct Roster {
     pub primary: MemberId,
     /// The number of that primary's epoch.
     pub epoch: u64,
-    /// Whether that primary still serves clients.
+    /// Whether that primary still serves clients, or has only just stopped.
     pub is_serving: bool,
-    /// Whether the previous primary is known to have handed over, and not failed.
-    pub is_handover: bool,
+    /// Whether the previous primary is known to have failed, instead of handing over.
+    pub is_takeover: bool,
     /// The nodes of the cluster whose addresses are known, including this one.
     pub nodes: BTreeMap<MemberId, RosterNode>,
 }
@@ -50,6 +54,9 @@ pub(super) struct KnownEndpoints {
     endpoints: BTreeMap<MemberId, Arc<Endpoint>>,
     /// The ID of a replica map, with the last serving primary under it and its epoch number.
     last_primary: Option<(u64, MemberId, u64)>,
+    /// When a primary last served.
+    last_served: Nanos,
+    is_serving: bool,
 }
 
 impl KnownEndpoints {
@@ -57,7 +64,7 @@ impl KnownEndpoints {
         self.endpoints.get(&node)
     }
 
-    pub(super) fn update(&mut self, session: &Session, own: &Endpoint, links: &Links) {
+    pub(super) fn update(&mut self, session: &Session, own: &Endpoint, links: &Links, now: Nanos) {
         let cluster = &session.cluster;
         self.endpoints.retain(|node, _| cluster.nodes.contains(node));
         let peers = links.peers().map(|(node, hello)| (node, &hello.endpoint));
@@ -68,7 +75,9 @@ impl KnownEndpoints {
         }
         if let Some((node, epoch)) = session.replicator.serving_primary() {
             self.last_primary = Some((session.checkpoint.map_id, node, epoch_number(epoch)));
+            self.last_served = now;
         }
+        self.is_serving = now.since(self.last_served) < HANDOVER_TIME;
     }
 
     /// The roster, once a primary has served. Until then the map may be one that Raft replays.
@@ -89,9 +98,9 @@ impl KnownEndpoints {
             };
             (node, known)
         };
-        let (me, is_serving) = (cluster.me, replicator.serving_primary().is_some());
+        let (me, is_serving) = (cluster.me, self.is_serving);
         let nodes = self.endpoints.iter().map(describe).collect();
-        let is_handover = map.sets[0].is_handover && epoch_number(map.sets[0].epoch) == epoch;
-        Some(Roster { map_id, me, primary, epoch, is_serving, is_handover, nodes })
+        let is_takeover = !map.sets[0].is_handover && epoch_number(map.sets[0].epoch) == epoch;
+        Some(Roster { map_id, me, primary, epoch, is_serving, is_takeover, nodes })
     }
 }

@@ -390,7 +390,7 @@ impl Service {
             .as_ref()
             .map(|session| report::status(session, &mut self.node, memory_limit, now));
         let roster = self.session.as_ref().and_then(|session| {
-            self.endpoints.update(session, &self.hello.endpoint, &self.node.links);
+            self.endpoints.update(session, &self.hello.endpoint, &self.node.links, now);
             self.endpoints.roster(session, &self.node.links).map(Arc::new)
         });
         let before = {

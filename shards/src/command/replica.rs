@@ -108,10 +108,11 @@ pub fn read_target(
         return is_read(shard, session, spec, args).then(target);
     };
     let only_reads = || {
-        !transaction.queue.is_empty()
+        let is_ping = |spec: &CommandSpec| matches!(spec.name, "ping" | "echo");
+        !transaction.queue.iter().all(|(spec, _)| is_ping(spec))
             && transaction.queue.iter().all(|(spec, args)| {
                 let args = &args.as_args();
-                is_allowed(spec, args) && is_read(shard, session, spec, args)
+                is_allowed(spec, args) && (is_ping(spec) || is_read(shard, session, spec, args))
             })
     };
     let is_exec = spec.request_policy == RequestPolicy::Exec;
@@ -121,9 +122,14 @@ pub fn read_target(
 /// A read as it is sent to the primary, which may not know a script that was loaded on the replica.
 pub fn relayed_form(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> OwnedArgs {
     let script = (spec.name == "evalsha_ro").then(|| script_of(&shard.scripts, spec, args));
-    let Some(script) = script.flatten() else { return args.to_owned() };
-    let words: Vec<&[u8]> =
-        [&b"eval_ro"[..], &script.text].into_iter().chain(args.from(2)).collect();
+    let words: Vec<&[u8]> = match script.flatten() {
+        Some(script) => [&b"eval_ro"[..], &script.text].into_iter().chain(args.from(2)).collect(),
+        // The arguments of a command from another shard lack its name.
+        None => {
+            let name = spec.parent().unwrap_or(spec.name).as_bytes();
+            std::iter::once(name).chain(args.from(1)).collect()
+        }
+    };
     OwnedArgs::of(&words)
 }
 
@@ -147,6 +153,7 @@ pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirec
             || spec.request_policy == RequestPolicy::Script
             || !spec.keys.is_none() && !spec.flags.has(Flags::PUBSUB)
             || matches!(spec.name, "client|tracking" | "sync" | "cl.export" | "config|rewrite")
+            || matches!(spec.name, "replicaof" | "slaveof")
     };
     let is_rejected = match &session.transaction {
         _ if session.is_remote && spec.group == Group::Limits => false, // the proxy's rate limits

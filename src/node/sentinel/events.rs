@@ -69,8 +69,8 @@ impl Events<'_> {
             return self.add_if(!after.is_down() && before.is_down(), "-sdown", after);
         }
         // A takeover can be over before this node has given up on the old primary.
-        self.add_if(!new.is_handover && !before.is_down(), "+sdown", before);
-        self.add_if(!new.is_handover && !before.has_failed(), "+odown", before);
+        self.add_if(new.is_takeover && !before.is_down(), "+sdown", before);
+        self.add_if(new.is_takeover && !before.has_failed(), "+odown", before);
         self.list.push(SentinelEvent { channel: "+new-epoch", message: new.epoch.to_string() });
         self.add_if(true, "+try-failover", before);
         self.add_if(true, "+failover-end", before);
@@ -110,7 +110,7 @@ mod tests {
             primary,
             epoch: primary,
             is_serving: true,
-            is_handover: false,
+            is_takeover: true,
             nodes,
         }
     }

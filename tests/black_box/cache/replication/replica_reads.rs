@@ -51,7 +51,7 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
         local_reads() > before
     });
     let reads = "SELECT 0;MGET a b c x;HGETALL h;OBJECT ENCODING a;XREAD STREAMS s 0;DBSIZE;KEYS h;\
-                 EVAL_RO return(redis.call('get','b')) 0;MULTI;GET a;GET c;EXEC;SELECT 3;GET a;DBSIZE";
+                 EVAL_RO return(redis.call('get','b')) 0;MULTI;GET a;PING;GET c;EXEC;SELECT 3;GET a;DBSIZE";
     let requests =
         reads.split(';').map(|words| resp::request(&words.split(' ').collect::<Vec<_>>()));
     let requests: Vec<Vec<u8>> = requests.collect();
@@ -74,9 +74,16 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
         assert!(reader.call(other).text().starts_with("READONLY"), "{other}");
     }
 
-    writer.call("SET short 1 PX 30");
-    eventually("the key has expired", SOON, || reader.call("GET short") == Value::NullBulk);
-    assert_eq!(writer.call("EXISTS short").int(), 0);
+    // These keys belong to several shards, and the replica has them when they expire.
+    for key in ["w", "x", "y", "z"] {
+        writer.call(&format!("SET {key} 1 PX 20"));
+        let mut reply = Value::ok();
+        while reply != Value::NullBulk {
+            reply = reader.call(&format!("GET {key}"));
+            assert!(!reply.is_error(), "{reply:?}");
+        }
+        assert_eq!(writer.call(&format!("EXISTS {key}")).int(), 0);
+    }
 
     writer.call("ACL SETUSER app reset on >secret ~a +@read");
     eventually("the replica knows the user", SOON, || !reader.call("AUTH app secret").is_error());

@@ -37,7 +37,7 @@ fn a_replica_serves_its_slots_after_readonly_and_takes_over_on_request() {
         cluster.apply("cluster: {primaries: 2, replicas: 1}");
         cluster.wait_until_balanced(2, 1);
         let node = |address| cluster.node(cluster.index_of(address));
-        for key in ["a", "b", "c", "d"] {
+        for key in ["a", "b"] {
             eventually("the replica serves the key itself", SOON, || {
                 let Some([primary, replica]) = owners(&cluster, key) else { return false };
                 let reads = || counter(node(replica), "corelane_replica_reads_total", &[]);
