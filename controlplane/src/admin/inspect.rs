@@ -38,7 +38,11 @@ pub(super) fn describe(routes: &mut Routes) {
     let parameters = [
         ("match", "A glob pattern, as in SCAN.", false),
         ("cursor", "The cursor of the previous page.", false),
-        ("limit", "The number of keys: 50 by default, at most 200.", false),
+        (
+            "limit",
+            "The number of keys after which the scan stops: 50 by default, at most 200.",
+            false,
+        ),
         ("sort", "With `size`, the largest of all keys that one request can examine.", false),
         db,
     ];

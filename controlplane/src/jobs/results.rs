@@ -19,8 +19,24 @@ const MAX_JOBS: usize = 1_000;
 pub(crate) struct JobResult {
     pub(crate) last_success: Option<Timestamp>,
     pub(crate) failures: u64,
-    /// The number and the cause of the latest failed run, unless a later run has succeeded.
-    pub(crate) failure: Option<(RunId, String)>,
+    /// The latest failed run, unless a later start has succeeded.
+    failure: Option<Failure>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Failure {
+    run: RunId,
+    /// The first run of the start, which differs from `run` for the items of a job.
+    batch: RunId,
+    cause: String,
+}
+
+/// The end of a run.
+pub(super) struct RunEnd<'a> {
+    pub(super) run: RunId,
+    pub(super) batch: RunId,
+    pub(super) ending: Ending,
+    pub(super) detail: &'a str,
 }
 
 /// The jobs that need attention, by name, each with the cause. Only the scheduler's node has any.
@@ -40,7 +56,7 @@ impl JobService {
             .0
             .iter()
             .filter_map(|(job, result)| {
-                let (run, cause) = result.failure.as_ref()?;
+                let Failure { run, cause, .. } = result.failure.as_ref()?;
                 Some((job.to_string(), format!("run {} {cause}", run.0)))
             })
             .take(max)
@@ -83,19 +99,21 @@ impl JobResults {
     pub(super) fn restore(&mut self, state: &State) {
         for (id, run) in state.runs() {
             if let Phase::Ended(ending, at) = run.phase {
-                self.record(&run.job, (id, ending, &run.detail), at);
+                let end = RunEnd { run: id, batch: run.batch(id), ending, detail: &run.detail };
+                self.record(&run.job, &end, at);
             }
         }
         self.0.values_mut().for_each(|result| result.failures = 0);
     }
 
+    /// Stops reporting the failures of the jobs that an operator has stopped.
+    pub(super) fn dismiss_failures(&mut self, is_stopped: impl Fn(&str) -> bool) {
+        self.0.iter_mut().for_each(|(job, result)| _ = result.failure.take_if(|_| is_stopped(job)));
+    }
+
     /// Counts an ended run. At the limit, a failing job replaces one that has never failed.
-    pub(super) fn record(
-        &mut self,
-        job: &JobName,
-        (run, ending, detail): (RunId, Ending, &str),
-        at: Timestamp,
-    ) {
+    pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
+        let RunEnd { run, batch, ending, detail } = *end;
         if self.0.len() >= MAX_JOBS && !self.0.contains_key(job) {
             if !ending.is_failure() {
                 return;
@@ -109,9 +127,11 @@ impl JobResults {
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
             result.last_success = result.last_success.max(Some(at));
-            result.failure = None;
+            // The success of another item does not make up for a failed one.
+            result.failure.take_if(|failure| failure.batch != batch || failure.run == run);
         } else if ending.is_failure() {
-            result.failure = Some((run, format!("ended as {ending:?}: {detail}")));
+            result.failure =
+                Some(Failure { run, batch, cause: format!("ended as {ending:?}: {detail}") });
         }
     }
 }
@@ -120,14 +140,28 @@ impl JobResults {
 mod tests {
     use super::*;
 
+    fn end(run: u64, batch: u64, ending: Ending) -> RunEnd<'static> {
+        RunEnd { run: RunId(run), batch: RunId(batch), ending, detail: "" }
+    }
+
+    #[test]
+    fn a_failure_lasts_until_its_retry_or_another_start_succeeds() {
+        for (run, batch, is_failed) in [(3, 1, true), (2, 1, false), (4, 4, false)] {
+            let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
+            results.record(&"a".into(), &end(2, 1, Ending::Failed), at);
+            results.record(&"a".into(), &end(run, batch, Ending::Succeeded), at);
+            assert_eq!(results.0["a"].failure.is_some(), is_failed, "run {run}");
+        }
+    }
+
     #[test]
     fn failing_jobs_come_first_at_the_limit() {
         let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
         for n in 0..2 * MAX_JOBS {
-            results.record(&n.to_string().into(), (RunId(1), Ending::Succeeded, ""), at);
+            results.record(&n.to_string().into(), &end(1, 1, Ending::Succeeded), at);
         }
         for ending in Ending::ALL.into_iter().rev() {
-            results.record(&"late".into(), (RunId(2), ending, ""), at);
+            results.record(&"late".into(), &end(2, 2, ending), at);
         }
         assert_eq!(results.0.len(), MAX_JOBS);
         assert_eq!(

@@ -15,6 +15,7 @@ use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
 use super::replication::log::{Log, LogError};
+use super::results::RunEnd;
 use super::scheduler::listing::Listing;
 use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
@@ -240,19 +241,21 @@ impl<L: Log> Conductor<L> {
     fn report_ended_runs(&self) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
         for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
-            results.record(job, (*run, *ending, detail), now);
+            let batch = self.scheduler.state().run(*run).map_or(*run, |it| it.batch(*run));
+            results.record(job, &RunEnd { run: *run, batch, ending: *ending, detail }, now);
             if ending.is_failure() {
                 tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
             }
         }
     }
 
-    /// Publishes the jobs that no worker can run. The log names one when the first are found.
-    fn report_blocked_jobs(&mut self) {
+    /// Publishes the jobs that no worker can run, and dismisses the failures of stopped jobs.
+    fn report_job_health(&mut self) {
         if Instant::now() < self.next_blocked_search || self.shared.is_ending() {
             return;
         }
         self.next_blocked_search = Instant::now() + BLOCKED_INTERVAL;
+        lock(&self.shared.results).dismiss_failures(|job| self.scheduler.is_stopped(job));
         let blocked = self.scheduler.blocked_jobs();
         let mut known = lock(&self.shared.blocked);
         if let Some((job, cause)) = blocked.first_key_value().filter(|_| known.is_empty()) {
@@ -289,7 +292,7 @@ impl<L: Log> Conductor<L> {
             *lock(&self.shared.failure) = None;
         }
         self.report_ended_runs();
-        self.report_blocked_jobs();
+        self.report_job_health();
         self.notifier.send_new(self.scheduler.state().notifications());
         self.shared.track_pauses(&changes);
         self.log.share(self.scheduler.state(), &changes);

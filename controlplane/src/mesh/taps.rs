@@ -70,7 +70,7 @@ impl TapHub {
             None if sessions.len() >= MAX_TAPS => return Err(TapError::TooMany),
             None => {
                 self.started.notify_waiters();
-                (TapBatch::default(), 0.0)
+                (TapBatch::default(), rate)
             }
         };
         if !poll.last {

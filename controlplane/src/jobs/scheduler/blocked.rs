@@ -26,6 +26,12 @@ impl Fleet {
 }
 
 impl Scheduler {
+    /// Whether a job is paused or suspended.
+    pub(in crate::jobs) fn is_stopped(&self, job: &str) -> bool {
+        self.state.job(job).is_some_and(|job| job.paused)
+            || self.jobs.outline(job).is_some_and(|job| job.is_suspended)
+    }
+
     /// The upcoming and waiting jobs that cannot start, each with the reason.
     pub(in crate::jobs) fn blocked_jobs(&self) -> BTreeMap<JobName, String> {
         if self.workers.is_incomplete {
@@ -38,8 +44,7 @@ impl Scheduler {
             self.queue.oldest_runs(MAX_EXAMINED).filter(|(at, id)| self.has_place(*id, *at));
         let waiting = queued.filter_map(|(_, id)| Some(self.state.run(id)?.job.clone()));
         let blocked = |name: JobName| {
-            let is_paused = self.state.job(&name)?.paused;
-            let spec = self.jobs.get(&name).filter(|spec| !spec.suspended && !is_paused)?;
+            let spec = self.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
             Some((name, self.workers.obstacle(&spec)?))
         };
         upcoming.chain(waiting).filter_map(blocked).collect()
