@@ -22,6 +22,8 @@ struct Tap {
     pending: TapBatch,
     /// The start of the current second, and the events that were reported in it.
     window: (Nanos, u32),
+    /// The dropped matches that the weight of no event has accounted for yet.
+    unweighted: u64,
 }
 
 impl Taps {
@@ -35,14 +37,26 @@ impl Taps {
     pub fn poll(&mut self, poll: &TapPoll, now: Nanos) -> TapBatch {
         self.expire(now);
         let index = self.0.iter().position(|tap| tap.poll.id == poll.id);
-        let (batch, window) = match index.map(|index| self.0.swap_remove(index)) {
-            Some(tap) => (tap.pending, tap.window),
-            None => (TapBatch::default(), (now, 0)),
+        let (mut batch, window, mut unweighted) = match index.map(|index| self.0.swap_remove(index))
+        {
+            Some(tap) => (tap.pending, tap.window, tap.unweighted),
+            None => (TapBatch::default(), (now, 0), 0),
         };
+        unweighted += batch.dropped;
+        if let Some(each) = unweighted.checked_div(batch.events.len() as u64) {
+            batch.events.iter_mut().for_each(|event| event.weight = 1 + each);
+            unweighted %= batch.events.len() as u64;
+        }
         // A sidecar learns late that a tap has ended, so it may hold more than its node.
         if !poll.last && self.0.len() < 2 * MAX_TAPS {
             let expires = now.after(Nanos(LEASE.as_nanos() as u64));
-            self.0.push(Tap { poll: poll.clone(), expires, pending: TapBatch::default(), window });
+            self.0.push(Tap {
+                poll: poll.clone(),
+                expires,
+                pending: TapBatch::default(),
+                window,
+                unweighted,
+            });
         }
         batch
     }
@@ -88,7 +102,8 @@ pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes[..bytes.len().min(MAX_TEXT_BYTES)].utf8_chunks() {
         for letter in chunk.valid().chars() {
-            match letter.is_control() {
+            let reorders_text = matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+            match letter.is_control() || reorders_text {
                 true => text.extend(letter.escape_default()),
                 false => text.push(letter),
             }
@@ -111,12 +126,15 @@ mod tests {
         let (mut taps, second) = (Taps::default(), Nanos::SECOND);
         let poll = TapPoll { id: 1, rate: Some(3), ..TapPoll::default() };
         taps.poll(&poll, Nanos(0));
+        let mut weights = 0;
         for (now, expected) in [(Nanos(1), (3, 2)), (Nanos(2), (0, 5)), (second, (3, 2))] {
             (0..5).for_each(|_| taps.report(now, |_| true, TapEvent::default));
             taps.report(now, |_| false, TapEvent::default);
             let batch = taps.poll(&poll, now);
             assert_eq!((batch.events.len(), batch.dropped), expected);
+            weights += batch.events.iter().map(|event| event.weight).sum::<u64>();
         }
+        assert_eq!(weights, 15, "the events stand for all matches");
         taps.expire(Nanos(5 * second.0));
         assert!(taps.is_active());
         taps.expire(Nanos(6 * second.0));

@@ -25,7 +25,7 @@ const OWN: &str = "admin token";
 /// A user's permissions. Each role includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// May read configuration, jobs and metrics, without secrets.
+    /// May read configuration, jobs and metrics, without secrets, and see paths and key names.
     Read,
     /// May change documents and run jobs.
     Write,

@@ -155,6 +155,11 @@ async fn value(
             None => query.get("key").ok_or_else(|| missing("key"))?.clone().into_bytes(),
         };
         let value = source(&control)?.key_value(number(&query, "db")?.unwrap_or(0), &key)?;
+        tracing::info!(
+            "{} at {} has read a value of the cache",
+            visitor.writer.name,
+            visitor.writer.from
+        );
         let unknown = || rejection(StatusCode::NOT_FOUND, "this node does not hold the key".into());
         value.map(|value| json_text(&value)).ok_or_else(unknown)
     })

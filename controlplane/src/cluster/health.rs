@@ -66,7 +66,7 @@ pub struct RecentErrors {
     pub seconds: u64,
     /// Responses with a 5xx status, and all HTTP requests.
     pub http: (u64, u64),
-    /// Server errors and all requests of the routes with the highest share of errors.
+    /// Server errors and all requests of the routes that fail most.
     pub routes: BTreeMap<String, (u64, u64)>,
     /// Writes that were rejected because of `maxmemory`.
     pub out_of_memory: u64,

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 /// The error for a shard that does not respond in time.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a shard is too busy to respond; try again")]
+#[error("a shard is loading its keys, or is too busy to respond; try again")]
 pub struct ShardStalled;
 
 /// Selects the keys of a [`KeyPage`].

@@ -12,6 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use base::tap::{LEASE, MAX_TAPS, TapBatch, TapPoll};
+use serde::{Deserialize, Deserializer};
 use tokio::sync::Notify;
 
 use super::POLL_TIME;
@@ -99,7 +100,9 @@ impl TapHub {
     }
 
     /// Stores the events of a sidecar until the next poll of their tap.
-    pub(crate) fn deliver(&self, source: impl Fn() -> String, events: SidecarEvents) {
+    pub(crate) fn deliver(&self, source: impl Fn() -> String, mut events: SidecarEvents) {
+        // A faulty sidecar may not have done so.
+        fit_into_poll(&mut events);
         let mut sessions = self.sessions();
         for (id, mut batch) in events {
             let Some(Session { poll, pending, .. }) = sessions.get_mut(&id) else { continue };
@@ -115,6 +118,13 @@ impl TapHub {
         let hold = if self.for_sidecars().is_empty() { POLL_TIME } else { TAPPED_POLL_TIME };
         let _ = tokio::time::timeout_at(start + hold, started).await;
     }
+}
+
+/// Deserializes the taps of an update. One with a filter of a later release is skipped, since an error
+/// would also discard the rest of the update.
+pub(super) fn known_taps<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<TapPoll>, D::Error> {
+    let taps = Vec::<serde_json::Value>::deserialize(input)?;
+    Ok(taps.into_iter().filter_map(|tap| serde_json::from_value(tap).ok()).collect())
 }
 
 /// Thins out a sidecar's events until they fit into one poll.

@@ -174,7 +174,7 @@ pub struct Update {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registered: Option<SocketAddr>,
     /// The taps that are active.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "super::taps::known_taps")]
     pub taps: Vec<base::tap::TapPoll>,
     /// Whether `services` and `peers` replace all earlier ones.
     #[serde(skip_serializing_if = "std::ops::Not::not")]

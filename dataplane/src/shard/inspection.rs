@@ -12,36 +12,56 @@ use super::{EventLoop, ShardHandle};
 use crate::driver::{Driver, Waker};
 use crate::telemetry::Mailbox;
 
-/// How long a shard may take to respond.
+/// Time after which a shard ignores a request, so that it drains no events for a reader that has left.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// Interval in which the requesting thread looks for the response.
+/// How much longer the reader waits for a response that the shard has begun.
+const GRACE: Duration = Duration::from_millis(50);
+/// Interval in which the reader looks for the response.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
 /// The mailboxes for inspecting a shard.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
-    taps: Mailbox<(TapPoll, TapBatch)>,
-    keys: Mailbox<(DbId, KeyQuery, KeyReport)>,
+    taps: Mailbox<Form<TapPoll, TapBatch>>,
+    keys: Mailbox<Form<(DbId, KeyQuery), KeyReport>>,
 }
 
-fn ask<T>(mailbox: &Mailbox<T>, form: T, waker: &Waker) -> Option<T> {
+/// A request, and the place for its response.
+#[derive(Debug)]
+struct Form<Q, R> {
+    request: Q,
+    deadline: Instant,
+    response: Option<R>,
+}
+
+impl<Q, R> Form<Q, R> {
+    fn fill(&mut self, respond: impl FnOnce(&Q) -> R) {
+        self.response = (Instant::now() < self.deadline).then(|| respond(&self.request));
+    }
+}
+
+fn ask<Q, R>(mailbox: &Mailbox<Form<Q, R>>, request: Q, waker: &Waker) -> Option<R> {
     let deadline = Instant::now() + TIMEOUT;
     let pause = || {
         std::thread::sleep(POLL_INTERVAL);
-        Instant::now() < deadline
+        Instant::now() < deadline + GRACE
     };
-    mailbox.ask(Box::new(form), || waker.wake(), pause).map(|form| *form)
+    let form = Box::new(Form { request, deadline, response: None });
+    // A shard that was preempted can return the form of an earlier reader.
+    mailbox.ask(form, || waker.wake(), pause).filter(|form| form.deadline == deadline)?.response
 }
 
 impl ShardHandle {
-    /// Polls a tap on the shard, and blocks until it responds. `None` if the shard is stalled.
+    /// Polls a tap on the shard, and blocks until it responds. A stalled shard gives `None`, and
+    /// keeps its events for the next poll.
     pub fn poll_tap(&self, poll: &TapPoll, waker: &Waker) -> Option<TapBatch> {
-        ask(&self.inspection.taps, (poll.clone(), TapBatch::default()), waker).map(|form| form.1)
+        ask(&self.inspection.taps, poll.clone(), waker)
     }
 
-    /// Reads keys of the shard, and blocks until it responds. `None` if the shard is stalled.
+    /// Reads keys of the shard, and blocks until it responds. `None` if the shard is stalled, or is
+    /// loading its keys.
     pub fn browse_keys(&self, db: DbId, query: KeyQuery, waker: &Waker) -> Option<KeyReport> {
-        ask(&self.inspection.keys, (db, query, KeyReport::default()), waker).map(|form| form.2)
+        ask(&self.inspection.keys, (db, query), waker).filter(|report| !report.is_loading)
     }
 }
 
@@ -50,18 +70,22 @@ impl<D: Driver> EventLoop<D> {
     #[inline]
     pub(super) fn answer_inspection(&mut self) {
         let (inspection, now) = (&self.handle.inspection, self.now);
-        inspection.taps.respond(|(poll, batch)| {
-            if poll.filter.includes(TapProtocol::Redis) {
-                batch.append(self.shard.taps.poll(poll, now.mono));
-            }
-            if poll.filter.includes(TapProtocol::Http)
-                && let Some(taps) = self.protocols.http_taps()
-            {
-                batch.append(taps.poll(poll, now.mono));
-            }
+        inspection.taps.respond(|form| {
+            form.fill(|poll| {
+                let mut batch = TapBatch::default();
+                if poll.filter.includes(TapProtocol::Redis) {
+                    batch.append(self.shard.taps.poll(poll, now.mono));
+                }
+                if poll.filter.includes(TapProtocol::Http)
+                    && let Some(taps) = self.protocols.http_taps()
+                {
+                    batch.append(taps.poll(poll, now.mono));
+                }
+                batch
+            });
         });
-        inspection.keys.respond(|(db, query, report)| {
-            *report = self.shard.browse_keys(*db, query, now);
-        });
+        inspection
+            .keys
+            .respond(|form| form.fill(|(db, query)| self.shard.browse_keys(*db, query, now)));
     }
 }

@@ -193,6 +193,8 @@ pub struct TapEvent {
     pub duration_us: u64,
     /// The microseconds of each phase, by the names in [`PHASES`].
     pub phases_us: BTreeMap<String, u64>,
+    /// The number of matches on its shard that the event stands for, including dropped ones.
+    pub weight: u64,
 }
 
 /// The names of the phases of HTTP requests and then of commands, in their order.

@@ -71,6 +71,8 @@ pub struct KeyReport {
     pub cursor: Option<u64>,
     /// The requested value.
     pub value: ValuePreview,
+    /// Whether the shard is loading its keys, and so has not looked.
+    pub is_loading: bool,
 }
 
 impl ValuePreview {
@@ -86,10 +88,11 @@ impl ValuePreview {
 }
 
 impl Shard {
-    /// Responds to a query of the console. A shard that is loading its keys reports none.
+    /// Responds to a query of the console.
     pub fn browse_keys(&mut self, db: DbId, query: &KeyQuery, now: Now) -> KeyReport {
-        if self.availability == Availability::Loading || db.0 >= self.store.databases() {
-            return KeyReport { cursor: Some(0), ..KeyReport::default() };
+        let is_loading = self.availability == Availability::Loading;
+        if is_loading || db.0 >= self.store.databases() {
+            return KeyReport { cursor: Some(0), is_loading, ..KeyReport::default() };
         }
         match query {
             KeyQuery::Scan { cursor, pattern, min_bytes } => {

@@ -5,13 +5,13 @@
 use std::net::SocketAddr;
 
 use super::{Args, CommandSpec, OwnedArgs, Shard};
-use crate::glob;
+use crate::glob::GlobMatcher;
 use crate::slow_log::SlowCommand;
 use crate::tap::{TapEvent, TapFilter, TapProtocol, printable};
 use crate::time::{Nanos, Now};
 
-/// Maximum number of bytes of a key that a tap's pattern is matched against.
-const MAX_MATCHED_BYTES: usize = 1_024;
+/// Maximum work of matching one key against a tap's pattern. A key that needs more does not match.
+const MATCH_WORK: usize = 1_024;
 /// Maximum length of a reported error code.
 const MAX_CODE_BYTES: usize = 16;
 
@@ -109,7 +109,8 @@ fn selects(filter: &TapFilter, spec: &CommandSpec, args: &Args<'_>) -> bool {
     };
     let has_key = |pattern: &String| {
         first_key(spec, args).is_some_and(|key| {
-            glob::matches(pattern.as_bytes(), &key[..key.len().min(MAX_MATCHED_BYTES)], false)
+            let mut work = MATCH_WORK;
+            GlobMatcher::default().resume(pattern.as_bytes(), key, false, &mut work) == Some(true)
         })
     };
     filter.command.as_ref().is_none_or(has_name) && filter.key.as_ref().is_none_or(has_key)

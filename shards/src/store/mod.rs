@@ -323,10 +323,11 @@ impl Store {
         self.db(db, key.at.slot).info(key, now)
     }
 
-    /// Returns the metadata of an unexpired key, without changing the store.
+    /// Returns the metadata of a key that is neither expired nor hidden, without changing the store.
     pub(crate) fn peek_entry(&self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
         let info = self.db(db, key.at.slot).info(key, now)?;
-        info.expiry.is_none_or(|at| at > now.unix_ms()).then_some(info)
+        let is_live = info.expiry.is_none_or(|at| at > now.unix_ms());
+        (is_live && !self.hidden.contains(key.at.slot)).then_some(info)
     }
 
     /// Reserves index space for `keys` new keys in a slot.

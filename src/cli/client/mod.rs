@@ -366,6 +366,9 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
     if let Some(fault) = status.voter_fault().filter(|_| options.strict) {
         return Err(fault.into());
     }
+    if options.strict && options.exit_code && status.problems.is_none() {
+        eprintln!("warning: the node runs an older release, which lists no problems");
+    }
     match status.problems.iter().flatten().next().filter(|_| options.strict && options.exit_code) {
         Some(problem) => Err(format!("{}: {}", problem.subject, problem.cause)),
         None => Ok(()),

@@ -154,8 +154,6 @@ pub(super) fn status(status: &Status) -> String {
 fn problems(problems: &[Problem]) -> String {
     let lines =
         problems.iter().map(|Problem { kind, severity, subject, cause, remedy, .. }| {
-            // The cause can quote the output of a job.
-            let cause = cause.replace(char::is_control, " ");
             format!("{} {kind}: {subject}: {cause}\n  {remedy}\n", severity.name())
         });
     if problems.is_empty() {

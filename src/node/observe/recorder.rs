@@ -2,6 +2,7 @@
 //!
 //! It wakes no shard of an idle node.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,7 +75,7 @@ impl Recorder {
             (route.clone(), (server_errors(&counts), counts.classes.iter().sum::<u64>()))
         });
         let mut routes: Vec<_> = counts.filter(|(_, (errors, _))| *errors > 0).collect();
-        routes.sort_by_key(|(_, (errors, requests))| requests * 100 / errors);
+        routes.sort_by_key(|(_, (errors, requests))| (errors * 10 < *requests, Reverse(*errors)));
         RecentErrors {
             seconds: now.at.duration_since(self.samples[0].at).as_secs().max(1),
             http: (

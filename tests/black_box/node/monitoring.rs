@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::commands::{must, run_with};
+use support::commands::{Message, must, run_with};
 use support::control_api::{ApiError, ControlApi};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
@@ -103,6 +103,10 @@ fn faults_reach_status_and_the_alerts() {
                 && page.lines().any(|it| it.contains(&kind) && it.ends_with(" 1"))
         })
     });
+    must(node.admin, &["job", "pause", "failing"]);
+    eventually("pausing dismisses the failure", LIMIT, || {
+        !must(node.admin, &["status"]).contains("job_failed")
+    });
     let succeeds = |flags: &[&str]| run_with(node.admin, &[&["status"], flags].concat(), "").good;
     assert!(succeeds(&["--exit-code"]) && succeeds(&["--strict"]));
     assert!(!succeeds(&["--strict", "--exit-code"]));
@@ -136,25 +140,30 @@ fn tap(node: &Node, flags: &str, mut traffic: impl FnMut()) -> Value {
     let args = format!("tap --count 1 --duration 60s -o json {flags}");
     let admin = node.admin;
     std::thread::scope(|scope| {
-        let tap = scope.spawn(|| must(admin, &args.split(' ').collect::<Vec<_>>()));
+        let tap = scope.spawn(|| run_with(admin, &args.split(' ').collect::<Vec<_>>(), ""));
         eventually("the tap has ended", 2 * LIMIT, || {
             traffic();
             tap.is_finished()
         });
-        let line = tap.join().expect("the tap succeeds");
-        assert!(!line.contains("hunter2"), "{line}");
-        serde_json::from_str(&line).expect("one event")
+        let Message { good, out, err } = tap.join().expect("the tap has run");
+        assert!(good && !out.contains("hunter2"), "{out}{err}");
+        serde_json::from_str(&out).expect("one event")
     })
 }
 
 #[test]
 fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
-    let (node, api) = start(&dir, &upstream, &["--shards", "3", "--key-shards", "3"]);
+    // The digest is that of the token `secret`.
+    let reader =
+        "reader read sha256:2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
+    let access = format!("--admin-access={}", dir.write("access", reader).display());
+    let (node, api) = start(&dir, &upstream, &["--shards", "3", "--key-shards", "3", &access]);
     let (mut client, mut redis) = (HttpClient::connect(node.http[0]), node.client());
     let mut traffic = || {
         client.get("/bytes/1");
-        client.get("/status/503?token=hunter2");
+        client.send("GET /status/503?token=hunter2 HTTP/1.1\r\nHost: a\r\nCookie: hunter2\r\n\r\n");
+        client.response();
         client.get("/slow/30/1");
         redis.call("AUTH hunter2");
         redis.call("SET greeting hunter2");
@@ -213,6 +222,10 @@ fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
     for path in ["/api/v1/cache/keys", "/api/v1/cache/value?key=greeting"] {
         assert_eq!(http::get(node.admin, path).0, 401, "{path}");
     }
+    dir.write("admin.token", "secret");
+    let reader = ControlApi::new(node.admin, &dir.0);
+    assert!(reader.post("/api/v1/tap", &json!({"id": 1, "last": true})).is_ok());
+    assert!(matches!(reader.get("/api/v1/cache/value?key=a"), Err(ApiError::Refused(403, _))));
 }
 
 #[test]

@@ -126,6 +126,7 @@ export interface TapEvent {
   endpoint?: string;
   durationUs: number;
   phasesUs: Record<string, number>;
+  weight: number;
 }
 
 export interface KeyPage {

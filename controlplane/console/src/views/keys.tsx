@@ -6,7 +6,7 @@ import { repeat, useQuery } from "../api/poll";
 import type { KeyEntry, KeyPage, KeyValue, TapReport } from "../api/types";
 import { Badge, Card, Empty, Loaded, Meter, PageHeader, SearchBox, Table, Tabs, Time } from "../components/basics";
 import { SignInButton } from "../components/sign-in";
-import { bytes, count, nodeLabel, percent, plural, sum } from "../format";
+import { bytes, nodeLabel, percent, plural, sum } from "../format";
 import type { Cluster } from "../model/cluster";
 import { useTap } from "../model/tap";
 import { Link, navigate, urlWith, useNumberParam, useParam, withQuery } from "../router";
@@ -94,7 +94,7 @@ const NO_COUNTS: [key: string, commands: number][] = [];
 /** Counts the sampled commands of each key, the highest count first. */
 function countKeys(counted: typeof NO_COUNTS, { events }: TapReport): typeof NO_COUNTS {
   const counts = new Map(counted);
-  for (const { target } of events) counts.set(target, (counts.get(target) ?? 0) + 1);
+  for (const { target, weight } of events) counts.set(target, (counts.get(target) ?? 0) + weight);
   return [...counts].toSorted((one, other) => other[1] - one[1]).slice(0, MAX_COUNTED_KEYS);
 }
 
@@ -104,7 +104,7 @@ function HotKeys({ match }: { match: string }) {
   const query = useTap({ key: match }, SAMPLE_RATE, false, NO_COUNTS, countKeys);
   const total = sum(query.data ?? [], ([, commands]) => commands);
   return (
-    <Card title="Hottest keys" aside={`In ${count(total)} sampled commands of all nodes`}>
+    <Card title="Hottest keys" aside="Estimates for all nodes and databases">
       <Loaded query={query}>
         {(counts) =>
           counts.length === 0 ? (
@@ -130,7 +130,7 @@ function HotKeys({ match }: { match: string }) {
 }
 
 function Value({ hex }: { hex: string }) {
-  const query = useQuery<KeyValue>(withQuery("cache/value", { hex, db: useNumberParam("db") }), { intervalMs: 5_000 });
+  const query = useQuery<KeyValue>(withQuery("cache/value", { hex, db: useNumberParam("db") }), { intervalMs: 0 });
   return (
     <Card title="Value" aside={query.data?.truncated && (query.data.elements.length > 0 ? "Only its start" : "Too large, or a type without a preview")}>
       <Loaded query={query}>

@@ -2,6 +2,8 @@
 
 use crate::api::{Problem, Severity};
 
+const MAX_CAUSE_CHARS: usize = 1_000;
+
 /// A kind of problem. Its name is a value of the label `kind` of `corelane_problems`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
@@ -16,7 +18,13 @@ impl Kind {
             kind: self.name.into(),
             severity: self.severity,
             subject: subject.into(),
-            cause: cause.into(),
+            // A cause can quote a worker or a backend, and is printed on terminals.
+            cause: cause
+                .into()
+                .replace(char::is_control, " ")
+                .chars()
+                .take(MAX_CAUSE_CHARS)
+                .collect(),
             remedy: self.remedy.into(),
             nodes: Vec::new(),
         }

@@ -93,7 +93,11 @@ impl<'a> FinishedRequest<'a> {
 
     fn event(&self, served: &ActiveConfig, now: Now) -> TapEvent {
         let Exchange { attempt, response, request, .. } = self.exchange;
-        let mut target = [self.host, self.path].concat();
+        // Parameters of a path, such as `;jsessionid=`, can be credentials.
+        let mut segments = self.path.splitn(2, |byte| *byte == b';');
+        let path = segments.next().unwrap_or_default();
+        let parameters = segments.next().map_or(&b""[..], |_| b";REDACTED");
+        let mut target = [self.host, path, parameters].concat();
         self.query.into_iter().for_each(|query| push_query_names(&mut target, query));
         let grpc_error =
             || Some(format!("grpc-status {}", failed_grpc_status(self.exchange)?.code()));
