@@ -11,6 +11,7 @@ pub use client::{CallError, Client, ServerAddress, tls_config};
 pub use problem::{Problem, Severity};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
+pub use crate::cluster::RedisPort;
 pub use crate::cluster::stats::ShardPlacement;
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{
@@ -294,17 +295,6 @@ pub struct Status {
     /// The plaintext Redis port of the responding node, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<RedisPort>,
-}
-
-/// A node's Redis port, which `cluster backup --all` connects to.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct RedisPort {
-    /// The address that the node listens on.
-    pub address: std::net::SocketAddr,
-    /// Path of `--requirepass-file`, for clients on the same machine.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub password_file: Option<String>,
 }
 
 /// The Raft group of jobs. Its leader schedules.

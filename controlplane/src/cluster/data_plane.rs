@@ -54,9 +54,20 @@ pub trait DataPlane: LinkHandler {
     /// If the request is invalid, or a shard does not respond.
     fn purge_responses(&self, request: &super::PurgeRequest) -> Result<u64, super::PurgeFailure>;
     /// The node's plaintext Redis port, if it has one.
-    fn redis_port(&self) -> Option<crate::api::RedisPort>;
+    fn redis_port(&self) -> Option<RedisPort>;
     /// The address of `--mesh-gateway`.
     fn mesh_gateway(&self) -> Option<SocketAddr>;
+}
+
+/// A node's Redis port, which `cluster backup --all` connects to.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RedisPort {
+    /// The address that the node listens on.
+    pub address: SocketAddr,
+    /// Path of `--requirepass-file`, for clients on the same machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_file: Option<String>,
 }
 
 /// The address of a member's peer port.

@@ -58,7 +58,7 @@ use crate::jobs::{JobService, Membership, WorkerGateway};
 use crate::peer_services::{CONFIG, JOBS, NODES};
 use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
-pub use data_plane::{ClusterState, DataPlane, PeerAddress};
+pub use data_plane::{ClusterState, DataPlane, PeerAddress, RedisPort};
 pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
 pub(crate) use edges::{Edge, TrafficReports};

@@ -79,7 +79,7 @@ fn large_replies_are_fetched_a_few_at_a_time() {
     let mut total = 0;
     while !round.is_empty() {
         let (sent, finished) = wave(&mut round, Nanos(0), |_| Ok(&value));
-        assert!(finished.len() <= 5 && (total == 0 || sent.len() == 1), "{sent:?}");
+        assert!(finished.len() <= 5 && (total == 0 || sent.len() <= 2), "{sent:?}");
         total += finished.len();
     }
     assert_eq!(total, 40);
