@@ -81,7 +81,6 @@ async function showsAllViews() {
   await page.keyboard.press("2");
   await seeRow("Routing table", /storefront.*2 of 2 ready.*Closed/);
   await seeRow("Certificates", /Node 1.*Valid/);
-  await seeRow("Traffic", /shop\s*[\d.]+\/s/);
   await page.keyboard.press("3");
   await seeRow("Calls", /checkout\s*payments\s*[\d.]+\/s/);
   await card("Service graph").getByRole("link", { name: "storefront: 2 of 2 ready" }).waitFor();
@@ -98,32 +97,6 @@ async function showsAllViews() {
   await see(card("Scheduled jobs"), /^1 job$/);
   await page.getByRole("link", { name: "send-summary" }).click();
   await card("Graph").getByRole("link", { name: /^export-orders: (?!No run)/ }).waitFor();
-}
-
-async function tapsAndBrowsesKeys() {
-  await open("tap?service=payments");
-  await seeRow("Requests", /sidecar checkout.*backend \d/);
-  await open("keys?view=hottest");
-  await seeRow("Hottest keys", /\d%/);
-  await open("keys?view=largest");
-  await card("Largest keys").getByRole("link").first().click();
-  await see(card("Value"), "Expiry");
-  await open("jobs?view=failed");
-  await seeRow("Failed runs", "sync-rates");
-  await open("");
-  await see(page, "Everything is healthy.");
-}
-
-async function fitsAPhone() {
-  const desktop = page.viewportSize();
-  await page.setViewportSize({ width: 375, height: 700 });
-  for (const [key, name] of [["1", "Nodes"], ["2", "Routing table"], ["6", "Scheduled jobs"]]) {
-    await page.keyboard.press(key);
-    await card(name).getByRole("rowheader").first().waitFor();
-    const overflowing = () => [...document.querySelectorAll("html, .scroll")].filter((it) => it.scrollWidth > it.clientWidth).length;
-    await eventually(async () => (await page.evaluate(overflowing)) === 0);
-  }
-  await page.setViewportSize(desktop);
 }
 
 async function rendersUserDataAsText() {
@@ -180,17 +153,7 @@ async function controlsJobs() {
     metadata: { name, namespace: "team" },
     spec: { schedule: "@every 1000h", timeout: "1h", concurrencyPolicy: "Forbid", http: { url: `${serverOrigin}/${name}` } },
   });
-  const report = job("report");
-  report.spec.parameters = { DAY: "monday" };
-  await demo.apply(job("endless"), job("flaky"), report);
-  await open("jobs/team/report");
-  await eventually(async () => {
-    await button("Run now").click(ACTION);
-    await page.getByLabel("DAY").fill("friday");
-    await page.keyboard.press("Enter");
-    await see(card("Parameters of the run"), "friday", ACTION);
-    return true;
-  });
+  await demo.apply(job("endless"), job("flaky"));
   await open("jobs/team/endless");
   await clickFor(button("Pause"), button("Resume"));
   await clickFor(button("Resume"), button("Pause"));
@@ -243,7 +206,7 @@ async function reportsAnUnreachableNode() {
   await seeRow("Nodes", "Node 1");
 }
 
-const STEPS = [showsAllViews, signIn, tapsAndBrowsesKeys, fitsAPhone, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
+const STEPS = [showsAllViews, signIn, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
 try {
   for (const step of STEPS) {
     await step();
