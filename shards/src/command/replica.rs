@@ -151,7 +151,7 @@ pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirec
         spec.flags.has(Flags::WRITE)
             || spec.flags.has(Flags::READONLY)
             || spec.request_policy == RequestPolicy::Script
-            || !spec.keys.is_none() && !spec.flags.has(Flags::PUBSUB)
+            || !spec.keys.is_none()
             || matches!(spec.name, "client|tracking" | "sync" | "cl.export" | "config|rewrite")
             || matches!(spec.name, "replicaof" | "slaveof")
     };

@@ -93,8 +93,6 @@ enum Mutant {
     ReadsUnappliedSlot,
     ReadsUncommittedChange,
     RemovesLeaseHolder,
-    HandsOverLeasedSlots,
-    MovesLeasedSlots,
 }
 
 impl Mutant {

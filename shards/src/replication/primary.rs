@@ -470,8 +470,7 @@ impl Primary {
     /// Proposes a replica that has the whole log as the next primary. It need not wait for a lease
     /// to expire, since this node has stopped serving and no read lease is left.
     fn name_successor(&self, cx: &mut Context, to: Successor) {
-        let has_readers = !self.leased_stripes(cx.now).is_empty();
-        if Mutant::HandsOverLeasedSlots.replace(has_readers, false) {
+        if !self.leased_stripes(cx.now).is_empty() {
             return;
         }
         let is_final = cx.local.mode == Some(StoreMode::Replica);

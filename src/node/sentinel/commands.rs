@@ -288,7 +288,7 @@ impl Client {
                 reply.simple("OK The primary serves, and a replica can take over");
             }
             ("ckquorum", 1) => return Err(SentinelError::NoQuorum),
-            ("failover", 1) if can_fail_over(known()?) => {
+            ("failover", 1) if known()?.is_serving && can_fail_over(known()?) => {
                 sentinel.replication.request_failover(Successor::Any);
                 reply.ok();
             }

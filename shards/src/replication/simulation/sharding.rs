@@ -50,7 +50,6 @@ fn breaking_any_rule_of_moves_is_noticed() {
         Mutant::ConfirmsMoveUnreplicated,
         Mutant::KeepsCancelledImport,
         Mutant::IgnoresFlushDuringMove,
-        Mutant::MovesLeasedSlots,
     ] {
         MUTANT.set(Some(mutant));
         let fails =

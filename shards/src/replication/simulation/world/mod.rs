@@ -10,7 +10,7 @@ use super::checker::{Checker, Violation};
 use super::node::{Disk, KEYS, Process};
 use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, ClusterSpec, MapChange, Proposal, ReplicaMap, ReplicaSet};
-use crate::replication::{Action, ClusterView, Counters, Health, Message, Role, Successor};
+use crate::replication::{Action, Body, ClusterView, Counters, Health, Message, Role, Successor};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
 pub(super) use moves::MoveFault;
@@ -36,6 +36,8 @@ struct Machine {
     /// Until this time the node hears nothing from Raft, and its proposals do not commit.
     raft_cut_until: usize,
     unhealthy_until: usize,
+    /// The node's last acknowledgement, in a world without read leases.
+    last_ack: Option<Message>,
 }
 
 /// One direction of a link, with a lane for control messages and one for bulk.
@@ -53,6 +55,8 @@ pub(super) struct World {
     /// The index of the set that random faults aim at.
     focus: usize,
     always: bool,
+    /// Whether the nodes ask for read leases and handovers, which older releases do not.
+    pub(super) has_read_leases: bool,
     machines: Vec<Machine>,
     channels: BTreeMap<(usize, usize), Channel>,
     maps: Vec<Arc<ReplicaMap>>,
@@ -85,6 +89,7 @@ impl World {
             sharding: None,
             focus: 0,
             always,
+            has_read_leases: true,
             machines,
             channels: BTreeMap::new(),
             maps: vec![Arc::new(ReplicaMap::new(0, spec, ReplicaSet::new(0, 0)))],
@@ -176,7 +181,7 @@ impl World {
             let key = self.pick_key();
             process.execute(&mut self.machines[node].disk, &self.checker, key, element)?;
         }
-        if has_clients && process.replicator.role() != Role::Primary {
+        if has_clients && self.has_read_leases && process.replicator.role() != Role::Primary {
             process.read(self.pick_key(), &mut self.checker, now)?;
         }
         let disk = &mut self.machines[node].disk;
@@ -214,7 +219,14 @@ impl World {
 
     fn dispatch(&mut self, from: usize, action: Action) {
         match action {
-            Action::Send(to, message) => {
+            Action::Send(to, mut message) => {
+                if let (false, Body::Ack(ack)) = (self.has_read_leases, &mut message.body) {
+                    ack.lease = None;
+                    let last = self.machines[from].last_ack.replace(message.clone());
+                    if last.as_ref() == Some(&message) {
+                        return;
+                    }
+                }
                 let mut bytes = Vec::new();
                 message.encode_head(&mut bytes);
                 bytes.extend_from_slice(message.records());
@@ -283,7 +295,7 @@ impl World {
         let node = if self.rng.chance(40) { primary } else { self.rng.below(count) };
         let other = (node + self.rng.between(1, count - 1)) % count;
         let until = self.time + self.rng.between(100, 3_000);
-        let kind = self.rng.below(13);
+        let kind = self.rng.below(12 + usize::from(self.has_read_leases));
         self.note(&format!("fault {kind} of node {node} (and {other}) until {until}"));
         match kind {
             0 => self.machines[node].paused_until = until,

@@ -111,44 +111,57 @@ fn any_node_can_ask_for_a_handover_to_a_replica() {
     }
 }
 
-/// Cuts a replica with a fresh read lease off, starts `change`, and returns whether a read was stale.
-fn has_stale_read(mutant: Option<Mutant>, mut world: World, change: fn(&mut World)) -> bool {
-    MUTANT.set(mutant);
-    let (reader, end) = (world.machines.len() - 1, world.time + 2_000);
-    world.isolate(reader, end);
-    change(&mut world);
-    while world.time < end {
-        world.commit_proposals();
-        if (0..=reader).any(|node| world.step(node, true).is_err()) {
-            return true;
-        }
-        world.time += STEP;
-    }
-    false
+/// Injects `fault` into a new world for up to `rounds` times. Returns whether a reply was wrong.
+fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World)) -> bool {
+    (0..rounds).any(|round| {
+        MUTANT.set(None);
+        let mut world = World::formed(2, Acknowledge::Replicas, 3);
+        world.run_for(true, 200 + round * STEP);
+        MUTANT.set(mutant);
+        fault(&mut world);
+        (0..200).any(|_| {
+            world.commit_proposals();
+            let has_failed = (0..3).any(|node| world.step(node, true).is_err());
+            world.time += STEP;
+            has_failed
+        })
+    })
 }
 
-/// Removes the last node from the replica set at once, as a late proposal would.
-fn remove_last_node(world: &mut World) {
-    let (mut set, node) = (world.map().sets[0].clone(), world.machines.len() as MemberId - 1);
+/// Cuts a replica off, and removes it from the replica set while it still has its read lease.
+fn remove_unreachable_replica(world: &mut World) {
+    world.isolate(2, world.time + 4_000);
+    let mut set = world.map().sets[0].clone();
     set.version += 1;
-    set.in_sync.remove(&node);
-    world.proposals.push((world.time, MapChange::Set(set)));
+    set.in_sync.remove(&2);
+    set.members.remove(&2);
+    let changes = [MapChange::Drain(2, true), MapChange::Set(set)];
+    world.proposals.extend(changes.map(|change| (world.time, change)));
 }
 
 #[test]
-fn removals_and_handovers_wait_for_the_read_lease_of_an_unreachable_replica() {
-    let remove_and_hand_over: fn(&mut World) = |world| {
-        remove_last_node(world);
+fn breaking_any_rule_of_replica_reads_is_noticed() {
+    let pause: fn(&mut World) = |world| world.machines[2].paused_until = world.time + 3_000;
+    let stall: fn(&mut World) = |world| {
+        world.channels.entry((0, 2)).or_default().blocked_until[1] = world.time + 2_000;
+    };
+    for (mutant, fault) in [
+        (Mutant::ReadsAfterLease, pause),
+        (Mutant::ReadsUncommittedChange, stall),
+        // The end of the stall delivers many batches at once.
+        (Mutant::ReadsUnappliedSlot, stall),
+        (Mutant::RemovesLeaseHolder, remove_unreachable_replica),
+    ] {
+        assert!(!has_wrong_reply(None, 1, fault), "the fault of {mutant:?}");
+        assert!(has_wrong_reply(Some(mutant), 300, fault), "{mutant:?} was not noticed");
+    }
+}
+
+#[test]
+fn a_handover_waits_for_the_read_lease_of_an_unreachable_replica() {
+    assert!(!has_wrong_reply(None, 3, |world| {
+        remove_unreachable_replica(world);
         world.machines[0].unhealthy_until = usize::MAX;
         world.machines[0].process.as_mut().unwrap().health = Health::Leaving;
-    };
-    for (mutant, change) in [
-        (Mutant::RemovesLeaseHolder, remove_last_node as fn(&mut World)),
-        (Mutant::HandsOverLeasedSlots, remove_and_hand_over),
-    ] {
-        MUTANT.set(None);
-        let world = || World::formed(2, Acknowledge::Replicas, 3);
-        assert!(!has_stale_read(None, world(), change), "{mutant:?}");
-        assert!(has_stale_read(Some(mutant), world(), change), "{mutant:?} was not noticed");
-    }
+    }));
 }
