@@ -47,7 +47,7 @@ pub(super) enum CloseReason {
 /// When a client must be advanced again, apart from its events.
 pub(super) enum Next {
     Event,
-    NextTurn,
+    Turn,
     At(Nanos),
 }
 
@@ -142,7 +142,7 @@ impl Client {
         }
         let deadlines = [self.retry_at, self.stall.map(|(at, _)| at), self.linger_until];
         Ok(match deadlines.into_iter().flatten().min() {
-            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => Next::NextTurn,
+            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => Next::Turn,
             Some(at) => Next::At(at),
             None => Next::Event,
         })

@@ -198,7 +198,7 @@ impl RespProxy {
         let Some(client) = self.requesters.clients.get(key) else { return };
         client.is_runnable = false;
         match client.advance(cx, &mut self.links, routes) {
-            Ok(Next::NextTurn) => client.wake(&mut self.requesters.runnable),
+            Ok(Next::Turn) => client.wake(&mut self.requesters.runnable),
             Ok(Next::At(at)) if client.timer.is_none_or(|pending| at < pending) => {
                 client.timer = Some(at);
                 self.timers.insert(at.0, key);

@@ -89,6 +89,7 @@ pub struct Progress {
 }
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a node has one")]
 enum State {
     Follower(Follower),
     Primary(Primary),

@@ -118,7 +118,7 @@ fn certificate_fault(expiry: u64, now: u64) -> Option<(Kind, String)> {
     match expiry.saturating_sub(now) {
         _ if expiry == 0 => Some((kinds::CERTIFICATE_INVALID, "cannot be used".into())),
         0 => Some((kinds::CERTIFICATE_INVALID, format!("expired at {}", at()))),
-        ..CERTIFICATE_WARNING_SECONDS => {
+        1..CERTIFICATE_WARNING_SECONDS => {
             Some((kinds::CERTIFICATE_EXPIRING, format!("expires at {}", at())))
         }
         _ => None,
