@@ -134,7 +134,7 @@ fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
             !stored.is_error()
         });
         let stored: Vec<usize> =
-            stored.items().iter().map(|it| it.text().parse().unwrap()).collect();
+            stored.items().iter().map(|it| it.text().parse().expect("no error")).collect();
         assert!(stored.is_sorted_by(|a, b| a < b), "log:{list} repeats or reorders: {stored:?}");
         for (n, reply) in replies.iter().enumerate().skip(list).step_by(LISTS) {
             let is_unknown = reply.is_error() && reply.text().contains("may or may not");
