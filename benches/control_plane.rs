@@ -115,7 +115,7 @@ impl Cluster {
         self.machines.on(n, || api.get("/api/v1/status")).unwrap_or_default()
     }
 
-    /// Waits until all nodes are voters and serve the latest revision.
+    /// Waits until all nodes are Raft voters and serve the latest configuration revision.
     fn settle(&self) {
         eventually("all vote and serve the newest revision", SOON, || {
             let status = self.status(0);
@@ -338,8 +338,8 @@ const WRITERS: usize = 64;
 const BYTES: usize = 256;
 const COMMITS: Duration = Duration::from_secs(20);
 
-/// Runs a log member for [`commits`] until stdin closes. `args` holds its directory, identity and
-/// address and, for the first member, the addresses of all members.
+/// Runs one member of the Raft log benchmark ([`commits`]) until stdin closes. `args` holds its
+/// directory, identity and address and, for the first member, the addresses of all members.
 fn log_member(args: &[String]) {
     let [dir, identity, listen, all @ ..] = args else { panic!("expected three words") };
     let listen = listen.parse().expect("an address");
@@ -359,7 +359,7 @@ fn log_member(args: &[String]) {
     let _ = std::io::stdin().read_line(&mut String::new());
 }
 
-/// Flags for workers that accept runs without executing them.
+/// Flags for workers that accept job runs without executing them.
 const IDLE_WORKERS: [&str; 2] = ["--worker", "--worker-dry-run"];
 
 fn job(name: &str, spec: &str) -> String {
@@ -370,15 +370,15 @@ fn job(name: &str, spec: &str) -> String {
 }
 
 impl Cluster {
-    /// Returns the number of runs that the scheduler has started so far.
+    /// Returns the number of job runs that the scheduler has started so far.
     fn started(&self) -> f64 {
         let of = |n| self.machines.on(n, || self.nodes[n].metric("corelane_job_started_total"));
         (0..NODES).map(of).fold(0.0, f64::max)
     }
 }
 
-/// Measures runs per second that are committed, assigned and reported: first with 10,000 due per
-/// second for a minute, then under overload.
+/// Measures how many job runs per second are committed, assigned and reported: first with 10,000
+/// due per second for a minute, then under overload.
 fn launches() {
     let cluster = Cluster::new(&IDLE_WORKERS);
     let api = cluster.api(0);
@@ -448,7 +448,8 @@ fn registered() {
     println!("... until the lost node serves again: {:.1?}", began.elapsed());
 }
 
-/// Measures 100,000 runs of ten priorities that are all due at the same instant.
+/// Measures how the scheduler handles 100,000 job runs of ten priorities that are all due at the
+/// same instant.
 fn backlog() {
     const PRIORITIES: usize = 10;
     const ITEMS: usize = 10_000;

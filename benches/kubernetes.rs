@@ -1,7 +1,8 @@
-//! The chart's gateway with many routes: how soon traffic follows an EndpointSlice, and its memory.
+//! Benchmarks the Helm chart's gateway with many routes: how soon traffic follows an EndpointSlice
+//! change, and its memory use.
 //!
-//! `cargo bench --bench kubernetes` needs root. `--routes N`, `--endpoints N` and `--changes N` after `--`
-//! set other sizes. Each route has its own Service and EndpointSlice.
+//! `cargo bench --bench kubernetes` needs root. `--routes N`, `--endpoints N` and `--changes N`
+//! after `--` set other sizes. Each route has its own Service and EndpointSlice.
 
 #![forbid(unsafe_code)]
 

@@ -87,7 +87,8 @@ fn accuracy() {
     }
 }
 
-/// Measures the CPU time of three nodes per proxied request that one of them admits.
+/// Measures the total CPU time of three nodes per proxied request, when all requests go to one node
+/// and use the same rate limit key.
 fn hot_key() {
     let (dir, backend) = (Folder::new(), Upstream::start());
     let nodes = start_cluster(3, &dir);
@@ -115,7 +116,8 @@ fn hot_key() {
     println!("hot: {:.2} times scope node ({:.2} to {:.2})", ratios[2], ratios[0], ratios[4]);
 }
 
-/// Latency of decisions on keys that are used once, about 1,000 times a second.
+/// Measures the latency of rate limit decisions for keys that are used only once, at about 1,000
+/// requests per second.
 fn cold_keys() {
     let (dir, backend) = (Folder::new(), Upstream::start());
     let nodes = start_cluster(3, &dir);
@@ -134,7 +136,8 @@ fn cold_keys() {
     }
 }
 
-/// Decisions per second for 100,000 keys with monthly quotas, offered to one of three nodes.
+/// Measures rate limit decisions per second for 100,000 keys with monthly quotas. All requests go
+/// to one node of a three-node cluster.
 fn quotas() {
     const KEYS: usize = 100_000;
     const BATCH: usize = 500;

@@ -23,7 +23,7 @@ use support::{Node, Options, eventually, notify, quantile};
 const RATE: u32 = 2_000;
 const ROUNDS: u32 = 5;
 const ROUND: Duration = Duration::from_secs(3);
-/// Services among which the members are spread.
+/// Number of Services across which the simulated sidecars are spread.
 const SERVICES: usize = 100;
 
 fn main() {

@@ -141,7 +141,7 @@ fn delete_huge_value(driver: &str) {
     );
 }
 
-/// Measures a client of shard 0 while shard 1 is stalled and flooded.
+/// Measures the latency of a client of shard 0 while shard 1 is stalled and flooded with requests.
 fn stalled_shard(driver: &str) {
     let node = Node::start_with(Options::driver(driver).arg("--shards").arg("2"));
     let partition = Partition::new(2).expect("two shards");

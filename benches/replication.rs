@@ -69,7 +69,8 @@ impl Cluster {
         self.primary(replicas + 1);
     }
 
-    /// Waits until `copies` copies are in sync, and returns the primary's index.
+    /// Waits until `copies` copies of the cache's data are in sync, and returns the index of the
+    /// primary node.
     fn primary(&self, copies: u64) -> usize {
         let gauge = |node, name| counter(node, &format!("corelane_replication_{name}"), &[]);
         eventually("the replicas are in sync", SOON, || {
@@ -83,7 +84,8 @@ impl Cluster {
     }
 }
 
-/// The longest time between two acknowledged writes, from `signal` until a new primary has served some.
+/// Sends `signal` to the primary, and returns the longest gap between two acknowledged writes until
+/// a new primary has served some.
 fn longest_pause(through: SocketAddr, primary: &Node, signal: Signal) -> Duration {
     let (mut last, mut longest, mut connections) = (Instant::now(), Duration::ZERO, 0);
     loop {
@@ -145,7 +147,8 @@ fn cpu_per_set(server: SocketAddr) -> f64 {
     1e6 * (seconds() - before) / REQUESTS as f64
 }
 
-/// Compares the primary's CPU time with Valkey's, with one replica and no persistence.
+/// Compares the CPU time of Corelane's cache primary with Valkey's, with one replica and no
+/// persistence.
 fn cpu() {
     let dir = Folder::new();
     let flags = ["--dir", &dir.0.display().to_string(), "--repl-diskless-sync-delay", "0"]

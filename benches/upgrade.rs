@@ -47,7 +47,7 @@ fn send_requests(address: SocketAddr, first: Instant) -> Vec<Sample> {
     times.take_while(|due| *due < first + RUN_TIME).map(request).collect()
 }
 
-/// Calls `action` under load. Returns the samples, and when the action began and ended.
+/// Calls `action` under load. Returns the samples, and the time range during which the action ran.
 fn run(node: &Node, action: impl FnOnce()) -> (Vec<Sample>, std::ops::Range<Instant>) {
     let (address, start) = (node.http[0], Instant::now());
     std::thread::scope(|scope| {

@@ -47,8 +47,8 @@ const SHARDS: &[&str] = &[
     "acl blocking command effects multi_shard replication script session settings slow_log tracking",
 ];
 
-/// The layers of the data plane's modules, lowest first. `shard` appears twice: the protocols use
-/// its `Context`, and it assembles the protocols.
+/// The layers of the data plane's modules, lowest first. `shard` appears twice, because the
+/// protocols depend on its `Context`, while its event loop depends on the protocols.
 const DATA_PLANE: &[&str] = &[
     "append_buffer channel http path_policy publish resp thread_scheduling trim",
     "conn driver net telemetry tls",

@@ -260,7 +260,7 @@ fn http_and_tcp_share_the_access_log(driver: &str) {
     assert_eq!(displayed, expected, "{line}");
 }
 
-/// An active connection gets the drain timeout at shutdown.
+/// At shutdown, an active connection may continue until the drain timeout.
 fn a_connection_in_use_outlives_the_first_signal(driver: &str) {
     let redis = Peer::start(Kind::Redis);
     let (mut node, at) = relay(driver, &[redis.addr]);

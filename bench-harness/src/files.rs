@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Files {
     contents: Arc<Mutex<BTreeMap<PathBuf, Arc<[u8]>>>>,
-    /// Whether only the given contents exist, so that a coordinator cannot read an agent's files.
+    /// Whether reads are restricted to the preloaded contents, so that a coordinator cannot make an
+    /// agent read its local files.
     is_sealed: bool,
 }
 
 impl Files {
-    /// Creates a set of files that never touches the file system.
+    /// Creates a file reader that serves only `contents`, and never touches the file system.
     pub(crate) fn sealed(contents: BTreeMap<PathBuf, Arc<[u8]>>) -> Self {
         Self { contents: Arc::new(Mutex::new(contents)), is_sealed: true }
     }

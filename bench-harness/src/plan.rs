@@ -43,14 +43,15 @@ pub(crate) struct Plan {
     pub(crate) duration: Nanos,
     /// The maximum number of measured requests, if `--count` or a replay limits it.
     pub(crate) count: Option<u64>,
-    /// Time from the start up to which a run with a `count` sends requests that fell behind the
-    /// schedule. 0 without a count.
+    /// Deadline for sending requests that fell behind the schedule, relative to the start of the
+    /// run. 0 unless `count` is set.
     pub(crate) send_deadline: Nanos,
-    /// Aborts `--fill` when set.
+    /// Set by Ctrl-C to abort `--fill`, which preloads the server with keys.
     pub(crate) fill_interrupt: Interrupt,
-    /// The changing rate of steps, a ramp or a replay.
+    /// How the request rate changes during the run, for `--steps`, a ramp or a log replay.
     pub(crate) shape: Option<Shape>,
-    /// The share of the schedule that this process sends.
+    /// The subset of the scheduled requests that this process sends when several agents share the
+    /// load.
     pub(crate) lane: Lane,
     pub(crate) connections: usize,
     /// Maximum in-flight requests per connection. `None` means unlimited.
@@ -58,8 +59,8 @@ pub(crate) struct Plan {
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
     pub(crate) names: Names,
-    /// The servers of a targets file that names several. They replace `target`, `tls` and `work`,
-    /// and each load thread serves one of them.
+    /// The target servers, if a `--targets` file names several. They replace `target`, `tls` and
+    /// `work`, and each load thread sends to one of them.
     pub(crate) servers: Option<Weighted<Server>>,
     /// The log lines that a replay skips.
     pub(crate) skipped: Option<Skipped>,

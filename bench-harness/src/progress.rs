@@ -133,7 +133,7 @@ impl Progress {
         }
     }
 
-    /// Marks the start of the schedule.
+    /// Restarts the progress line's clock when the load begins.
     pub(crate) fn restart(&mut self) {
         (self.start, self.written) = (Instant::now(), Instant::now());
     }

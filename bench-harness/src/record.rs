@@ -24,7 +24,7 @@ pub(crate) use phases::Phases;
 pub(crate) const UNBOUNDED: Nanos = Nanos(2 * MAX_TIME.0);
 /// Maximum number of time slices in a run.
 const MAX_SLICES: u64 = 200;
-/// Candidate slice lengths, in milliseconds.
+/// Candidate lengths, in milliseconds, of the time slices by which a run's latencies are reported.
 const SLICES_MS: [u64; 13] = [
     100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 60_000, 120_000, 300_000, 600_000, 900_000,
 ];
@@ -64,7 +64,7 @@ pub(crate) struct Finished<'a> {
     /// Time since `due`. For a request without a reply, this is a lower bound.
     pub(crate) latency: Nanos,
     pub(crate) has_failed: bool,
-    /// Index of the request's row in [`Breakdown::by_name`].
+    /// Index of the request's row in the statistics by request name, [`Breakdown::by_name`].
     pub(crate) name: Option<usize>,
     pub(crate) reply: ReplyDetails<'a>,
 }
@@ -76,12 +76,13 @@ pub(crate) struct Record {
     pub(crate) measured: Window,
     /// Whether replies after the window count as measured, as in a run of a fixed request count.
     pub(crate) counts_late_replies: bool,
-    /// Length of a time slice.
+    /// Length of each time slice by which the run's latencies are reported.
     #[serde(with = "NanosDef")]
     pub(crate) slice: Nanos,
-    /// The requests that were due in each slice of the measured time.
+    /// The statistics of each time slice of the measurement, over the requests that were due in it.
     pub(crate) slices: Vec<Row>,
-    /// Former slices that still have to be merged into the slice at the given index.
+    /// Histograms set aside when the slice length doubled, each with the index of the time slice
+    /// that it must be merged into.
     #[serde(skip)]
     unmerged: Vec<(usize, Row)>,
     /// Delay from due time to send, for requests that found a free connection.
@@ -93,14 +94,14 @@ pub(crate) struct Record {
     /// Arrival time of the last reply.
     #[serde(with = "NanosDef")]
     pub(crate) last_reply: Nanos,
-    /// The time at which the script stopped the thread. For several threads, the latest one, if all
-    /// were stopped.
+    /// The time at which the Lua script stopped the load thread. For merged records, the latest
+    /// such time, if all threads were stopped.
     #[serde(skip)]
     pub(crate) stopped_at: Option<Nanos>,
     /// Per-request samples, if requested.
     #[serde(skip)]
     pub(crate) samples: Option<Vec<Sample>>,
-    /// End time of each row of [`Breakdown::by_step`].
+    /// End time of each step of a changing request rate, parallel to [`Breakdown::by_step`].
     #[serde(skip)]
     pub(crate) step_ends: Vec<Nanos>,
     pub(crate) breakdown: Breakdown,
@@ -140,7 +141,8 @@ impl Record {
         }
     }
 
-    /// Removes the per-thread counts from an empty record, so that it only collects other records.
+    /// Removes the per-thread reply counts from an empty record, so that the records of the load
+    /// threads can be merged into it.
     pub(crate) fn without_threads(self) -> Self {
         Self { replies: Vec::new(), ..self }
     }
@@ -179,8 +181,8 @@ impl Record {
         }
     }
 
-    /// Merges one slice that was set aside, and reuses its histogram as a new last slice. Returns
-    /// `false` if there is none.
+    /// Merges one time slice that was set aside when the slice length doubled, and reuses its
+    /// histogram as a new last slice. Returns `false` if there is none.
     fn merge_one_slice(&mut self) -> bool {
         let Some((index, mut row)) = self.unmerged.pop() else { return false };
         self.slices[index].merge(&row);
@@ -190,7 +192,8 @@ impl Record {
         true
     }
 
-    /// Merges all slices that were set aside. Required before the slices are read.
+    /// Merges all time slices that were set aside when the slice length doubled. Required before
+    /// the slices are read.
     pub(crate) fn finish_merging(&mut self) {
         while self.merge_one_slice() {}
     }
@@ -214,7 +217,8 @@ impl Record {
         }
     }
 
-    /// Records a request's latency and result in its time slice and its breakdown rows.
+    /// Records a request's latency and result, both in its time slice and in the statistics by
+    /// request name, status and rate step.
     pub(crate) fn note_finished(&mut self, request: Finished<'_>) {
         let Finished { due, latency, has_failed, name, reply } = request;
         if let Some(samples) = &mut self.samples {
@@ -240,7 +244,8 @@ impl Record {
         }
     }
 
-    /// Records the latency of a successful request without a name.
+    /// Records the latency of a successful request that is not part of the statistics by request
+    /// name.
     #[cfg(test)]
     pub(crate) fn note_latency(&mut self, due: Nanos, latency: Nanos) {
         self.note_finished(Finished { due, latency, ..Finished::default() });

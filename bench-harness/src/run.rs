@@ -26,9 +26,9 @@ use thread::LoadThread;
 
 /// File descriptors reserved in addition to the load's connections.
 const OWN_DESCRIPTORS: u64 = 64;
-/// Delay between the last thread connecting and the start of the schedule.
+/// Delay between the last load thread connecting and the start of the load.
 const START_DELAY: Nanos = Nanos(20_000_000);
-/// How often the waiting thread checks for an interrupt.
+/// How often the thread that waits for the load threads checks for Ctrl-C.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of a run.
@@ -48,13 +48,14 @@ pub(crate) struct Outcome {
     pub(crate) windows: Option<Windows>,
     /// Whether there were cores left for more load threads.
     pub(crate) has_spare_cores: bool,
-    /// The script of the run, whose `done` has not been called yet.
+    /// The run's Lua script, whose `done` callback has not been called yet.
     pub(crate) script: Option<Session>,
     /// The agents that sent the load. Empty if this process sent it.
     pub(crate) agents: Vec<AgentSummary>,
 }
 
-/// Starts a run and watches its progress: the terminal, or the coordinator of an agent.
+/// Decides when a run starts and watches its progress. Implemented for the local terminal, and for
+/// an agent's connection to its coordinator.
 pub(crate) trait Supervisor {
     /// Returns the start time of the schedule on the monotonic clock. Called once all threads are
     /// connected.
@@ -86,7 +87,7 @@ struct ThreadResult {
 /// State shared by all threads of a run.
 struct Shared<'a> {
     plan: &'a Plan,
-    /// Whether to keep a sample for every request.
+    /// Whether to keep the timing of every single request, in addition to the histograms.
     keep: bool,
     stop: AtomicBool,
     live: Vec<LiveCounts>,
@@ -228,7 +229,7 @@ fn run_threads(
     })
 }
 
-/// A message from a load thread to the waiting thread.
+/// A message from a load thread to the thread that collects the results.
 enum Message {
     Connected,
     Done(Result<Box<ThreadResult>, String>),
@@ -312,7 +313,8 @@ impl Outcome {
 }
 
 impl Outcome {
-    /// Returns the latencies of the measurement window, or of the idle windows with `--disturb`.
+    /// Returns the latencies of the measurement window. With `--disturb`, only periods in which the
+    /// disturbing client was idle count.
     pub(crate) fn latency(&self) -> Histogram<u64> {
         match &self.windows {
             Some(windows) => self.record.within(&windows.idle),

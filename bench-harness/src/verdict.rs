@@ -13,14 +13,15 @@ use crate::units::show_ns;
 const LATE_P99: Nanos = Nanos(200_000);
 /// A client that was busy for more than this fraction of the time may have been the bottleneck.
 const BUSY: f64 = 0.97;
-/// Tolerated failure ratio: one request or time unit in `ONE_IN` may go wrong without affecting
-/// results up to p99.
+/// Failures are tolerated if they affect at most one in this many requests (or this share of the
+/// time), since they then leave results up to p99 intact.
 const ONE_IN: u64 = 100;
-/// Lateness up to this fraction of the latency at the same percentile is negligible.
+/// A send delay up to this fraction of the latency at the same percentile is negligible.
 const NEGLIGIBLE_FRACTION: f64 = 0.05;
 /// A client that was busy for less than this fraction of the time was not overloaded.
 const IDLE_FRACTION: f64 = 0.25;
-/// A script that ran for more than this fraction of the time has limited the rate.
+/// If the Lua script ran for more than this fraction of the time, it counts as having limited the
+/// request rate.
 const SCRIPT_BOUND_FRACTION: f64 = 0.5;
 
 /// The validity of a run's results.
@@ -42,7 +43,7 @@ pub(crate) struct Warning {
     pub(crate) text: String,
 }
 
-/// The cause of an invalid run.
+/// The reason why a benchmark run's results are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The user ended the run early.
@@ -181,7 +182,7 @@ fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
     reason.0
 }
 
-/// Adds warnings if the server could not sustain the planned rate.
+/// Adds warnings if the server could not sustain the planned request rate.
 fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     let counts = &outcome.record.counts;
     if counts.unsent > 0 {
@@ -216,7 +217,8 @@ fn core_was_shared(outcome: &Outcome) -> bool {
     outcome.lost.waited.0 > outcome.wall.0 / ONE_IN
 }
 
-/// Whether the send delay exceeds the fixed limit and is significant compared with the latency.
+/// Whether the load generator sent requests so late that it affects the results: beyond a fixed
+/// limit, and significantly compared with the latency.
 fn lateness_matters(outcome: &Outcome) -> bool {
     let latency = outcome.latency();
     [0.5, 0.9, 0.99].into_iter().any(|quantile| {
@@ -230,7 +232,7 @@ fn script_ns_per_request(outcome: &Outcome) -> f64 {
     outcome.record.counts.script_ns as f64 / outcome.record.counts.sent.max(1) as f64
 }
 
-/// Whether the script's own time has distorted the result.
+/// Whether the Lua script's execution time has distorted the result.
 fn script_was_slow(pace: &Pace, outcome: &Outcome) -> bool {
     let counts = &outcome.record.counts;
     let share = counts.script_ns as f64 / outcome.wall.0.max(1) as f64;

@@ -1,7 +1,8 @@
-//! Measures the delay from a step's end to its dependent's start, in a graph of 10,000 steps (or
-//! `--jobs`).
+//! Measures the delay from the end of a job to the start of its dependent job, in a dependency
+//! graph of 10,000 jobs (or `--jobs`).
 //!
-//! Each step is an HTTP request to this program, so the delay includes both workers and the commit.
+//! Each job is an HTTP request to this program, so the delay includes both workers and the Raft
+//! commit.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,7 +14,8 @@ use support::machines::address;
 
 use super::{Cluster, SOON, format_times, jobs_wanted};
 
-/// Number of parallel chains. They fork at the first step and join at the last.
+/// Number of parallel chains of dependent jobs. They fork at the graph's first job and join at its
+/// last.
 const CHAINS: usize = 10;
 
 pub(super) fn measure() {
@@ -62,7 +64,7 @@ fn dependencies(step: usize, steps: usize) -> std::ops::Range<usize> {
     if step == steps - 1 { first..step } else { first..step.min(first + 1) }
 }
 
-/// Responds to the request of a step at once, and returns its number and the time.
+/// Responds at once to a job's HTTP request, and returns the job's number and the time.
 fn respond(stream: TcpStream) -> Option<(usize, Instant)> {
     let lines = BufReader::new(&stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();

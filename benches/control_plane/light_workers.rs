@@ -1,7 +1,8 @@
-//! Simulated light workers on real connections run a million jobs, and their scheduler is killed.
+//! Benchmark in which simulated `corelane worker` processes run a million jobs over real
+//! connections, and their scheduler is killed.
 //!
-//! `--workers`, `--jobs`, `--rate` (starts a second) and `--seconds` set other sizes.
-//! `--timeline` also prints the starts and their lateness over time.
+//! `--workers`, `--jobs`, `--rate` (starts per second) and `--seconds` set other sizes.
+//! `--timeline` also prints the starts and their delay over time.
 
 use std::sync::mpsc;
 use std::thread::sleep;
@@ -22,16 +23,17 @@ const WARM_UP: Duration = Duration::from_secs(5);
 /// Length of the intervals of `--timeline`.
 const INTERVAL: SignedDuration = SignedDuration::from_secs(2);
 const LONG: Duration = Duration::from_secs(1_200);
-/// Time after the kill in which assignments of the old scheduler may still arrive.
+/// Time after the scheduler is killed during which its assignments may still arrive.
 const IN_FLIGHT: SignedDuration = SignedDuration::from_millis(500);
 
-/// Each run that is due up to this time after the kill must arrive.
+/// Every job run that is due up to this long after the scheduler is killed must reach a worker.
 const CHECKED: SignedDuration = SignedDuration::from_secs(20);
-/// The benchmark ends with the first run that is due this much later. It exceeds `--worker-timeout`.
+/// Extra time that the benchmark runs after the period in which it checks that every due job
+/// starts. It exceeds `--worker-timeout`, so that retried runs still arrive.
 const MARGIN: SignedDuration = SignedDuration::from_secs(15);
 const RETRIED: &str = "corelane_job_retried_total";
 
-/// An assignment as a worker has received it.
+/// A job run that a simulated worker was told to start.
 struct Start {
     job: usize,
     scheduled: Timestamp,
@@ -126,7 +128,8 @@ fn due_time(job: usize, scheduled: Timestamp, period: SignedDuration) -> Timesta
     scheduled + jitter(&format!("j{job}"), period)
 }
 
-/// Collects the starts up to the first one that is due at `end`, however late that is.
+/// Collects the job starts that workers receive, up to the first one that was due at `end`, however
+/// late it arrives.
 fn collect_until(
     received: &mpsc::Receiver<Start>,
     period: SignedDuration,
@@ -173,7 +176,7 @@ fn report_times(starts: &[Start], period: SignedDuration, began: Timestamp, kill
     println!("... scheduler killed, until a worker gets the next run: {next:.1?}");
 }
 
-/// Compares the starts with the runs that were due before `end`.
+/// Compares the job starts that workers received with the runs that were due before `end`.
 fn report_delivery(starts: &[Start], jobs: usize, period: SignedDuration, end: Timestamp) {
     let mut by_job = vec![Vec::new(); jobs];
     starts.iter().for_each(|start| by_job[start.job].push(start.scheduled));

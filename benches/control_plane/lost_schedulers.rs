@@ -13,7 +13,7 @@ const JOBS: usize = 10_000;
 /// Number of jobs that keep their full run history for the final check.
 const CHECKED: usize = 200;
 const KILLS: usize = 20;
-/// How long each scheduler runs before it is killed.
+/// How long each elected job scheduler runs before the benchmark kills its node.
 const AT_WORK: Duration = Duration::from_secs(4);
 
 /// Measures the time until another node starts a run, and counts lost and duplicated runs.

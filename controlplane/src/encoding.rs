@@ -25,7 +25,8 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
     Ok(without_marks(text))
 }
 
-/// Strips marks at every line start, since each concatenated file may have brought its own.
+/// Strips byte-order and DOS end-of-file marks at every line start, since the text may be several
+/// files concatenated.
 fn without_marks(mut text: String) -> String {
     text.truncate(text.trim_end_matches(DOS_END).len());
     if !text.contains(MARK) {

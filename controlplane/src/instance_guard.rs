@@ -7,16 +7,18 @@ use std::time::{Duration, Instant};
 /// Time without a message after which another process may take over a node ID. Nodes send a message
 /// every second.
 const TAKEOVER: Duration = Duration::from_millis(2_500);
-/// Number of messages from the current instance that prove it alive. One may have been in flight
-/// during a restart.
+/// Number of messages from the current holder of a node ID that prove it alive after another
+/// process has claimed the ID. One is not enough, since it may have been in flight during a
+/// restart.
 const PROOF: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Accepted,
-    /// Another instance sent a message recently, and may or may not be gone.
+    /// Another process with the same node ID sent a message recently, and may or may not have
+    /// exited.
     Undecided,
-    /// Another instance is alive.
+    /// Another process with the same node ID is alive.
     Duplicate,
 }
 
@@ -31,7 +33,8 @@ pub(crate) struct InstanceGuard {
 #[derive(Debug)]
 struct Rival {
     last_contact: Instant,
-    /// Number of messages from the current holder of the node ID since the rival process appeared.
+    /// Number of messages from the current holder of the node ID since a second process claimed
+    /// that ID.
     holder_messages: u32,
 }
 
@@ -58,7 +61,7 @@ impl InstanceGuard {
         if self.has_duplicate() { Verdict::Duplicate } else { Verdict::Undecided }
     }
 
-    /// Whether a second live instance sent a message recently.
+    /// Whether a second live process with the same node ID sent a message recently.
     pub(crate) fn has_duplicate(&self) -> bool {
         self.rival.as_ref().is_some_and(|rival| rival.holder_messages >= PROOF)
     }

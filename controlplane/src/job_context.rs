@@ -7,11 +7,12 @@ use crate::resources::model::{JobDefaults, Model, Secret};
 use crate::resources::{job_name, split_name};
 use crate::schedule::SecretKeyRef;
 
-/// The documents of one configuration that jobs refer to. Keys are named like jobs: `db` or `ops/db`.
+/// The Secrets, JobPools and JobDefaults of one configuration. Secrets and pools are keyed by
+/// `name` or `namespace/name`, as jobs are.
 #[derive(Debug, Default)]
 pub(crate) struct JobContext {
     secrets: HashMap<String, Arc<Secret>>,
-    /// The slots of each pool.
+    /// The number of concurrent runs that each JobPool allows.
     pub(crate) pools: BTreeMap<Arc<str>, usize>,
     /// Defaults by namespace.
     defaults: HashMap<String, Arc<JobDefaults>>,

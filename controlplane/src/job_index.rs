@@ -17,7 +17,7 @@ use crate::job_context::JobContext;
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
 use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
 
-/// The kind of worker capacity that a job uses: for commands or for HTTP requests.
+/// The index of the kind of worker capacity that a job uses: 0 for commands, 1 for HTTP requests.
 pub(crate) fn kind(spec: &JobSpec) -> usize {
     match spec.action {
         Action::Command(_) => 0,
@@ -63,13 +63,15 @@ pub(crate) struct Outline<'a> {
     pub(crate) is_suspended: bool,
     /// Jitter added to each scheduled time.
     pub(crate) delay: SignedDuration,
-    /// The kind of worker capacity that the job uses; see [`kind`].
+    /// The kind of worker capacity that the job uses: 0 for commands, 1 for HTTP requests (see
+    /// [`kind`]).
     pub(crate) kind: usize,
-    /// Whether the job has `noSuccessWithin`.
+    /// Whether the job sets `noSuccessWithin`, which raises an alert if no run succeeds in that
+    /// time.
     pub(crate) expects_success: bool,
 }
 
-/// The fields of a stored, already validated document that an outline needs.
+/// The scheduling fields of a stored, already validated job document.
 #[derive(Deserialize)]
 struct StoredJob<'a> {
     #[serde(borrow)]
@@ -113,7 +115,7 @@ impl Outline<'_> {
 }
 
 impl Jobs {
-    /// Returns this index with the documents that its jobs refer to.
+    /// Returns this job index with the given Secrets, pools and defaults attached.
     pub(crate) fn with_context(self, context: Arc<JobContext>) -> Self {
         Self(self.0, context)
     }
@@ -197,7 +199,7 @@ impl Jobs {
         }
     }
 
-    /// The jobs that have or are dependencies, oldest first.
+    /// The jobs that depend on other jobs or that other jobs depend on, oldest first.
     pub(crate) fn in_graphs(&self) -> Vec<Arc<JobSpec>> {
         match &self.0 {
             Source::Read(jobs, _) if jobs.iter().all(|job| job.depends_on.is_empty()) => Vec::new(),

@@ -126,7 +126,8 @@ async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, 
     }
 }
 
-/// Whether tokens wait for a fetch of the store's keys.
+/// Whether a fetch of the issuer's JWKS has been requested, which means that JWT validations are
+/// waiting for it.
 fn is_requested(store: &Weak<KeyStore>) -> bool {
     store.upgrade().is_some_and(|store| store.is_fetching())
 }

@@ -14,19 +14,21 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Maximum entries per part. With the byte limit, it bounds what one write copies.
+/// Maximum entries per chunk of the map. Together with the byte limit, it bounds what one write
+/// copies.
 const MAX_ENTRIES: usize = 128;
 const MAX_BYTES: usize = 16 << 10;
 
-/// A sorted map with packed entries and cheap clones.
+/// A sorted copy-on-write map from names to bytes. Entries are packed into chunks, which clones
+/// share.
 #[derive(Clone, Default)]
 pub(crate) struct PackedMap {
-    /// The parts in name order. No part is empty.
+    /// The map's chunks of packed entries, in name order. No chunk is empty.
     parts: Arc<Vec<IndexedPart>>,
     len: usize,
 }
 
-/// A part with the prefix of its first name, so that a search dereferences few parts.
+/// A chunk of the map with the prefix of its first name, so that a search dereferences few chunks.
 #[derive(Clone)]
 struct IndexedPart {
     begin: u128,
@@ -171,7 +173,7 @@ impl IndexedPart {
         Self { begin: begin(part.first()), part: part.into() }
     }
 
-    /// Whether `name` sorts into this part or a later one.
+    /// Whether `name` belongs in this chunk of the map or in a later one.
     fn is_up_to(&self, name: &[u8], name_begin: u128) -> bool {
         match self.begin.cmp(&name_begin) {
             Ordering::Equal => self.part.first() <= name,
@@ -194,7 +196,7 @@ impl PackedMap {
         self.len == 0
     }
 
-    /// Index of the part that would contain `name`.
+    /// Index of the chunk of the map that would contain `name`.
     fn part(&self, name: &[u8]) -> usize {
         let begin = begin(name);
         // Names often come in order.
@@ -288,7 +290,8 @@ impl PackedMap {
             && pairs.all(|(own, it)| Arc::ptr_eq(&own.part, &it.part))
     }
 
-    /// Shares the parts of an equal map, to save memory.
+    /// Replaces this map's storage with a shared reference to that of `equal`, which has the same
+    /// contents, to save memory.
     pub(crate) fn share(&mut self, equal: &Self) {
         debug_assert_eq!(self.len, equal.len, "it is equal");
         let parts = Arc::make_mut(&mut self.parts);
@@ -304,7 +307,8 @@ impl PackedMap {
         }
     }
 
-    /// Calls `see(name, new, old)` for each entry that differs from `before`. Skips shared parts.
+    /// Calls `see(name, new, old)` for each entry that differs from `before`. Skips chunks that
+    /// both maps share.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,
@@ -347,7 +351,8 @@ impl<'a> Cursor<'a> {
         self.parts.first().map(|indexed| indexed.part.entry(self.at))
     }
 
-    /// Whether both cursors are at the start of the same shared part.
+    /// Whether both cursors are at the start of a chunk that their maps share, so that it can be
+    /// skipped.
     fn skips_with(&self, other: &Self) -> bool {
         let both = self.parts.first().zip(other.parts.first());
         (self.at, other.at) == (0, 0)

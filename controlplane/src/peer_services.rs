@@ -1,10 +1,11 @@
 //! Numbers of the services on the peer port. They are part of the protocol between nodes.
 
-/// The peer service for cluster membership: joins, reports and certificates.
+/// The ID of the node-to-node RPC service for cluster membership: joins, status reports and
+/// certificates.
 pub(crate) const NODES: u8 = 0;
-/// The peer service of the Raft group of the configuration.
+/// The ID of the node-to-node RPC service for the Raft group that stores the configuration.
 pub(crate) const CONFIG: u8 = 1;
-/// The peer service of the Raft group of jobs.
+/// The ID of the node-to-node RPC service for the Raft group that stores job state.
 pub(crate) const JOBS: u8 = 2;
-/// The peer service for calls between workers and the scheduler.
+/// The ID of the node-to-node RPC service for calls between workers and the job scheduler.
 pub(crate) const JOB_CALLS: u8 = 3;

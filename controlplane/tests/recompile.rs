@@ -194,7 +194,8 @@ fn files_recompile_like_a_full_compile() {
     assert!(right > 100 && wrong > 100, "{right} were right, and {wrong} wrong");
 }
 
-/// A stored AccessPolicy takes effect with both a warm and a fresh compiler.
+/// A stored AccessPolicy takes effect both with a compiler that has cached an earlier configuration
+/// and with a new one.
 #[test]
 fn stored_access_policies_take_effect() {
     let route = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: r}\nspec: {}\n";

@@ -36,7 +36,7 @@ use shards::memory_budget::MemoryBudget;
 use shards::settings::Settings;
 use shards::time::Nanos;
 
-/// Number of generations to publish.
+/// Number of configuration versions to publish.
 const GENERATIONS: usize = 200;
 
 /// Compiles `routes` routes, each with its own host and endpoint.

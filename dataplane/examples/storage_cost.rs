@@ -115,7 +115,8 @@ fn load<T: Send>(
     (found, finished, start.elapsed().as_secs_f64().max(took))
 }
 
-/// Writes a snapshot of `store` and prints the duration of the shard's steps.
+/// Writes a snapshot of `store`, and prints how long each incremental step of it occupied the
+/// shard.
 fn snapshot(bulk: &Bulk<RealDisk>, directory: &DataDirectory, store: &Store, at: Position) {
     let (dir, node) = (directory.path().join(SNAPSHOTS), directory.identity().node);
     let mut file = SnapshotWriter::new(bulk, &dir, 1, node, 7, NOW.unix_ms()).expect("a file");

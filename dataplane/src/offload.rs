@@ -20,10 +20,12 @@ use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
 
-/// Capacity of each shard's ring.
+/// Capacity of the ring through which each shard passes messages to the background thread that
+/// forwards them.
 const MAX_QUEUED: usize = 256;
 
-/// A shard's sender, used only on its thread.
+/// A shard's handle for sending messages to a background thread without blocking. Used only on the
+/// shard's own thread.
 pub struct OffloadSender<T> {
     ring: Sender<T>,
     notifier: Notifier,
@@ -138,8 +140,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// All messages of two shards arrive, each shard's in its order, whether the receiver slept or
-    /// not.
+    /// All messages from two shards arrive, in order per shard, whether or not the receiver slept.
     #[test]
     fn messages_arrive_in_order() {
         const NOTES_EACH: u64 = 20_000;

@@ -68,10 +68,10 @@ impl TlsConfigs {
     }
 }
 
-/// Maximum 0-RTT data that is skipped, so that the client resends it after the handshake. Clients
-/// send it with a session from another server of the same name. It is never accepted, since rustls
-/// does that only for stateful sessions. The limit is generous, because rustls recounts data that
-/// spans several receives.
+/// Maximum bytes of TLS 0-RTT data that are skipped, so that the client resends them after the
+/// handshake. Clients send such data when they resume a session from another server of the same
+/// name. It is never accepted, since rustls does that only for stateful sessions. The limit is
+/// generous, because rustls counts data again if it spans several reads.
 const MAX_SKIPPED_BYTES: u32 = 1 << 20;
 
 fn provider() -> Arc<CryptoProvider> {
@@ -254,8 +254,9 @@ impl UpstreamTls {
         self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }
 
-    /// Whether TCP routes also connect to the backend with TLS. Only a policy requests this, and a
-    /// policy always sets a server name. Otherwise clients speak TLS to the backend themselves.
+    /// Whether TCP routes also connect to the backend with TLS. That is so only if a TLS policy
+    /// applies, which always sets a server name. Otherwise clients speak TLS to the backend
+    /// themselves.
     pub(crate) fn secures_tcp(&self) -> bool {
         self.0.name.is_some()
     }

@@ -5,7 +5,8 @@ use shards::config_text;
 use shards::rdb::aof::{CommandReader, parse_manifest};
 use shards::settings::Settings;
 
-/// Reads `data` as a configuration file and as an ACL file. Quoted words parse back unchanged.
+/// Fuzz target: parses `data` as a Redis configuration file and as an ACL file, and checks that its
+/// words round-trip through quoting.
 pub fn redis_conf(data: &[u8]) {
     for (_, line) in config_text::lines(data) {
         let Ok(words) = config_text::words(line) else { continue };
@@ -18,7 +19,8 @@ pub fn redis_conf(data: &[u8]) {
     drop(ConfiguredUsers::parse(data, &Settings::default()));
 }
 
-/// Reads `data` as a manifest and as an append-only file. No command is larger than its bytes.
+/// Fuzz target: parses `data` as a Redis AOF manifest and as an append-only file, and checks that
+/// no parsed command is larger than its input.
 pub fn append_only(data: &[u8]) {
     assert!(parse_manifest(data).iter().flatten().all(|name| !name.contains(&b'/')));
     let (mut reader, mut start) = (CommandReader::new(data, 0), 0);

@@ -156,8 +156,8 @@ fn read_chunked(input: &[u8], ends: &[usize], sender: Sender) -> Result<Option<R
     Ok(None)
 }
 
-/// Fuzzes the chunked decoder. The first byte selects the sender, and how the remaining input is
-/// split.
+/// Fuzzes the chunked decoder. The first byte selects whether the body comes from a client or a
+/// server, and how the remaining input is split.
 pub fn http1_chunked(data: &[u8]) {
     let Some((&stride, input)) = data.split_first() else { return };
     let sender = if stride & 0x80 == 0 { Sender::Client } else { Sender::Server };

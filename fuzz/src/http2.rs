@@ -6,8 +6,9 @@ use dataplane::http::write::Scheme;
 use dataplane::http::{self, Fields, HeadLimits, Scan};
 use shards::time::Nanos;
 
-/// Checks that frames parse the same however the input is split, as client and as server. Also
-/// checks that a request's text is exactly one head or is rejected by the HTTP/1 parser.
+/// Checks that HTTP/2 frames parse the same however the input is split, as client and as server.
+/// Also checks that each request, converted to HTTP/1 text, is exactly one head or is rejected by
+/// the HTTP/1 parser.
 pub fn http2_frames(data: &[u8]) {
     for role in [Role::Server, Role::Client] {
         let whole = transcript(role, data, data.len().max(1));

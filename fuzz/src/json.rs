@@ -11,8 +11,8 @@ use shards::time::{Nanos, Now};
 
 use crate::commands::alone;
 
-/// The first line of `data` is a path, and the rest a document. After any edits at the path, the
-/// document's text parses back to the same document.
+/// Fuzz target for the JSON commands. The first line of `data` is a path, and the rest a document.
+/// Checks that after any edits at the path, the document's text parses back to the same document.
 pub fn json(data: &[u8]) {
     let (path, text) = data.split_at(data.iter().position(|byte| *byte == b'\n').unwrap_or(0));
     let now = Now { mono: Nanos(1), wall_us: 1_700_000_000_000_000 };

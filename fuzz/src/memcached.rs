@@ -11,7 +11,8 @@ use shards::time::{Nanos, Now};
 
 use crate::commands::alone;
 
-/// Runs `data` as the input of a memcached client, at once and in pieces of three bytes.
+/// Fuzz target: feeds `data` as a memcached client's input, both at once and in chunks of three
+/// bytes, and checks that the responses are the same.
 pub fn memcached(data: &[u8]) {
     assert_eq!(responses(data, data.len()), responses(data, 3));
 }

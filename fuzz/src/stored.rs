@@ -26,7 +26,8 @@ fn written(store: &Store) -> Vec<u8> {
     bytes.split_off(8)
 }
 
-/// Splits and sorts `records`, because the index order depends on the insertion history.
+/// Splits `records` into single records and sorts them, because the store's iteration order depends
+/// on the insertion history.
 fn sorted(mut records: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     while let Ok(Some(record)) = Record::next(&mut records) {

@@ -35,7 +35,8 @@ pub fn restore(data: &[u8]) {
     run(&[b"RESTORE", b"k", b"0", &seal_payload(data.to_vec())], USES);
 }
 
-/// Uses the bytes after the magic number as a HyperLogLog.
+/// Fuzz target: runs HyperLogLog commands on a value that consists of the HyperLogLog magic number
+/// followed by `data`.
 pub fn hyperloglog(data: &[u8]) {
     const USES: &[&str] =
         &["PFCOUNT k", "PFADD o a", "PFCOUNT k o", "PFMERGE o k", "PFADD k a b c", "PFMERGE k o"];

@@ -16,8 +16,8 @@ use shards::time::Nanos;
 
 const HITS: usize = 2_000_000;
 
-/// Returns a bucket name like those of routes. It is rebuilt on each call, as for a real request,
-/// and written in whole words so that reading it back does not stall.
+/// Returns a bucket name like those that the proxy builds. It is rebuilt on each call, as for a
+/// real request, and written in 8-byte words to avoid store-forwarding stalls.
 fn text(n: usize) -> [u8; 24] {
     let mut text = *b"per-client:10.0.00000000";
     text[16..]
@@ -44,7 +44,8 @@ fn order(count: usize) -> Vec<u32> {
     (0..HITS).map(|_| (next() % count as u64) as u32).collect()
 }
 
-/// Returns the nanoseconds per hit and the number admitted. Advances `now` by 100 ns per hit.
+/// Returns the nanoseconds per rate limit check, and the number of checks admitted. Advances `now`
+/// by 100 ns per check.
 fn measure(
     mut hit: impl FnMut(usize, Nanos) -> Verdict,
     order: &[u32],

@@ -47,8 +47,8 @@ pub struct BlockedCommand {
     pub silent: bool,
     /// Execution time so far.
     pub spent: Nanos,
-    /// Set for a script that has yielded instead of blocking on a key, with the recorder's position
-    /// at its start.
+    /// Set for a script that has yielded instead of blocking on a key. Also holds the position in
+    /// the journal buffer at which the script's changes begin.
     pub script: Option<(ScriptRun, Option<RecordsMark>)>,
 }
 
@@ -96,8 +96,9 @@ pub fn claim_min_idle(spec: &CommandSpec, args: &Args<'_>) -> Option<u64> {
 }
 
 impl Shard {
-    /// Whether a group has an entry that has been pending for `min_idle` ms. If not, the key's
-    /// waiters are retried when it may have one.
+    /// Whether a consumer group has an entry that has been pending for `min_idle` ms. If not,
+    /// schedules a wakeup of the clients blocked on the stream for the earliest time at which one
+    /// could qualify.
     pub fn has_claimable_entry(
         &mut self,
         db: DbId,
@@ -106,7 +107,8 @@ impl Shard {
         min_idle: u64,
         now: Now,
     ) -> bool {
-        /// Minimum delay before a group without pending entries is examined again.
+        /// Minimum delay before a blocked XREADGROUP with CLAIM rechecks a consumer group that has
+        /// no pending entries.
         const MIN_RETRY_MS: u64 = 100;
         let key = self.hasher().key(key);
         let Some(view) = self.store.peek::<Stream>(db, key, now) else { return false };
@@ -143,7 +145,7 @@ impl Shard {
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
     keys: BTreeMap<AwaitedKey, BTreeSet<u64>>,
-    /// The timestamp of the latest waiter number that was issued or seen, in microseconds.
+    /// The timestamp in the latest queue number that was issued or seen, in microseconds.
     last_us: u64,
 }
 
@@ -164,14 +166,16 @@ impl<W> WaitQueue<W> {
         self.waiters.is_empty()
     }
 
-    /// Issues a waiter's number. Numbers are unique within the node and rise with the time, so a waiter
-    /// keeps its place when its keys move to another shard.
+    /// Issues a waiter's queue number, which orders it among the waiters. Numbers are unique within
+    /// the node and increase with time, so a waiter keeps its place when its keys move to another
+    /// shard.
     pub fn ticket(&mut self, shard: ShardId, now: Nanos) -> u64 {
         self.last_us = (now.0 / 1_000).max(self.last_us + 1);
         self.last_us * u64::from(MAX_SHARDS) + u64::from(shard.0)
     }
 
-    /// Adds a waiter to the queues of `keys`, at the place that its number gives it.
+    /// Adds a waiter to the queues of `keys`, which are ordered by the waiters' queue numbers
+    /// (`number`).
     pub fn insert(&mut self, number: u64, db: DbId, keys: &[KeyHash], waiter: W) {
         self.last_us = self.last_us.max(number / u64::from(MAX_SHARDS));
         let keys: Vec<AwaitedKey> = keys.iter().map(|at| (db, at.short())).collect();
@@ -186,7 +190,7 @@ impl<W> WaitQueue<W> {
         self.waiters.iter().map(|(number, (waiter, _))| (*number, waiter))
     }
 
-    /// The numbers of the waiters for `key`, in arrival order.
+    /// The IDs of the blocked clients that wait for `key`, in arrival order.
     pub fn of(&self, key: AwaitedKey) -> Vec<u64> {
         self.keys.get(&key).into_iter().flatten().copied().collect()
     }

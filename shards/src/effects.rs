@@ -2,8 +2,9 @@
 //!
 //! A running command cannot write to other connections, so it records its effects here. The server
 //! applies effects on local clients right after the command or transaction. It sends those for
-//! other shards at the end of the turn, before any task. The server destructures [`Effects`]
-//! exhaustively, so the compiler flags a new list that it does not handle.
+//! other shards at the end of the event loop iteration, before any task of a multi-shard operation.
+//! The server destructures [`Effects`] exhaustively, so the compiler flags a new list that it does
+//! not handle.
 
 #![forbid(unsafe_code)]
 
@@ -43,7 +44,8 @@ pub struct Effects {
     pub evict: Vec<ShardId>,
     /// Newly loaded scripts, to be sent to all other shards.
     pub learnt: Vec<Arc<Script>>,
-    /// Log entries to be sent to shard 0, which keeps the node's logs.
+    /// Entries for SLOWLOG, LATENCY and ACL LOG, to be sent to shard 0, which keeps these logs for
+    /// the node.
     pub slow: Vec<Slow>,
     /// The levels and lines of `redis.log` calls.
     pub log: Vec<(u8, Vec<u8>)>,
@@ -101,7 +103,8 @@ impl Effects {
         waiting | self.publish.len() | self.notices.len() != 0
     }
 
-    /// Whether undelivered effects require another event loop iteration without sleeping.
+    /// Whether effects are still waiting to be delivered, so that the event loop must run another
+    /// iteration without sleeping.
     pub fn cannot_wait(&self) -> bool {
         !self.publish.is_empty() || !self.slow.is_empty() || !self.notices.is_empty()
     }

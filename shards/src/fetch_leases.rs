@@ -15,7 +15,8 @@ use crate::time::Nanos;
 /// Maximum number of open leases. Granting another one ends the oldest.
 const MAX_LEASES: usize = 65_536;
 
-/// A key's database and short hash, so that writes can look their key up without allocating.
+/// Identifies the key of a refresh lease by its database and hash, so that writes can look up a
+/// lease without allocating.
 type LeaseId = (DbId, u64);
 
 #[derive(Debug)]
@@ -23,7 +24,7 @@ struct Lease {
     /// The full key, which rules out hash collisions.
     key: Box<[u8]>,
     deadline: Nanos,
-    /// The lease's key in `by_age`.
+    /// The lease's sequence number, under which it is stored in `by_age`.
     number: u64,
 }
 
@@ -73,7 +74,8 @@ impl Refreshes {
         self.leases.insert(id, Lease { key, deadline, number });
     }
 
-    /// Removes the leases of the keys whose short hashes are in `hashes`, the oldest first.
+    /// Removes and returns the refresh leases of the keys whose hashes (`KeyHash::short`) are in
+    /// `hashes`, oldest first.
     pub(crate) fn hand_over(&mut self, hashes: &Range<u64>) -> Vec<MovedLease> {
         let mut moved = Vec::new();
         self.by_age.retain(|_, id| {

@@ -16,13 +16,14 @@ pub fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
 pub struct GlobMatcher {
     pattern_at: usize,
     text_at: usize,
-    /// The pattern position after the last star, and the text position that the star has consumed.
+    /// The backtracking point: the pattern position after the last `*`, and the text position up to
+    /// which that `*` has matched.
     star: Option<(usize, usize)>,
 }
 
 impl GlobMatcher {
-    /// Continues matching, and subtracts one from `work` per pattern byte. Returns `None` if the
-    /// budget runs out first.
+    /// Continues the match, and subtracts one from the budget `work` for each pattern byte
+    /// examined. Returns `None` if the budget runs out before the result is known.
     pub fn resume(
         &mut self,
         pattern: &[u8],

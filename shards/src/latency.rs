@@ -91,8 +91,9 @@ impl Histogram {
     /// Cumulative call counts at power-of-two bounds in microseconds, for LATENCY HISTOGRAM. Bounds
     /// that add no calls are omitted.
     pub(crate) fn doubling(&self) -> Vec<(u64, u64)> {
-        /// Exponent of the first histogram bound, 2^10 ns. Valkey's bounds exceed the powers of two
-        /// by its bucket width.
+        /// The first bucket bound that LATENCY HISTOGRAM reports is about 2 to the power of this
+        /// many nanoseconds. As in Valkey, each reported bound exceeds its power of two by one
+        /// histogram bucket width.
         const FIRST: u32 = 10;
         const VALKEY_PART_BITS: u32 = 7;
         let (mut found, mut before, mut sum, mut from) = (Vec::new(), 0, 0, 0);

@@ -92,7 +92,7 @@ type HashMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomStat
 #[derive(Debug, Default)]
 pub struct LockTable {
     granted: usize,
-    /// Slots of granted requests.
+    /// Bitmap of the hash slots that are currently locked.
     locked: Bitmap,
     /// A slab of granted and queued requests. Requests that wait behind a request for all slots are
     /// not in it.
@@ -101,11 +101,13 @@ pub struct LockTable {
     numbers: HashMap<OpId, u32>,
     /// Counts requests, to record their arrival order.
     arrivals: u64,
-    /// Per slot, 1 + the slab index of its queue's head, or 0. Allocated on first use.
+    /// For each hash slot, 1 + the index in `requests` of the first request in its queue, or 0 if
+    /// the queue is empty. Allocated on first use.
     heads: Vec<u32>,
     /// The waiters behind the head of each contended slot, in order.
     behind: HashMap<SlotId, VecDeque<u32>>,
-    /// At most one request for all slots; it is granted once `requests` is empty.
+    /// The pending or granted request to lock all slots, if any. It is granted once `requests` is
+    /// empty.
     barrier: Option<Barrier>,
     /// Requests that arrived after the pending request for all slots, in order.
     after_barrier: VecDeque<(OpId, LockRequest)>,
@@ -116,7 +118,8 @@ struct Request {
     op: OpId,
     arrival: u64,
     slots: SlotSet,
-    /// Number of slot queues in which this request is not yet at the head. 0 means granted.
+    /// Number of hash slots for which this lock request still waits behind another request. 0 means
+    /// that the lock is granted.
     blocked_queues: usize,
 }
 
@@ -181,7 +184,7 @@ impl LockTable {
     }
 
     /// Requests a lock ahead of all waiters, for a command that is already using the slots. Returns
-    /// `false` if it is granted only by the next release.
+    /// `false` if the lock is not granted immediately, in which case the next release grants it.
     pub fn seize(&mut self, op: OpId, set: LockRequest) -> bool {
         if self.is_all_locked() {
             self.after_barrier.push_front((op, set));
@@ -251,7 +254,8 @@ impl LockTable {
             || self.after_barrier.iter().any(|(other, _)| *other == op)
     }
 
-    /// Enqueues a request that is not behind a barrier. Returns `true` if it is granted.
+    /// Enqueues a lock request that does not wait behind a request for all slots. Returns `true` if
+    /// it is granted.
     fn admit(&mut self, op: OpId, set: LockRequest) -> bool {
         let granted = match set {
             LockRequest::All => {
@@ -320,7 +324,7 @@ impl LockTable {
         is_behind
     }
 
-    /// Removes the first waiter behind a slot's head.
+    /// Removes the first lock request that waits behind the head of a slot's queue.
     fn pop_behind(&mut self, slot: SlotId) -> Option<u32> {
         if self.behind.is_empty() {
             return None;

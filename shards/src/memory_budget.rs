@@ -1,7 +1,7 @@
 //! The node's memory use, shared by its shards, and the choice of the shard that evicts next.
 //!
 //! Each shard publishes its memory use and its best eviction candidate. It is the only writer of
-//! these values, and all shards read them without locks. The shard with the coldest candidate evicts,
+//! these values, and all shards read them without locks. The shard with the best candidate evicts,
 //! so that the policy applies to the keys of the whole node.
 
 #![forbid(unsafe_code)]
@@ -11,7 +11,8 @@ use crate::stats::Counter;
 use crate::store::EvictionPolicy;
 use crate::time::{Nanos, Now};
 
-/// How long a published candidate is trusted. After that, its shard is woken to sample again.
+/// How long a shard's published eviction candidate is trusted. After that, the shard is woken to
+/// sample its keys again.
 const CANDIDATE_TTL: Nanos = Nanos::SECOND;
 
 #[derive(Debug, Default)]
@@ -34,8 +35,8 @@ impl Usage {
         }
     }
 
-    /// The candidate's eviction score. An outdated one ranks highest, because the shard may have
-    /// colder keys by now.
+    /// The score of the shard's best eviction candidate. An outdated score counts as the highest,
+    /// because the shard may have better candidates by now.
     fn score(&self, now: Now) -> u64 {
         if now.mono.0 < self.score_valid_until.get() { self.score.get() } else { u64::MAX }
     }
@@ -90,8 +91,9 @@ impl MemoryBudget {
 
     /// The shard that should evict next, as seen by the shard `me`; `None` if no shard can.
     ///
-    /// Among equally cold candidates, the shard with the most keys wins. `me` is preferred if it comes
-    /// close in both respects, because handing over after every key would be slow.
+    /// Among shards with equally good eviction candidates, the one with the most keys wins. `me` is
+    /// preferred if it comes close in both respects, because switching shards after every key would
+    /// be slow.
     pub(crate) fn evicting_shard(
         &self,
         me: ShardId,

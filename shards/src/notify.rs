@@ -60,7 +60,8 @@ pub struct EventClasses(u16);
 impl EventClasses {
     /// The event classes that the flag `A` selects.
     const ALL: u16 = (1 << 10) - 1;
-    /// The two channel kinds, `K` and `E`.
+    /// The `notify-keyspace-events` flags `K` and `E`, which select the keyspace and keyevent
+    /// channels.
     const PLACES: u16 = 1 << EventClass::KeySpace as u16 | 1 << EventClass::KeyEvent as u16;
 
     /// Parses the setting's letters. Returns `None` if one is unknown.

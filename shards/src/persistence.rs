@@ -40,7 +40,7 @@ type Wake = Box<dyn Fn() + Send + Sync>;
 pub enum Truncation {
     /// A snapshot has been started.
     Started,
-    /// A snapshot will follow the running one, which lacks the latest changes.
+    /// A truncating snapshot will follow the running snapshot, which lacks the latest changes.
     Scheduled,
     /// A truncating snapshot is already running.
     Running,
@@ -49,12 +49,14 @@ pub enum Truncation {
 /// The node-wide snapshot state and statistics.
 #[derive(Default)]
 pub struct Persistence {
-    /// The flags of the current snapshot, and the number of snapshots that have ended, stored or not.
-    /// They share a word so that a client whose SAVE has ended can start the next snapshot at once.
+    /// The flags of the current snapshot, and the number of snapshots that have ended, successfully
+    /// or not. Both change in one atomic update, so a client whose SAVE has just ended can start
+    /// the next snapshot at once.
     state: AtomicU64,
     /// Number of successful snapshots.
     saves: AtomicU64,
-    /// The shard-side number of the last successful snapshot.
+    /// The sequence number of the last successful snapshot, which shards use to count their unsaved
+    /// changes.
     stored: AtomicU64,
     has_failed: AtomicBool,
     /// Start time of the current or last snapshot.
@@ -136,7 +138,8 @@ impl Persistence {
         let _ = self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, running);
     }
 
-    /// Records the end of a snapshot. `stored` is its shard-side number if it succeeded.
+    /// Records the end of a snapshot. `stored` is its sequence number, as announced to the shards
+    /// at its start, or `None` if it failed.
     pub fn end(&self, stored: Option<u64>, now: UnixMs) {
         self.ended_ms.store(now.0, Ordering::Relaxed);
         self.has_failed.store(stored.is_none(), Ordering::Relaxed);
@@ -156,7 +159,7 @@ impl Persistence {
         }
     }
 
-    /// Number of snapshots that have ended, stored or not.
+    /// Number of snapshots that have ended, successfully or not.
     pub(crate) fn ended(&self) -> u64 {
         ended(self.state.load(Ordering::Acquire))
     }
@@ -200,9 +203,9 @@ impl Persistence {
 pub struct JournalProgress {
     pub(crate) is_wanted: Cell<bool>,
     pub(crate) samples: u64,
-    /// The position of the node's last batch.
+    /// The journal position of the last batch of changes that the node has written.
     pub(crate) end: Position,
-    /// The position up to which all batches are on the disk; `None` without a journal.
+    /// The journal position up to which all changes are on disk; `None` without a journal.
     pub(crate) written: Option<Position>,
 }
 
@@ -213,7 +216,8 @@ impl JournalProgress {
         self.is_wanted.take()
     }
 
-    /// Stores a sample. The shard must have ended its current batch.
+    /// Stores a sample of the journal's progress. The shard must have closed its current journal
+    /// batch.
     pub fn record(&mut self, end: Position, written: Option<Position>) {
         (self.samples, self.end, self.written) = (self.samples + 1, end, written);
     }
@@ -225,7 +229,8 @@ pub struct Changes {
     all: u64,
     /// The number of the last started snapshot, and the change count at its start.
     started: (u64, u64),
-    /// The change count at the last successful snapshot before the one in `started`.
+    /// The shard's change count at the start of the last snapshot that had succeeded when the
+    /// latest one started.
     stored: u64,
 }
 
@@ -236,7 +241,7 @@ impl Changes {
         self.all += changes;
     }
 
-    /// Uncounts the last change, which was part of the previous one.
+    /// Subtracts the last change from the count, because it was part of the previous change.
     pub(crate) fn take_back(&mut self) {
         self.all -= 1;
     }

@@ -59,8 +59,8 @@ pub struct Publication {
     pub channel: Arc<[u8]>,
     /// The message payload.
     pub payload: Arc<[u8]>,
-    /// The shard that owns the key, if the message is a keyspace event. No other shard's cluster
-    /// port delivers the event.
+    /// For a keyspace notification, the shard that owns the key. Among Redis Cluster ports, only
+    /// that shard's port delivers the notification.
     pub key_owner: Option<ShardId>,
 }
 

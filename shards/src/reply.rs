@@ -16,7 +16,7 @@ use crate::store::{Blob, Value};
 /// 10 us, while a reference keeps the whole value alive.
 const SPLICED_FROM: usize = 64 << 10;
 
-/// The RESP version of a client.
+/// The wire protocol of a client: a RESP version, or a memcached protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// RESP2, the default of a new connection.
@@ -43,7 +43,8 @@ impl Protocol {
 pub struct Reply {
     /// The encoded replies, without the bytes of large values.
     pub bytes: Vec<u8>,
-    /// Long values, and the offset in `bytes` before which each belongs.
+    /// Large values that are referenced instead of copied, each with the offset in `bytes` at which
+    /// it is inserted.
     pub blobs: Vec<(usize, Blob)>,
     /// The RESP version in which the next reply is encoded.
     pub protocol: Protocol,
@@ -295,8 +296,8 @@ impl Reply {
         if self.resp3() { self.number(b'%', len as i64) } else { self.array(len * 2) }
     }
 
-    /// Appends the header of an array of `len` members, each paired with a value if `with` is set.
-    /// RESP3 nests each pair in an array.
+    /// Appends the header of an array of `len` members, each followed by its value or score if
+    /// `with` is set. RESP2 flattens the pairs, and RESP3 nests each in an array.
     pub fn pairs(&mut self, len: usize, with: bool) {
         self.array(if with && !self.resp3() { len * 2 } else { len });
     }

@@ -45,12 +45,13 @@ impl Seq {
     }
 }
 
-/// A reply that was encoded elsewhere.
+/// An encoded reply from another shard or from a command that completed later.
 #[derive(Debug, Default)]
 pub struct EncodedReply<'a> {
     /// The encoded reply, without the bytes of large values.
     pub bytes: &'a [u8],
-    /// Long values, and the offset in `bytes` before which each belongs, ascending.
+    /// Large values that are referenced instead of copied, each with the offset in `bytes` at which
+    /// it is inserted, in ascending order.
     pub blobs: Vec<(usize, Blob)>,
 }
 
@@ -80,7 +81,8 @@ pub struct ReplyQueue {
 const _: () = assert!(size_of::<ReplyQueue>() == 16, "it sits in every idle connection");
 
 impl ReplyQueue {
-    /// Whether no reply is pending, so that replies go straight to `ready`.
+    /// Whether no reply is pending, so that new replies can go straight to the client's output
+    /// buffer.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.first == self.next
@@ -91,7 +93,7 @@ impl ReplyQueue {
         self.next.wrapping_sub(self.first) as usize
     }
 
-    /// Bytes held behind pending replies, including replies that completed early.
+    /// Bytes of replies that are buffered until earlier pending replies complete.
     pub fn len(&self) -> usize {
         self.waiting.as_ref().map_or(0, |waiting| waiting.encoded.len() + waiting.early.pending)
     }
@@ -106,8 +108,9 @@ impl ReplyQueue {
         seq
     }
 
-    /// The buffer for the next local reply: `ready`, or the queue's own while replies are pending.
-    /// A protocol change in it (HELLO) propagates to `ready`. Marks stay valid until the next
+    /// The buffer into which the next local reply must be encoded: the client's output `ready`, or
+    /// the queue's own buffer while earlier replies are pending. A protocol change in it (HELLO)
+    /// propagates to `ready`. Positions (`Mark`s) in it stay valid until the next
     /// [`Self::complete`].
     #[inline]
     pub fn buffer<'a>(&'a mut self, ready: &'a mut Reply) -> &'a mut Reply {
@@ -154,7 +157,7 @@ struct Waiting {
 
 #[derive(Debug)]
 struct PendingReply {
-    /// The local replies between the previous pending reply and this one.
+    /// The size of the locally produced replies between the previous pending reply and this one.
     before: Extent,
     /// The reply, if it completed before earlier pending replies.
     early: Option<EarlyReply>,
@@ -206,13 +209,13 @@ impl Waiting {
     }
 }
 
-/// Local replies held behind pending ones, as a queue in one buffer.
+/// Locally produced replies that wait for earlier pending replies, as a queue in one buffer.
 #[derive(Debug, Default)]
 struct EncodedReplies {
     reply: Reply,
-    /// Length of the prefix that has been moved to `ready`.
+    /// Length of the buffer's prefix that has been moved to the client's output.
     moved: usize,
-    /// The extent of the last pending reply.
+    /// The size that the buffer had reached when the last pending reply was reserved.
     last_cut: Extent,
     /// The protocol of the buffer when [`ReplyQueue::buffer`] last returned it.
     last_protocol: Protocol,
@@ -223,7 +226,8 @@ impl EncodedReplies {
         self.reply.len() - self.moved
     }
 
-    /// Marks the position of a new pending reply, and returns the extent since the previous one.
+    /// Marks the position of a new pending reply, and returns the size of the replies buffered
+    /// since the previous one.
     fn cut(&mut self) -> Extent {
         let last = self.last_cut;
         self.last_cut = Extent { bytes: self.reply.bytes.len(), blobs: self.reply.blobs.len() };
@@ -252,7 +256,8 @@ impl EncodedReplies {
         (self.moved, self.last_cut) = (0, Extent::default());
     }
 
-    /// Synchronizes the protocol with `ready`. The side that has changed it wins.
+    /// Synchronizes the RESP version of this buffer and `ready`. If HELLO has changed it in one of
+    /// them, that version wins.
     fn agree_on_protocol(&mut self, ready: &mut Reply) {
         if self.reply.protocol == self.last_protocol {
             self.reply.protocol = ready.protocol;

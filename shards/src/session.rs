@@ -84,13 +84,14 @@ pub struct Labels {
 pub struct Session {
     /// The ID that `CLIENT ID` returns.
     pub id: ClientId,
-    /// Whether the client uses the standalone or a cluster port.
+    /// Whether the client has connected to the standalone port or to a cluster port.
     pub mode: ServerMode,
     /// The selected database.
     pub db: DbId,
     /// The protocol version of the client's replies.
     pub protocol: Protocol,
-    /// The client's labels. Boxed, since most connections have none and idle ones should be small.
+    /// The client's name and library details. Boxed, since most connections have none and idle ones
+    /// should be small.
     labels: Option<Box<Labels>>,
     /// Whether the client has authenticated, or needs no password.
     pub authenticated: bool,
@@ -124,13 +125,14 @@ pub struct Session {
     pub last_command: Option<&'static CommandSpec>,
     /// Number of commands that the client has sent.
     pub commands: u64,
-    /// Whether the client is connected through the relay of another node.
+    /// Whether the client has connected to another node, which relays its connection to this one.
     pub is_relayed: bool,
     /// Whether the client uses the port of `--resp-direct`, which is never relayed.
     pub is_direct: bool,
     /// Whether the client is a replica that has checked the permissions of the reads it relays.
     pub is_trusted: bool,
-    /// Whether this session runs commands on behalf of clients of other shards.
+    /// Whether this is a shard's internal session for running commands that other shards forward,
+    /// rather than the session of a connected client.
     pub is_remote: bool,
     /// The client's subscriptions, if it has any.
     pub topics: Option<Box<Topics>>,
@@ -139,11 +141,11 @@ pub struct Session {
     /// The real client's shard and connection number, if this session acts for a client of another
     /// shard.
     pub stands_for: Option<(ShardId, u64)>,
-    /// The slow-log entry of a running incremental command.
+    /// The slow-log entry of the client's running command, if that command yields between steps.
     pub underway: Option<Box<SlowCommand>>,
 }
 
-/// Names of channels and patterns, by [`Topic`].
+/// The channels and patterns that a client is subscribed to, indexed by [`Topic`].
 #[derive(Clone, Debug, Default)]
 pub struct Topics(pub [BTreeSet<Box<[u8]>>; 3]);
 
@@ -155,7 +157,7 @@ impl Topics {
 }
 
 impl Session {
-    /// The client's labels.
+    /// The client's name and library details, as CLIENT LIST shows them.
     pub fn labels(&self) -> &Labels {
         static NONE: Labels = Labels {
             name: Vec::new(),
@@ -166,7 +168,7 @@ impl Session {
         self.labels.as_deref().unwrap_or(&NONE)
     }
 
-    /// Mutable access to the client's labels, which are allocated on first use.
+    /// Mutable access to the client's name and library details, which are allocated on first use.
     pub fn labels_mut(&mut self) -> &mut Labels {
         self.labels.get_or_insert_default()
     }
@@ -206,12 +208,13 @@ impl Session {
         }
     }
 
-    /// Creates a proxy session, for running the commands of other shards' clients.
+    /// Creates a session that runs commands on behalf of other shards' clients.
     pub fn remote(now: Now) -> Self {
         Self { is_remote: true, ..Self::new(ClientId(0), true, now) }
     }
 
-    /// Makes a proxy session act for the given client.
+    /// Makes a shard's internal session for forwarded commands act as the given client of another
+    /// shard.
     pub fn impersonate(&mut self, client: ClientId, protocol: Protocol, db: DbId, no_touch: bool) {
         debug_assert!(self.is_remote, "a local client acts for itself");
         (self.id, self.protocol, self.db, self.no_touch) = (client, protocol, db, no_touch);

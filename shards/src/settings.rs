@@ -50,7 +50,7 @@ pub struct AclSettings {
     pub all_channels: bool,
     /// Maximum number of entries in ACL LOG.
     pub log_max_len: u64,
-    /// How often CONFIG SET has changed `requirepass`.
+    /// Number of times that CONFIG SET has changed `requirepass`.
     pub password_changes: u64,
 }
 
@@ -104,7 +104,7 @@ pub struct Settings {
     pub proto_max_bulk_len: u32,
     /// Maximum unexecuted input of a client, in bytes.
     pub client_query_buffer_limit: u64,
-    /// Size limits of the packed collection encodings.
+    /// Size limits of the compact collection encodings (`hash-max-listpack-entries` and the like).
     pub packing: Packing,
     /// The value of `list-compress-depth`, which is accepted for compatibility and has no effect.
     pub list_compress_depth: u32,
@@ -136,7 +136,7 @@ pub struct Settings {
     pub lfu_log_factor: u32,
     /// Idle minutes after which a key's LFU counter is decremented. 0 is never.
     pub lfu_decay_time: u32,
-    /// The values of the [`UNUSED`] parameters.
+    /// The values of the [`UNUSED`] parameters, which CONFIG accepts but which have no effect.
     pub unused: [u32; UNUSED.len()],
     /// Number of logical databases; fixed while the node runs.
     pub databases: u8,
@@ -147,19 +147,20 @@ pub struct Settings {
     pub sources: lasting::Sources,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,
-    /// The flags of the memcached port.
+    /// The settings of the memcached port.
     pub memcached: MemcachedSettings,
     /// Maximum number of rate limit buckets on the node; fixed while the node runs.
     pub limit_buckets: u32,
-    /// Maximum number of shards that own keys. 0 means that the number follows the load if
-    /// `has_dynamic_key_shards` is set, and all shards otherwise.
+    /// Maximum number of shards that own keys. With 0, the number adapts to the load if
+    /// `has_dynamic_key_shards` is set; otherwise all shards own keys.
     pub key_shards: u16,
     /// Whether the number of key-owning shards can change; fixed while the node runs.
     pub has_dynamic_key_shards: bool,
-    /// Whether the number of key-owning shards changes all the time, for tests; fixed while the
-    /// node runs.
+    /// Whether the number of shards that own keys is changed continually, to test rebalancing;
+    /// fixed while the node runs.
     pub cycles_key_shards: bool,
-    /// Number of shards that serve Redis connections if some own no keys; 0 follows the load.
+    /// Number of shards that serve Redis connections while some shards own no keys; 0 adapts the
+    /// number to the load.
     pub connection_shards: u16,
     /// When changes are synced to disk; fixed while the node runs.
     pub durability: Durability,
@@ -171,7 +172,8 @@ pub struct Settings {
     pub port: u16,
     /// Addresses of the RESP listener.
     pub bind: String,
-    /// Whether a Redis port is, or may have been, reachable from other machines.
+    /// Whether a Redis port is, or may have been, reachable from other machines, in which case the
+    /// default user must keep a password.
     pub is_reachable: bool,
 }
 
@@ -182,7 +184,7 @@ pub struct MemcachedSettings {
     pub max_item_bytes: u32,
     /// Whether `flush_all` may empty database 0.
     pub allows_flush_all: bool,
-    /// Whether clients act as the default user without its password.
+    /// Whether memcached clients act as the default user without giving its password.
     pub skips_auth: bool,
 }
 
@@ -245,8 +247,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The number of shards that own keys at startup; 0 for all. If that number can change at
-    /// runtime, all shards load keys.
+    /// The number of shards that own keys at startup, where 0 means all of them. It is always 0 if
+    /// that number can change at runtime, so that all shards load keys.
     pub fn initial_key_shards(&self) -> u16 {
         if self.has_dynamic_key_shards { 0 } else { self.key_shards }
     }

@@ -79,7 +79,7 @@ impl SlowCommand {
         }
     }
 
-    /// Retargets the entry to the log of large requests or replies.
+    /// Turns this into an entry of the log of large requests or replies, with the size `bytes`.
     pub fn with_bytes(self, log: CommandLog, bytes: usize) -> Self {
         Self { log, bytes, ..self }
     }

@@ -54,7 +54,7 @@ macro_rules! shard_stats {
             /// Estimated total execution time of each command in nanoseconds, from sampled calls;
             /// see [`is_timed`].
             pub command_ns: CommandCounts,
-            /// Calls that the sampled durations represent.
+            /// For each command, the number of calls that its sampled durations account for.
             covered_calls: CommandCounts,
             /// The latency histogram of each command.
             pub latencies: Latencies,
@@ -151,7 +151,8 @@ impl ShardStats {
         counter.add(1);
     }
 
-    /// Records a sampled duration, which also represents the unsampled calls since the last sample.
+    /// Records the measured duration of a sampled call of `command`. It is counted once for each
+    /// call since the previous sample.
     pub(crate) fn record_call(
         &self,
         command: impl Into<CommandId> + Copy,
@@ -168,7 +169,8 @@ impl ShardStats {
         }
     }
 
-    /// Counts a call whose duration is measured on the shards that run its parts.
+    /// Counts a call of a multi-shard command, whose duration is measured on the shards that run
+    /// its parts.
     pub(crate) fn count_call_elsewhere(&self, command: impl Into<CommandId> + Copy) {
         self.calls.of(command).add(1);
         self.covered_calls.of(command).add(1);
@@ -181,7 +183,8 @@ impl ShardStats {
         covered.for_each(|(covered, calls)| covered.set(calls.get()));
     }
 
-    /// Restarts sampling, so that the next sample represents only the current call.
+    /// Excludes a command's earlier untimed calls from its duration statistics, so that the next
+    /// sample counts only for the current call.
     pub(crate) fn count_again(&self, command: impl Into<CommandId> + Copy) {
         self.covered_calls.of(command).set(self.calls.of(command).get().saturating_sub(1));
     }
@@ -197,8 +200,8 @@ impl ShardStats {
 /// then one call per interval.
 const TIMED_CALLS: u64 = 64;
 
-/// Whether a command's call number `calls` is timed. Timing every call would add a tenth to the
-/// cost of a GET.
+/// Whether the duration of a command's `calls`th call is sampled. Timing every call would add a
+/// tenth to the cost of a GET.
 #[inline]
 pub(crate) fn is_timed(calls: u64) -> bool {
     calls <= TIMED_CALLS || calls.is_multiple_of(TIMED_CALLS)

@@ -85,12 +85,12 @@ impl Invalidation {
     }
 }
 
-/// The subscribers of one prefix.
+/// The clients that track one key prefix in broadcast mode (BCAST).
 #[derive(Debug, Default)]
 struct Broadcast {
     connections: BTreeSet<u64>,
-    /// Keys changed in this event loop iteration, each with its only writer if that is a client of
-    /// this shard.
+    /// Keys changed in this event loop iteration, each with the connection that changed it, if only
+    /// one client of this shard did (for NOLOOP).
     changed: BTreeMap<Box<[u8]>, Option<u64>>,
 }
 
@@ -101,7 +101,8 @@ pub struct Tracking {
     readers: BTreeMap<Box<[u8]>, BTreeSet<u64>>,
     key_bytes: usize,
     broadcasts: BTreeMap<Box<[u8]>, Broadcast>,
-    /// The connections of this shard's clients to which some client redirects.
+    /// The connection number of each client of this shard that is the target of a CLIENT TRACKING
+    /// REDIRECT.
     pub redirect_targets: BTreeMap<ClientId, u64>,
 }
 
@@ -115,7 +116,7 @@ impl Tracking {
         self.trackers.get_mut(&connection)
     }
 
-    /// The numbers of clients, keys, pairs of key and client, and prefixes.
+    /// The numbers of tracking clients, tracked keys, (key, client) pairs and broadcast prefixes.
     pub(crate) fn counts(&self) -> [usize; 4] {
         let items = self.readers.values().map(BTreeSet::len).sum();
         [self.clients(), self.readers.len(), items, self.broadcasts.len()]
@@ -183,8 +184,9 @@ impl Tracking {
         self.invalidate_readers(key, writer, notices);
     }
 
-    /// Invalidates a key that has changed on another shard. The writer may have read the key again
-    /// before this notice arrived, so it stays a reader if NOLOOP suppresses its invalidation.
+    /// Sends invalidations for a key that has changed on another shard. If NOLOOP suppresses the
+    /// one for the writing client, the key stays tracked for that client, because it may have read
+    /// the key again before this notice arrived.
     pub fn remote_key_changed(
         &mut self,
         key: &[u8],

@@ -1,8 +1,8 @@
 //! The keys that are watched (WATCH) or awaited by blocked commands, and their changes.
 //!
-//! Keys are identified by database, slot and tag. A collision breaks a watch spuriously about once
-//! in 2^39 writes, and a change is never missed. The tables are B-trees, which need no random seed
-//! and cannot be degraded by a client.
+//! Keys are identified by database, slot and some hash bits. A collision makes a transaction abort
+//! spuriously about once in 2^39 writes, and a change is never missed. The tables are B-trees,
+//! which need no random seed and are immune to hash flooding.
 
 #![forbid(unsafe_code)]
 
@@ -14,14 +14,14 @@ use crate::ids::{ClientId, DbId};
 use crate::store::{Key, KeyHash};
 use crate::time::Nanos;
 
-/// A key's database and short hash. As in WATCH, keys can collide, which causes a
-/// harmless retry.
+/// Identifies a key that a blocked command waits for, by database and 39-bit hash. As in WATCH,
+/// keys can collide, which causes a harmless retry.
 pub type AwaitedKey = (DbId, u64);
 
-/// A watched key: its database, its packed slot and hash tag, and its name.
+/// A watched key: its database, its slot and hash packed into one number, and its name.
 type WatchedKey = (DbId, u64, Box<[u8]>);
 
-/// The watched and awaited keys of one shard.
+/// The keys of one shard that clients WATCH, or that blocked commands wait for.
 #[derive(Debug, Default)]
 pub struct WatchTable {
     watchers: BTreeMap<(DbId, u64), BTreeSet<ClientId>>,
@@ -33,7 +33,8 @@ pub struct WatchTable {
     group_readers: BTreeMap<AwaitedKey, usize>,
     /// Keys that blocked commands wait for, and that have changed since the last collection.
     ready: ReadyKeys,
-    /// The times at which the waiters of keys are retried although the key has not changed.
+    /// For each key, the time at which the commands blocked on it are retried although the key has
+    /// not changed.
     retries: BTreeMap<AwaitedKey, Nanos>,
     /// A lower bound of the earliest time in `retries`.
     next_retry: Option<Nanos>,
@@ -47,7 +48,8 @@ pub(crate) struct MovedWatch {
     is_broken: bool,
 }
 
-/// Changed keys with waiters, in the order of their changes. Serving one may change another.
+/// Changed keys that blocked commands wait for, in the order of their changes. Serving the commands
+/// blocked on one key may append another.
 #[derive(Debug, Default)]
 pub struct ReadyKeys {
     places: BTreeMap<AwaitedKey, u64>,
@@ -56,7 +58,7 @@ pub struct ReadyKeys {
 }
 
 impl ReadyKeys {
-    /// Appends a key, unless it is already listed.
+    /// Appends a changed key that blocked commands wait for, unless it is already listed.
     fn insert(&mut self, key: AwaitedKey) {
         if let Entry::Vacant(place) = self.places.entry(key) {
             place.insert(self.next);
@@ -101,7 +103,7 @@ impl WatchTable {
         fresh
     }
 
-    /// Forgets all watches of a client, broken or not.
+    /// Removes all watches of a client, whether or not their keys have changed.
     pub fn unwatch(&mut self, client: ClientId) {
         self.broken.remove(&client);
         for (db, short, _) in self.watched.remove(&client).unwrap_or_default() {
@@ -115,7 +117,8 @@ impl WatchTable {
         }
     }
 
-    /// Removes the watches of the keys whose short hashes are in `hashes`.
+    /// Removes and returns the watches of the keys whose packed slot and hash are in `hashes`, for
+    /// a move to another shard.
     pub(crate) fn take(&mut self, hashes: &Range<u64>) -> Vec<MovedWatch> {
         let mut moved = Vec::new();
         self.watchers.retain(|(_, short), _| !hashes.contains(short));
@@ -161,7 +164,7 @@ impl WatchTable {
         self.awaited.insert(key);
     }
 
-    /// Number of awaited keys.
+    /// Number of keys that blocked commands wait for.
     pub fn awaited(&self) -> usize {
         self.awaited.len()
     }
@@ -171,7 +174,7 @@ impl WatchTable {
         *self.group_readers.entry(key).or_default() += 1;
     }
 
-    /// Uncounts a client that was blocked on a key with XREADGROUP.
+    /// Stops counting a client that was blocked on a key with XREADGROUP.
     pub fn remove_group_reader(&mut self, key: AwaitedKey) {
         if let Entry::Occupied(mut readers) = self.group_readers.entry(key) {
             *readers.get_mut() -= 1;
@@ -186,14 +189,14 @@ impl WatchTable {
         self.group_readers.len()
     }
 
-    /// Removes a key's mark after its last waiter has left.
+    /// Forgets that blocked commands wait for a key, after the last one has left.
     pub fn stop_expecting(&mut self, key: AwaitedKey) {
         self.awaited.remove(&key);
         self.retries.remove(&key);
         self.ready.remove(&key);
     }
 
-    /// Moves the changed, awaited keys to `effects`.
+    /// Moves the changed keys that blocked commands wait for to `effects`.
     #[inline]
     pub(crate) fn collect_ready(&mut self, effects: &mut ReadyKeys) {
         if self.ready.len() != 0 {
@@ -201,7 +204,8 @@ impl WatchTable {
         }
     }
 
-    /// Schedules a retry of the key's waiters for the time `at`, unless an earlier one is due.
+    /// Schedules the commands blocked on `key` to run again at the time `at`, unless an earlier
+    /// retry is already scheduled.
     pub fn retry_at(&mut self, key: AwaitedKey, at: Nanos) {
         self.retries.entry(key).and_modify(|due| *due = at.min(*due)).or_insert(at);
         self.next_retry = Some(self.next_retry.map_or(at, |next| next.min(at)));
@@ -213,7 +217,8 @@ impl WatchTable {
         self.next_retry
     }
 
-    /// Marks the keys whose retry is due as ready.
+    /// Marks the keys whose scheduled retry is due as ready, so that the commands blocked on them
+    /// run again.
     #[inline]
     pub fn start_due_retries(&mut self, now: Nanos) {
         if self.next_retry.is_some_and(|at| at <= now) {
@@ -227,7 +232,8 @@ impl WatchTable {
         }
     }
 
-    /// Schedules a retry of the key's waiters, if it has any.
+    /// Marks `key` as changed for the commands blocked on it, if there are any, so that they run
+    /// again.
     pub fn make_ready(&mut self, key: AwaitedKey) {
         if self.awaited.contains(&key) {
             self.ready.insert(key);

@@ -1,4 +1,4 @@
-//! Light cache traffic: lookups of products, and now and then a slow command.
+//! Low-volume Redis traffic for the demo: lookups of products, and an occasional slow command.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use redis::{Connection, RedisResult, cmd};
 use super::http_traffic::next_pause;
 
 const PRODUCTS: u32 = 2_000;
-/// Members of the list that the slow command sorts.
+/// Number of elements in the list that the demo's slow command sorts.
 const ORDERS: u32 = 10_000;
 const COMMANDS_PER_SECOND: f64 = 60.0;
 const MISS_PERCENT: u32 = 12;

@@ -21,8 +21,8 @@ use super::process::{Launcher, Process};
 use super::services::{self, Instance, SERVICES};
 use super::{DemoError, cache_traffic};
 
-/// The index of the node that becomes the primary. It is not the first one, so that the console
-/// stays reachable when the user kills the primary.
+/// The index of the demo node that becomes the cache's first primary. It is not node 0, which
+/// serves the web console, so that the console stays reachable when the user kills the primary.
 const FIRST_PRIMARY: usize = 1;
 
 const START_ATTEMPTS: u32 = 4;
@@ -35,7 +35,7 @@ const JOBS: &str = include_str!("jobs.yaml");
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
-    /// The node's ID in the cluster. A retried join skips an ID.
+    /// The node's ID in the cluster. IDs may have gaps, because a retried join uses up one.
     pub(super) number: u64,
     pub(super) process: Process,
     pub(super) resp: SocketAddr,
@@ -141,7 +141,8 @@ impl Cluster {
     }
 }
 
-/// Writes the users of the other nodes, so that the first node's token works in all consoles.
+/// Writes the access file of the other nodes, so that the first node's admin token works in all web
+/// consoles.
 fn share_token(directory: &Path) -> io::Result<()> {
     let token = fs::read_to_string(directory.join("node-1").join(TOKEN_FILE))?;
     let hash = Sha256::digest(token.trim());

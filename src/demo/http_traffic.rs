@@ -1,4 +1,5 @@
-//! Light HTTP traffic: visitors of the shop, and clients of its rate-limited API.
+//! Low-volume HTTP traffic for the demo: browsing customers of the sample shop, and clients of its
+//! rate-limited API.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 
 use super::http_traffic::HttpClient;
 
-/// Lines that a step of the job graph prints, and the time between them.
+/// Number of lines that each step of the demo's job graph prints.
 const STEP_LINES: u32 = 8;
 const STEP_LINE_INTERVAL: Duration = Duration::from_millis(600);
 

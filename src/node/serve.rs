@@ -227,7 +227,8 @@ fn serve(
     outcome
 }
 
-/// Starts the limit service, and connects it to the shards and the peer port.
+/// Starts the node's rate limit service, and connects it to the shards and to the port for other
+/// cluster nodes.
 fn start_limits(
     options: &ServeOptions,
     shards: &mut ShardSetup,
@@ -453,7 +454,7 @@ struct Control {
     admin: AdminHandle,
     orders: Orders,
     kubernetes: Option<Controller>,
-    /// The initial jobs. `revision` is the configuration revision that defines them.
+    /// The jobs of the initial configuration.
     jobs: KnownJobs,
     revision: u64,
 }
@@ -588,7 +589,7 @@ impl ControlSetup {
 }
 
 impl Node<'_> {
-    /// Builds the view that the admin port serves.
+    /// Builds the node state that the admin port exposes.
     fn view(
         &self,
         config: Arc<ConfigStats>,

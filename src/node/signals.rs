@@ -20,23 +20,25 @@ use crate::node::upgrade::requests::Requester;
 
 const LOG_TARGET: &str = "corelane::signals";
 
-/// The control thread's nice value. At 15 it got only 1/40 of a contended core, and a change among
-/// many routes took seconds.
+/// The nice value of the control thread, which applies configuration changes. It must not be much
+/// higher: at 15 the thread got only 1/40 of a contended core, and a change in a large routing
+/// table took seconds.
 const CONTROL_NICE: i32 = 5;
 
 /// Capacity of the control thread's queue.
 const WAITING_ORDERS: usize = 16;
 
-/// The idle ticks (2 s apart) after a configuration change at which the heap is trimmed: at once,
-/// and while the change moves from the Raft log to a snapshot, which takes up to a minute.
+/// When the heap is trimmed after a configuration change, counted in the control thread's idle
+/// intervals of 2 s. Later trims free the memory released when the change moves from the Raft log
+/// into a snapshot, which takes up to a minute.
 const TRIMS: [usize; 4] = [0, 15, 27, 40];
 
 /// A request to the control thread.
 enum Order {
     /// SIGHUP: reload the configuration.
     Reload,
-    /// Requests the proxy's listeners for an upgrade. With `is_last`, the control thread exits
-    /// afterwards.
+    /// Requests the proxy's listening sockets, to pass them to the new process of an upgrade. With
+    /// `is_last`, the control thread exits afterwards.
     ShareListeners { response: mpsc::SyncSender<Vec<SharedSocket>>, is_last: bool },
     /// Publish a configuration from the admin API, and send back the result.
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
@@ -89,7 +91,7 @@ impl Orders {
         self.share_listeners(true)
     }
 
-    /// Whether SIGHUP has come after [`Self::stop_reloading`].
+    /// Whether a SIGHUP has arrived after [`Self::stop_reloading`].
     pub(crate) fn has_missed_reload(&self) -> bool {
         self.request_reload.load(Ordering::Acquire)
     }

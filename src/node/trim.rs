@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use dataplane::shard::ShardHandle;
 
-/// Interval between checks of the shards' burst counters.
+/// Interval between checks whether a shard has had a burst of memory use, after which the heap is
+/// trimmed.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Trims the heap after the shards report bursts or large deletions.
@@ -22,7 +23,7 @@ impl MemoryTrimmer {
         Self { node, bursts: 0, checks_to_skip: 0 }
     }
 
-    /// Trims the heap if a shard has had a burst since the last check.
+    /// Trims the heap if a shard has reported a burst of memory use since the last check.
     pub(crate) fn look(&mut self) {
         if self.checks_to_skip > 0 {
             self.checks_to_skip -= 1;

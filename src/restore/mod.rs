@@ -1,4 +1,5 @@
-//! Turns the keys and commands of Redis' files and replication stream into commands of clients.
+//! Converts the keys and commands in Redis' files and replication stream into commands that an
+//! ordinary client may send.
 
 pub(crate) mod encode;
 pub(crate) mod rewrite;

@@ -1,7 +1,7 @@
 //! Rewrites the commands of a replication stream into forms that an ordinary client may send.
 //!
-//! A primary replicates only writes that took effect. Their conditions and the options that limit
-//! their work are therefore dropped, which also covers those that only newer servers know.
+//! A primary replicates only writes that took effect, so their conditional options and work limits
+//! can be dropped. That also removes such options that only newer servers know.
 
 use shards::rdb::{Entry, Value, parse_payload};
 
@@ -58,8 +58,8 @@ fn drop_options(command: &mut Words) {
     }
 }
 
-/// Decides how to treat an option of a stream command. An approximate trim is replicated as an
-/// exact one, but still with its LIMIT.
+/// Decides whether to keep or drop an option of a replicated stream command. LIMIT is dropped
+/// because Redis replicates an approximate trim as an exact one, but leaves its LIMIT in place.
 fn stream_option(option: &[u8], next: Option<&[u8]>) -> Step {
     match option {
         b"MAXLEN" | b"MINID" if matches!(next, Some(b"=" | b"~")) => Step::Keep(3),

@@ -1,5 +1,5 @@
-//! Forwards the sidecar's `scope: cluster` limit decisions to a node, in batches on a dedicated
-//! connection.
+//! Asks a cluster node to decide the sidecar's rate limit checks for limits with `scope: cluster`,
+//! in batches on a dedicated connection.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +7,13 @@ use controlplane::mesh::{LimitCall, LimitLink};
 use dataplane::limits::Delegate;
 use shards::limit::managed::Message;
 
-/// Maximum number of operations in one call.
+/// Maximum number of rate limit operations that a sidecar sends to a node in one call.
 const MAX_BATCH: usize = 64;
-/// How long the sidecar decides limits locally after a failed call, so that requests do not wait.
+/// How long the sidecar decides rate limits locally after a call to a node has failed, so that
+/// requests do not keep waiting for that node.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Forwards batches until the process ends.
+/// Forwards batches of rate limit operations to a node, until the process ends.
 pub(super) fn forward(delegate: &Delegate, mut link: LimitLink) {
     let mut paused_until = Instant::now();
     loop {

@@ -1,7 +1,8 @@
 //! `corelane sidecar`, `corelane intercept` and `corelane cni`.
 //!
-//! A sidecar runs the proxy of a node on one shard, without cache, storage and Raft. Its
-//! configuration comes from the view that its agent polls. A node's mesh gateway runs the same way.
+//! A sidecar runs the same proxy as a node, on one shard and without cache, storage and Raft. Its
+//! configuration is a view of the mesh that it polls from the control plane. A node's mesh gateway
+//! runs the same way.
 
 pub(crate) mod cni;
 pub(crate) mod intercept;

@@ -27,14 +27,15 @@ use crate::node::options::DriverFlag;
 use crate::node::serve::random;
 use crate::node::startup::{node_settings, shard_threads};
 
-/// Pause between attempts to publish while the shard still holds older generations.
+/// Pause between attempts to publish a configuration while the shard still uses older versions.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(5);
 const PUBLISH_ATTEMPTS: usize = 1_000;
 
 /// Identifies a listener of the mesh proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ListenerKey {
-    /// A listener in the mesh routing plan, with or without its own socket.
+    /// A listener that the mesh's routing configuration defines. It has its own socket, or gets its
+    /// connections from a socket that dispatches them.
     Planned(PortKey),
     /// A socket that dispatches its connections to other listeners, identified by its number.
     Dispatcher(u16),
@@ -65,14 +66,15 @@ impl ListenerTable {
         }
     }
 
-    /// Returns the pseudo port under which the configuration lists a dispatcher's role. A plan's
-    /// own ports start at 1.
+    /// The placeholder port number under which the proxy configuration lists a socket that
+    /// dispatches connections to other listeners. These count down from 65535, to avoid those of
+    /// the mesh's routes, which count up from 1.
     pub(crate) const fn dispatcher_port(dispatcher: u16) -> u16 {
         u16::MAX - dispatcher
     }
 
-    /// The configured port of each listener. A listener that the plan lacks gets a port without
-    /// routes.
+    /// The port of each listener in the proxy configuration, by listener number. A listener that
+    /// `plan` no longer has gets a port without routes.
     fn ports(&self, plan: &Plan) -> Vec<Option<u16>> {
         let planned: HashMap<_, _> = plan.ports.iter().map(|(key, port)| (key, *port)).collect();
         let mut ports = vec![None; self.sockets.len()];
@@ -173,8 +175,9 @@ impl MeshProxy {
         })
     }
 
-    /// Compiles a routing plan. The generation is kept if only instances have changed, so that
-    /// in-flight requests keep their retries and are counted.
+    /// Compiles the mesh's routing configuration `plan`. If only service instances have changed,
+    /// the current compiled configuration is kept, so that requests in flight can still be retried
+    /// and are still counted in the route metrics.
     pub(crate) fn compile(&mut self, plan: &mut Plan) -> Result<&CompiledConfig, String> {
         plan.input.generation = self.config.generation();
         let config = plan.input.compile().map_err(|error| error.to_string())?;
@@ -184,7 +187,7 @@ impl MeshProxy {
         Ok(&self.config)
     }
 
-    /// Serves the plan that was compiled last.
+    /// Publishes the most recently compiled routing configuration to the proxy shard.
     pub(crate) fn serve(
         &mut self,
         plan: &Plan,

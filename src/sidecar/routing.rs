@@ -1,4 +1,5 @@
-//! Configures a sidecar's proxy with the listeners, endpoints and certificates of each mesh view.
+//! Configures a sidecar's proxy with the listeners, endpoints and certificates of each mesh update
+//! from the control plane.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::node::config::listeners::Listeners;
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::config::{auth, dns};
 
-/// Numbers of the dispatching sockets for inbound and for outbound connections, over IPv4 and IPv6.
+/// The numbers of the IPv4 and IPv6 sockets that dispatch inbound connections to their listeners.
 const INBOUND: [u16; 2] = [0, 3];
 const INTERCEPTED: [u16; 2] = [1, 2];
 
@@ -63,7 +64,7 @@ fn tunnel_listener(number: u16, plan: &Plan, view: &View) -> TunnelListener {
     TunnelListener { number, trust_domain: view.common.trust_domain.clone(), excluded_ports }
 }
 
-/// Applies each view of the mesh to the sidecar's proxy.
+/// Applies each mesh update from the control plane to the sidecar's proxy.
 pub(super) struct Routing {
     pub(super) spec: SidecarSpec,
     pub(super) proxy: MeshProxy,

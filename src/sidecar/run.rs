@@ -52,10 +52,10 @@ struct Sidecar {
     advertised: Option<SocketAddr>,
     snapshot: Option<Arc<Snapshot>>,
     is_configured: bool,
-    /// The instance readiness last stored by the cluster.
+    /// The instance's readiness as the cluster last recorded it.
     registered: Option<bool>,
     phase: Phase,
-    /// Why the control plane has rejected the token.
+    /// Why the control plane has rejected the sidecar's token.
     rejection: Option<String>,
 }
 

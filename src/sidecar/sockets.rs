@@ -28,7 +28,8 @@ pub(super) struct Sockets {
     pub(super) proxy: ProxySockets,
     pub(super) admin: Option<TcpListener>,
     pub(super) dns: Vec<UdpSocket>,
-    /// The address to register. An unspecified IP address is completed by the node.
+    /// The address to register with the mesh. If its IP address is unspecified, the node fills it
+    /// in.
     pub(super) advertised: Option<SocketAddr>,
     /// Banner lines with the listening addresses.
     pub(super) described: Vec<String>,

@@ -31,12 +31,14 @@ pub(crate) struct MeshTls {
     clients: HashMap<(String, Vec<String>), UpstreamTls>,
     /// TLS client settings for direct connections to pods, keyed by pod identity and port.
     pod_clients: HashMap<(MemberName, u16), UpstreamTls>,
-    /// TLS server configurations, keyed by whether the port speaks HTTP and whether it is exported.
+    /// TLS server configurations, keyed by whether the port speaks HTTP and whether its Service is
+    /// exported to other clusters.
     servers: HashMap<(bool, bool), Arc<ServerConfigs>>,
 }
 
 impl MeshTls {
-    /// Replaces `current` if certificate or CAs have changed. Returns the settings, and whether they are new.
+    /// Rebuilds the TLS settings in `current` if the certificate or CAs have changed. Returns the
+    /// settings, and whether they are new.
     pub(crate) fn follow<'a>(
         current: &'a mut Option<Self>,
         Snapshot { view, credentials }: &Snapshot,

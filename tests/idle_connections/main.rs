@@ -14,8 +14,9 @@ mod resp;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Number of clients that send at the same time. Each request in a burst touches one of the shard's
-/// shared buffers, so a small burst keeps that noise out of the measurement.
+/// Number of clients that send at the same time. It is small because each concurrent request makes
+/// one more of the shard's shared buffers resident, which would distort the measured memory per
+/// connection.
 const AT_A_TIME: usize = 25;
 
 /// Serializes the tests, because each needs all file descriptors.

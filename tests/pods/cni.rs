@@ -1,4 +1,5 @@
-//! The CNI mode: pods without privileges get their rules from the node's agent.
+//! The CNI mode: pods without privileges get their traffic redirect rules from the agent on their
+//! Kubernetes node.
 
 use serde_json::{Value, json};
 

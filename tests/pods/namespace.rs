@@ -17,10 +17,11 @@ pub(crate) const SYSTEM: &str = "corelane-system";
 /// The host name of the gateway's Service.
 pub(crate) const GATEWAY: &str = "corelane.corelane-system";
 
-/// Held for writing by the tests that stop or scale a component of the release.
+/// A lock on the shared Corelane installation. Tests that stop or scale one of its components hold
+/// it for writing, and all others for reading.
 static CONTROL_PLANE: RwLock<()> = RwLock::new(());
 
-/// The directory of the cluster, which has a copy of the chart.
+/// The directory of the test's Kubernetes cluster, which has a copy of the Helm chart.
 pub(crate) fn directory() -> PathBuf {
     std::env::var_os("CORELANE_CLUSTER").expect("run `./test pods`").into()
 }
@@ -127,8 +128,9 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).trim().into()
     }
 
-    /// Sends GET requests for a URL with curl's globbing, each on a new connection, and returns the
-    /// distinct outcomes. An outcome is `POD CALLER`, or else the status (000 without a response).
+    /// Sends GET requests from `pod` for a URL with curl's globbing, each on a new connection, and
+    /// returns the distinct outcomes. An outcome names the responding pod and the caller identity
+    /// that it saw, or else is the HTTP status (000 without a response).
     pub(crate) fn get(&self, pod: &str, url: &str) -> String {
         let curl = "curl --silent --fail --max-time 20 --header Connection:close --write-out";
         let words: Vec<_> =
@@ -161,8 +163,9 @@ pub(crate) fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> 
     json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
-/// A pod of the service account `app` that runs app.py with the node's Python. Its label `app` is its
-/// name up to the first dash. It declares no port, and installs its redirect rules itself.
+/// Builds a pod with the service account `app` that runs app.py with the Kubernetes node's Python.
+/// Its label `app` is `name` up to the first dash. It declares no port, and installs the sidecar's
+/// traffic redirect rules itself, without the CNI plugin.
 pub(crate) fn pod(name: &str) -> Value {
     let container = json!({
         "name": "app",
@@ -192,7 +195,8 @@ pub(crate) fn pod_without_sidecar(name: &str) -> Value {
     pod
 }
 
-/// A Service for the HTTP port of an app. Only the port's name tells its protocol.
+/// Builds a Service for the HTTP port of the pods labelled `app`. The port's protocol is given only
+/// by its name, not by `appProtocol`.
 pub(crate) fn service(name: &str, app: &str) -> Value {
     let ports = json!([{"name": "http-web", "port": 80, "targetPort": 8080}]);
     object("v1", "Service", name, json!({"selector": {"app": app}, "ports": ports}))

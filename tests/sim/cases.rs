@@ -107,8 +107,9 @@ fn a_command_waiting_for_a_lock_is_not_overtaken() {
 fn a_read_of_a_contended_slot_does_not_starve() {
     const HOLDERS: usize = 5;
     const EACH: usize = 200;
-    /// Bound on the replies to lock holders while one read waits: for operations ahead of the read
-    /// in the queue, that arrived while it was in flight, or whose replies were not yet delivered.
+    /// Maximum number of replies that the clients which keep a slot locked may get while one read
+    /// of it waits. It allows for operations that are ahead of the read in the lock queue, that
+    /// arrived while the read was in transit, or whose replies had not been delivered yet.
     const MAX_HOLDER_REPLIES: usize = 20 * HOLDERS;
     for seed in 0..20 {
         let mut trace = Trace::new(false);
@@ -137,8 +138,9 @@ fn a_read_of_a_contended_slot_does_not_starve() {
     }
 }
 
-/// A client pipelines reads of two locked slots. A bounded number of them is parked on the owning
-/// shard, the rest stays in the connection's input, and all replies are in order.
+/// Checks that when a client pipelines reads of two locked slots, only a bounded number of them
+/// wait on the owning shard. The rest must stay in the connection's input buffer, and all replies
+/// must be in order.
 #[test]
 fn parked_commands_per_client_are_bounded() {
     const WAIT: usize = 64;
@@ -157,7 +159,7 @@ fn parked_commands_per_client_are_bounded() {
     assert!(max[0] == WAIT && max[1] >= WAIT, "they have come to their bound: {max:?}");
 }
 
-/// Pipelines reads of locked slots, and returns the peak number of parked commands.
+/// Pipelines reads of locked slots, and returns the peak number of commands that waited for a lock.
 fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
     const REQUESTED: usize = 1_500;
     const HOLDERS: usize = 4;
@@ -186,8 +188,8 @@ fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
     max.get()
 }
 
-/// UNWATCH or DISCARD, followed by WATCH in the same turn: the unwatch message to the key's shard
-/// must not overtake and cancel the new WATCH.
+/// UNWATCH or DISCARD, followed by WATCH in the same event loop iteration: the unwatch message to
+/// the key's shard must not overtake and cancel the new WATCH.
 #[test]
 fn watch_right_after_unwatch_stays_active() {
     for key in 0..8 {
@@ -272,9 +274,9 @@ fn subscription_changes_of_a_transaction_keep_their_order() {
     }
 }
 
-/// A client that is blocked on keys of several shards needs some round trips to take its element.
-/// Commands after the push must not take it first, alone or in a pipeline with writes for other
-/// shards.
+/// Checks that a client blocked on keys of several shards gets a pushed element, although taking it
+/// needs some round trips between the shards. Commands after the push must not take it first,
+/// whether alone or in a pipeline with writes for other shards.
 #[test]
 fn a_blocked_client_is_served_before_the_next_command() {
     for seed in 0..30 {

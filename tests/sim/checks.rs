@@ -24,13 +24,15 @@ pub struct Checks {
     pub memory_is_refused: bool,
     /// Highest wall clock value so far, in microseconds.
     pub wall_max: u64,
-    /// Wall clock values at each clock change and each mark, in microseconds.
+    /// A history of wall clock values in microseconds: one for each clock change, and one for each
+    /// call of `start_of_low`. Used to find the lowest value since a given moment.
     lows: Vec<u64>,
     /// Whether keys with a TTL may be evicted.
     pub evicting: bool,
-    /// Whether a `CLIENT KILL` is due.
+    /// Whether a client should send a `CLIENT KILL` next, as a planned fault.
     pub kills: bool,
-    /// Number of data/ready key pairs allocated so far.
+    /// Number of key groups allocated so far for the write order check. Each has some data keys,
+    /// and a ready key that is written after them.
     pub pairs: usize,
     /// Elements that have been popped from a queue.
     pub taken: BTreeSet<Vec<u8>>,
@@ -92,24 +94,27 @@ impl Checks {
         self.wall_max = self.wall_max.max(wall_us);
     }
 
-    /// Returns a mark to pass to [`Self::lowest_since`].
+    /// Starts tracking the lowest wall clock value from now on, beginning with `wall_us`. Returns
+    /// the mark to pass to [`Self::lowest_since`].
     pub fn start_of_low(&mut self, wall_us: u64) -> u64 {
         self.lows.push(wall_us);
         self.lows.len() as u64 - 1
     }
 
-    /// Returns the lowest wall clock value since `mark`.
+    /// Returns the lowest value that the wall clock has had since `start_of_low` returned `mark`.
     pub fn lowest_since(&self, mark: u64) -> u64 {
         self.lows[mark as usize..].iter().copied().min().unwrap_or(u64::MAX)
     }
 
-    /// Allocates the number of an unused pair of keys.
+    /// Allocates the number of a new group of keys for the write order check: some data keys, and a
+    /// ready key that is written after them.
     pub fn new_pair(&mut self) -> usize {
         self.pairs += 1;
         self.pairs - 1
     }
 
-    /// Records a value written under WATCH. Writing the same value twice is a lost update.
+    /// Records the value `number` that a WATCH transaction has written to a counter. Fails if it
+    /// was written before, which means a lost update.
     pub fn counted(&mut self, counter: usize, number: i64) -> Result<(), String> {
         if self.counted.insert((counter, number)) {
             Ok(())

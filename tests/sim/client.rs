@@ -10,7 +10,7 @@ use super::checks::Checks;
 use super::resp::{self, Value};
 use super::trace::{Trace, displayed};
 
-/// A request of a role, identified by its tag.
+/// A request of a simulated client's workload, identified by its tag.
 pub struct Request {
     pub args: Vec<Vec<u8>>,
     pub tag: u32,
@@ -44,7 +44,7 @@ impl Request {
     }
 }
 
-/// The state of the run that a role can access.
+/// The state of the simulation that a client's workload can access.
 pub struct RoleContext<'a> {
     pub rng: &'a mut Rng,
     pub checks: &'a mut Checks,
@@ -62,7 +62,7 @@ pub struct RoleContext<'a> {
 pub trait Role {
     fn name(&self) -> &'static str;
 
-    /// Returns the next requests, or none while the role waits for replies.
+    /// Returns the workload's next requests, or none while it waits for replies.
     fn next(&mut self, cx: &mut RoleContext<'_>) -> Vec<Request>;
 
     /// Validates the reply to the request `tag`.
@@ -75,13 +75,14 @@ pub trait Role {
     /// Called when the connection has closed, and its session state is lost.
     fn departed(&mut self) {}
 
-    /// Whether requests may block until a timeout.
+    /// Whether the workload sends blocking commands, whose replies may arrive only when they time
+    /// out.
     fn is_patient(&self) -> bool {
         false
     }
 }
 
-/// Tag of the ECHO requests that the client sends independently of its role.
+/// Tag of the ECHO requests that the client sends in addition to its workload.
 const ECHO: u32 = u32::MAX;
 const HELLO: u32 = u32::MAX - 1;
 const ID: u32 = u32::MAX - 2;
@@ -118,7 +119,7 @@ pub struct Client {
     ended_by_quit: bool,
     /// Maximum number of requests that the client pipelines.
     pub depth: usize,
-    /// Probability, in percent, of reading when data is available.
+    /// Probability, in percent, that the client reads in a step in which data is available.
     appetite: usize,
 }
 
@@ -350,7 +351,7 @@ impl Client {
         }
     }
 
-    /// Queues the role's next requests, ignoring the pipeline depth.
+    /// Queues the workload's next requests, ignoring the pipeline depth.
     pub fn query_all(&mut self, cx: &mut RoleContext<'_>) {
         for request in self.role.next(cx) {
             self.queue(&request, 0);

@@ -1,5 +1,6 @@
-//! Scripts, transactions, blocking commands, short expiry times and `maxmemory` on several shards, all in
-//! one run. The roles check atomicity, and the run checks the memory bound after every step.
+//! Scripts, transactions, blocking commands, short expiry times and `maxmemory` on several shards,
+//! all in one simulation. The clients check atomicity, and the simulation checks the memory bound
+//! after every step.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -93,8 +94,8 @@ fn run(seed: u64, key_shards: Option<u16>, trace: &mut Trace) -> Result<(), Stri
     teardown::leave_nothing(&mut world)
 }
 
-/// Adds the clients of a run. The bank role has no TTLs, so it takes part only if keys without a
-/// TTL are never evicted.
+/// Adds the clients of a run. The workload that transfers between accounts has keys without a TTL,
+/// so it takes part only under a `volatile-*` eviction policy (`is_volatile`).
 fn add_clients(world: &mut World<'_>, is_volatile: bool) {
     for n in 0..CLIENTS {
         let number = world.clients.len();

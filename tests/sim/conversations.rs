@@ -17,7 +17,7 @@ use super::world::World;
 /// Maximum number of 10 ms waits for a reply.
 const MAX_WAITS: usize = 100;
 
-/// A connection of a conversation.
+/// One client connection of a recorded conversation.
 struct Talk {
     link: usize,
     inbox: Vec<u8>,
@@ -140,8 +140,8 @@ fn play(world: &mut World<'_>, section: &Section, protocol: u8, wrong: &mut Vec<
     played
 }
 
-/// Sections that need a real node: the simulated clock stands still during a command, so no command
-/// is ever slow.
+/// Titles of the recorded test sections that the simulation skips: its clock stands still during a
+/// command, so no command is ever slow.
 const NEED_A_REAL_CLOCK: [&str; 1] = ["A slow command is a spike"];
 
 #[test]

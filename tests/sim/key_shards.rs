@@ -43,8 +43,8 @@ fn one_key_shard(seed: u64, trace: &mut Trace) -> World<'_> {
     World::with(plan, rng, None, trace)
 }
 
-/// A script that computes its key name at run time, and takes several event loop turns between its
-/// read and its write.
+/// A script that computes its key name at run time, and takes several event loop iterations between
+/// its read and its write.
 const SLOW_INCREMENT: &str = "EVAL local\tk='co'..'unt';local\tn=redis.call('GET',k)or(0);\
     for\ti=1,600\tdo\tredis.call('EXISTS',k)end;redis.call('SET',k,n+1);return(n+1) 0";
 
@@ -134,8 +134,8 @@ fn subscribers_spread_once_there_are_many_subscriptions() {
     assert_eq!(report(&mut world, 8, &["PUBSUB NUMPAT"]), [":1"]);
 }
 
-/// Connections move back when a second shard does not raise throughput. A simulated shard's CPU
-/// time equals the elapsed time, so it always appears saturated.
+/// Checks that connections move back to one shard when a second does not raise throughput. The
+/// second is always tried, because a simulated shard always appears saturated.
 #[test]
 fn connections_return_when_a_second_shard_brings_no_gain() {
     let mut trace = Trace::new(false);

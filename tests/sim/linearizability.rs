@@ -134,12 +134,13 @@ struct Search<'a> {
     budget: usize,
 }
 
-/// A search state: the placed operations, the resulting value and the remaining choices.
+/// A state of the linearizability search: the operations ordered so far, the resulting value and
+/// the remaining choices.
 struct Node {
     placed: Vec<u64>,
     state: State,
     choices: Vec<usize>,
-    /// Whether every operation with a reply is placed.
+    /// Whether every operation that got a reply has been placed in the linearization.
     is_complete: bool,
 }
 
@@ -172,8 +173,9 @@ impl Search<'_> {
         Verdict::Impossible
     }
 
-    /// Builds a search node. Its choices are the unplaced operations that were called before the
-    /// earliest unplaced reply and are first on their connection.
+    /// Builds a node of the linearizability search. Its choices are the operations not yet ordered
+    /// that could come next: those that were called before the earliest remaining reply, and are
+    /// first on their connection.
     fn node(&self, placed: Vec<u64>, state: State) -> Node {
         // Operations are placed nearly in the order of their calls, so the first words are full.
         let full = placed.iter().take_while(|word| **word == u64::MAX).count();

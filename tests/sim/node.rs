@@ -32,7 +32,7 @@ pub const HTTPS: ListenerId = ListenerId(3);
 /// The scheduling state of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// The shard has finished a turn, and parks at its next step.
+    /// The shard has finished an event loop iteration, and parks at its next step.
     Working,
     /// The shard is parked until the given deadline at the latest.
     Dozing(Until),
@@ -157,7 +157,7 @@ impl Node {
         self.shards.iter().map(|shard| shard.control.shard_stats.key_shards.get()).sum()
     }
 
-    /// The number of completed changes to the key shard count.
+    /// The number of completed changes to the number of shards that own keys.
     pub fn key_shard_changes(&self) -> u64 {
         self.shards[0].control.shard_stats.key_shard_changes.get()
     }
@@ -214,7 +214,7 @@ impl Node {
         deadlines.min()
     }
 
-    /// Runs one step of a shard, which either parks, or wakes and runs a turn.
+    /// Runs one step of a shard, which either parks, or wakes and runs one event loop iteration.
     pub fn step(&mut self, shard: usize) -> &'static str {
         let now = self.net.borrow().now().mono;
         let shard = &mut self.shards[shard];
@@ -276,7 +276,7 @@ impl Node {
         left
     }
 
-    /// The number of requests that had to wait for a free message batch.
+    /// The number of requests that had to wait for a free cross-shard message buffer.
     pub fn waits_for_parcels(&self) -> u64 {
         self.shards
             .iter()
@@ -291,7 +291,8 @@ impl Node {
         stats.map(|stats| stats.refused_clients.get()).sum()
     }
 
-    /// The number of pipelined groups that ran as one operation, and the requests in them.
+    /// The number of pipelines that ran as one multi-shard operation, and the number of requests in
+    /// them.
     pub fn request_runs(&self) -> (u64, u64) {
         let stats = || self.shards.iter().map(|shard| &shard.control.loop_stats);
         let requests = stats().map(|stats| stats.run_requests.get()).sum();

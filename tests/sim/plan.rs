@@ -14,7 +14,7 @@ pub enum Fault {
     CutRead,
     /// A send accepts only part of the bytes.
     ShortSend,
-    /// Bytes arrive after receiving was stopped.
+    /// Bytes arrive after the node has asked the I/O driver to stop receiving.
     LateRead,
     /// All receive buffers are in use.
     Starved,
@@ -26,7 +26,7 @@ pub enum Fault {
     HalfClose,
     /// A shard does not run for a while.
     Stall,
-    /// All cross-shard message batches are in flight.
+    /// A shard runs out of buffers for messages to other shards.
     FullRings,
     /// The wall clock jumps.
     WallJump,
@@ -69,7 +69,7 @@ pub struct Plan {
     pub shards: u16,
     pub parcels: usize,
     pub clients: usize,
-    /// The client roles of this run: either a few, for more contention, or all.
+    /// The indexes of the client workloads in this run: either a few, for more contention, or all.
     pub roles: Vec<usize>,
     pub settings: Settings,
     pub rules: FaultRates,
@@ -151,7 +151,7 @@ impl Plan {
         Self { shards, clients: 0, faults: Vec::new(), rules, settings, ..all_well }
     }
 
-    /// Chooses the role of a client, so that the planned faults can happen.
+    /// Chooses the workload of a client, so that the planned faults can happen.
     pub fn role_of(&self, client: usize, rng: &mut Rng) -> usize {
         let long = [Fault::NoMemory, Fault::SmallMemory, Fault::LateRead];
         let writes_much = long.iter().any(|fault| self.has(*fault));
@@ -168,7 +168,7 @@ impl Plan {
         client == 0 && self.has(Fault::LateRead) || self.has(Fault::FullRings)
     }
 
-    /// The memory that the node uses when each key shard has one key.
+    /// The memory that the node uses when each shard that owns keys has one key.
     pub fn empty_bytes(&self) -> usize {
         let partition =
             Partition::new(self.shards).unwrap().with_key_shards(self.settings.key_shards);

@@ -1,4 +1,4 @@
-//! Plays the proxy conversations in process, on one and two shards.
+//! Plays the scripted proxy test cases in process, on one and two shards.
 //!
 //! The files and the player are those of the black-box tests, and only the transport is simulated.
 //! Virtual time makes it cheap to wait for long timeouts and to split each message at every offset.
@@ -26,9 +26,10 @@ use super::world::World;
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Timeout of each wait in simulator-only cases, which advance time explicitly.
 const NONE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// A byte count that exceeds a connection's flow control credit plus the network's windows.
+/// A number of bytes that exceeds all buffers of the proxy and of the simulated network for one
+/// connection, so that sending it causes backpressure.
 const LONG: usize = 2_000_000;
-/// Maximum total size of a case that is split at every offset.
+/// Maximum total size of a test case that is also played with its messages split at every offset.
 const CUT: usize = 2_000;
 
 struct Talker {
@@ -45,7 +46,8 @@ struct Server {
     name: char,
     at: SocketAddr,
     calls: Calls,
-    /// Accepted connections that no step has used yet.
+    /// Connections from the proxy that a backend has accepted and that no step of the test case has
+    /// used yet.
     created: VecDeque<usize>,
 }
 
@@ -313,8 +315,8 @@ fn files() -> Vec<(String, File)> {
     paths.iter().map(read).collect()
 }
 
-/// Plays every case in each of its `ways`, and returns the number of runs. `CORELANE_TALK` filters
-/// cases by title.
+/// Plays every case once for each parameter set that `ways` returns, and returns the number of
+/// runs. `CORELANE_TALK` filters cases by title.
 fn all_hold(ways: impl Fn(&Case) -> Vec<Way>) -> usize {
     let words = std::env::var("CORELANE_TALK").unwrap_or_default();
     let (mut wrong, mut played) = (Vec::new(), 0);
@@ -360,8 +362,8 @@ fn conversations_hold_with_random_fragmentation() {
     });
 }
 
-/// Replays the conversations split at every offset. The shard count alternates between splits,
-/// since it rarely matters here.
+/// Replays the scripted proxy test cases with their messages split at every offset. To save time,
+/// each split runs with only one of the two shard counts.
 #[test]
 fn conversations_hold_when_split_at_every_offset() {
     let played = all_hold(|case| {

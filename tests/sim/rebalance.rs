@@ -1,4 +1,5 @@
-//! Nodes whose number of key shards changes while clients work, wait, watch and subscribe.
+//! Simulation tests in which the number of shards that own keys changes while clients run commands,
+//! block on keys, use WATCH and subscribe to channels.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -85,8 +86,8 @@ fn a_node_starts_with_one_key_shard() {
     assert_eq!(world.node.doorbells(), before);
 }
 
-/// Extra key shards are kept only while they raise throughput. A simulated shard's CPU time equals
-/// the elapsed time, so it always appears saturated.
+/// Checks that additional shards keep owning keys only while that raises throughput. They are
+/// always tried, because a simulated shard always appears saturated.
 #[test]
 fn key_shards_stay_only_while_they_bring_a_gain() {
     let (mut trace, mut rng) = (Trace::new(false), Rng::new(1));
@@ -104,8 +105,8 @@ fn key_shards_stay_only_while_they_bring_a_gain() {
     assert_eq!(key_shards, [1, 2, 2, 2, 2, 2, 2, 2, 1]);
 }
 
-/// A waiting CL.FETCH is not overtaken by later commands of its pipeline, on nodes of one and two
-/// shards that execute the requests without routing them.
+/// Checks that later commands of a pipeline do not run before a CL.FETCH that is waiting, also on
+/// nodes where one shard owns all keys and so skips routing.
 #[test]
 fn a_waiting_fetch_is_not_overtaken_by_its_pipeline() {
     for shards in [1, 2] {
@@ -189,8 +190,8 @@ fn watches_see_exactly_the_real_changes() {
     });
 }
 
-/// Disconnects clients at every stage of a change to the key shard count, and checks that nothing
-/// leaks.
+/// Disconnects clients at every stage of a change to the number of key-owning shards, and checks
+/// that nothing leaks.
 #[test]
 fn clients_that_leave_during_a_change_leave_nothing_behind() {
     on_four_shards(|world| {

@@ -21,7 +21,8 @@ pub struct Run {
     pub doorbells: u64,
     pub moved_connections: u64,
     pub key_shard_changes: u64,
-    /// The number of pipelined groups that ran as one operation, and the requests in them.
+    /// The number of pipelines that ran as one multi-shard operation, and the number of requests in
+    /// them.
     pub request_runs: (u64, u64),
     pub shards: u16,
     pub happened: BTreeMap<Fault, u64>,
@@ -36,7 +37,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
     play(World::new(seed, trace))
 }
 
-/// Runs the clients and faults of a world's plan, and checks all invariants.
+/// Runs the clients and faults that a simulation has planned, and checks all invariants.
 pub fn play(mut world: World<'_>) -> Result<Run, String> {
     let message = teardown::converse(&mut world, roles::preface())?;
     if message != [Value::ok(), Value::ok()] {

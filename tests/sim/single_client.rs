@@ -13,7 +13,8 @@ use super::world::World;
 
 /// Default seeds. Each script runs with two, three and four shards.
 const SCRIPTS: Range<u64> = 0..60;
-/// Fixed start time of each script, because connecting takes a variable time.
+/// The simulated time at which each command sequence starts. It is fixed so that runs are
+/// comparable, although connecting takes a variable time.
 const START: Nanos = Nanos(10_000_000_000);
 /// Number of keys per database.
 const KEYS: usize = 12;

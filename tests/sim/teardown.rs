@@ -1,4 +1,5 @@
-//! The final phases of a RESP run: a leak check after all clients leave, and a drain.
+//! The final phases of a simulation with RESP clients: a leak check after all clients leave, and a
+//! drain.
 
 use dataplane::shard::Outstanding;
 use shards::time::Nanos;

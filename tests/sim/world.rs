@@ -17,7 +17,7 @@ use super::plan::{Fault, Plan};
 use super::roles;
 use super::trace::Trace;
 
-/// Maximum number of steps per phase.
+/// Maximum number of simulation steps in one phase of a run.
 const MAX_STEPS: u64 = 400_000;
 /// Maximum number of times a run is extended because a planned fault has not happened yet.
 const EXTENSIONS: usize = 8;
@@ -34,7 +34,8 @@ pub struct World<'a> {
     pub happened: BTreeMap<Fault, u64>,
     /// Faults that the scheduler injects, keyed by the step at which they are due.
     pub due: BTreeMap<u64, Vec<Fault>>,
-    /// Delayed link directions, with the step at which each resumes.
+    /// The simulated connections whose traffic is being delayed, by connection and direction, each
+    /// with the step at which it resumes.
     pub held: BTreeMap<(usize, bool), u64>,
     /// Stalled shards, with the step at which each resumes.
     pub stalled: BTreeMap<usize, u64>,
@@ -60,15 +61,15 @@ impl<'a> World<'a> {
         Self::with(plan, rng, None, trace)
     }
 
-    /// Creates a world with `shards` shards, no faults and no automatic clients.
+    /// Creates a simulation with `shards` shards, no faults and no automatic clients.
     pub fn quiet(shards: u16, seed: u64, trace: &'a mut Trace) -> Self {
         let mut rng = Rng::new(seed);
         let plan = Plan::quiet(shards, &mut rng);
         Self::with(plan, rng, None, trace)
     }
 
-    /// Creates a world without faults or automatic clients, as [`Self::quiet`] does, with a proxy
-    /// that serves `served`.
+    /// Creates a simulation without faults or automatic clients, as [`Self::quiet`] does, with a
+    /// proxy that serves `served`.
     pub fn proxied(
         shards: u16,
         seed: u64,
@@ -173,7 +174,7 @@ impl<'a> World<'a> {
         self.run(|world| !world.clients.iter().any(Client::waits), false)
     }
 
-    /// Takes steps until `done` returns `true`. `asks` lets clients send new requests.
+    /// Runs simulation steps until `done` returns `true`. `asks` lets clients send new requests.
     pub fn run(&mut self, done: impl Fn(&Self) -> bool, asks: bool) -> Result<(), String> {
         let end = self.trace.steps + MAX_STEPS;
         while !done(self) {
@@ -278,7 +279,7 @@ impl<'a> World<'a> {
         outcome.map_err(|reason| format!("client {n} ({}): {reason}", self.clients[n].role.name()))
     }
 
-    /// Releases delayed links and stalled shards. Returns whether there were any.
+    /// Resumes delayed connections and stalled shards. Returns whether there were any.
     fn release(&mut self) -> bool {
         let any = !self.held.is_empty() || !self.stalled.is_empty();
         self.held.clear();

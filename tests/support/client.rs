@@ -38,7 +38,7 @@ impl Client {
         Ok(Self { stream, received: Vec::new(), read: 0 })
     }
 
-    /// Sends one command given as words and waits for its reply.
+    /// Sends one command, given as space-separated words, and waits for its reply.
     #[track_caller]
     pub fn call(&mut self, words: &str) -> Value {
         let args: Vec<_> = words.split_whitespace().collect();

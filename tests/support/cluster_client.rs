@@ -71,9 +71,9 @@ impl ClusterClient {
         Ok(replies)
     }
 
-    /// Sends commands with keys in the slot of `key`, and returns the last reply.
+    /// Sends commands whose keys are in the slot of `key`, and returns the last reply.
     ///
-    /// The first reply decides about a redirection, unless the commands are a transaction.
+    /// If any reply is MOVED, all commands are sent again to the new owner.
     pub fn send(&mut self, key: &str, commands: &[&[&str]]) -> Result<Value, Failure> {
         let slot = slot_of(key.as_bytes()).get();
         let request: Vec<u8> = commands.iter().flat_map(|words| resp::request(words)).collect();

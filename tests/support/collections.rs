@@ -10,9 +10,9 @@ pub const MEMBERS: &[&str] = &["a", "b", "c", "d", "1", "2", "30", "", "a longer
 pub const SCORES: &[&str] =
     &["0", "1", "1", "2", "2.5", "-3", "inf", "-inf", "1e20", "0.1", "1e-7", "nan", "x", "10"];
 
-/// Command templates: `m` is a member, `s` a score, `c` a count, `end` an end of a list.
-/// ZRANGEBYLEX and related commands are omitted, since their result is undefined when scores
-/// differ.
+/// Templates of random commands, with the placeholders `m` for a member, `s` for a score, `c` for a
+/// count, and `end` for an end of a list. ZRANGEBYLEX and related commands are omitted, since their
+/// result is undefined when scores differ.
 pub const SHAPES: &[&str] = &[
     "HSET k m v",
     "HSET k m v m v m v",

@@ -1,4 +1,5 @@
-//! Plays a conversation file against a server, and checks or records the replies.
+//! Sends the requests of a conversation file (requests with their expected replies) to a server,
+//! and checks or records the replies.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,10 +9,12 @@ use super::format::{self, Exchange, File, Section, Step};
 use super::resp::{self, Value};
 use super::{Client, eventually};
 
-/// Maximum attempts for a section whose only mismatches are clock-dependent replies.
+/// Maximum number of attempts for a section of recorded requests and replies, if its only
+/// mismatches are in replies that depend on the clock.
 const MAX_ATTEMPTS: usize = 3;
 
-/// Plays a file in RESP2 and RESP3, and returns a description of each mismatching reply.
+/// Sends the requests of a conversation file in RESP2 and RESP3, and returns a description of each
+/// mismatching reply.
 pub fn check(file: &File, addr: SocketAddr) -> Vec<String> {
     let mut wrong = Vec::new();
     let sections = file.sections.iter();
@@ -56,13 +59,15 @@ fn mismatches(section: &Section, protocol: u8, addr: SocketAddr) -> Vec<Mismatch
     found
 }
 
-/// Whether the reply changes with a short stall, or when the server's clock begins a new second.
+/// Whether the request's reply depends on the clock: it changes after a short stall, or when the
+/// server's clock begins a new second.
 fn reads_clock(exchange: &Exchange) -> bool {
     let commands = ["TTL ", "PTTL ", "HTTL ", "OBJECT IDLETIME ", "OBJECT FREQ "];
     commands.iter().any(|command| exchange.words.starts_with(command))
 }
 
-/// Records the server's replies in `file`. Hand-written patterns are preserved.
+/// Sends the requests of `file` to the server, and stores its replies as the expected ones.
+/// Hand-written reply patterns are preserved.
 pub fn record(file: &mut File, addr: SocketAddr) {
     for section in &mut file.sections {
         let mut received: BTreeMap<usize, [Option<String>; 2]> = BTreeMap::new();
@@ -158,9 +163,9 @@ fn wait_until_blocked(client: &Client, server: SocketAddr) {
     wait_for_all_shards(server);
 }
 
-/// Waits until each shard has run twice: to finish its own work, and to handle the messages that the
-/// others have sent meanwhile. A sleep does not ensure that on a busy machine. During
-/// `CLIENT PAUSE ALL`, this waits until the pause ends.
+/// Waits until each shard has run twice more: once to finish its own work, and once to handle the
+/// messages that other shards have sent meanwhile. Unlike a sleep, this is reliable on a busy
+/// machine. During `CLIENT PAUSE ALL`, it waits until the pause ends.
 fn wait_for_all_shards(server: SocketAddr) {
     let mut observer = Client::connect(server);
     for _ in 0..2 {

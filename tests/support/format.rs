@@ -27,14 +27,16 @@ pub struct Expected {
     pub resp2: Option<String>,
     /// The RESP3 reply, if it differs from the RESP2 reply.
     pub resp3: Option<String>,
-    /// Whether the reply is a hand-written pattern, which recording preserves.
+    /// Whether the expected reply is a hand-written pattern with `*` wildcards, which is kept when
+    /// the replies are recorded again.
     pub pattern: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub connection: String,
-    /// The request's arguments; empty if the step only waits for a reply.
+    /// The request's arguments; empty if this step of the conversation sends nothing and only waits
+    /// for a reply.
     pub args: Vec<Vec<u8>>,
     /// The request as written in the file.
     pub words: String,
@@ -54,12 +56,12 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Section {
     pub title: String,
-    /// Restricts the section to one protocol version, 2 or 3.
+    /// Restricts this section of the conversation file to one RESP version, 2 or 3.
     pub only: Option<u8>,
     pub steps: Vec<Step>,
 }
 
-/// A parsed conversation file.
+/// A parsed conversation file: Redis requests with their expected replies.
 #[derive(Clone, Debug)]
 pub struct File {
     pub recorded_from: Option<String>,

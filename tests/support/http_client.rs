@@ -17,7 +17,8 @@ const KEPT_BYTES: usize = 1 << 20;
 /// Maximum number of generated bodies that are cached.
 const KEPT_NAMES: usize = 200;
 
-/// Returns a cached prefix of at least `len` bytes of the body for `name`.
+/// Returns a cached prefix of at least `len` bytes of the deterministic test body that is generated
+/// from `name`.
 fn beginning(name: &str, len: usize) -> Arc<[u8]> {
     static KNOWN: Mutex<BTreeMap<String, Arc<[u8]>>> = Mutex::new(BTreeMap::new());
     let known = || KNOWN.lock().expect("nobody has failed");
@@ -35,8 +36,8 @@ fn beginning(name: &str, len: usize) -> Arc<[u8]> {
     bytes
 }
 
-/// Fills `out` with the body for `name`, starting at offset `at`. Any range can be verified on its
-/// own.
+/// Fills `out` with the deterministic test body that is generated from `name`, starting at offset
+/// `at`. Any range can be verified on its own.
 pub fn fill(name: &str, at: u64, out: &mut [u8]) {
     let (from, to) = (at as usize, at as usize + out.len());
     if to <= KEPT_BYTES {
@@ -65,7 +66,7 @@ fn make(name: &str, at: u64, out: &mut [u8]) {
     }
 }
 
-/// Returns the first `len` bytes of the body for `name`.
+/// Returns the first `len` bytes of the deterministic test body that is generated from `name`.
 pub fn content(name: &str, len: usize) -> Vec<u8> {
     let mut all = vec![0; len];
     fill(name, 0, &mut all);

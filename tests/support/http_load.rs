@@ -19,7 +19,7 @@ pub struct Load {
     clients: Vec<JoinHandle<Done>>,
 }
 
-/// Results of a load run.
+/// Results of an HTTP load generator run.
 #[derive(Debug, Default)]
 pub struct Done {
     pub good: u64,

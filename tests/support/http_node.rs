@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use super::http_server::Upstream;
 use super::{Node, Options, comes_about, eventually, http, node};
 
-/// Starts a proxy for `upstreams` with the test run's default shard count.
+/// Starts a node that proxies to `upstreams`, with the test run's default shard count.
 #[track_caller]
 pub fn proxy(driver: &str, upstreams: &[SocketAddr]) -> Node {
     Node::start_with(flags(Options::driver(driver), upstreams))

@@ -35,7 +35,7 @@ pub struct Upstream {
     acceptor: Option<std::thread::JoinHandle<()>>,
 }
 
-/// Counters and connections shared by the threads of a backend.
+/// Counters and open connections that the threads of a test backend share.
 #[derive(Default)]
 pub struct Seen {
     pub accepted: AtomicU64,
@@ -62,7 +62,7 @@ impl ScriptRequest {
 /// A request handler. Returns whether to keep the connection open.
 pub type Answerer = fn(&mut Line, &ScriptRequest) -> io::Result<bool>;
 
-/// The backend's side of a connection.
+/// The test backend's side of one HTTP connection.
 pub struct Line {
     pub stream: TcpStream,
     unread: Vec<u8>,
@@ -324,7 +324,8 @@ impl Line {
     }
 }
 
-/// The numbers that [`resume`] was called with.
+/// The numbers of the `/paused/{number}` paths whose handlers [`resume`] has told to continue
+/// reading.
 static RESUMED: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
 
 /// Makes the handlers of `/paused/{number}` resume reading.
@@ -332,7 +333,7 @@ pub fn resume(number: usize) {
     RESUMED.lock().expect("nobody has failed").insert(number);
 }
 
-/// The default request handler. The module documentation lists its paths.
+/// The test backend's default request handler. The module documentation lists its paths.
 pub fn site(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     let path = request.target.split('?').next().unwrap_or_default();
     let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();

@@ -55,10 +55,10 @@ use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType};
 
-/// The drivers that every black-box test runs on.
+/// The I/O drivers that every black-box test runs on.
 pub const DRIVERS: [&str; 2] = ["uring", "epoll"];
 
-/// Generates `mod NAME { uring, epoll }`, with one test per driver, for each given function.
+/// Generates `mod NAME { uring, epoll }`, with one test per I/O driver, for each given function.
 #[macro_export]
 macro_rules! on_each_driver {
     ($($name:ident),* $(,)?) => {$(
@@ -75,8 +75,9 @@ macro_rules! on_each_driver {
     )*};
 }
 
-/// Generates per-driver tests that run `$body` in a private network namespace ([`tools::alone`]),
-/// where fixed ports are free. The function `$name` launches the ignored tests in
+/// Generates one test per I/O driver that runs `$body` in a private network namespace
+/// ([`tools::alone`]), where fixed ports are free. Each test, named after `$name`, starts the test
+/// binary again in that namespace to run an ignored test of the generated module
 /// `in_a_network_of_its_own`.
 #[macro_export]
 macro_rules! alone_on_each_driver {

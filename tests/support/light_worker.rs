@@ -13,7 +13,7 @@ use super::{Node, eventually};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// A running light worker.
+/// A running standalone job worker (`corelane worker`).
 pub struct LightWorker {
     child: Child,
     dir: Folder,
@@ -55,7 +55,7 @@ impl LightWorker {
         self
     }
 
-    /// The worker's number in `job workers`.
+    /// The worker's ID, as `corelane job workers` lists it.
     #[track_caller]
     pub fn number(&self) -> u64 {
         let log = self.log();

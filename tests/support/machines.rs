@@ -64,7 +64,7 @@ impl Machines {
         Self { hub, machines }
     }
 
-    /// Disconnects machine `n` in both directions.
+    /// Disconnects simulated machine `n` from the network in both directions.
     pub fn cut(&self, n: usize) {
         ip(&self.hub, &format!("link set port{n} down"));
     }

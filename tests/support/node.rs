@@ -36,7 +36,8 @@ pub struct Options {
     pub password: Option<String>,
     /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Working directory. If set, the node uses the default durability and data directory.
+    /// Working directory of the node. If set, the node also keeps its default durability and data
+    /// directory, instead of those that tests normally use.
     pub dir: Option<PathBuf>,
     /// Uses the default Redis Cluster ports instead of free ones.
     pub default_cluster: bool,
@@ -44,8 +45,8 @@ pub struct Options {
     pub default_http: bool,
     /// File for stdout. The default is the file that [`Node::output`] reads.
     pub stdout: Option<PathBuf>,
-    /// Executable to start instead of the binary. It runs in a process group that is killed on
-    /// drop, including processes from upgrades.
+    /// Executable to start instead of the binary under test. It runs in its own process group,
+    /// which is killed on drop, so that processes started by upgrades end too.
     pub program: Option<PathBuf>,
 }
 
@@ -70,7 +71,7 @@ pub struct Node {
     pub admin: SocketAddr,
     /// HTTP addresses: the default listener, then the Gateway listeners.
     pub http: Vec<SocketAddr>,
-    /// The driver that the node reported at startup.
+    /// The I/O driver that the node reported at startup.
     pub driver: String,
     password: Option<String>,
     _group: Option<ProcessGroup>,
@@ -87,7 +88,8 @@ impl Drop for ProcessGroup {
 
 static BINARY: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
 
-/// The binary under test. Cargo builds no binary for another package, so `./test` names it.
+/// The path of the binary under test. `./test` passes it in `CORELANE_BINARY`, because Cargo does
+/// not build one package's binary for another package's tests.
 pub fn binary() -> PathBuf {
     let named = std::env::var_os("CORELANE_BINARY").map(PathBuf::from);
     let binary = named.or_else(|| BINARY.get().cloned());
@@ -115,7 +117,7 @@ pub fn fresh_dir() -> PathBuf {
 }
 
 impl Node {
-    /// Starts a node, waits until it is ready, and asserts that it uses `driver`.
+    /// Starts a node, waits until it is ready, and asserts that it uses the I/O driver `driver`.
     #[track_caller]
     pub fn start(driver: &str) -> Self {
         Self::start_with(Options::driver(driver))
@@ -360,8 +362,9 @@ pub fn public_copy(dir: &Path) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Returns the node's `--key-shards` value. In tests with several shards, all of them own keys,
-/// unless `CORELANE_KEY_SHARDS` is `auto`, a number, or `cycle` for a number that keeps changing.
+/// Returns the value of the node's `--key-shards` flag. By default all shards own keys in tests.
+/// `CORELANE_KEY_SHARDS` overrides that with `auto`, a number, or `cycle` for a number that keeps
+/// changing.
 fn key_shards_flag(options: &Options) -> Option<String> {
     let count = options.args.iter().skip_while(|arg| *arg != "--shards").nth(1).cloned();
     match std::env::var("CORELANE_KEY_SHARDS").as_deref() {

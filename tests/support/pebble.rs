@@ -30,7 +30,7 @@ pub struct Pebble {
 }
 
 impl Pebble {
-    /// A CA that has not been started.
+    /// Creates a Pebble CA without starting it.
     pub fn stopped() -> Self {
         let [http, https, directory, management, dns, dns_management] =
             [(); 6].map(|()| free_address());
@@ -60,7 +60,7 @@ impl Pebble {
         }
     }
 
-    /// A running CA whose certificates are valid for a day.
+    /// Starts a Pebble CA whose certificates are valid for a day.
     pub fn new() -> Self {
         let mut pebble = Self::stopped();
         pebble.start(Duration::from_secs(86_400));
@@ -125,7 +125,7 @@ impl Pebble {
         format!("sh {}", self.authority.dir.write("hook", &script).display())
     }
 
-    /// The root certificate of the issued certificates.
+    /// The path of the root certificate to which the issued certificates chain.
     pub fn root(&self) -> PathBuf {
         self.authority.dir.path("root.crt")
     }

@@ -111,7 +111,8 @@ pub fn free_address() -> SocketAddr {
     }
 }
 
-/// Reserves a block of ports until this process ends. An abstract Unix socket is its lock.
+/// Reserves a block of ports until this process ends. The reservation is held by binding an
+/// abstract Unix socket.
 fn reserve_ports() -> Range<u16> {
     const BLOCK_PORTS: u16 = 50;
     const BLOCKS: u16 = 400;
@@ -131,9 +132,9 @@ pub fn stop_listening(listener: &TcpListener) {
     let _ = net::shutdown(listener, net::Shutdown::Read);
 }
 
-/// Probes an address without listening on it. While another test thread starts a program, the child
-/// holds a copy of every descriptor, so a listening probe could outlive this call and accept, then
-/// reset, a connection meant for the real server.
+/// Whether `address` can be bound, tested without listening on it. A child process that another
+/// thread is spawning holds a copy of every descriptor, so a listening probe could outlive this
+/// call and reset a connection meant for the real server.
 fn can_bind(address: &SocketAddr) -> bool {
     let socket =
         net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)

@@ -54,7 +54,8 @@ const NUMBERS: [&str; 16] = [
     "01",
     "-0",
 ];
-/// Seconds or milliseconds far enough away that no key expires within a run.
+/// TTL arguments for random commands: invalid or non-positive ones, and values so large that no key
+/// expires within a run.
 const FAR: [&str; 6] = ["100000", "200000", "9999999", "0", "-1", "abc"];
 const INSTANTS: [&str; 6] = ["4102444800", "4102444800000", "1", "0", "-5", "abc"];
 

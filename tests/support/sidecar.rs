@@ -33,7 +33,7 @@ pub fn service_token(node: &Node, service: &str) -> String {
     token.trim().to_owned()
 }
 
-/// The states of a service's instances, as `get instances` lists them.
+/// The states of a mesh service's instances, as `corelane get instances` lists them.
 #[track_caller]
 pub fn instances(node: &Node, service: &str) -> Vec<String> {
     let table = must(node.admin, &["get", "instances", service]);
@@ -56,8 +56,8 @@ impl Sidecar {
         Self::spawn_by(Command::new(binary()), token, flags)
     }
 
-    /// Starts a sidecar through `command`, whose last word must be the binary, without waiting for
-    /// it to be ready.
+    /// Starts a sidecar through the wrapper `command`, whose last argument must be the path of the
+    /// `corelane` binary. Does not wait for it to be ready.
     pub fn spawn_by(mut command: Command, token: &str, flags: &str) -> Self {
         let dir = Folder::new();
         let output = fs::File::create(dir.path("output")).expect("a file");
@@ -97,7 +97,8 @@ impl Sidecar {
             .expect("an address")
     }
 
-    /// The port of `--upstream 0=SERVICE`.
+    /// The local address at which the sidecar accepts connections for `service`
+    /// (`--upstream 0=SERVICE`).
     #[track_caller]
     pub fn upstream(&self, service: &str) -> SocketAddr {
         self.address(&format!("upstream {service} listening on "))

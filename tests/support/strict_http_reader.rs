@@ -248,8 +248,8 @@ mod tests {
     const ADDED: &str = "Via: 1.1 a\r\nX-Forwarded-For: 1.2.3.4\r\nX-Forwarded-Proto: http\r\n\
                          Forwarded: for=1.2.3.4\r\nX-Request-Id: x\r\n";
 
-    /// Summarizes a parse as `m BODY`, `more` or the error. `+` in `text` expands to the forwarding
-    /// headers.
+    /// Parses `text` and summarizes the result as `m BODY` for a complete message, `more` for an
+    /// incomplete one, or the error. `+` in `text` expands to the forwarding headers.
     fn found(text: &str, request: bool) -> String {
         match read(text.replace('+', ADDED).as_bytes(), request, false) {
             Found::Message(message) => format!("m {}", lossy(&message.content)),

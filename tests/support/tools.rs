@@ -100,7 +100,8 @@ fn drain(from: &mut impl std::io::Read) -> Vec<u8> {
     all
 }
 
-/// An address reserved for documentation (RFC 5737), assigned to the host by [`alone`].
+/// An IP address reserved for documentation (RFC 5737), which [`alone`] makes a local address in
+/// the test's network namespace.
 pub const OWN_ADDRESS: &str = "192.0.2.7";
 
 /// Runs the ignored test `in_a_network_of_its_own::DRIVER` of `module` in a new network namespace,

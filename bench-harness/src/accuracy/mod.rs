@@ -18,7 +18,7 @@ use crate::run::{self, Outcome};
 use crate::verdict::{Warning, warnings};
 use server::{Stall, serve};
 
-/// One measurement and its expected value.
+/// One accuracy check of the load generator: a measured latency and its expected value.
 pub(crate) struct Check {
     pub(crate) what: String,
     /// The measured value, in microseconds.
@@ -34,7 +34,7 @@ impl Check {
     }
 }
 
-/// All checks, and the warnings of their runs.
+/// The results of all accuracy checks, and the warnings from their load runs.
 #[derive(Default)]
 pub(crate) struct Report {
     pub(crate) checks: Vec<Check>,
@@ -96,7 +96,8 @@ fn us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
-/// Measures the lateness of a thread that only spins on the clock: the machine's own jitter.
+/// Measures how late a thread that only busy-waits on the clock reaches its due times, which is the
+/// machine's own scheduling jitter.
 fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
     let spin = move || {
         core_affinity::set_for_current(core);
@@ -115,7 +116,7 @@ fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
 }
 
 impl Report {
-    /// Runs one open-loop load against a server of known delay.
+    /// Runs one open-loop load against a test server that replies after a fixed `delay`.
     fn run(
         &mut self,
         core: CoreId,

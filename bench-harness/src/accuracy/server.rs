@@ -19,7 +19,7 @@ const BUSY: Nanos = Nanos(100_000);
 /// Interval at which the stop flag is polled.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
-/// A pause of the server, timed from the first request.
+/// A deliberate pause of the test server, timed from its first request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
     pub(super) after: Nanos,

@@ -16,7 +16,8 @@ use serde::de::DeserializeOwned;
 
 /// The protocol name and version. The version changes with the messages or the schedule.
 const GREETING: &[u8; 16] = b"corelane-bench/1";
-/// Maximum size of the first message, which is read before the peer has proved the token.
+/// Maximum size of a connection's first message, which is read before the peer has proved that it
+/// knows the shared token.
 const MAX_FIRST_MESSAGE_BYTES: u32 = 1 << 10;
 const MAX_MESSAGE_BYTES: u32 = 1 << 30;
 
@@ -51,14 +52,15 @@ impl From<io::Error> for ChannelError {
     }
 }
 
-/// The end of the connection that a process holds.
+/// Which end of the connection this process is: the coordinator or the agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Coordinator,
     Agent,
 }
 
-/// A connection that carries messages between holders of the same token.
+/// An encrypted connection between a benchmark coordinator and an agent, authenticated by their
+/// shared token.
 pub(super) struct Channel {
     stream: TcpStream,
     key: LessSafeKey,
@@ -68,7 +70,8 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    /// Exchanges the greetings. `timeout` applies to each read and write.
+    /// Opens the encrypted channel by exchanging the protocol version and random bytes with the
+    /// peer. `timeout` applies to each read and write.
     pub(super) fn open(
         mut stream: TcpStream,
         token: &str,

@@ -24,8 +24,8 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// Parses `GET {key}`, `MGET {key} {other}...` or `SET {key} {value}`, so that the same options
-    /// load Redis and memcached.
+    /// Parses `GET {key}`, `MGET {key} {other}...` or `SET {key} {value}`, so that the same
+    /// command-line options can benchmark both Redis and memcached.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let text = text.to_ascii_lowercase();
         match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {

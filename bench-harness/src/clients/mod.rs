@@ -20,15 +20,16 @@ pub(crate) trait Client {
     /// The state of one connection, such as how far it has read a reply.
     type Reader: Default;
 
-    /// Whether replies can arrive out of order, so that each request is independent.
+    /// Whether the protocol multiplexes requests on a connection, as HTTP/2 does, so that replies
+    /// can arrive out of order.
     const IS_MULTIPLEXED: bool = false;
 
     /// Whether the protocol is HTTP/1.1. For other protocols, an HTTP/1.1 response reveals a
     /// mistaken URL.
     const IS_HTTP1: bool = false;
 
-    /// Appends the handshake of a new connection. Its replies precede all others, and an error in
-    /// them is fatal unless the server has replied before.
+    /// Appends the setup requests of a new connection, such as AUTH. Their replies come first. An
+    /// error reply is fatal unless the server has already replied during this run.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::InFlight>;
 
     /// Appends the next request to `out` and to `in_flight`. A script may append several, or none.
@@ -50,7 +51,8 @@ pub(crate) trait Client {
         out: &mut Vec<u8>,
     ) -> Result<(usize, Option<Completed>), ProtocolError>;
 
-    /// The index of a request in the workload, by which its results are broken down.
+    /// The index of a request's template in the workload, which selects its row in the report's
+    /// statistics by request name.
     fn request_index(_asked: Self::InFlight) -> Option<usize> {
         None
     }
@@ -96,27 +98,30 @@ pub(crate) trait Client {
         false
     }
 
-    /// Whether `ask` or `deliver` run a user's script, whose time has to be measured.
+    /// Whether `ask` or `deliver` run the user's Lua script, whose execution time has to be
+    /// measured.
     fn runs_script(&self) -> bool {
         false
     }
 
-    /// Hands the reply that `reader` has just completed to the script.
+    /// Passes the reply that `reader` has just completed to the `response` callback of the user's
+    /// Lua script.
     fn deliver(&mut self, _reader: &mut Self::Reader) -> Result<(), ScriptError> {
         Ok(())
     }
 
-    /// Whether the script has stopped this thread.
+    /// Whether the user's Lua script has stopped this load thread.
     fn is_stopped(&self) -> bool {
         false
     }
 
-    /// The address that the script has chosen for new connections.
+    /// The address that the user's Lua script has chosen for new connections.
     fn address(&self) -> Option<SocketAddr> {
         None
     }
 
-    /// The router, if each request has to go to a particular node.
+    /// The router that chooses a cluster node for each request; `None` if any connection can take
+    /// any request.
     fn router(&mut self) -> Option<&mut dyn Router<Self::InFlight, Self::Reader>> {
         None
     }

@@ -1,8 +1,8 @@
 //! Starts several servers and compares them under the same load, in paired runs.
 //!
-//! A machine drifts by more than most servers differ, so only adjacent runs are compared. Each
-//! round starts every server once, and the baseline twice, in a changing order. If the baseline
-//! differs from itself, the comparison is inconclusive.
+//! A machine's speed drifts by more than most servers differ, so only adjacent runs are compared.
+//! Each round starts every server once, and the baseline twice, in a changing order. If the two
+//! baseline runs differ significantly, the comparison is inconclusive.
 
 mod core_distance;
 mod cpu_clock;
@@ -41,14 +41,15 @@ pub(crate) struct Comparison {
     pub(crate) servers: Vec<Program>,
     /// Processes that run throughout, such as a proxy's backend.
     pub(crate) helpers: Vec<Program>,
-    /// The load, with `{port}` in its URL.
+    /// The load options. `{port}` in the URL is replaced with each server's port.
     pub(crate) load: LoadOptions,
     pub(crate) rounds: u32,
     pub(crate) server_cores: Vec<usize>,
     pub(crate) helper_cores: Vec<usize>,
     /// Whether to count system calls, in a separate run.
     pub(crate) calls: bool,
-    /// Maximum number of runs repeated after disturbances.
+    /// Maximum number of runs that are repeated because of interference, such as other processes
+    /// using the server's cores.
     pub(crate) repeats: u32,
 }
 
@@ -63,7 +64,8 @@ pub(crate) struct Sample {
     pub(crate) p99_us: f64,
     /// System calls per request, if they were counted.
     calls: Option<f64>,
-    /// Description of the disturbance, if the run was disturbed.
+    /// Description of the interference during the run, such as other processes using the server's
+    /// cores, if any.
     disturbed: Option<String>,
 }
 
@@ -78,11 +80,14 @@ pub(crate) struct ServerResults {
 /// The results of a comparison.
 #[derive(Clone, Debug)]
 pub(crate) struct Results {
-    /// One entry per server in the given order, then the baseline's control runs.
+    /// The results of each server in the given order, followed by a second set of runs of the
+    /// baseline (first) server, which shows the measurement noise.
     pub(crate) found: Vec<ServerResults>,
-    /// Round trips of a cache line between server and load.
+    /// Measured round-trip times of a cache line between the server's core and the load
+    /// generator's.
     pub(crate) core_distances: Vec<Nanos>,
-    /// Descriptions of the machine interference in samples that were kept anyway.
+    /// Descriptions of interference, such as other processes using the server's cores, in runs that
+    /// were kept anyway.
     pub(crate) disturbed: Vec<String>,
     pub(crate) interrupted: bool,
 }

@@ -1,4 +1,5 @@
-//! Executes the runs of a comparison, each on a fresh server, and repeats disturbed ones.
+//! Executes the runs of a comparison, each on a fresh server, and repeats runs that suffered
+//! interference.
 
 use std::time::Instant;
 
@@ -25,7 +26,7 @@ pub(super) struct Session<'a> {
     setup: Setup,
     interrupt: &'a Interrupt,
     report: &'a mut dyn FnMut(&str),
-    /// Remaining budget of repeated runs.
+    /// How many more runs may be repeated because of interference from other processes.
     repeats: u32,
 }
 
@@ -43,7 +44,8 @@ impl<'a> Session<'a> {
         (self.report)(what);
     }
 
-    /// Takes `runs` from the repeat budget, if enough remain.
+    /// Deducts `runs` from the number of runs that may still be repeated after interference.
+    /// Returns `false` if too few remain.
     fn may_repeat(&mut self, runs: u32) -> bool {
         let left = self.repeats.checked_sub(runs);
         self.repeats = left.unwrap_or(self.repeats);
@@ -80,7 +82,7 @@ impl<'a> Session<'a> {
         Some(core_distance::round_trip([CoreId { id: server.id }, CoreId { id: load.id }]))
     }
 
-    /// Measures one fresh server, repeating the run if it was disturbed.
+    /// Measures one freshly started server, and repeats the run if it suffered interference.
     fn sample(&mut self, server: &Program) -> Result<Sample, String> {
         loop {
             let sample = self.load(server, false)?;
@@ -166,7 +168,8 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
 mod tests {
     use super::*;
 
-    /// Checks the disturbance reported for a run modified by `change`.
+    /// Asserts which interference is reported for a valid run after `change` is applied to it.
+    /// `foreign` is the CPU share of other processes.
     fn check(change: impl Fn(&mut Outcome), foreign: f64, expected: Result<Option<&str>, &str>) {
         let mut outcome = Outcome::without_fault();
         change(&mut outcome);

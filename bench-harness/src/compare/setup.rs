@@ -15,7 +15,7 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 /// A temporary directory and the helper processes, both cleaned up on drop.
 pub(crate) struct Setup {
     directory: PathBuf,
-    /// Names and ports of the helpers.
+    /// Names and ports of the helper processes, such as a proxy's backend.
     ports: Vec<(String, u16)>,
     helpers: Vec<ServerProcess>,
 }
@@ -54,7 +54,7 @@ impl Setup {
         fs::write(&path, content).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Processor time of the helpers so far.
+    /// The CPU time that the helper processes, such as a proxy's backend, have used so far.
     pub(super) fn cpu_time(&self) -> Nanos {
         Nanos(self.helpers.iter().map(|helper| cpu_time(helper.pid()).0).sum())
     }

@@ -18,7 +18,7 @@ use crate::interrupt::Interrupt;
 
 const FAMILIES: &str = include_str!("sweep.yaml");
 
-/// Duration of one server's turn.
+/// Duration of each short run in which one of the two servers is measured.
 const RUN: Duration = Duration::from_millis(60);
 
 /// Number of workload repetitions per pipeline; fewer if they would exceed [`PIPELINE_BYTES`].
@@ -37,7 +37,8 @@ pub(crate) enum SweepError {
     Interrupted,
 }
 
-/// A command family: workloads that share the same data. sweep.yaml explains the fields.
+/// A family of Redis commands, benchmarked by workloads that share the same data. sweep.yaml
+/// explains the fields.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Family {

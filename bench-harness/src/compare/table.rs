@@ -4,8 +4,9 @@ use super::{Ratio, Results, Sample, ServerResults, median};
 
 /// Confidence level of the ratio intervals.
 pub(crate) const CONFIDENCE: f64 = 0.95;
-/// Confidence level for comparing the baseline with itself. It is stricter because three metrics
-/// are tested, and a false alarm wastes a whole comparison.
+/// Confidence level for comparing the baseline server with a second set of its own runs, which
+/// detects a noisy machine. It is stricter than for other servers because three metrics are tested,
+/// and a false alarm invalidates the whole comparison.
 const CONTROL_CONFIDENCE: f64 = 0.99;
 
 /// A metric by which servers are compared.
@@ -32,7 +33,7 @@ impl Results {
         self.found.last().filter(|_| self.found.len() > 1)
     }
 
-    /// The servers' results, without the baseline's control runs.
+    /// The results of each server, without the extra set of baseline runs that only measures noise.
     fn servers(&self) -> &[ServerResults] {
         &self.found[..self.found.len().saturating_sub(1)]
     }
@@ -44,7 +45,8 @@ impl Results {
         Ratios { name: other.name.clone(), of: of.collect() }
     }
 
-    /// Names of the metrics in which the baseline differs from itself.
+    /// Names of the metrics in which two sets of runs of the same baseline server differ
+    /// significantly, which means that they are too noisy to compare.
     fn inconclusive(&self, metrics: &[Metric]) -> Vec<&'static str> {
         let Some(control) = self.control() else { return Vec::new() };
         let differs = |metric: &&Metric| {
@@ -111,7 +113,8 @@ impl Results {
         rows
     }
 
-    /// The table of ratios. Its last row compares the baseline with itself.
+    /// The table of each server's ratios to the baseline server. Its last row compares two sets of
+    /// baseline runs, to show the noise.
     fn ratio_rows(&self) -> Vec<Vec<String>> {
         let Some(first) = self.found.first() else { return Vec::new() };
         let mut head = vec![format!("times {}", first.name)];

@@ -152,7 +152,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.reconnect(index, now);
     }
 
-    /// Moves the connections to the server that the script has chosen, each once it is idle.
+    /// Moves each connection, once it is idle, to the server address that the user's Lua script has
+    /// chosen.
     pub(super) fn follow_script_address(&mut self, now: Nanos) {
         let Some(address) = self.client.address() else { return };
         if address == self.share.nodes[0] && !self.has_retired_links {

@@ -29,7 +29,8 @@ pub(super) enum LinkState {
 pub(super) struct Waiting<A> {
     pub(super) in_flight: A,
     pub(super) due: Nanos,
-    /// The time of the first write, from which the uncorrected latency counts.
+    /// The time of the request's first write. Latency without coordinated-omission correction is
+    /// measured from here.
     pub(super) sent: Nanos,
     pub(super) role: Role,
 }
@@ -44,7 +45,8 @@ pub(super) enum Role {
     Preamble,
     /// The reply is counted, and its latency is recorded.
     Timed,
-    /// The reply is counted without a latency, because the last request of its batch is timed.
+    /// The reply is counted without a latency, because only the last request of a pipelined batch
+    /// is timed.
     Untimed,
 }
 
@@ -62,7 +64,7 @@ pub(super) struct Link<C: Client> {
     pub(super) key: ConnKey,
     pub(super) address: SocketAddr,
     pub(super) state: LinkState,
-    /// Whether the connection is in the ready queue.
+    /// Whether the connection is in the queue of connections that can accept a request.
     pub(super) is_queued: bool,
     /// Encoded bytes not yet passed to the kernel.
     pub(super) queued: Vec<u8>,
@@ -77,7 +79,8 @@ pub(super) struct Link<C: Client> {
     pub(super) connecting_since: Nanos,
     /// Arrival time of the first byte of the reply that is being read.
     pub(super) first_byte: Option<Nanos>,
-    /// Whether the connection takes no more requests, because the script has chosen another server.
+    /// Whether the connection takes no more requests, because the user's Lua script has chosen
+    /// another server.
     pub(super) is_retired: bool,
 }
 

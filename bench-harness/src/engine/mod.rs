@@ -52,7 +52,8 @@ pub(crate) struct ThreadLoad {
     pub(crate) depth: Option<usize>,
     /// Timeout of a reply.
     pub(crate) timeout: Nanos,
-    /// Time from the start up to which requests that fell behind the schedule are still sent.
+    /// Deadline for sending requests that fell behind the schedule, relative to the start of the
+    /// run.
     pub(crate) send_deadline: Nanos,
     /// Whether a timeout closes the connection. Otherwise it is only counted.
     pub(crate) closes_on_timeout: bool,
@@ -60,7 +61,8 @@ pub(crate) struct ThreadLoad {
     pub(crate) may_spin: bool,
     /// Whether only the last request of a pipelined batch is timed.
     pub(crate) batch_latency: bool,
-    /// For each request of the workload, the index of its row in the breakdown by name.
+    /// For each request template of the workload, the index of its row in the report's statistics
+    /// by request name.
     pub(crate) name_rows: Arc<[u16]>,
 }
 
@@ -108,9 +110,10 @@ pub(crate) struct Engine<'a, D, C: Client> {
     /// Reused buffer for the requests of one `Client::ask`.
     batch: Vec<C::InFlight>,
     outstanding: u64,
-    /// Whether the server has replied to any request of the load.
+    /// Whether the server has replied to any benchmark request yet.
     has_replies: bool,
-    /// Whether any connection is waiting to move to the script's new address.
+    /// Whether any connection is waiting to move to the server address that the user's Lua script
+    /// has chosen.
     has_retired_links: bool,
     last_sent: Nanos,
     checked_at: Nanos,
@@ -211,8 +214,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
 
-    /// Whether nothing was sent or answered for so long that even a request that timed out, and the
-    /// reconnect after it, cannot explain the pause.
+    /// Whether the load has stalled: nothing was sent or received for longer than a request timeout
+    /// plus a reconnect.
     fn is_stalled(&self, now: Nanos) -> bool {
         let last_progress = self.last_sent.max(self.start.after(self.record.last_reply));
         now.since(last_progress) > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)

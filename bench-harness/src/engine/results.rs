@@ -8,7 +8,8 @@ use super::link::{Role, Waiting};
 use crate::clients::{Client, ReplyDetails, Verdict};
 use crate::record::Finished;
 
-/// Duration of a script's `response()` above which it is recorded as lateness.
+/// Duration of the Lua script's `response()` callback above which it is recorded as delay caused by
+/// the load generator.
 const SLOW_CALLBACK: Nanos = Nanos(50_000);
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
@@ -83,8 +84,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         }
     }
 
-    /// Runs the script's `response()`. The replies to outstanding requests cannot be read
-    /// meanwhile, so a slow call is recorded as lateness of the client.
+    /// Runs the Lua script's `response()` callback. No replies can be read meanwhile, so a slow
+    /// call is recorded as delay caused by the load generator.
     fn deliver(&mut self, index: usize) -> Result<(), String> {
         if !self.client.runs_script() {
             return Ok(());
@@ -101,7 +102,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
 }
 
 impl super::ThreadLoad {
-    /// Describes a request that ends at `now` without a reply, in a run that began at `start`.
+    /// Builds the result of a request that fails at `now` without a reply. `start` is the start
+    /// time of the benchmark run.
     fn finished<C: Client>(
         &self,
         waiting: &Waiting<C::InFlight>,

@@ -31,7 +31,7 @@ impl<A> Default for Unrouted<A> {
 }
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Draws `count` requests and sends them, with one write for each node.
+    /// Generates `count` requests and sends each to its cluster node, with one write per node.
     pub(super) fn send_routed(&mut self, count: usize, due: Nanos) {
         let Some(router) = self.client.router() else { return };
         let now = clock::monotonic();

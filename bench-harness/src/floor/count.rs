@@ -2,7 +2,8 @@
 
 /// Maximum replies per send, which limits the pipeline depth.
 const MAX_REPLIES: usize = 4096;
-/// Maximum size of the reply buffer, which lowers that depth for large replies.
+/// Maximum size of the buffer of prebuilt replies, which limits the pipeline depth for large
+/// replies.
 const MAX_REPLY_BYTES: usize = 16 << 20;
 /// Maximum size of the first request.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
@@ -16,11 +17,13 @@ pub(super) struct Counter {
 }
 
 enum How {
-    /// RESP, before the first command is complete.
+    /// RESP parser state before the first command is complete.
     First { seen: Vec<u8>, value_bytes: usize },
-    /// RESP commands of `len` bytes each, with `into` bytes of the current one received.
+    /// RESP parser state for commands of `len` bytes each; `into` bytes of the current one have
+    /// been received.
     Fixed { len: usize, into: usize },
-    /// HTTP, where each empty line ends a request. Holds the last four bytes received.
+    /// HTTP parser state, in which each empty line ends a request. Holds the last four bytes
+    /// received.
     HeadEnd(u32),
 }
 

@@ -1,8 +1,8 @@
 //! Null servers, which do the socket operations of a real server and nothing else.
 //!
-//! One thread makes one `epoll_wait` per turn, and one receive and one send per ready connection.
-//! Its CPU time per request is the kernel's cost, a lower bound for any server with the same I/O
-//! pattern. An io_uring version measured within 2 % of it.
+//! One thread makes one `epoll_wait` per loop iteration, and one receive and one send per ready
+//! connection. Its CPU time per request is the kernel's cost, a lower bound for any server with the
+//! same I/O pattern. An io_uring version measured within 2 % of it.
 //!
 //! Sends block, so a client that does not read its replies stalls all others.
 
@@ -20,7 +20,7 @@ use count::Counter;
 const EVENTS: usize = 256;
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The kind of server that a null server imitates.
+/// The kind of server that a null server (one that does only socket I/O) imitates.
 #[derive(Clone, Debug)]
 pub(crate) enum Kind {
     /// A Redis server that replies to GET with a value of `value_bytes` bytes.
@@ -38,7 +38,7 @@ struct Conn {
 }
 
 enum Role {
-    /// A client connection of a null server.
+    /// A client connection, whose requests are counted and get canned replies.
     Client(Counter),
     /// One side of a relay, with the descriptor of the other side.
     Side(usize),
@@ -131,7 +131,7 @@ fn received(conns: &mut [Option<Conn>], fd: usize, buffer: &mut [u8]) {
 mod tests {
     use super::*;
 
-    /// A null server on a free port, which lives as long as the test's process.
+    /// Starts a server with canned replies on a free port. It runs until the test process exits.
     fn start(kind: Kind) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! Locates the installed peer servers.
+//! Locates the installed servers that Corelane is compared with.
 
 use std::fs;
 use std::path::{Path, PathBuf};

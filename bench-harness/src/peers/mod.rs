@@ -32,7 +32,8 @@ pub(crate) struct Benchmark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Cache,
-    /// HTTP/1.1 proxy in front of a null server. The other proxy roles use nginx as the backend.
+    /// HTTP/1.1 proxy in front of a minimal server with canned responses. The other proxy roles use
+    /// nginx as the backend.
     Proxy,
     /// HTTP/1.1 proxy tuned for large bodies.
     BulkProxy,
@@ -167,7 +168,8 @@ pub(crate) fn missing(installed: &Installed) -> Result<Vec<&'static str>, String
 }
 
 impl Benchmark {
-    /// Returns the commands for Corelane, the installed peers and the null server.
+    /// Returns the commands that start Corelane, the installed competing servers, and a server that
+    /// does only socket I/O.
     pub(crate) fn servers(&self, installed: &Installed) -> Vec<Program> {
         let mut servers: Vec<Program> = Vec::new();
         for (peer, path) in self.peers(installed) {

@@ -5,7 +5,7 @@
 
 use super::BENCHMARKS;
 
-/// Markers around the generated part of the page.
+/// The marker that starts the generated part of the benchmark page.
 const BEGIN: &str = "<!-- written by corelane-bench peers -->\n";
 const END: &str = "<!-- end of what corelane-bench peers writes -->\n";
 /// Title of the last section, which compares all command families.

@@ -7,8 +7,8 @@ pub(super) struct Peer {
     /// Display name.
     pub(super) label: &'static str,
     pub(super) program: &'static str,
-    /// The roles in which the server is compared, each with the text that replaces `{role}` in
-    /// `arguments`.
+    /// The roles (such as cache or proxy) in which the server is benchmarked, each with the text
+    /// that replaces `{role}` in `arguments`.
     roles: &'static [(Role, &'static str)],
     arguments: &'static str,
 }

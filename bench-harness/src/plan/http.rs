@@ -23,7 +23,8 @@ pub(crate) struct Server {
     pub(crate) target: Target,
     pub(crate) tls: Option<ClientTls>,
     pub(crate) work: Work,
-    /// For each request of `work`, the index of its row in the breakdown by name.
+    /// For each request template of `work`, the index of its row in the report's statistics by
+    /// request name.
     pub(crate) name_rows: Arc<[u16]>,
 }
 

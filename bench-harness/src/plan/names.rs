@@ -1,12 +1,13 @@
-//! The names by which a run's results are broken down.
+//! The request names by which a run's results are grouped in the report.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Maximum number of names with a row of their own. Each row has a histogram of 270 KB per thread.
+/// Maximum number of request names that get their own row in the report. Each row has a histogram
+/// of 270 KB per thread.
 const MAX_NAMES: usize = 250;
-/// The name of the row that holds the requests beyond [`MAX_NAMES`].
+/// The name of the report row that groups all request names beyond [`MAX_NAMES`].
 const OTHERS: &str = "(others)";
 
 /// The rows of the breakdown by request name or command.
@@ -14,12 +15,13 @@ const OTHERS: &str = "(others)";
 pub(crate) struct Names {
     /// The name of each row, the most frequent first.
     pub(crate) rows: Vec<String>,
-    /// For each request of the workload, the index of its row.
+    /// For each request template of the workload, the index of its row in the report.
     pub(crate) row_of_request: Arc<[u16]>,
 }
 
 impl Names {
-    /// Assigns rows to requests, given as weight and name. Requests of one name share a row.
+    /// Assigns report rows to requests, given as weight and name. Requests with the same name share
+    /// a row.
     pub(super) fn new(requests: impl IntoIterator<Item = (u32, String)>) -> Self {
         let printable =
             |(weight, name): (u32, String)| (weight, name.replace(char::is_control, "?"));

@@ -13,7 +13,7 @@ use crate::units::{self, MAX_TIME, show_ns, show_rate};
 const MAX_COUNT: u64 = 1_000_000_000;
 /// Maximum number of `--steps`. Each has a histogram of 270 KB per thread.
 const MAX_STEPS: usize = 1_000;
-/// Number of equal parts in which a ramp is reported.
+/// Number of equal time windows into which the report divides a request rate ramp.
 const RAMP_PARTS: u64 = 10;
 
 /// The timing of a run's requests.
@@ -30,7 +30,8 @@ pub(super) struct Schedule {
 pub(crate) struct Shape {
     /// The shape in words, such as `a ramp from 100 to 5000 requests a second`.
     pub(crate) description: String,
-    /// The steps that are reported separately. Their windows start at the end of the warmup.
+    /// The rate steps that are reported separately, each with its time window, counted from the end
+    /// of the warmup.
     pub(crate) steps: Vec<(Window, Step)>,
 }
 

@@ -1,4 +1,4 @@
-//! Results by request name, status and step.
+//! Groups the results of a run by request name, HTTP status and rate step.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,18 @@ use shards::time::Nanos;
 
 use super::Latencies;
 
-/// Maximum number of statuses with a row of their own. The rest share [`OTHER_STATUSES`].
+/// Maximum number of HTTP statuses that are reported separately. The rest are grouped under
+/// [`OTHER_STATUSES`].
 const MAX_STATUSES: usize = 64;
-/// The key of the row for statuses beyond [`MAX_STATUSES`].
+/// The pseudo status code under which HTTP statuses beyond [`MAX_STATUSES`] are grouped in the
+/// report.
 pub(crate) const OTHER_STATUSES: u16 = 1000;
 
 /// The results of a group of requests.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) latency: Latencies,
-    /// Requests with a wrong reply, an overdue one, or none.
+    /// Number of requests that got an unexpected reply, a reply after the timeout, or no reply.
     pub(crate) errors: u64,
 }
 
@@ -40,9 +42,9 @@ impl Row {
 /// The measured requests, grouped in several ways.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Breakdown {
-    /// One row for each of the plan's request names or commands.
+    /// The results for each request name or Redis command of the load.
     pub(crate) by_name: Vec<Row>,
-    /// One row for each of the plan's reported steps.
+    /// The results of each separately reported step of a changing request rate.
     pub(crate) by_step: Vec<Row>,
     pub(crate) by_status: BTreeMap<u16, Row>,
 }

@@ -17,21 +17,21 @@ pub(crate) struct Counts {
     pub(crate) sent: u64,
     /// Replies received within the measurement window.
     pub(crate) answered: u64,
-    /// Replies received more than a second after the end of the window.
+    /// Replies received more than a second after the end of the measurement window.
     pub(crate) behind: u64,
-    /// Bytes received within the window.
+    /// Bytes received within the measurement window.
     pub(crate) received: u64,
     /// Requests that had to wait for a free connection.
     pub(crate) queued: u64,
-    /// Replies within the window that reported a missing key.
+    /// Replies within the measurement window that reported a missing key.
     pub(crate) missing: u64,
-    /// Wrong replies within the window, by kind.
+    /// Error or unexpected replies within the measurement window, by kind.
     pub(crate) wrong: BTreeMap<String, u64>,
     /// The text of the first error reply of each kind.
     pub(crate) error_messages: BTreeMap<String, String>,
     /// Protocol violations of the server by kind, including bytes on idle connections.
     pub(crate) protocol_errors: BTreeMap<String, u64>,
-    /// Wrong replies after the window.
+    /// Error or unexpected replies after the measurement window.
     pub(crate) wrong_later: u64,
     /// Correct replies after the window.
     pub(crate) right_later: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Counts {
     pub(crate) overdue: u64,
     /// MOVED and ASK replies that were followed.
     pub(crate) redirected: u64,
-    /// Time spent in the script's `request` and `response`.
+    /// Nanoseconds spent in the Lua script's `request` and `response` callbacks.
     pub(crate) script_ns: u64,
     pub(crate) sockets: SocketErrors,
 }
@@ -67,7 +67,7 @@ impl fmt::Display for SocketErrors {
 }
 
 impl Counts {
-    /// Counts a wrong reply.
+    /// Counts an error reply or unexpected reply of the given kind.
     pub(crate) fn note_wrong(&mut self, kind: String) {
         let full = self.wrong.len() >= MAX_KINDS && !self.wrong.contains_key(&kind);
         *self.wrong.entry(if full { "others".into() } else { kind }).or_default() += 1;
@@ -87,7 +87,7 @@ impl Counts {
         *self.protocol_errors.entry(kind.into()).or_default() += 1;
     }
 
-    /// Returns the number of wrong replies of all kinds.
+    /// Returns the total number of error replies and unexpected replies.
     pub(crate) fn all_wrong(&self) -> u64 {
         self.wrong.values().sum()
     }
@@ -97,7 +97,8 @@ impl Counts {
         self.wrong.iter().filter(|(kind, _)| kind.starts_with("status ")).map(|(_, n)| n).sum()
     }
 
-    /// The fraction of the requests that got a wrong reply, an overdue one, or none.
+    /// The fraction of requests that got an unexpected reply, a reply after the timeout, or no
+    /// reply.
     pub(crate) fn error_rate(&self) -> f64 {
         let not_in_time = self.wrong_later + self.unanswered + self.unsent;
         let failed = self.all_wrong() + self.overdue + not_in_time;

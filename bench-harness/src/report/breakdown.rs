@@ -27,11 +27,11 @@ struct Table<'a> {
 struct Line<'a> {
     name: String,
     latency: &'a Latencies,
-    /// The number of failed requests. Phases have none.
+    /// The number of failed requests; `None` for rows that time a phase, such as the TLS handshake.
     errors: Option<u64>,
 }
 
-/// The breakdowns by name or command, and by step.
+/// Builds the tables of results by request name or command, and by rate step.
 fn planned_tables<'a>(plan: &Plan, outcome: &'a Outcome) -> [Table<'a>; 2] {
     let breakdown = &outcome.record.breakdown;
     let line = |(name, row): (String, &'a Row)| Line {
@@ -57,7 +57,8 @@ fn step_name(number: usize, step: &Step) -> String {
     format!("step {number}: {}{}/s", show_rate(step.rate), end.unwrap_or_default())
 }
 
-/// The breakdown by status, the client's phases and the server's.
+/// Builds the tables of results by HTTP status, by client-measured phase, and by `Server-Timing`
+/// metric.
 fn observed_tables(outcome: &Outcome) -> [Table<'_>; 3] {
     let (breakdown, phases) = (&outcome.record.breakdown, &outcome.record.phases);
     let statuses = breakdown.by_status.iter().map(|(status, row)| Line {
@@ -110,7 +111,8 @@ pub(super) fn write_all(out: &mut String, plan: &Plan, outcome: &Outcome) {
     write_tables(out, planned.iter().chain(&observed).filter(|table| !table.lines.is_empty()));
 }
 
-/// Appends only the breakdowns into several requests or steps, which wrk2 cannot have.
+/// Appends the result tables by request name and by rate step. Tables with a single row are
+/// skipped, so a wrk2-style run prints none.
 pub(super) fn write_planned(out: &mut String, plan: &Plan, outcome: &Outcome) {
     write_tables(out, planned_tables(plan, outcome).iter().filter(|table| table.lines.len() > 1));
 }
@@ -132,7 +134,8 @@ fn write_tables<'a>(out: &mut String, tables: impl Iterator<Item = &'a Table<'a>
     }
 }
 
-/// Appends the server's protocol violations and the agents, if there are any.
+/// Appends notes that list the server's protocol violations and the agents that sent the load, if
+/// there are any.
 pub(super) fn write_notes(out: &mut String, outcome: &Outcome) {
     for (kind, count) in &outcome.record.counts.protocol_errors {
         let _ = writeln!(out, "  Protocol errors ({kind}): {count}");

@@ -11,7 +11,8 @@ use crate::run::Outcome;
 
 /// Nanoseconds per millisecond, the unit of the percentile table and of the log's maximum values.
 const MILLISECOND: f64 = 1e6;
-/// Table rows per halving of the distance to 100%.
+/// Number of percentile table rows per halving of the distance to the 100th percentile
+/// (HdrHistogram's ticks per half distance).
 const TICKS: u32 = 5;
 
 /// Serializes a run as an interval log, with one nanosecond histogram per time slice.

@@ -14,7 +14,7 @@ use crate::run::Outcome;
 use crate::units::show_rate;
 use crate::verdict::Warning;
 
-/// Points on the percentile curve per halving of the distance to 100%.
+/// Number of points on the percentile curve per halving of the distance to the 100th percentile.
 const TICKS: u32 = 5;
 
 /// Builds the result document. See `docs/bench/corelane-bench.md` for the fields.

@@ -83,7 +83,8 @@ fn statistics(out: &mut String, outcome: &Outcome, latency: &Histogram<u64>) {
     lateness(out, outcome);
 }
 
-/// Appends the client's send delay.
+/// Appends the report section on how late the load generator sent requests, relative to their
+/// schedule.
 pub(super) fn lateness(out: &mut String, outcome: &Outcome) {
     let late = &outcome.record.lateness;
     if !late.is_empty() {

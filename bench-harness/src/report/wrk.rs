@@ -77,7 +77,8 @@ fn statistics_row(name: &str, histogram: &Histogram<u64>, show: fn(f64) -> Strin
     )
 }
 
-/// The listed percentiles and the whole spectrum of a histogram.
+/// Formats a histogram as wrk2 does: a short list of percentiles, then the detailed percentile
+/// spectrum.
 pub(super) fn distribution(title: &str, histogram: &Histogram<u64>) -> String {
     let mut out = format!("  Latency Distribution (HdrHistogram - {title})\n");
     for quantile in LISTED {

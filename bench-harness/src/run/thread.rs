@@ -45,7 +45,8 @@ impl LoadThread<'_> {
         self.shared.plan.servers.as_ref().map(|servers| servers.get(self.server_position().0))
     }
 
-    /// This thread's share of the whole run, among the threads of all agents.
+    /// This thread's share of the scheduled requests, among the load threads of all machines in the
+    /// run.
     fn lane(&self) -> Lane {
         self.shared.plan.lane.divide(self.number, self.shared.plan.cores.len())
     }
@@ -164,8 +165,9 @@ impl LoadThread<'_> {
         }))
     }
 
-    /// Selects this thread's send times. With several servers, all threads draw the same server for
-    /// each time, so that a slow server does not delay the requests of the others.
+    /// Selects this thread's send times from the schedule. With several target servers, a random
+    /// sequence shared by all threads assigns each time to one server. A thread sends to only one
+    /// server, so a slow server does not delay the others.
     fn own_times(&self, times: impl Iterator<Item = Nanos>) -> impl Iterator<Item = Nanos> {
         let (plan, (server, servers)) = (self.shared.plan, self.server_position());
         let lane = plan.lane.divide(self.number / servers, plan.cores.len() / servers);
@@ -179,7 +181,7 @@ impl LoadThread<'_> {
     }
 }
 
-/// Creates an empty record with the rows of the plan's breakdowns.
+/// Creates an empty record with a row for each of the plan's request names and rate steps.
 pub(super) fn new_record(plan: &Plan, keep: bool) -> Record {
     let steps = plan.shape.iter().flat_map(|shape| &shape.steps);
     let mut record = Record::new(plan.measured(), keep);

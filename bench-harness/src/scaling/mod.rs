@@ -54,7 +54,7 @@ pub(crate) enum ScalingError {
     Interrupted,
 }
 
-/// The results of one workload.
+/// The results of one workload for each server and thread count.
 pub(crate) struct Curves {
     pub(crate) title: &'static str,
     /// The measured points, ordered by server and then by thread count.
@@ -64,7 +64,7 @@ pub(crate) struct Curves {
 /// The runs of one server at one thread count.
 struct Point {
     server: String,
-    /// Position of the server in the experiment, which gives it the same colour in each chart.
+    /// Index of the server among those measured, which gives it the same colour in each chart.
     series: usize,
     threads: usize,
     samples: Vec<Sample>,
@@ -81,14 +81,14 @@ struct Sample {
     placement: Option<Placement>,
 }
 
-/// The use of shards during a run of Corelane.
+/// Statistics on how Corelane used its shard threads during one benchmark run.
 #[derive(Clone, Copy, Debug)]
 struct Placement {
     /// Number of shards that own keys at the end of the run.
     key_shards: f64,
     /// Messages between shards per request.
     messages: f64,
-    /// Fraction of the time during which all slots were locked.
+    /// Fraction of the time during which an operation held a lock on all hash slots.
     locked: f64,
 }
 

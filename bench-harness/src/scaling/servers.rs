@@ -8,7 +8,7 @@ use super::workloads::Kind;
 use crate::compare::Program;
 use crate::peers::{Installed, quote, version};
 
-/// A server product. Each has one curve.
+/// A server product under test, which has one curve in each chart.
 pub(crate) struct Server {
     pub(crate) label: String,
     pub(super) product: Product,
@@ -17,7 +17,8 @@ pub(crate) struct Server {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Product {
-    /// Corelane with its default placement of keys.
+    /// Corelane with its default settings, under which only as many shards own keys as the load
+    /// needs.
     Corelane,
     /// Corelane with keys on all shards.
     Spread,
@@ -103,14 +104,13 @@ impl Product {
     }
 }
 
-/// The backends of the proxy workload. A null server has one thread, so a large machine needs
-/// several.
+/// The backends of the proxy workload. Each is single-threaded, so a large machine needs several.
 pub(super) fn backends(count: usize) -> Vec<Program> {
     let command = "{bench} floor http --port {port}";
     (0..count).map(|n| Program { name: format!("backend{n}"), command: command.into() }).collect()
 }
 
-/// The documents of a route to `backends`. All clients share one token bucket.
+/// Returns the YAML manifests of a route to `backends`. All clients share one token bucket.
 pub(super) fn proxy_config(backends: &[Program]) -> String {
     let mut documents = include_str!("proxy.yaml").to_owned();
     for Program { name, .. } in backends {

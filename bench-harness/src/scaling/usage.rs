@@ -37,7 +37,8 @@ impl ThreadTimes {
 pub(super) struct Counters {
     /// Number of requests and other messages between shards.
     pub(super) messages: f64,
-    /// Nanoseconds during which all slots were locked, on the shard with the highest value.
+    /// Nanoseconds during which an operation held a lock on all hash slots; the maximum over all
+    /// shards.
     pub(super) locked_ns: f64,
     pub(super) key_shards: f64,
 }

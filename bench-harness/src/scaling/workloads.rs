@@ -12,15 +12,15 @@ pub(crate) struct Workload {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A command that memcached also supports, and its pipeline depth. `{others}` stands for 19
-    /// keys.
+    /// A command template that memcached also supports, and its pipeline depth. `{others}` expands
+    /// to 19 more keys.
     KeyValue(&'static str, u32),
     Redis(&'static str),
     /// Two writes of different keys between MULTI and EXEC.
     Transaction,
     /// PUBLISH to [`CHANNEL`], which has subscribers.
     Publish,
-    /// Jobs of the real BullMQ, run by Node.js.
+    /// Job processing by the BullMQ queue library, run in Node.js.
     BullMq,
     /// HTTP requests through a route whose rate limit is never reached.
     Proxy,
@@ -33,7 +33,8 @@ const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Worklo
     Workload { name, title, kind }
 }
 
-/// All workloads. The scripts have no spaces, since command templates have no quoting.
+/// All workloads of the scaling benchmark. Their Lua scripts contain no spaces, because a space
+/// would split the command template's argument.
 pub(crate) const WORKLOADS: [Workload; 11] = [
     workload("get", "GET", Kind::KeyValue("GET {key}", 1)),
     workload("set", "SET", Kind::KeyValue("SET {key} {value}", 1)),

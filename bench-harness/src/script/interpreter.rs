@@ -74,7 +74,8 @@ impl Interpreter {
         Ok(self.wrk.call_function("freeze_request", ())?)
     }
 
-    /// Calls a global function outside of the load, if the script has defined it.
+    /// Calls a global Lua function, if the script has defined it. Used before and after the load
+    /// runs.
     pub(super) fn call_if_defined(
         &self,
         name: &str,

@@ -8,7 +8,7 @@ use mlua::{Lua, Table, Variadic};
 
 use super::{Script, source};
 
-/// Adds the extensions to a fresh state.
+/// Adds the LuaJIT-compatible extensions, such as `bit`, to a new Lua state.
 pub(super) fn install(lua: &Lua, script: &Script, seed: u64) -> mlua::Result<()> {
     let directory = script.file.as_deref().and_then(Path::parent).and_then(Path::to_str);
     let read_source = |lua: &Lua, path: String| match source::read(Path::new(&path)) {

@@ -57,7 +57,7 @@ pub(crate) enum ScriptError {
     InvalidRequest { function: String, reason: &'static str },
 }
 
-/// The interpreters of one run.
+/// The Lua interpreters of one run: one for each load thread, and one for `setup` and `done`.
 #[derive(Debug)]
 pub(crate) struct Session {
     main: Interpreter,

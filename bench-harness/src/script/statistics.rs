@@ -11,7 +11,7 @@ const NANOS_PER_MICRO: u64 = 1_000;
 /// A distribution, with the fields and methods of wrk2's statistics object.
 pub(super) struct Statistics {
     histogram: Histogram<u64>,
-    /// Recorded values per reported unit.
+    /// Divisor that converts recorded values to the reported unit.
     scale: u64,
 }
 

@@ -67,7 +67,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The Lua `thread` object of wrk's scripting API.
 pub(super) struct ThreadHandle {
     control: Arc<Control>,
-    /// The thread's interpreter, unless the handle lives in that interpreter itself.
+    /// The load thread's Lua interpreter; `None` if this handle is stored inside that interpreter.
     interpreter: Option<Arc<Mutex<Interpreter>>>,
 }
 

@@ -5,7 +5,8 @@ use std::process::{Command, Stdio};
 
 use super::support::{bench, run};
 
-/// A server that responds like the null server, after 0.5 ms of CPU work per request.
+/// The command of a Python test server that sends a fixed response after 0.5 ms of CPU work per
+/// request.
 const BUSY: &str = "python3 -c 'import socketserver, sys, time
 class Talk(socketserver.BaseRequestHandler):
     def handle(self):

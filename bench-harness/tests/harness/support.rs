@@ -78,7 +78,7 @@ pub(crate) fn web(response: impl Fn(&str) -> String + Clone + Send + 'static) ->
 
 /// An empty response with status 200.
 pub(crate) const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-/// A timeout that no pause of a busy machine reaches.
+/// A `--timeout` option that is long enough not to expire when a busy test machine stalls.
 pub(crate) const LONG_TIMEOUT: &str = "--timeout=2m";
 
 /// An HTTP server that keeps the request heads. It responds with 404 to paths that contain
@@ -122,7 +122,7 @@ pub(crate) fn file(name: &str, content: impl AsRef<[u8]>) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-/// Returns the row with this name from a breakdown of the result document.
+/// Returns the row called `name` from the given table of a run's JSON result.
 #[track_caller]
 pub(crate) fn row<'a>(document: &'a Value, table: &str, name: &str) -> &'a Value {
     let row = document[table].as_array().unwrap().iter().find(|row| row["name"] == name);
@@ -154,8 +154,8 @@ pub(crate) fn run(args: &[&str]) -> (Output, Value) {
 /// Runs a check that counts the requests of a one-second open-loop run, and retries it after a
 /// suspected machine stall.
 ///
-/// The harness sends nothing later than a second after the end of its schedule, so a failed check
-/// that took that long may have been paused by the machine.
+/// The load generator drops requests that are still unsent a second after its schedule ends, so a
+/// failed check that took that long may be the machine's fault.
 pub(crate) fn unless_paused(check: impl Fn()) {
     for attempt in 1.. {
         let began = Instant::now();

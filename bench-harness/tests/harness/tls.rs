@@ -35,7 +35,8 @@ fn serve_with(
     serve_verifying(certificate, key, reply, WebPkiClientVerifier::no_client_auth())
 }
 
-/// A server that answers each read of a client that `clients` accepts with `reply`.
+/// Starts a TLS server that verifies client certificates with `clients`, and responds to each read
+/// with `reply`.
 fn serve_verifying(
     certificate: CertificateDer<'static>,
     key: &KeyPair,

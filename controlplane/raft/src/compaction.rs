@@ -17,9 +17,9 @@ const KEPT_BYTES: usize = 8 << 20;
 /// Log size above which an idle log is compacted, to free its memory.
 const IDLE_BYTES: usize = 2 * KEPT_BYTES;
 const IDLE: Duration = Duration::from_secs(20);
-/// Growth divisor for idle logs: a log is idle if it grows by less than 1/64 within [`IDLE`]. A few
-/// jobs per second then do not keep 100 MB in memory, and cause a snapshot at most every ten
-/// minutes.
+/// A Raft log counts as idle if it grows by less than its size divided by this within [`IDLE`]. A
+/// log with only a few writes per second is thus still compacted, which frees its memory, but at
+/// most every ten minutes.
 const IDLE_GROWTH: usize = 64;
 /// Poll interval while waiting for a snapshot.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

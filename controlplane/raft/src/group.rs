@@ -22,15 +22,15 @@ use super::types::{Command, NodeId, TypeConfig};
 use crate::peer::{CallRejection, Caller, Endpoint, Service};
 use crate::storage_health::StorageHealth;
 
-/// How long openraft waits for the response to a heartbeat, which limits the round trip between voters.
-/// It must be below the election timeout.
+/// How long openraft waits for the response to a heartbeat, in milliseconds. This is the longest
+/// supported round trip between voters, and must be below the election timeout.
 const HEARTBEAT_MS: u64 = 290;
 /// Timeout for handling a call other than a snapshot, so that a stalled disk does not make
 /// connections pile up.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range of the randomized election timeout.
 pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
-/// Timeout and poll interval of a membership change that waits for an earlier one.
+/// How long a membership change waits for an earlier one to complete.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a leader that steps down waits for its successor.
@@ -51,7 +51,7 @@ pub struct Settings {
     pub dir: PathBuf,
     /// The group's RPC service number, the same on all nodes.
     pub service: u8,
-    /// The ID of the data directory, which is repeated in the files' headers.
+    /// The random ID of the node's data directory, which is stored in the header of each Raft file.
     pub directory: u64,
     /// A random salt for the checksums of new files.
     pub salt: u64,
@@ -65,7 +65,7 @@ pub struct Group {
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
     is_removed: OnceLock<IsRemoved>,
-    /// The writers of the group's files, for [`Group::stop`].
+    /// The writers of the Raft log and of the snapshot file, which [`Group::stop`] closes.
     files: (Arc<FileJournal>, Machine),
 }
 
@@ -163,7 +163,8 @@ impl Group {
         })
     }
 
-    /// Rejects the calls of removed nodes, once they have left this group. Only the first call has an effect.
+    /// Sets the check by which RPCs from nodes that were removed from the cluster, and have left
+    /// this Raft group, are rejected. Only the first call of this method has an effect.
     pub fn reject_removed(&self, is_removed: IsRemoved) {
         self.is_removed.get_or_init(|| is_removed);
     }

@@ -11,8 +11,8 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::network::Raft;
 
-/// Time that the caller of a membership change has to complete its second step before this task
-/// takes over.
+/// Time that the caller of a Raft membership change has to leave joint consensus, before a
+/// background task completes the change.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Completes interrupted voter changes until the Raft group stops.

@@ -29,11 +29,12 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 
 /// The size of a segment, unless one write needs more or the disk is nearly full.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// The smallest segment: 15 small writes, enough for an election and the first entries after a start.
+/// Minimum size of a Raft log segment file. It holds 15 small writes, enough for an election and
+/// the first entries after startup.
 const MIN_SEGMENT_BYTES: usize = 64 << 10;
 /// Maximum number of bytes that are batched into one write.
 const WRITE_BYTES: usize = 1 << 20;
-/// Maximum payload of one frame.
+/// Maximum payload of one frame, the checksummed unit in which the log file is written.
 const PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - FRAME_HEAD_BYTES;
 /// Size of a record's header: length, kind and index.
 const BATCH_HEAD_BYTES: usize = 8 + 1 + 8;
@@ -48,7 +49,7 @@ pub(super) enum Kind {
     Vote = 2,
     /// Entries from this index on are deleted.
     Truncate = 3,
-    /// Entries up to this index are in a snapshot.
+    /// Entries up to this index are covered by a snapshot and can be deleted.
     Purge = 4,
     /// Entries up to this index are committed.
     Committed = 5,
@@ -61,8 +62,8 @@ impl Kind {
             .find(|kind| *kind as u8 == number)
     }
 
-    /// Whether only the newest record of this kind matters. Each segment repeats it, so that older
-    /// segments can be deleted.
+    /// Whether only the newest record of this kind matters. That record is copied into each new
+    /// segment, so that older segments can be deleted.
     fn is_latest_only(self) -> bool {
         matches!(self, Self::Vote | Self::Purge | Self::Committed)
     }
@@ -81,7 +82,8 @@ pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// An ordered, durable sink for log records.
 pub(super) trait Journal: Send + Sync + 'static {
-    /// Appends records. Without `done`, they are only written together with later ones.
+    /// Appends records. `done` is called once they are synced; without it, the write is deferred
+    /// until later records are written.
     fn append(&self, records: Vec<Record>, done: Option<Done>);
 }
 
@@ -103,7 +105,7 @@ impl Journal for FileJournal {
     }
 }
 
-/// The location and owner of a log.
+/// The directory of a Raft log, and the identifiers stored in its files.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) dir: PathBuf,
@@ -151,7 +153,7 @@ fn write_orders(mut segments: Segments, from: &flume::Receiver<Order>, health: &
     }
 }
 
-/// A closed segment, with the highest entry index in it.
+/// A Raft log segment file that is no longer written, with the highest entry index in it.
 #[derive(Debug)]
 struct Closed {
     number: u64,
@@ -277,7 +279,8 @@ impl Segments {
         (bytes, starts)
     }
 
-    /// Packs encoded records into frames, and advances the frame and batch numbers.
+    /// Packs encoded log records into checksummed on-disk frames, and advances the sequence numbers
+    /// for the next write.
     fn frames(&mut self, (bytes, starts): &(Vec<u8>, Vec<usize>)) -> Vec<u8> {
         let (salt, synced) = (Salt::new(self.place.salt), self.frame - 1);
         let (mut frames, mut starts) = (Vec::new(), starts.iter().peekable());
@@ -317,7 +320,8 @@ impl Segments {
     }
 }
 
-/// An upper bound on the file space that these batches need.
+/// An upper bound on the file space that these encoded records need, including frame headers and
+/// padding.
 fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
     bytes.len().div_ceil(PAYLOAD_BYTES) * (FRAME_HEAD_BYTES + BLOCK_BYTES) + bytes.len()
 }
@@ -326,7 +330,7 @@ fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
-    /// The number of the next frame.
+    /// The sequence number of the next on-disk frame (checksummed unit of the log file).
     frame: u64,
     position: Position,
 }
@@ -428,8 +432,8 @@ fn path(place: &Place, number: u64) -> PathBuf {
     place.dir.join(format!("{number:010}"))
 }
 
-/// Frees the unused end of a closed segment. Each restart opens a new segment, and an idle node
-/// would keep them all until its next snapshot.
+/// Frees the unused, preallocated end of a closed log segment. Each restart opens a new segment,
+/// and an idle node would keep them all until its next snapshot.
 fn trim(place: &Place, segment: &Closed) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path(place, segment.number))?;
     let metadata = file.metadata()?;

@@ -205,8 +205,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    /// Returns a builder if the snapshot is small, forced or allowed. openraft counts entries, and
-    /// would rewrite a large state after a few small ones.
+    /// Returns a snapshot builder if the state is small, `force` is set, or compaction has allowed
+    /// a snapshot. openraft triggers snapshots by entry count, and would otherwise rewrite a large
+    /// state after a few small entries.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let is_allowed = self.is_snapshot_allowed.swap(false, Ordering::AcqRel);
         (force || is_allowed || self.snapshot_bytes() <= MAX_BYTES).then(|| self.clone())

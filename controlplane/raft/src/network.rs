@@ -32,7 +32,7 @@ const TRANSFER: u8 = 5;
 /// Creates clients for the same Raft group on other nodes.
 pub(super) struct Dialer {
     pub(super) endpoint: Arc<Endpoint>,
-    /// The group's number among a node's services.
+    /// The RPC service number of this Raft group, the same on all nodes.
     pub(super) service: u8,
     pub(super) pools: HashMap<NodeId, Arc<Pool>>,
 }

@@ -1,7 +1,8 @@
 //! The connection pool of one Raft group to another node.
 //!
-//! openraft abandons a call after about 300 ms, and makes a new client for each election. A new
-//! connection takes three round trips, so calls share connections and outlive their callers.
+//! openraft abandons an RPC after about 300 ms, and creates a new client for each election.
+//! Connecting takes three round trips, so connections are pooled, and an abandoned RPC runs to
+//! completion to keep its connection reusable.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -12,7 +12,8 @@ use crate::stored_file;
 use crate::types::TypeConfig;
 use crate::wire::Wire;
 
-/// The snapshot's file name in the group's directory, which is also its file kind.
+/// The snapshot's file name in the Raft group's directory. The file's header uses the same string
+/// as its type.
 pub(crate) const FILE: &str = "snapshot";
 
 /// A snapshot in memory.

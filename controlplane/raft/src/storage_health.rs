@@ -10,7 +10,7 @@ const LOG_TARGET: &str = "controlplane::raft::log_file";
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
-/// The current write error of one kind of file. Clones share it.
+/// The current write error, if any, of the Raft log or of the snapshot file. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StorageHealth(Arc<Mutex<Option<String>>>);
 

@@ -103,8 +103,8 @@ fn read(dir: &Path) -> std::io::Result<Vec<Record>> {
     })
 }
 
-/// Writes three entries, damages the segment and returns how many entries survive. The frames start
-/// at 4096, 12288 and 20480, and take two blocks each.
+/// Writes three log entries, damages the segment file with `harm`, and returns how many entries
+/// survive. The entries' frames start at offsets 4096, 12288 and 20480, and take 8 KiB each.
 fn after(harm: impl Fn(&File)) -> std::io::Result<usize> {
     let dir = Folder::new();
     append(&dir.0, (1..=3).map(entry).collect());
@@ -129,7 +129,8 @@ fn a_torn_tail_is_dropped_and_earlier_corruption_is_rejected() {
     assert!(after(|file| file.write_all_at(&[9], 30).unwrap()).is_err());
 }
 
-/// Tests entries that are longer than a frame, and longer than a segment.
+/// Tests Raft log entries that are longer than one on-disk frame, and longer than a whole segment
+/// file.
 #[test]
 fn long_entries() {
     let dir = Folder::new();

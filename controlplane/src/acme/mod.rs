@@ -50,8 +50,9 @@ impl AcmeSettings {
             && name.parse::<IpAddr>().is_err()
     }
 
-    /// The challenge type for the next order of `name`. The first attempt uses the type that
-    /// `passed` last, and each failed validation moves on to another type.
+    /// The challenge type for the next certificate order of `name`. The first attempt uses
+    /// `passed`, the type that succeeded last. Each failed validation moves on to the next usable
+    /// type.
     pub(crate) fn challenge_kind(
         &self,
         name: &str,

@@ -29,7 +29,8 @@ pub(crate) enum OrderError {
     /// The CA has rejected the name, or could not validate it.
     #[error("{0}")]
     Rejected(String),
-    /// The CA, the cluster or the DNS hook is temporarily unavailable. `retry_after` is in seconds.
+    /// The CA, the cluster or the DNS-01 hook command is temporarily unavailable. `retry_after` is
+    /// in seconds.
     #[error("{reason}")]
     Unavailable { reason: String, retry_after: Option<u64> },
 }
@@ -45,7 +46,8 @@ pub(crate) trait AcmeStore {
     /// The newest state that this node knows.
     fn state(&self) -> Arc<AcmeState>;
 
-    /// Stores a change, and waits until the nodes serve it.
+    /// Commits a change to the shared ACME state, and waits until the cluster's nodes have applied
+    /// it.
     fn commit(&self, change: AcmeChange) -> Result<(), OrderError>;
 
     /// Whether this node is still responsible for ordering certificates.

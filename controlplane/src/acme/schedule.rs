@@ -10,7 +10,8 @@ const HOUR: u64 = 60 * MINUTE;
 /// one every twelve minutes.
 const VALIDATION_BURST: u32 = 5;
 const VALIDATION_INTERVAL: u64 = 12 * MINUTE;
-/// The delay after each rejected order; the last one repeats.
+/// The delay in seconds after each consecutive certificate order that the CA rejects; the last one
+/// repeats.
 const REJECTION_DELAYS: [u64; 8] =
     [1, 15, 2 * MINUTE, 15 * MINUTE, HOUR, 2 * HOUR, 4 * HOUR, 6 * HOUR];
 /// Maximum exponential backoff after errors other than rejections, in seconds.
@@ -29,7 +30,7 @@ pub(crate) fn renewal_time(certificate: &Certificate, suggested: Option<u64>) ->
     }
 }
 
-/// The failures of `name` at the CA with this directory URL.
+/// The record of failed certificate orders for host `name` at the CA with this directory URL.
 pub(crate) fn failure<'s>(
     state: &'s AcmeState,
     name: &str,

@@ -1,6 +1,6 @@
 //! The ACME accounts, certificates, open challenges and failures that all nodes of a cluster share.
 //!
-//! They are kept apart from the documents, so that a rollback does not touch them.
+//! They are kept apart from the configuration documents, so that a rollback does not touch them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,11 +22,11 @@ pub struct AcmeState {
     pub(crate) version: u64,
     /// The credentials of the account at each directory URL, in JSON.
     pub(crate) accounts: BTreeMap<String, String>,
-    /// The newest certificate of each name.
+    /// The newest certificate of each host name.
     pub certificates: BTreeMap<String, Arc<Certificate>>,
     /// The challenges that the CA is about to validate.
     pub challenges: BTreeMap<String, Challenge>,
-    /// The names whose last order has failed.
+    /// The failure records of host names whose last certificate order has failed.
     pub(crate) failures: BTreeMap<String, Failure>,
 }
 
@@ -71,7 +71,7 @@ pub struct Challenge {
     pub key_authorization: String,
 }
 
-/// The failed orders of a name since its last certificate. Times are Unix seconds.
+/// The failed certificate orders of a host name since its last certificate. Times are Unix seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Failure {
@@ -96,7 +96,7 @@ pub(crate) enum AcmeChange {
         directory: String,
         credentials: String,
     },
-    /// Opens or closes the challenge of a name.
+    /// Sets the pending challenge of a host name, or removes it if `None`.
     Challenge(String, Option<Challenge>),
     Issued(String, Arc<Certificate>),
     Failed(String, Failure),
@@ -125,7 +125,7 @@ impl AcmeState {
         self.version == 0
     }
 
-    /// A message for each name whose last order has failed.
+    /// An error message for each host name whose last certificate order has failed.
     pub fn errors(&self) -> impl Iterator<Item = (&str, String)> {
         self.failures.iter().map(|(name, failure)| {
             let retry = jiff::Timestamp::from_second(failure.retry_at as i64).unwrap_or_default();
@@ -163,9 +163,9 @@ impl AcmeState {
         }
     }
 
-    /// Returns changes for the accounts and valid certificates that `cluster` lacks. They date from
-    /// before the node was in a cluster, or from the part of the Raft log that a restarted node has
-    /// not replayed yet.
+    /// Returns the changes that add this state's ACME accounts and unexpired certificates to
+    /// `cluster`, where it lacks them. This happens if the node obtained them before joining, or
+    /// has not replayed the whole Raft log since a restart.
     pub(crate) fn missing_in(&self, cluster: &Self, now: u64) -> Vec<AcmeChange> {
         let accounts = self.accounts.iter().filter(|(url, _)| !cluster.accounts.contains_key(*url));
         let accounts = accounts.map(|(directory, credentials)| AcmeChange::Account {
@@ -190,7 +190,7 @@ impl AcmeState {
 }
 
 impl Challenge {
-    /// The last segment of the path that the CA requests for HTTP-01.
+    /// The challenge token, which is the last segment of the path that the CA requests for HTTP-01.
     #[must_use]
     pub fn token(&self) -> &str {
         self.key_authorization.split('.').next().unwrap_or_default()

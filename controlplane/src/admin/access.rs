@@ -19,7 +19,7 @@ use crate::api::AdminToken;
 const SUM: &str = "sha256:";
 /// Marks a user who authenticates with a client certificate.
 const CERTIFICATE: &str = "certificate";
-/// User name of the node's own token.
+/// The user name given to clients that present the admin token from the node's data directory.
 const OWN: &str = "admin token";
 
 /// A user's permissions. Each role includes the lower ones.
@@ -74,7 +74,7 @@ impl Access {
         self.own.is_some() || self.file.is_some()
     }
 
-    /// The node's own token.
+    /// The admin token from the node's data directory.
     pub(super) fn own(&self) -> Option<&AdminToken> {
         self.own.as_ref()
     }

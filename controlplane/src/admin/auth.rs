@@ -40,7 +40,7 @@ impl Connected<IncomingStream<'_, TcpListener>> for Remote {
     }
 }
 
-/// The authenticated sender of a request.
+/// The sender of an admin API request, with the identity and role found by authentication.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visitor {
     pub(crate) writer: Writer,
@@ -55,7 +55,8 @@ pub(crate) struct Visitor {
 }
 
 impl Visitor {
-    /// Error message for a request without a role: `missing`, unless its token is wrong.
+    /// The error message for an unauthenticated request: one about an unknown token if it presented
+    /// a token, otherwise `missing`.
     pub(crate) fn unauthenticated(&self, missing: &'static str) -> &'static str {
         if self.has_token && self.role.is_none() { UNKNOWN_TOKEN } else { missing }
     }
@@ -66,7 +67,8 @@ impl Visitor {
     }
 }
 
-/// Attaches a [`Visitor`] to the request, or rejects the request.
+/// Middleware that authenticates a request and attaches its sender as a [`Visitor`], or rejects the
+/// request.
 pub(super) async fn admit(
     State(access): State<Arc<Access>>,
     ConnectInfo(remote): ConnectInfo<Remote>,
@@ -134,7 +136,8 @@ fn reject_cross_site(request: &Request) -> Option<(StatusCode, &'static str)> {
     (!is_same_origin && !request.method().is_safe()).then_some((StatusCode::FORBIDDEN, message))
 }
 
-/// Whether a web page cannot point this `Host` at loopback by DNS rebinding (RFC 9110, section 7.4).
+/// Whether this `Host` header is safe from DNS rebinding, by which a web page could point its own
+/// name at loopback (RFC 9110, section 7.4).
 fn is_safe_host(host: &[u8]) -> bool {
     let Ok(authority) = Authority::try_from(host) else { return false };
     let host = authority.host().trim_end_matches('.').to_ascii_lowercase();

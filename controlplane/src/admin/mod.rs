@@ -49,19 +49,20 @@ use crate::service::{ControlPlane, LoadedDocuments};
 pub trait Source: Send + Sync + 'static {
     /// Whether the node is ready to serve clients.
     fn ready(&self) -> bool;
-    /// Whether the node waits for its first configuration from Kubernetes.
+    /// Whether the node is still waiting for its first configuration from Kubernetes.
     fn is_waiting(&self) -> bool {
         false
     }
     /// Reason why the cache rejects writes although the node serves clients, if any.
     fn cache_fault(&self) -> Option<&'static str>;
-    /// Why the node's part of a replicated cache is not in sync, if it is not.
+    /// The reason why this node's copy of the replicated cache is not in sync; `None` if it is in
+    /// sync.
     fn sync_fault(&self) -> Option<&'static str> {
         None
     }
     /// The metrics page in Prometheus' text format.
     fn metrics(&self) -> String;
-    /// The active documents.
+    /// The configuration documents that the node currently serves.
     fn documents(&self) -> LoadedDocuments;
     /// The active routing table.
     fn routes(&self) -> RouteList;

@@ -43,8 +43,8 @@ fn cache_fault(source: &dyn Source, _: &ControlPlane) -> Option<&'static str> {
     if source.ready() { source.cache_fault() } else { Some("draining") }
 }
 
-/// The sync readiness probe: returns a reason unless the node serves everything and it is safe to
-/// restart the next node.
+/// The `/readyz/sync` probe for rolling restarts: returns a reason unless this node is fully ready
+/// and in sync, so that the next node can safely be restarted.
 fn sync_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static str> {
     cache_fault(source, control)
         .or_else(|| node_fault(source, control))

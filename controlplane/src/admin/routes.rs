@@ -100,8 +100,8 @@ impl Routes {
         self.post(path, Role::Read, role, write)
     }
 
-    /// Adds a POST route. The role `least` is checked before the body is parsed, and the role from
-    /// `needed` afterwards.
+    /// Adds a POST route. The client must have the role `least` before the body is parsed, and then
+    /// the role that `needed` returns for the parsed body.
     fn post<R, A>(
         mut self,
         path: &str,
@@ -226,7 +226,8 @@ pub(crate) fn json_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default() + "\n"
 }
 
-/// Checks that the node accepts changes and that the user has the `needed` role.
+/// Checks that the node accepts configuration changes and that the requesting user has the `needed`
+/// role.
 fn check_writer(control: &ControlPlane, visitor: &Visitor, needed: Role) -> Result<(), Refused> {
     if let Some(reason) = control.read_only() {
         return Err(rejection(StatusCode::CONFLICT, reason.into()));

@@ -11,21 +11,21 @@ use tokio::runtime::Runtime;
 use crate::light::{Backoff, LightClient, LightJoin, MemberName, calls};
 use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Requested, Update, View};
 
-/// Counters of the simulated members.
+/// Counters of the simulated sidecars.
 #[derive(Debug, Default)]
 pub struct MemberCounts {
-    /// Members whose registration the cluster has stored.
+    /// Number of simulated sidecars whose registration the cluster has stored.
     pub registered: AtomicUsize,
-    /// Number of received views in which the watched Service's documents had changed.
+    /// Number of mesh updates received in which the documents of the watched Service had changed.
     pub changes: AtomicUsize,
     /// Failed polls.
     pub failures: AtomicUsize,
 }
 
-/// Members that poll until this value is dropped.
+/// Simulated sidecars that poll the cluster until this value is dropped.
 #[derive(Debug)]
 pub struct SimulatedMembers {
-    /// Counters shared with the members' tasks.
+    /// Counters shared with the simulated sidecars' tasks.
     pub counts: Arc<MemberCounts>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
 }

@@ -15,7 +15,7 @@ use crate::acme::{AcmeChange, AcmeState};
 
 const FEATURE: Feature = Feature { name: "--acme", level: 3 };
 
-/// How long a change waits for a node that responds, but does not serve the change yet.
+/// How long a change to the ACME state waits for a reachable node that has not applied it yet.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,7 +51,7 @@ impl Cluster {
         self.member.served_acme.0.store(version + 1, Ordering::Release);
     }
 
-    /// Whether the leader responds that it runs without `--acme`.
+    /// Whether the Raft leader reports that it runs without `--acme`.
     pub(crate) fn leader_lacks_acme(&self) -> bool {
         let status = self.member.group.status();
         let leader = status.leader;

@@ -1,4 +1,5 @@
-//! Publishes the cluster's members, TLS settings and replica map to the data plane.
+//! Publishes the cluster's members, its TLS settings and the placement of the cache's primaries and
+//! replicas to the data plane.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -25,7 +26,8 @@ const NEW_RECORDS: Feature = Feature { name: "this kind of value in a replicated
 
 /// The data plane's side of a cluster. The binary implements it without blocking.
 pub trait DataPlane: LinkHandler {
-    /// Called after each Raft command, and once a second.
+    /// Passes the current cluster state to the data plane. Called after each applied Raft command,
+    /// and once a second.
     fn update(&self, cluster: &ClusterState);
 
     /// The replication status of this node's cache; `None` if the cache is not replicated.
@@ -40,11 +42,13 @@ pub trait DataPlane: LinkHandler {
     /// The node's availability zone; empty if it has none.
     fn zone(&self) -> String;
 
-    /// Asks the shards whether they hold keys; `None` if one does not answer. This method may block.
+    /// Reports whether this node's cache holds any keys; `None` if a shard does not respond. This
+    /// method may block.
     fn cache_report(&self) -> Option<CacheReport>;
     /// Called when the instances of services, the CAs or the node's mesh certificate have changed.
     fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
-    /// Decides a sidecar's operations on rate limits. This method may block.
+    /// Evaluates a sidecar's rate limit operations and returns the encoded responses. This method
+    /// may block.
     fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
     /// The source of this node's statistics.
     fn stats(&self) -> Arc<dyn super::StatsSource>;
@@ -86,19 +90,20 @@ pub struct ClusterState {
     pub me: NodeId,
     /// All current members, including this node.
     pub members: BTreeMap<NodeId, PeerAddress>,
-    /// The settings for data links.
+    /// The TLS settings for data plane connections between nodes.
     pub tls: LinkTls,
     /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
     /// Whether the cluster admits only nodes that read all journal records of this release.
     pub requires_new_records: bool,
-    /// The revision of the configuration that `replica_map` belongs to. After a restart it starts
-    /// at the last snapshot and rises during replay. `None` until a new member has caught up with
-    /// its own admission.
+    /// The configuration revision that `replica_map` belongs to. After a restart it starts at the
+    /// last Raft snapshot and rises during log replay. `None` until a new member has applied the
+    /// Raft entry that added it to the cluster.
     pub revision: Option<u64>,
-    /// The replica map, if the cache is replicated.
+    /// The placement of the cache's primaries and replicas, if the cache is replicated.
     pub replica_map: Option<ReplicaMap>,
-    /// Proposes a change to the replica map, without waiting.
+    /// Proposes a change to the placement of the cache's primaries and replicas, without waiting
+    /// for the result.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
 }
 

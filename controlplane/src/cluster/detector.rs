@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Number of intervals in the sliding window.
+/// Number of recent heartbeat intervals in the failure detector's sliding window.
 const REMEMBERED: usize = 64;
 /// The phi threshold: the probability of a false positive is 10^-phi.
 const PHI_THRESHOLD: f64 = 8.0;
@@ -47,7 +47,8 @@ impl Detector {
         self.phi(now) > PHI_THRESHOLD
     }
 
-    /// The negative decimal logarithm of the probability that a report is still coming.
+    /// The suspicion level of the phi-accrual detector: -log10 of the probability that the node's
+    /// next report will still arrive.
     fn phi(&self, now: Duration) -> f64 {
         let count = self.intervals.len() as f64;
         let mean = self.intervals.iter().sum::<f64>() / count;

@@ -49,14 +49,17 @@ pub(crate) enum Discovered {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// Join one of these members.
+    /// This node must join the cluster through one of these members, each given by its address and
+    /// CA fingerprint.
     Join(Vec<(String, Fingerprint)>),
     Bootstrap,
     Wait(String),
 }
 
-/// Decides from the states of all other peers whether to join, bootstrap or wait. A node with a
-/// configuration has left a lost cluster, and bootstraps the next one in place of the first peer.
+/// Decides from the probed states of all other peers whether to join, bootstrap or wait. Joins if
+/// any peer is a cluster member. Bootstraps only if `may_bootstrap` is set and all peers are
+/// reachable and empty, so a peer that kept the configuration of a lost cluster gets to bootstrap
+/// the next one.
 fn decide(may_bootstrap: bool, others: &[(&str, io::Result<PeerState>)]) -> Decision {
     let member = |(name, state): &(&str, io::Result<PeerState>)| match state {
         Ok(PeerState::Member(authority)) => Some(((*name).to_owned(), *authority)),
@@ -183,7 +186,8 @@ impl Cluster {
 }
 
 impl Member {
-    /// Removes the members that had the address of a node which now joins without state.
+    /// Removes former members that had the same address as a node which now joins with an empty
+    /// data directory.
     pub(super) async fn remove_predecessors(
         &self,
         address: &str,

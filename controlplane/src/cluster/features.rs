@@ -20,28 +20,30 @@ use super::{Cluster, ClusterError};
 use crate::configuration::{ConfigState, DocumentChange};
 use crate::resources::{JOB, has_identity_fields};
 
-/// The feature level of this release. Each release with new features raises it by one. Releases
-/// from before feature levels have 0.
+/// The feature level (compatibility version) of this release. Each release with new features raises
+/// it by one. Releases that predate feature levels count as 0.
 pub(crate) const LEVEL: u32 = 4;
 
-/// How often to poll members whose feature level is unknown or lower than this node's.
+/// How often to poll members whose feature level (compatibility version) is unknown or lower than
+/// this node's.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A feature that nodes below its level do not understand.
+/// A feature that requires a minimum feature level (a release's compatibility version) on all
+/// nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Feature {
     /// The feature's name in error messages.
     pub(crate) name: &'static str,
-    /// The level of the first release with this feature.
+    /// The feature level (compatibility version) of the first release that supports this feature.
     pub(crate) level: u32,
 }
 
-/// The level 1 feature that covers the ScheduledJob fields detected by [`feature_of`], and the
-/// related requests and log records.
+/// The version gate for the ScheduledJob options that older releases lack (detected by
+/// [`feature_of`]), and for the related requests and log records.
 pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", level: 1 };
 
-/// The feature that covers job item lists, sensors, volumes, workspaces, webhook options, reruns
-/// and queued runs.
+/// The version gate for job item lists, `waitFor`, volumes, workspaces, webhook options, reruns and
+/// queued runs, which older releases lack.
 pub(crate) const JOB_PIPELINES: Feature =
     Feature { name: "this option of job pipelines", level: 4 };
 
@@ -57,7 +59,7 @@ const RULE_EXTENSIONS: Feature =
 
 const FILTER_OPTIONS: Feature = Feature { name: "this filter, or an option of it,", level: 4 };
 
-/// A feature that documents of one kind can use.
+/// A version-gated feature, and the kind of configuration document that can use it.
 struct DocumentFeature {
     feature: Feature,
     kind: &'static str,
@@ -65,8 +67,8 @@ struct DocumentFeature {
     is_used: fn(&Value) -> bool,
 }
 
-/// The document features that are gated by a feature level. Every new kind, field and value needs
-/// an entry here.
+/// The document features that may be used only once all nodes run a release that supports them.
+/// Every new kind, field and value needs an entry here.
 const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     DocumentFeature {
         feature: Feature { name: "spec.settings of a Keyspace", level: 4 },
@@ -168,7 +170,8 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     mesh_feature("RemoteCluster", |_| true),
 ];
 
-/// Whether a document of this kind uses a feature above `level`.
+/// Whether a document of this kind uses a feature that nodes with feature level (compatibility
+/// version) `level` do not support.
 pub(crate) fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
     DOCUMENT_FEATURES
         .iter()
@@ -295,7 +298,8 @@ fn has_limit_options(policy: &Value) -> bool {
         || policy["spec"]["limits"].as_array().into_iter().flatten().any(is_new)
 }
 
-/// The feature with the highest level that changed documents use.
+/// The newest version-gated feature that the changed documents use, which determines the oldest
+/// release that can load them.
 pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {
     let is_used = |entry: &&DocumentFeature| {
         let of_kind = changes.iter().filter(|change| change.key.kind == entry.kind);
@@ -309,7 +313,8 @@ pub(crate) fn used_by(changes: &[DocumentChange]) -> Option<Feature> {
         .max_by_key(|feature| feature.level)
 }
 
-/// The documents of a whole configuration that could use a feature, for [`used_by`].
+/// The documents of a whole configuration that could use a version-gated feature, as input for
+/// [`used_by`].
 pub(crate) fn documents_of(state: &ConfigState) -> Vec<DocumentChange> {
     let is_listed = |kind: &str| DOCUMENT_FEATURES.iter().any(|entry| entry.kind == kind);
     let documents = state.documents().iter().filter(|(key, stored)| {
@@ -318,7 +323,7 @@ pub(crate) fn documents_of(state: &ConfigState) -> Vec<DocumentChange> {
     documents.map(|(key, stored)| DocumentChange::to((*key).clone(), stored.text)).collect()
 }
 
-/// Why a feature cannot be used yet.
+/// Why a version-gated feature cannot be used in this cluster yet.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FeatureError {
     #[error("{feature} needs a newer version of Corelane on {nodes}; upgrade all nodes first")]
@@ -332,13 +337,14 @@ pub(crate) enum FeatureError {
     Cluster(ClusterError),
 }
 
-/// The last feature level reported by each member, so that a node that is down does not block a
-/// feature.
+/// The last feature level (compatibility version) reported by each member, so that a node that is
+/// down does not block the use of a feature.
 #[derive(Debug, Default)]
 pub(super) struct KnownLevels(Mutex<BTreeMap<NodeId, u32>>);
 
 impl Member {
-    /// Queries a member's feature level, falling back to the last known level.
+    /// Queries a member's feature level (compatibility version), falling back to the last known
+    /// value.
     async fn level_of(&self, node: NodeId, address: &str) -> Option<u32> {
         if node == self.id() {
             return Some(LEVEL);
@@ -354,7 +360,8 @@ impl Member {
         known.get(&node).copied()
     }
 
-    /// Polls the feature levels of the other members while they are reachable.
+    /// Polls the feature levels (compatibility versions) of the other members while they are
+    /// reachable.
     pub(super) async fn poll_levels(&self) {
         loop {
             for (node, address) in self.group.status().members {
@@ -366,7 +373,8 @@ impl Member {
         }
     }
 
-    /// Checks that all members support a feature, without raising the cluster's level.
+    /// Checks that all members run a release that supports `feature`, without yet barring older
+    /// releases from the cluster.
     pub(super) async fn check_feature(&self, feature: Feature) -> Result<(), FeatureError> {
         if self.replicated.borrow().feature_level >= feature.level {
             return Ok(());
@@ -391,8 +399,9 @@ impl Member {
         }
     }
 
-    /// Raises the cluster's feature level for a feature. Call this before the feature's first Raft
-    /// command. Does nothing once the cluster has that level.
+    /// Raises the cluster's minimum feature level (compatibility version) to that of `feature`,
+    /// unless it is that high already. Call this before the first Raft command that uses the
+    /// feature.
     pub(super) async fn require_feature(&self, feature: Feature) -> Result<(), FeatureError> {
         if self.replicated.borrow().feature_level >= feature.level {
             return Ok(());
@@ -404,8 +413,9 @@ impl Member {
 }
 
 impl Cluster {
-    /// Raises the cluster's feature level for a feature; see [`Member::require_feature`]. A dry run
-    /// only checks that all members support it.
+    /// Raises the cluster's minimum feature level (compatibility version) so that a feature can be
+    /// used; see [`Member::require_feature`]. A dry run only checks that all members support the
+    /// feature.
     pub(crate) fn require_feature(
         &self,
         feature: Feature,

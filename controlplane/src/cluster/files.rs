@@ -23,7 +23,7 @@ pub(crate) struct Saved {
     pub(crate) listen: SocketAddr,
     /// The peer address advertised to other nodes.
     pub(crate) address: String,
-    /// The number of the last CA rotation step that the node has applied.
+    /// The sequence number of the latest CA rotation step that the node has applied.
     #[serde(default)]
     pub(crate) trust: u64,
     /// The host name in `--peer`.

@@ -1,4 +1,5 @@
-//! Finds the feature level that a ScheduledJob needs, fast enough for a million of them.
+//! Finds the feature level (compatibility version) that a ScheduledJob needs, fast enough for a
+//! million jobs.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -42,7 +43,8 @@ struct Action {
     volumes: Field,
 }
 
-/// The newest feature that a job uses, given as canonical JSON. `None` if nodes of level 0 accept the job.
+/// The newest version-gated feature that a job, given as canonical JSON, uses. `None` if every
+/// release accepts the job.
 pub(super) fn feature_of(text: &str) -> Option<Feature> {
     let Document { spec } = serde_json::from_str(text).ok()?;
     let Action { env_from, image, headers_from, volumes } = spec.command;
@@ -69,7 +71,8 @@ pub(super) fn feature_of(text: &str) -> Option<Feature> {
     (is_on_request || new_fields.iter().any(Option::is_some)).then_some(JOB_OPTIONS)
 }
 
-/// Whether a list of webhooks has headers, a format, or an event that nodes below level 4 lack.
+/// Whether a list of webhooks uses headers, a format or an event that releases before feature level
+/// (compatibility version) 4 do not support.
 pub(super) fn has_webhook_options(notify: &Value) -> bool {
     notify.as_array().into_iter().flatten().any(|webhook| {
         let mut events = webhook["events"].as_array().into_iter().flatten();

@@ -24,8 +24,8 @@ use crate::light::LightJoin;
 
 /// How long the cluster may take to admit a node.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of checking whether a token belongs to another cluster. It delays the start of a member
-/// with an old token.
+/// Timeout of checking whether a join token belongs to another cluster. It is short because the
+/// check delays the startup of a member that still has an old token in its flags.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum nodes contacted while following redirections to the leader.
 const HOPS: usize = 4;
@@ -83,7 +83,8 @@ pub(super) struct JoinRequest {
     /// The host name that other nodes should use instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host: Option<String>,
-    /// The joining node's feature level. Absent, and so 0, for releases from before feature levels.
+    /// The joining node's feature level (compatibility version). Older releases omit it, which
+    /// reads as 0.
     #[serde(default)]
     feature_level: u32,
     /// A MAC of this request under the cluster's shared secret, sent instead of a token.
@@ -116,7 +117,7 @@ pub(super) enum Admission {
         certificate: Vec<u8>,
         until_ms: u64,
         address: String,
-        /// The number of the last CA rotation step.
+        /// The sequence number of the cluster's latest CA rotation step.
         trust: u64,
     },
     /// Redirects to the leader at this address.
@@ -189,8 +190,8 @@ impl Member {
         }
     }
 
-    /// Sets the first node's advertised address to `ip`, such as the one that the first joining
-    /// node dialled.
+    /// Sets the address that the node which bootstrapped the cluster advertises to `ip`, such as
+    /// the address that the first joining node connected to.
     pub(super) async fn take_address(&self, ip: IpAddr) -> Result<(), String> {
         let saved = {
             let mut saved = lock(&self.saved);

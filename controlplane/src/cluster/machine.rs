@@ -1,5 +1,5 @@
-//! The state machine of the Raft group `config`: the configuration, the membership and the replica
-//! map.
+//! The state machine of the Raft group `config`: the configuration, the membership and the
+//! placement of cache replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,15 +28,18 @@ pub(super) enum Command {
     Removed(NodeId),
     /// Adds an audit entry for an operation that changes no document.
     Record(AuditEntry),
-    /// Sets the trusted CAs. Rejected unless its rotation step number is the next in sequence.
+    /// Sets the trusted CAs, as one step of a CA rotation. Rejected unless the step's sequence
+    /// number is the next one.
     Trust(Trust),
-    /// Raises the minimum feature level of members.
+    /// Raises the minimum feature level (compatibility version) that cluster members must support.
     RaiseFeatureLevel(u32),
-    /// A change that adds `spec.cluster`, with the initial replica set of the replica map.
+    /// A configuration change that enables cache replication by adding `spec.cluster`, with the
+    /// initial primary and its replicas.
     Replicate(Change, ReplicaSet),
-    /// A compare-and-swap of the replica map.
+    /// A compare-and-swap of the replica map, which places the cache's primaries and replicas on
+    /// nodes.
     Place(Proposal),
-    /// A change of tokens or instances of light members.
+    /// A change to the tokens of workers and sidecars, or to the registered service instances.
     Mesh(MeshCommand),
     /// A change of the certificates and challenges of `--acme`.
     Acme(AcmeChange),
@@ -65,18 +68,18 @@ pub(super) enum Response {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Replicated {
     pub(super) configuration: Arc<ConfigState>,
-    /// The highest node ID allocated after the first node's.
+    /// The highest node ID allocated to a joining node so far.
     numbers: NodeId,
     pub(super) removed: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
-    /// The lowest feature level that a member may have.
+    /// The lowest feature level (compatibility version) that a cluster member may have.
     #[serde(default)]
     pub(super) feature_level: u32,
-    /// The replica map, while the cache is replicated.
+    /// The placement of the cache's primaries and replicas, while the cache is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) replica_map: Option<ReplicaMap>,
-    /// Tokens and instances of light members.
+    /// The tokens of workers and sidecars, and the registered service instances.
     #[serde(default, skip_serializing_if = "MeshState::is_unused")]
     pub(super) mesh: Arc<MeshState>,
     /// The accounts, certificates and challenges of `--acme`.
@@ -105,7 +108,7 @@ impl Replicated {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Trust {
-    /// Counts the rotation steps. Members report the last one that they have applied.
+    /// The number of CA rotation steps so far. Members report the last step that they have applied.
     pub(super) number: u64,
     /// The index of the signing CA in `authorities`.
     pub(super) signer: usize,
@@ -124,7 +127,7 @@ pub(super) struct ConfigMachine {
     served: Option<LoadedConfiguration>,
 }
 
-/// The prefix of a [`Replicated`] in JSON.
+/// The first bytes of a JSON-encoded [`Replicated`], which precede its configuration.
 const BEGIN: &[u8] = br#"{"configuration":"#;
 
 impl ConfigMachine {

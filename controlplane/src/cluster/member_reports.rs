@@ -27,18 +27,18 @@ const NOTABLE_OFFSET_MS: i64 = 500;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Report {
-    /// The revision that the node serves.
+    /// The configuration revision that the node serves.
     pub(crate) serves: u64,
-    /// The revision that the node has rejected, with the error.
+    /// The configuration revision that the node has rejected, with the error.
     pub(crate) refused: Option<(u64, String)>,
     /// The node's clock, in Unix milliseconds.
     pub(crate) clock_ms: u64,
     /// The expiry of the node's certificate, in Unix milliseconds.
     pub(crate) certified_until_ms: u64,
-    /// Errors for the parts of the served revision that the node does not serve.
+    /// Errors for the parts of the current configuration that the node has failed to activate.
     #[serde(default)]
     pub(crate) faults: Vec<String>,
-    /// The number of the last CA rotation step that the node has applied.
+    /// The sequence number of the latest CA rotation step that the node has applied.
     #[serde(default)]
     pub(crate) trust: u64,
     /// Background tasks that do not work, and why.
@@ -50,7 +50,7 @@ pub(crate) struct Report {
     /// A random ID of the node's process; 0 from older releases.
     #[serde(default)]
     pub(crate) instance: u64,
-    /// The node's feature level; see [`super::features::LEVEL`].
+    /// The node's feature level (compatibility version); see [`super::features::LEVEL`].
     #[serde(default)]
     pub(crate) feature_level: u32,
     /// The node's availability zone; empty if it has none.
@@ -58,7 +58,7 @@ pub(crate) struct Report {
     pub(crate) zone: String,
 }
 
-/// The sources of this node's [`Report`].
+/// The local state from which this node builds its status [`Report`] for the leader.
 pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
@@ -81,7 +81,7 @@ pub(super) struct MemberReports {
     instances: HashMap<NodeId, Instances>,
 }
 
-/// The processes that use one node ID.
+/// Tracks the processes that report under one node ID, to detect a duplicate.
 #[derive(Debug)]
 struct Instances {
     guard: InstanceGuard,

@@ -91,9 +91,10 @@ const FIRST_NODE: NodeId = 1;
 /// The subdirectory of the Raft group `jobs` in the data directory.
 const JOBS_DIR: &str = "raft/jobs";
 const CONFIG_DIR: &str = "raft/config";
-/// Pause after background work, as a multiple of the work's duration.
+/// Pause after each call of a debounced background callback, as a multiple of that call's duration.
 const LONG_BACKOFF_FACTOR: u32 = 4;
-/// Maximum time that debouncing delays a constantly changing value, in debounce intervals.
+/// Maximum time for which debouncing delays a constantly changing value, as a multiple of the
+/// debounce interval.
 const MAX_BACKOFF_FACTOR: u32 = 10;
 /// Delay before binding the peer port again, and timeout of waiting for a revision.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -104,9 +105,10 @@ pub(crate) struct Start<'a> {
     pub(crate) directory: &'a Path,
     /// The listener of the peer port, if it is open already.
     pub(crate) listener: Option<TcpListener>,
-    /// The served configuration, if it was read from a file.
+    /// The configuration that the node loaded from its own file at startup, if any.
     pub(crate) served: Option<LoadedConfiguration>,
-    /// The address in `--join`, where a member looks for its cluster if all known addresses are silent.
+    /// The address in `--join`. The member looks for its cluster there if no known address
+    /// responds.
     pub(crate) seed: Option<String>,
 }
 
@@ -273,8 +275,8 @@ impl Cluster {
         rest: Duration,
         act: impl Fn(&T) + Send + 'static,
     ) -> io::Result<()> {
-        /// Nice value of the thread: a lower priority than that of the thread that compiles
-        /// configurations.
+        /// Nice value of the debouncing thread, which gives it a lower priority than the thread
+        /// that compiles configurations.
         const NICE: i32 = 10;
         let runtime = self.runtime.clone();
         let run = move || {
@@ -353,7 +355,8 @@ impl Cluster {
         self.member.replicated.borrow().configuration.clone()
     }
 
-    /// The newest known revision, once this node has applied its own admission.
+    /// The newest known configuration revision; `None` until this node has applied the Raft entry
+    /// that added it to the cluster.
     pub(crate) fn revision_after_admission(&self) -> Option<u64> {
         let node = self.member.id();
         let state = self.member.replicated.borrow();
@@ -393,7 +396,7 @@ impl Cluster {
         self.runtime.block_on(self.member.issue_via_signer(request))
     }
 
-    /// The trusted CA certificates in PEM, for a program that renews its certificate.
+    /// The trusted CA certificates in PEM, for an external workload that renews its certificate.
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
         workload::authorities(&self.member.trusted())

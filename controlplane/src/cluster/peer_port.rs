@@ -57,8 +57,8 @@ impl PeerPort {
         }
     }
 
-    /// The address to bind. A name may not resolve yet, and its address may change, so only a loopback name
-    /// restricts the interfaces.
+    /// The address to bind. A host name may not resolve yet, and its address may change, so any
+    /// host name other than a loopback one binds all interfaces.
     pub(crate) fn listen(&self) -> SocketAddr {
         match self {
             Self::Ip(address) => *address,

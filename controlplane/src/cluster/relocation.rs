@@ -21,15 +21,16 @@ use serde::{Deserialize, Serialize};
 use super::member::{LOCATE, Member, PING, SHORT, lock};
 use super::{NODES, advertised, own_address};
 
-/// Time without a leader's message after which a member searches for the others. Much longer than
-/// an election.
+/// Time without a message from the Raft leader after which a member checks whether the other
+/// members' addresses have changed. Much longer than an election.
 const SILENCE: Duration = Duration::from_secs(3);
-/// Interval of the search for silent members.
+/// Interval between attempts to find the current addresses of members that do not respond.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a `LOCATE` call, during which the other node probes two addresses.
+/// Timeout of a `LOCATE` RPC (an exchange of member addresses), during which the other node probes
+/// two addresses.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The request of `LOCATE`: the caller's peer address.
+/// The body of a `LOCATE` RPC, with which a member announces its current peer address.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Location {
     /// The node's IP address; `None` for the source address of the connection.
@@ -70,7 +71,8 @@ pub(super) async fn locate_silent_members(member: Arc<Member>, seed: Option<Stri
 }
 
 impl Member {
-    /// The silent members, which may have moved or may not know this node's address.
+    /// The cluster members that have gone silent, because their address may have changed or they
+    /// may not know this node's address.
     fn silent(&self, status: &GroupStatus) -> Vec<(NodeId, String)> {
         let own = self.id();
         let leads = status.leader == Some(own);
@@ -159,8 +161,8 @@ impl Member {
         peer.call(NODES, PING, b"null", SHORT).await.is_ok()
     }
 
-    /// Adopts addresses committed in Raft. The leader also commits newly found ones. `seen` holds
-    /// the committed addresses of the previous call.
+    /// Switches to the member addresses committed in Raft. On the leader, also commits newly
+    /// discovered addresses. `seen` holds the committed addresses as of the previous call.
     pub(super) async fn follow_addresses(
         &self,
         status: &GroupStatus,
@@ -193,8 +195,8 @@ impl Member {
         }
     }
 
-    /// Returns this node's address for a join token. The address of a single-node cluster may have
-    /// changed unnoticed.
+    /// Returns this node's current address for a join token. It is checked first, because in a
+    /// single-node cluster no peer would notice an address change.
     pub(super) async fn address_for_others(&self) -> Result<String, String> {
         let status = self.group.status();
         let (own, listen, saved, has_name) = {

@@ -1,34 +1,39 @@
-//! Tracks external programs that renew their certificates. They follow each CA rotation step by
-//! polling a node for the CAs, and the cluster cannot tell when all have done so. A polled node
-//! therefore delays reporting a step as applied. Otherwise early programs would get certificates
-//! that the others do not trust yet.
+//! Tracks external programs that renew their certificates from the cluster's CA. They learn of each
+//! CA rotation step by polling a node, and the cluster cannot tell when all have done so. A node
+//! that is being polled therefore delays reporting a step as applied. Otherwise some programs would
+//! get certificates that the others do not trust yet.
 
 use std::time::{Duration, Instant};
 
 /// How often `corelane certificate issue --renew` polls for the trusted CAs.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Time that programs need for a CA rotation step: to poll, and to reload the changed files.
+/// Time that `corelane certificate issue --renew` processes need to follow a CA rotation step: to
+/// poll, and to reload the changed files.
 const STEP: Duration = Duration::from_secs(2 * POLL_INTERVAL.as_secs());
-/// Time without a poll after which no certificate-renewing program is assumed to exist.
+/// Time without a poll after which the node assumes that no `corelane certificate issue --renew`
+/// process is left.
 const GONE: Duration = Duration::from_secs(6 * POLL_INTERVAL.as_secs());
 
-/// Delays this node's report of CA rotation steps while programs poll it.
+/// Delays this node's report of each CA rotation step while external programs poll it to renew
+/// their certificates.
 #[derive(Debug, Default)]
 pub(super) struct RenewingPrograms {
-    /// The time of the last request from a program.
+    /// The time of the last request from an external program that renews its certificate from the
+    /// cluster's CA.
     last_request: Option<Instant>,
     /// The last CA rotation step that the node itself has applied, and when it first saw that step.
     step: Option<(u64, Instant)>,
 }
 
 impl RenewingPrograms {
-    /// Records a program's request for a certificate or the CAs.
+    /// Records that an external program has requested a certificate or the trusted CAs.
     pub(super) fn note_request(&mut self, now: Instant) {
         self.last_request = Some(now);
     }
 
-    /// The last rotation step that both the node and its programs have applied. `own` is the node's
-    /// step.
+    /// Returns the CA rotation step to report as applied. That is `own`, the node's step, or the
+    /// previous one while external programs that renew their certificates through this node may not
+    /// have caught up yet.
     pub(super) fn followed(&mut self, own: u64, now: Instant) -> u64 {
         let since = match self.step {
             Some((step, since)) if step == own => since,

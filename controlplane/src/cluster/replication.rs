@@ -1,4 +1,4 @@
-//! Enables cache replication and changes the replica map, on behalf of a member.
+//! Enables cache replication, and changes the placement of the cache's primaries and replicas.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,29 +16,31 @@ use super::member::{CACHE_REPORT, CACHE_STATUS, Member, SHORT};
 use super::node_status::NodeStatus;
 use crate::placement::{self, CacheReport, CacheRole, CacheStatus, TopologyError};
 
-/// Timeout of a replica map proposal. The data plane retries the proposal long before it expires.
+/// Timeout of a Raft proposal to change the placement of cache replicas. The data plane retries the
+/// proposal long before it expires.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `apply` waits for nodes that are about to be promoted to voters.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `apply` waits for the replicas' first sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long `cluster remove` waits until other nodes have taken a node's role.
+/// How long `cluster remove` waits for other nodes to take over the removed node's role as cache
+/// primary or replica.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The consequences of a new or changed `spec.cluster`.
+/// The actions that result from a new or changed `spec.cluster`, the cache's replication settings.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationPlan {
-    /// The initial replica set, if there is no replica map yet.
+    /// The initial cache primary and its replicas, if the cache is not replicated yet.
     pub(crate) first_set: Option<ReplicaSet>,
     /// The rebalancing steps, one line each for the user.
     pub(crate) steps: Vec<String>,
-    /// Whether keys have to move, which can take long.
+    /// Whether cache keys have to move between primaries, which can take a long time.
     pub(crate) moves_keys: bool,
 }
 
-/// Returns a function that proposes replica map changes to Raft in the background. The outcome
-/// shows in the next map.
+/// Returns a function that proposes changes to the placement of cache replicas to Raft in the
+/// background. The outcome shows in the next published replica map.
 pub(super) fn proposer(member: &Arc<Member>) -> Arc<dyn Fn(Proposal) + Send + Sync> {
     let (runtime, member) = (Handle::current(), member.clone());
     Arc::new(move |proposal| {
@@ -68,8 +70,8 @@ impl Member {
         self.decide(&Command::Place(proposal)).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Moves a running node's cache role to other nodes before its removal. Returns `false` if it
-    /// has none.
+    /// Hands a running node's role as cache primary or replica to other nodes before its removal.
+    /// Returns `false` if there is nothing to hand over.
     pub(super) async fn drain(&self, node: NodeId) -> Result<bool, String> {
         let (Some(map), group) = (self.replica_map(), self.group.status()) else {
             return Ok(false);
@@ -103,7 +105,7 @@ impl Member {
         Ok(true)
     }
 
-    /// Whether the replicated cache would lose its keys with this node.
+    /// Whether `node` holds the only copy of some of the replicated cache's keys.
     pub(super) fn has_only_copy(&self, node: NodeId) -> bool {
         let state = self.replicated.borrow();
         let mut sets = state.replica_map.iter().flat_map(|map| &map.sets);
@@ -151,7 +153,8 @@ impl Cluster {
         }
     }
 
-    /// Checks a new or changed `spec.cluster`.
+    /// Checks that the cluster can satisfy new or changed cache replication settings
+    /// (`spec.cluster`), and plans the resulting changes.
     pub(crate) fn plan_replication(
         &self,
         spec: ClusterSpec,
@@ -214,9 +217,11 @@ impl Cluster {
         self.member.replica_map().is_some_and(|map| map.is_sharded())
     }
 
-    /// Waits, with a timeout, until every node serves the shared keys and all replicas are in sync.
+    /// Waits, with a timeout, until every node serves the replicated cache and all replicas are in
+    /// sync.
     ///
-    /// With `moves_keys` it waits only until all nodes follow the spec.
+    /// If `moves_keys` is set (keys must migrate between primaries, which is slow), waits only
+    /// until all nodes have adopted `spec`.
     pub(crate) fn wait_for_replicas(&self, spec: ClusterSpec, moves_keys: bool) -> bool {
         let member = &self.member;
         let is_ready = |status: &Option<CacheStatus>| {

@@ -105,8 +105,8 @@ impl Member {
         status.members.keys().filter(behind).map(|node| named(&status.members, *node)).collect()
     }
 
-    /// Takes the next CA rotation step, if this node leads and all members have applied the last
-    /// one.
+    /// Takes the next CA rotation step, if this node is the leader and all members have applied the
+    /// previous step.
     pub(super) async fn advance_rotation(&self, status: &GroupStatus) {
         let trust = self.replicated.borrow().trust.clone();
         let Some(next) = trust.next().filter(|_| self.behind(&trust, status).is_empty()) else {

@@ -8,7 +8,8 @@ use super::limits::{resolve, routes_by_id};
 use crate::resources::model::{HttpRoute, Id, Model, RouteKind, RouteRule};
 use crate::resources::{Diagnostic, Known};
 
-/// A route's kind, the name of one rule or `None` for all, and the policy that applies there.
+/// An AccessPolicy's target within a route: the route kind, the rule name (`None` for all rules),
+/// and the policy.
 type RouteAccess<'m> = (RouteKind, Option<String>, &'m Access);
 
 /// AccessPolicies, indexed by their targets.

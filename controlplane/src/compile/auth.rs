@@ -1,5 +1,5 @@
 //! Resolves the targets and Secrets of AuthPolicies, and collects the credentials, issuers and TLS
-//! settings that the policies need besides the configuration archive.
+//! settings that the policies need in addition to the compiled configuration.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::resources::{Diagnostic, Known};
 /// Maximum number of errors that are reported for one Secret.
 const MAX_ENTRY_ERRORS: usize = 5;
 
-/// A route's kind, the name of one rule or `None` for all, and the policy that applies there.
+/// An AuthPolicy's target within a route: the route kind, the rule name (`None` for all rules), and
+/// the policy.
 type RouteAuth<'m> = (RouteKind, Option<&'m String>, &'m Auth);
 
 /// AuthPolicies, indexed by the routes that they target.
@@ -104,8 +105,9 @@ fn check_secrets(policy: &AuthPolicy, model: &Model, known: &Known, faults: &mut
 }
 
 impl AuthSources {
-    /// Collects the sources of the policies in `routes`, and adds a backend for each forward
-    /// authentication service. `find_secret` is called once for each Secret.
+    /// Collects the Secrets, JWT issuers and TLS settings that the AuthPolicies in `routes` need,
+    /// and adds a backend for each forward authentication service. `find_secret` is called once for
+    /// each Secret.
     pub(crate) fn collect<'r>(
         routes: impl IntoIterator<Item = &'r Route>,
         backends: &mut Vec<Backend>,

@@ -14,7 +14,7 @@ use crate::resources::{Diagnostic, Known, Spanned};
 use crate::suggest::hint;
 
 /// Reports Services that have a selector but no EndpointSlice, since Corelane does not discover
-/// pods here.
+/// pods outside Kubernetes.
 fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
     if model.services.iter().all(|service| service.selector.is_none()) {
         return;
@@ -56,14 +56,15 @@ pub(crate) fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
 /// The backends built from Service ports, in file order.
 pub(super) struct Backends<'m> {
     pub(super) inputs: Vec<Backend>,
-    /// Injected faults, parallel to `inputs`.
+    /// The fault injection settings of each backend, in the same order as `inputs`.
     pub(super) faults: Vec<Option<Fault>>,
     /// Each Service, and the index of its first port's backend.
     services: HashMap<&'m Id, (&'m Service, usize)>,
     /// The backend index of each URL. URL backends follow the Service backends.
     pub(super) urls: HashMap<String, usize>,
     grants: Vec<&'m ReferenceGrant>,
-    /// Whether all ReferenceGrants parsed. Otherwise a missing grant is not reported.
+    /// Whether all ReferenceGrants are valid. If not, a missing grant is not reported, since it may
+    /// be one of the invalid ones.
     knows_grants: bool,
 }
 

@@ -20,7 +20,8 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Collects the limits of `model`. Policies in `partial` are only validated.
+    /// Collects the rate limits of `model`. Policies in `partial`, which holds documents with
+    /// errors, are only validated.
     pub(super) fn of(
         model: &Model,
         partial: &Model,

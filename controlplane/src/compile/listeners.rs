@@ -12,7 +12,8 @@ use crate::suggest::hint;
 /// The Gateway that routes without a parent attach to.
 const DEFAULT: &str = "default";
 
-/// The fields of any route kind that determine its attachment.
+/// The fields, common to all route kinds, that determine which Gateway listeners a route attaches
+/// to.
 #[derive(Clone, Copy)]
 pub(super) struct Attaching<'a> {
     id: &'a Id,
@@ -379,7 +380,7 @@ fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
     all.is_empty() || others == all.len() && has_routes && !named
 }
 
-/// Error message for a reference to a missing Gateway.
+/// Error message for a route's reference to a missing Gateway.
 fn unknown(route: &Attaching<'_>, path: &str, id: &Id, known: &Known) -> String {
     if route.is_default {
         let names: Vec<_> = known.all("Gateway").iter().map(ToString::to_string).collect();

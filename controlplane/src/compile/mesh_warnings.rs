@@ -14,8 +14,8 @@ pub(crate) struct Ineffective {
 }
 
 impl Ineffective {
-    /// The warning about the ineffective route or policy, if one of its two documents is in
-    /// `known`.
+    /// The warning about the ineffective route or policy, located at one of the two documents
+    /// involved. `None` if neither is in `known`.
     pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let location = self.documents.iter().find_map(|(kind, id)| known.place(kind, id))?;
         Some(Diagnostic::new(location, self.text.clone()))

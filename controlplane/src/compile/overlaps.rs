@@ -15,11 +15,13 @@ pub(crate) struct Overlap {
     route: Id,
     /// The route whose rule takes precedence and receives the requests.
     first: Id,
-    /// The kinds of `route` and `first`.
+    /// The document kinds (such as `HTTPRoute`) of the shadowed route and of the route that takes
+    /// precedence, in that order.
     kinds: [&'static str; 2],
-    /// Names of both rules, if they belong to the same route.
+    /// Names of the shadowed rule and of the rule that takes precedence, if both belong to the same
+    /// route.
     rules: Option<[String; 2]>,
-    /// The shared match, such as `example.com/api`.
+    /// The match that both rules have in common, such as `example.com/api`.
     requests: String,
 }
 
@@ -50,7 +52,8 @@ impl Overlap {
         }
     }
 
-    /// The warning about the shadowed rule, if one of the two routes is in `known`.
+    /// The warning about the shadowed rule, located at one of the two routes. `None` if neither is
+    /// in `known`.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let [kind, first_kind] = self.kinds;
         let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));

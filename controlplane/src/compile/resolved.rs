@@ -65,7 +65,8 @@ fn are_same<T>(some: &[Arc<T>], others: &[Arc<T>]) -> bool {
 }
 
 impl ResolvedRoutes {
-    /// Clears the cache if a URL that is still in use has another backend index now.
+    /// Clears the cache of resolved routes if the backend index of a URL that is still in use has
+    /// changed.
     pub(super) fn follow_urls(&mut self, urls: &HashMap<String, usize>) {
         if self.urls.iter().any(|(url, old)| urls.get(url).is_some_and(|new| new != old)) {
             self.routes.clear();

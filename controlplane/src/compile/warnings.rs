@@ -42,8 +42,8 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
 }
 
 impl Conflict {
-    /// Returns the warning about this conflict, if one of the two documents is among the `known`
-    /// ones.
+    /// Returns the warning about this conflict, located at one of the two documents involved.
+    /// `None` if neither is in `known`.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),

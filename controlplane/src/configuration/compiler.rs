@@ -104,7 +104,8 @@ impl Compiler {
         Ok(conflicts)
     }
 
-    /// Drops the cached result of the last check, which will not be served.
+    /// Drops the configuration that the last validation compiled and cached, because it will not be
+    /// served.
     pub(crate) fn forget_checked(&self) {
         self.kept().checked = None;
     }

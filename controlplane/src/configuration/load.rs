@@ -84,7 +84,7 @@ pub struct Loaded {
 }
 
 impl Loaded {
-    /// A configuration that consists of routes only.
+    /// Wraps compiled routing tables in a configuration that has nothing else.
     pub(crate) fn of(config: CompiledConfig) -> Self {
         Self {
             config,
@@ -163,7 +163,7 @@ pub struct Summary {
     pub jobs: usize,
 }
 
-/// Diagnostics of an invalid configuration.
+/// The errors and warnings of an invalid configuration.
 #[derive(Debug)]
 pub struct Rejected {
     /// All errors, sorted by file, line and column.
@@ -464,7 +464,8 @@ impl std::fmt::Display for Summary {
 mod tests {
     use super::*;
 
-    /// Flags are read after files, so the flag's route is the shadowed one.
+    /// `--proxy` flags are read after files, so if both define the same match, the file's route
+    /// wins.
     #[test]
     fn a_proxy_flag_is_shadowed_by_a_route_in_a_file() {
         let dir = std::env::temp_dir();

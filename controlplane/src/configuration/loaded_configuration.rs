@@ -16,17 +16,18 @@ pub(crate) struct LoadedConfiguration {
     pub(crate) file: PathBuf,
 }
 
-/// The JSON key that follows documents and history. It occurs nowhere else, since quotes inside
-/// strings are escaped.
+/// The JSON key that follows the documents and history in a serialized configuration. These bytes
+/// occur nowhere else, since quotes inside strings are escaped.
 const AUDIT: &[u8] = br#","audit":"#;
-/// JSON prefix of a state without documents and history.
+/// The start of the JSON of a configuration that has no documents and no history.
 const EMPTY: &[u8] = br#"{"revision":0,"documents":[],"history":[]"#;
-/// Chunk size for comparing with the file.
+/// Chunk size for comparing a Raft snapshot's configuration with the node's own configuration file.
 const PART: usize = 256 << 10;
 
 impl LoadedConfiguration {
-    /// Strips documents and history from `json`, whose configuration starts after the prefix
-    /// `begin`. Returns `None` unless they are byte for byte those that were already loaded.
+    /// Returns the snapshot `json` without its documents and history, so that they need not be
+    /// parsed again. Returns `None` unless they equal the already loaded ones byte for byte.
+    /// `begin` is the prefix that precedes the configuration in `json`.
     pub(crate) fn without_content(&self, begin: &[u8], json: &[u8]) -> Option<Vec<u8>> {
         let json = json.strip_prefix(begin)?;
         let length = json.windows(AUDIT.len()).rposition(|part| part == AUDIT)?;

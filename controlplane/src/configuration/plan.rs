@@ -200,7 +200,7 @@ fn check_result(
     compiler.check(&documents).map_err(|errors| PlanError::Wrong(whole(errors)))
 }
 
-/// The documents as the next revision would store them.
+/// The configuration documents as they would be stored after `changes`.
 fn documents_after(state: &ConfigState, changes: &[DocumentChange]) -> DocumentSet {
     let (mut documents, number) = (state.documents().clone(), state.revision() + 1);
     for DocumentChange { key, text, read } in changes {

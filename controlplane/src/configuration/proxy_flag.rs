@@ -94,9 +94,9 @@ impl ProxyFlag {
     }
 }
 
-/// Generates the documents for the flags, in the order in which their matches first appear. A name
-/// that is already in use (`is_taken`, by kind and name) is replaced without renumbering the
-/// others.
+/// Generates the YAML documents for the `--proxy` flags, in the order in which their matches first
+/// appear. If `is_taken` reports a generated kind and name as in use, that document gets another
+/// name and the others keep theirs.
 pub(crate) fn manifests(
     flags: &[ProxyFlag],
     is_taken: impl Fn(&'static str, &str) -> bool,
@@ -211,8 +211,8 @@ spec:
     );
 }
 
-/// Writes a route's `backendRefs`: each Unix socket or directory, and the Service `name` with its
-/// `servers`.
+/// Writes a route's `backendRefs`: one for each Unix socket or directory in `sockets`, and one for
+/// the Service `name`, which has `servers` network endpoints.
 fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: usize) {
     for socket in sockets {
         let url = match socket {
@@ -324,7 +324,8 @@ mod tests {
         }
     }
 
-    /// Documents saved from earlier flags hold the first names. The remaining flags keep theirs.
+    /// Generated names skip those of existing documents, such as ones saved from earlier `--proxy`
+    /// flags. Flags without a collision keep their generated names.
     #[test]
     fn generated_names_avoid_existing_documents() {
         let flags = ["a.com=http://127.0.0.1", "b.com=http://127.0.0.1", ":81=tcp://127.0.0.1:82"];

@@ -49,7 +49,8 @@ pub struct Answer {
 pub(super) struct Lookup {
     /// Servers to query instead of those in `resolv.conf`.
     servers: Vec<SocketAddr>,
-    /// The entry of the search list that had the records last time.
+    /// The fully qualified name, among the candidates from the `resolv.conf` search list, that
+    /// resolved last time.
     resolved_as: Option<Name>,
     /// The last addresses of each SRV target.
     targets: HashMap<Name, Vec<IpAddr>>,
@@ -96,8 +97,9 @@ impl Lookup {
         Ok((answer.sorted(), ttl))
     }
 
-    /// Tries the search list as glibc does, with one exception: a server failure for the entry that
-    /// worked last ends the search. Otherwise requests would move to another host during an outage.
+    /// Tries the `resolv.conf` search list as glibc does, with one exception: a server failure for
+    /// the name that resolved last time ends the search. Otherwise a DNS outage could send requests
+    /// to a different host further down the list.
     async fn search(
         &mut self,
         client: &DnsClient,
@@ -188,7 +190,8 @@ impl Answer {
     }
 }
 
-/// Puts IPv6 addresses in reserve if there are IPv4 addresses, and divides `weight` among the rest.
+/// Splits addresses into primary and fallback: IPv6 addresses are only fallbacks if there are IPv4
+/// addresses. `weight` is divided among the primary addresses.
 fn by_family(addresses: &[IpAddr], port: Option<u16>, weight: u32) -> Answer {
     let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = addresses.iter().partition(|ip| ip.is_ipv4());
     let (first, reserve) = if v4.is_empty() { (v6, v4) } else { (v4, v6) };

@@ -20,8 +20,10 @@ impl JobService {
         })
     }
 
-    /// Raises the fencing tokens and pauses jobs. Call this before the documents are restored, so
-    /// that no run starts with an old token, and again afterwards with `is_applied`.
+    /// Restores job state from a backup: raises the fencing token counter above the backed-up
+    /// cluster's, and pauses the jobs that were paused. Call this before the job documents are
+    /// restored, so that no run starts with an old token, and again afterwards with `is_applied`
+    /// set.
     pub(crate) fn restore(
         &self,
         at_ms: u64,

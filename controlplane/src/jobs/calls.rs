@@ -13,7 +13,8 @@ use super::state::{RunId, WorkerId};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum SchedulerCall {
-    /// Lists all jobs, for releases that lack [`SchedulerCall::JobsAfter`].
+    /// Lists all jobs in one response, for older releases that lack paging with
+    /// [`SchedulerCall::JobsAfter`].
     Jobs,
     /// Lists a page of jobs, given the name to start after and the page size.
     JobsAfter(Option<String>, usize),
@@ -26,7 +27,7 @@ pub(super) enum SchedulerCall {
     #[serde(rename = "tries")]
     Attempts(RunId),
     Act(JobRequest),
-    /// A request with its idempotency key. Unlike `Act`, it is safe to send again.
+    /// A request with its idempotency key, which makes it safe to send again.
     ActOnce(String, JobRequest),
     Restore(Restore),
 }
@@ -50,7 +51,7 @@ impl SchedulerCall {
     }
 }
 
-/// The attempts of a run, and where their output is.
+/// The attempts of a job run, and the workers that store their output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct AttemptList {

@@ -1,21 +1,22 @@
-//! Remembers which scheduled instants of a job have run, after the runs have left the history.
+//! Remembers which scheduled times of a job have run, after the runs have left the history.
 //!
-//! Consecutive instants merge into one time span, which takes a few bytes. This module does not
-//! know the schedule: the caller supplies the gap before each instant.
+//! Consecutive times merge into one time span, which takes a few bytes. This module does not know
+//! the schedule: the caller supplies the gap before each time.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::state::instant;
 
-/// Maximum number of spans; the latest are kept. Each failed run splits a span.
+/// Maximum number of time spans of finished runs that are remembered per job; the latest are kept.
+/// Each failed run splits a span in two.
 const MAX_SPANS: usize = 32;
 
-/// Time spans whose scheduled runs have finished. Sorted, and never adjacent.
+/// The time spans in which all scheduled runs of a job have finished. Sorted, and never adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishedSpans(pub(super) Vec<Span>);
 
-/// A time span in which every scheduled instant has run.
+/// A time span in which the job has run at every scheduled time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Span {

@@ -18,7 +18,7 @@ pub struct JobRecord {
     /// When the current schedule took effect.
     #[serde(with = "instant")]
     pub since: Timestamp,
-    /// Runs up to this instant were created or dropped.
+    /// All runs scheduled up to this time have been created or skipped.
     #[serde(with = "instant")]
     pub decided: Timestamp,
     /// Checksum of the schedule, to detect edits.
@@ -27,10 +27,12 @@ pub struct JobRecord {
     pub paused: bool,
     /// The latest run that never started, and why.
     pub dropped: Option<DroppedRun>,
-    /// The scheduled instants whose run is in the history or has succeeded.
+    /// The scheduled times that a backfill must not repeat, because their run has succeeded or is
+    /// still in the run history.
     #[serde(default, skip_serializing_if = "FinishedSpans::is_empty")]
     pub done: FinishedSpans,
-    /// The instants that have run under earlier schedules. Earlier releases ignore this field.
+    /// The scheduled times that have run under the job's earlier schedules. Earlier releases ignore
+    /// this field.
     #[serde(default, skip_serializing_if = "ScheduleHistory::is_empty")]
     pub schedules: ScheduleHistory,
 }
@@ -57,7 +59,7 @@ pub struct JobRuns {
 }
 
 impl JobRuns {
-    /// The empty set of runs.
+    /// The value for a job that has no runs.
     pub(super) const NONE: &'static Self =
         &Self { active: BTreeSet::new(), ended: BTreeSet::new() };
 
@@ -74,12 +76,13 @@ impl JobRuns {
 
 /// Flag in the first byte of a packed record: the job is paused.
 const PAUSED: u8 = 1;
-/// Packed record flag: `decided` differs from `since` and is stored.
+/// Flag in the first byte of a packed job record: the `decided` timestamp differs from `since`, and
+/// so is stored too.
 const DECIDED: u8 = 2;
 const DROPPED: u8 = 4;
 /// Packed record flag: instants are stored with nanosecond precision.
 const EXACT: u8 = 8;
-/// Packed record flag: the rest of the record holds [`FinishedSpans`].
+/// Flag in the first byte of a packed job record: the record ends with [`FinishedSpans`].
 const DONE: u8 = 16;
 /// Packed record flag: the record holds the text of the current schedule.
 const SOURCE: u8 = 32;
@@ -95,7 +98,7 @@ impl JobRecord {
         Self { since, decided: since, expression, paused, dropped, done, schedules }
     }
 
-    /// Marks the instant at the end of `span` as missing, so that a backfill repeats it.
+    /// Marks the scheduled time at the end of `span` as not run, so that a backfill runs it again.
     pub(super) fn mark_missing(&mut self, span: Span) {
         self.done.remove(span);
         self.schedules.remove(span.until);

@@ -1,5 +1,5 @@
-//! State shared by a node's scheduler, worker and API: the job documents, the orders for workers,
-//! and the route to the current scheduler.
+//! State shared by a node's scheduler, worker and API: the job documents, the instructions queued
+//! for workers, and the location of the current scheduler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,12 +32,12 @@ use crate::schedule::JobName;
 
 /// How long a request waits for a scheduler. An election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of a call to another node that has to commit.
+/// Timeout of a call to another node that must wait for a Raft commit.
 pub(super) const LONG: Duration = Duration::from_secs(20);
 /// Delay between attempts to find the scheduler.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of heartbeats in the scheduler's queue (two batches). Workers keep sending while
-/// the scheduler is stalled.
+/// Maximum number of worker heartbeats in the scheduler's queue, enough for two commits. The limit
+/// is needed because workers keep sending while the scheduler is stalled.
 const MAX_QUEUED_HEARTBEATS: usize = 20_000;
 
 /// Scheduler statistics for the metrics endpoint.
@@ -76,7 +76,8 @@ pub(super) struct JobState {
     has_started: AtomicBool,
     metrics: Mutex<JobMetrics>,
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
-    /// The paused jobs of a node without a cluster, so that a backup works even if its scheduler is stuck.
+    /// The paused jobs of a standalone node, kept outside the scheduler thread so that a backup
+    /// works even if that thread is stuck.
     pub(super) paused: Mutex<BTreeSet<JobName>>,
     pub(super) results: Mutex<JobResults>,
     /// The jobs that no worker can run, each with the reason.
@@ -232,8 +233,8 @@ impl JobState {
         Some(Peer::new(member.endpoint.clone(), *node, address))
     }
 
-    /// Calls the local scheduler thread. Returns `None` if there is none, and an error if it exits
-    /// before it responds.
+    /// Calls the scheduler thread on this node. Returns `None` if there is none, and an error if it
+    /// exits before it responds.
     async fn ask_here(&self, call: SchedulerCall) -> Option<Result<Reply, ()>> {
         let (reply, response) = oneshot::channel();
         self.notify(Input::Ask(call, reply)).then_some(())?;
@@ -245,9 +246,9 @@ impl JobState {
         })
     }
 
-    /// Resolves with the cause once the scheduler is stalled because this node cannot store job
-    /// state or has no quorum. The first check is delayed, since the other voters may commit
-    /// without this node.
+    /// Completes, with the cause, once the job scheduler is stalled because this node cannot write
+    /// job state to disk or has no quorum. The first check is delayed, since the other voters may
+    /// be able to commit without this node.
     async fn stall(&self) -> String {
         loop {
             sleep(TIMEOUT).await;
@@ -324,8 +325,9 @@ impl JobState {
         ))
     }
 
-    /// Sends a request to the scheduler on another node. An idempotent request returns early if the
-    /// local copy can serve it, or with `None` if another node has taken over.
+    /// Sends a request to the scheduler on another node. An idempotent request stops waiting if
+    /// this node's own copy of the job state can serve it, or returns `None` if a different node
+    /// becomes the scheduler.
     async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
         // A frozen node keeps its connections open, so only the timeout would end the call.

@@ -78,5 +78,6 @@ pub use worker::{
     memory_limit, reap,
 };
 
-/// A hash map for tables that each run reads several times. The default hasher is slow for short keys.
+/// A hash map with a fast hasher, for tables that are read several times per job run. The default
+/// hasher is slow for short keys.
 type FastMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomState>;

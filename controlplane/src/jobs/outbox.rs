@@ -1,4 +1,5 @@
-//! The scheduler's queues of orders that workers have not acknowledged yet.
+//! The scheduler's queues of instructions, such as starting an attempt, that workers have not
+//! acknowledged yet.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -12,21 +13,25 @@ use super::job_state::lock;
 use super::protocol::{Channel, Order, OutputChunk, OutputRequest, Poll, ProtocolError};
 use super::state::WorkerId;
 
-/// How long a node's poll waits for an order.
+/// How long the long poll of a node's built-in worker waits for an instruction from the scheduler.
 pub(super) const POLL_WAIT: Duration = Duration::from_secs(5);
-/// How long a light worker's poll waits. Thousands of them are idle at a time.
+/// How long the long poll of a `corelane worker` process waits for an instruction. Thousands of
+/// them may be idle at a time.
 pub(super) const LIGHT_POLL_WAIT: Duration = Duration::from_secs(20);
 const MAX_ORDERS_PER_POLL: usize = 1_000;
-/// Soft size limit of a poll's response. The order that exceeds it is the last one included.
+/// Soft size limit of the response to a worker's poll. The instruction that exceeds it is the last
+/// one included.
 const MAX_BYTES_PER_POLL: usize = 4 << 20;
-/// Maximum number of unacknowledged orders. A light worker that exceeds it has its channel closed.
+/// Maximum number of unacknowledged instructions for a `corelane worker` process. Beyond it, the
+/// worker's session is closed.
 const MAX_LIGHT_BACKLOG: usize = 250_000;
 const MAX_PENDING_READS: usize = 64;
 
 struct Outbox {
     session: u64,
     channel: Channel,
-    /// The number of orders that were acknowledged and removed.
+    /// The number of instructions that the worker has acknowledged, and that were removed from the
+    /// queue.
     acknowledged: u64,
     orders: VecDeque<Order>,
     /// Wakes the pending long poll when dropped. A newer poll replaces an abandoned one.
@@ -35,19 +40,19 @@ struct Outbox {
     reads: HashMap<u64, oneshot::Sender<OutputChunk>>,
 }
 
-/// One outbox for each connected worker.
+/// The queue of unacknowledged scheduler instructions for each connected worker.
 #[derive(Default)]
 pub(super) struct Outboxes(Mutex<FastMap<WorkerId, Outbox>>);
 
 impl Outboxes {
-    /// Creates an empty outbox for a worker, replacing the outbox of any earlier session.
+    /// Creates an empty instruction queue for a worker, replacing that of any earlier session.
     pub(super) fn open(&self, worker: WorkerId, session: u64, channel: Channel) {
         let (orders, reads) = Default::default();
         let outbox = Outbox { session, channel, acknowledged: 0, orders, waiter: None, reads };
         lock(&self.0).insert(worker, outbox);
     }
 
-    /// The open channel of this session of a worker.
+    /// The ID of the open instruction stream to this session of a worker, if there is one.
     pub(super) fn channel(&self, worker: WorkerId, session: u64) -> Option<Channel> {
         let outboxes = lock(&self.0);
         let outbox = outboxes.get(&worker).filter(|outbox| outbox.session == session);
@@ -62,7 +67,7 @@ impl Outboxes {
         lock(&self.0).clear();
     }
 
-    /// Queues an order. Drops it if the worker is not connected.
+    /// Queues an instruction for a worker. Drops it if the worker is not connected.
     pub(super) fn push(&self, worker: WorkerId, order: Order) {
         let mut outboxes = lock(&self.0);
         if let Some(outbox) = outboxes.get_mut(&worker) {
@@ -77,7 +82,8 @@ impl Outboxes {
         }
     }
 
-    /// Orders a light worker to send output. The receiver fails if the channel closes first.
+    /// Asks a `corelane worker` process to send job output. The receiver fails if the worker's
+    /// session closes first.
     pub(super) fn order_read(
         &self,
         worker: WorkerId,
@@ -104,7 +110,7 @@ impl Outboxes {
         }
     }
 
-    /// Returns the unacknowledged orders, and waits a while if there are none.
+    /// Returns a worker's unacknowledged instructions, and waits a while if there are none.
     pub(super) async fn poll(
         &self,
         worker: WorkerId,

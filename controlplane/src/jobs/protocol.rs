@@ -35,18 +35,20 @@ pub(super) const RELAY_SUBMIT: u8 = 16;
 pub(super) const RELAY_COLLECT: u8 = 17;
 pub(super) const LIGHT_OUTPUT: u8 = 18;
 
-/// How long a scheduler responds to workers without confirmation by a majority.
+/// How long a scheduler keeps responding to workers after a Raft majority last confirmed its
+/// leadership.
 pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
 /// Maximum size of [`AttemptResult::output_tail`], before invalid UTF-8 is replaced.
 pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
 /// Maximum total size of all keys and values in [`AttemptResult::outputs`].
 pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
-/// Maximum size of the output values named in [`StepContext::lists`]. These values do not count
-/// toward the limit of other outputs.
+/// Maximum size of a step's output values that later steps fan out over ([`StepContext::lists`]).
+/// They do not count toward the limit of other outputs.
 pub(super) const MAX_LISTS_BYTES: usize = 2 << 20;
 /// Timeout of an HTTP job's whole exchange, if the job sets none.
 pub(super) const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The ID range of light workers. These IDs have twelve digits, which node IDs never reach.
+/// The ID range of `corelane worker` processes. These IDs have twelve digits, which node IDs never
+/// reach.
 pub(super) const LIGHT_WORKERS: Range<u64> = 100_000_000_000..1_000_000_000_000;
 
 impl WorkerId {
@@ -82,7 +84,7 @@ pub(super) enum ProtocolError {
     DuplicateWorker,
     #[error("this node was removed from its cluster")]
     Removed,
-    /// The token of a light worker is not accepted. Retries cannot help.
+    /// The token of a `corelane worker` process is not accepted. Retries cannot help.
     #[error("{0}")]
     Rejected(String),
     #[error("{0}")]
@@ -105,12 +107,12 @@ impl From<io::Error> for ProtocolError {
     }
 }
 
-/// Identifies the sequence of orders from one scheduler to one worker process.
+/// Identifies the ordered stream of instructions from one scheduler to one worker process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Channel {
-    /// The scheduler's epoch.
+    /// The scheduler's epoch, which increases each time a node takes over as scheduler.
     pub(super) epoch: u64,
-    /// A random channel number, so that only the channel's worker can poll it.
+    /// A random number that identifies the instruction stream, so that no other worker can poll it.
     pub(super) number: u64,
 }
 
@@ -120,28 +122,31 @@ pub(super) struct Channel {
 pub(super) struct Heartbeat {
     /// The random session ID of the worker's process.
     pub(super) session: u64,
-    /// The worker's current channel; `None` to open a new one, in which case the worker has no poll
-    /// in flight.
+    /// The worker's current instruction stream; `None` to open a new one, in which case the worker
+    /// has no poll in flight.
     pub(super) channel: Option<Channel>,
-    /// The epoch that a light worker addresses. A relay could otherwise deliver an outdated list of
-    /// attempts to the next scheduler, which would start the missing ones again.
+    /// The epoch (leadership term) of the scheduler that this heartbeat is meant for; set by
+    /// `corelane worker` processes. Without it, a relaying node could deliver an outdated list of
+    /// attempts to a newer scheduler, which would restart the unlisted ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) epoch: Option<u64>,
     pub(super) offer: Offer,
     /// The worker is shutting down, and wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,
-    /// This is the last heartbeat of a light worker, with its last results.
+    /// Whether this is the last heartbeat of an exiting `corelane worker` process, with its last
+    /// results.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_leaving: bool,
-    /// When opening a channel: all attempts that are running, or whose results are not
-    /// acknowledged.
+    /// All attempts that are running, or whose results are not acknowledged. Sent only in the first
+    /// heartbeat of a session.
     #[serde(rename = "tries")]
     pub(super) attempts: Vec<FencingToken>,
-    /// When opening a channel: all runs whose output the worker stores.
+    /// All runs whose output the worker stores. Sent only in the first heartbeat of a session.
     #[serde(rename = "kept")]
     pub(super) stored_runs: Vec<RunId>,
-    /// The graph runs that have a workspace on the worker. Sent when the worker opens a channel.
+    /// The dependency graph runs whose workspace directory, shared by their steps, is on this
+    /// worker. Sent only in the first heartbeat of a session.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) workspaces: Vec<RunId>,
     #[serde(rename = "reports")]
@@ -169,7 +174,7 @@ pub struct AttemptResult {
     /// The values that the command wrote to the file in `CORELANE_OUTPUT`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub outputs: BTreeMap<String, String>,
-    /// The keys of the `outputs` that masking has changed.
+    /// The keys of the `outputs` in which the value of a Secret was redacted.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub masked_outputs: BTreeSet<String>,
     /// The tail of the attempt's output.
@@ -197,11 +202,12 @@ impl AttemptResult {
     }
 }
 
-/// A worker's long poll, which acknowledges the received orders and waits for further ones.
+/// A worker's long poll, which acknowledges the instructions received from the scheduler and waits
+/// for further ones.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Poll {
     pub(super) channel: Channel,
-    /// The number of orders received since the channel was opened.
+    /// The number of instructions received since `channel` was opened.
     #[serde(rename = "taken")]
     pub(super) received: u64,
 }
@@ -216,15 +222,16 @@ pub(super) enum Order {
     Stop(FencingToken),
     /// Deletes the output of a run.
     Discard(RunId),
-    /// Requests an [`OutputChunk`] with this ID. Only for light workers, which accept no
-    /// connections.
+    /// Requests an [`OutputChunk`] with this ID. Only for `corelane worker` processes, which accept
+    /// no incoming connections.
     ReadOutput(u64, OutputRequest),
-    /// Deletes the workspace of a graph run. Only for workers that offer pipelines.
+    /// Deletes the workspace directory shared by the steps of a dependency graph's run. Sent only
+    /// to workers that support workspaces.
     RemoveWorkspace(RunId),
 }
 
 impl Order {
-    /// The size of the order's strings in bytes, for limiting the size of poll responses.
+    /// The size of the instruction's strings in bytes, for limiting the size of poll responses.
     pub(super) fn size(&self) -> usize {
         let Self::Start(assignment) = self else { return 0 };
         let action = match &assignment.action {
@@ -257,7 +264,8 @@ pub(super) struct Assignment {
     /// steps, as variables or headers.
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
-    /// Whether the worker must kill the attempt before its lease can expire on the scheduler.
+    /// Whether the worker must kill the attempt when it loses contact with the scheduler, before
+    /// the scheduler can declare it lost and retry it elsewhere.
     #[serde(default)]
     pub(super) needs_lease: bool,
     #[serde(default, skip_serializing_if = "SecretValues::is_empty")]

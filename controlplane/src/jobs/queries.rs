@@ -33,7 +33,8 @@ impl JobQueries {
         serde_json::from_value(value).map_err(|error| JobError::unavailable(error.to_string()))
     }
 
-    /// Why responses may be stale: the cluster has no quorum, so they come from the local copy.
+    /// Why responses may be stale: the cluster has no quorum, so they come from this node's copy of
+    /// the job state.
     pub(crate) fn staleness(&self) -> Option<String> {
         self.0.staleness()
     }
@@ -115,8 +116,9 @@ impl JobQueries {
         Ok(jobs)
     }
 
-    /// All jobs, serialized as JSON page by page. A million jobs take several times more memory in
-    /// any other form.
+    /// Returns all jobs as one JSON text, built page by page, because a million jobs would take
+    /// several times more memory as structs. `empty` is the response without jobs, into which they
+    /// are inserted.
     pub(crate) async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
         const END: &str = "]}";
         self.0.wait_until_started().await?;
@@ -229,7 +231,8 @@ fn complete_length(bytes: &[u8]) -> usize {
     bytes.len() - if is_incomplete { rest.len() } else { 0 }
 }
 
-/// A string that sorts directly before `name`. Job names have no character after `z`.
+/// Returns a paging cursor that sorts after all job names below `name`, but before `name` itself.
+/// Relies on job names having no character above `z`.
 fn just_before(name: &str) -> String {
     let mut letters = name.chars();
     let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));

@@ -111,7 +111,8 @@ impl JobResults {
         self.0.iter_mut().for_each(|(job, result)| _ = result.failure.take_if(|_| is_stopped(job)));
     }
 
-    /// Counts an ended run. At the limit, a failing job replaces one that has never failed.
+    /// Counts an ended run for the per-job metrics. If the limit of tracked jobs is reached, a
+    /// failing job replaces one that has never failed.
     pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
         let RunEnd { run, batch, ending, detail } = *end;
         if self.0.len() >= MAX_JOBS && !self.0.contains_key(job) {

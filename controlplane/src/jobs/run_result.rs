@@ -1,4 +1,5 @@
-//! A run's output and values, and the size budget for output in the replicated state.
+//! A run's log output and the key-value outputs for dependent jobs, and the size budget for log
+//! output in the replicated state.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 20;
 /// Memory overhead of one stored output, in addition to its text.
 const ENTRY_BYTES: usize = 128;
 
-/// The output and the values of a run's last attempt.
+/// The log output and the key-value outputs of a run's last attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunResult {
     /// The output values that the run passes to dependent jobs.

@@ -10,7 +10,7 @@ use crate::schedule::{self, Expression, Job, Schedule};
 
 /// Maximum number of earlier schedules that are remembered for one job.
 const MAX_EARLIER: usize = 4;
-/// The minimum distance between two instants of a schedule.
+/// The minimum interval between two scheduled times of a job.
 const RESOLUTION: SignedDuration = SignedDuration::from_secs(1);
 
 /// The current and the earlier schedules of a job.
@@ -24,11 +24,11 @@ pub struct ScheduleHistory {
     pub(super) earlier: Vec<EarlierSchedule>,
 }
 
-/// A replaced schedule, and the periods in which its instants have run.
+/// A job's replaced schedule, and the periods whose scheduled runs have finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EarlierSchedule {
     pub(super) source: String,
-    /// The origin of an `@every` interval.
+    /// The time at which this schedule took effect, from which an `@every` interval counts.
     #[serde(with = "instant")]
     pub(super) since: Timestamp,
     pub(super) done: FinishedSpans,
@@ -59,14 +59,15 @@ impl ScheduleHistory {
         self.earlier.drain(..self.earlier.len().saturating_sub(MAX_EARLIER));
     }
 
-    /// Marks an instant as missing, since its failed run has left the history.
+    /// Marks the scheduled time `until` as not run, so that a backfill repeats it. Called when its
+    /// failed run is dropped from the run history.
     pub(super) fn remove(&mut self, until: Timestamp) {
         let after = until.saturating_sub(RESOLUTION).unwrap_or(until);
         self.earlier.iter_mut().for_each(|earlier| earlier.done.remove(Span { after, until }));
     }
 
-    /// Returns a predicate for whether an instant of the job `name` has run under an earlier
-    /// schedule.
+    /// Returns a predicate for whether the job `name` has already run for a scheduled time under an
+    /// earlier schedule.
     pub(super) fn has_run(&self, name: &str) -> impl Fn(Timestamp) -> bool + use<'_> {
         let parsed = self.earlier.iter().filter_map(|it| Some((&it.done, it.parse(name)?)));
         let parsed: Vec<_> = parsed.collect();

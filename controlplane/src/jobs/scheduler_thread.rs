@@ -1,4 +1,4 @@
-//! The scheduler thread: reads the clock, commits changes, and sends orders to workers.
+//! The scheduler thread: reads the clock, commits changes, and sends instructions to workers.
 //!
 //! It runs on a standalone node, or on the leader of the jobs Raft group.
 
@@ -28,13 +28,14 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Delay before a commit is retried on a full disk.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of inputs per commit.
+/// Maximum number of queued messages that the scheduler thread processes per commit.
 const BATCH: usize = 10_000;
-/// Commit delay per change in the previous batch. See [`batch_interval`].
+/// Delay before the next commit, per change in the previous commit, so that a busy scheduler
+/// batches more. See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
 const MAX_BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// Sleep interval of the scheduler thread while the node shuts down. Jobs can stay due then, and
-/// would otherwise wake the thread at once.
+/// Sleep interval of the scheduler thread while the node shuts down. Jobs may then stay due without
+/// starting, which would otherwise make the thread spin.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new scheduler waits for heartbeats before it treats workers as absent.
 const SETTLED: Duration = Duration::from_secs(3);
@@ -47,7 +48,7 @@ const BLOCKED_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) enum Input {
     /// The job documents have changed.
     Jobs,
-    /// A worker's heartbeat. The response follows the commit of its results.
+    /// A worker's heartbeat. It is answered once the attempt results in it are committed.
     Heartbeat {
         worker: WorkerId,
         heartbeat: Box<Heartbeat>,
@@ -83,7 +84,8 @@ pub(super) struct Conductor<L> {
     notifier: Notifier,
     began: Instant,
     replies: Vec<PendingReply>,
-    /// Calls that wait for the first heartbeats of the workers.
+    /// API calls that a newly elected scheduler defers until the workers have sent their first
+    /// heartbeats.
     early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
     listings: Vec<Listing>,
     /// The number of runs that wait for a worker, and when they were counted.
@@ -202,7 +204,8 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Responds to the queued calls. A new scheduler first gives its workers time to report.
+    /// Responds to the API calls that were deferred while a newly elected scheduler gave its
+    /// workers time to reconnect.
     fn answer_early(&mut self, now: Timestamp) {
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
@@ -237,7 +240,7 @@ impl<L: Log> Conductor<L> {
         wait.map_or(MAX_SLEEP, |wait| wait + Duration::from_micros(100)).min(MAX_SLEEP)
     }
 
-    /// Logs the failures of the last commit, and counts its results.
+    /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.
     fn report_ended_runs(&self) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
         for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
@@ -264,7 +267,8 @@ impl<L: Log> Conductor<L> {
         *known = blocked;
     }
 
-    /// Commits the changes, and only then sends their orders. Returns the number of changes.
+    /// Commits the scheduler's changes, and only then sends the resulting instructions to workers.
+    /// Returns the number of changes.
     fn commit(&mut self) -> Result<usize, LogError> {
         if self.log.is_superseded() {
             return Err(LogError::Lost("it has taken over".into()));

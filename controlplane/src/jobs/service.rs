@@ -34,10 +34,12 @@ use crate::job_index::Jobs;
 use crate::peer_services::{JOB_CALLS, JOBS};
 use crate::runtime::start_runtime;
 
-/// How long a new leader waits for the configuration revision that its predecessor had.
+/// How long a new scheduler waits for this node to reach the configuration revision that the
+/// previous scheduler had.
 const DOCUMENTS: Duration = Duration::from_secs(5);
 
-/// How often a follower updates its standby from the committed runs.
+/// How often a follower updates the job due times that it precomputes for a fast scheduler
+/// failover.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Timeout for committing the last results at shutdown.
@@ -92,7 +94,7 @@ impl Ending {
 
 #[derive(Default)]
 struct Threads {
-    /// Whether [`JobService::begin`] was called.
+    /// Whether the job service has been started with [`JobService::begin`].
     has_started: bool,
     scheduler: Option<JoinHandle<()>>,
     worker: Option<WorkerThread>,
@@ -400,8 +402,8 @@ mod tests {
         load_text("a.yaml", &text, 1).expect("a job").jobs
     }
 
-    /// A reload before readiness takes effect although both sets of jobs have revision 0, as when
-    /// they come from files.
+    /// A configuration reload before the node is ready takes effect, even though the old and new
+    /// jobs both have revision 0, as jobs from files do.
     #[test]
     fn a_reload_before_readiness_takes_effect() {
         let directory =

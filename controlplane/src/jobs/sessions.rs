@@ -1,4 +1,5 @@
-//! The scheduler's side of heartbeats: it opens channels, takes results, and expires silent workers.
+//! The scheduler's side of heartbeats: it opens worker sessions, takes results, and expires silent
+//! workers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,14 +15,14 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
-/// Maximum gap between two ticks. A longer one means that this thread was stalled, and does not
-/// count against the workers.
+/// Maximum gap between two ticks of the clock that times the workers' leases. A longer gap means
+/// that the scheduler thread was stalled, and only this much of it counts against the leases.
 const MAX_TICK: Duration = Duration::from_millis(1_100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper bound on how long a new scheduler waits for workers to reconnect (normally
 /// `--worker-timeout`), since user requests wait too.
 const MAX_RECONNECT_TIME: Duration = Duration::from_secs(15);
-/// How long a light worker may be absent before its cordon is removed.
+/// How long a cordoned `corelane worker` process may be absent before its cordon is removed.
 const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
 const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum number of workers expiring together that are logged individually.
@@ -37,7 +38,8 @@ pub(super) struct Sessions {
     uptime: Duration,
     last_tick: Instant,
     next_expiry: Duration,
-    /// The time since which each cordoned or drained light worker is known to be absent.
+    /// The time since which each cordoned or drained `corelane worker` process is known to be
+    /// absent.
     absent: FastMap<WorkerId, Duration>,
     next_cordon_check: Duration,
 }
@@ -67,13 +69,14 @@ impl Sessions {
         }
     }
 
-    /// Advances the clock of the leases. Call it before each batch of heartbeats.
+    /// Advances the clock that times the workers' leases. Call this before each batch of
+    /// heartbeats.
     pub(super) fn tick(&mut self) {
         let now = Instant::now();
         self.uptime += (now - std::mem::replace(&mut self.last_tick, now)).min(MAX_TICK);
     }
 
-    /// Applies a heartbeat, and returns the worker's channel.
+    /// Applies a worker's heartbeat, and returns the ID of the worker's instruction stream.
     pub(super) fn receive(
         &mut self,
         scheduler: &mut Scheduler,
@@ -186,8 +189,8 @@ impl Sessions {
         }
     }
 
-    /// Forgets the cordons of light workers that stay absent, which would otherwise pile up in the
-    /// state.
+    /// Forgets the cordons of `corelane worker` processes that stay absent, which would otherwise
+    /// pile up in the state.
     fn expire_cordons(&mut self, scheduler: &mut Scheduler) {
         self.next_cordon_check = self.uptime + CORDON_CHECK_INTERVAL;
         let closed = scheduler.state().drained().iter();

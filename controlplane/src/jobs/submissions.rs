@@ -10,11 +10,11 @@ use super::state::{RunId, instant};
 
 /// How long an idempotency key is remembered.
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
-/// Maximum number of run IDs that are remembered over all idempotency keys. A request without runs
-/// counts as one.
+/// Maximum number of run IDs that are remembered over all idempotency keys. A request that affected
+/// no run counts as one.
 const MAX_RUNS: usize = 100_000;
 
-/// A successful request and its response.
+/// A successful request that carried an idempotency key, and its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Submission {
     pub(super) key: Arc<str>,
@@ -47,7 +47,8 @@ impl Submissions {
         self.oldest_first.iter().map(|submission| &**submission)
     }
 
-    /// Adds a submission, and drops those that are too old or too many.
+    /// Remembers a request with an idempotency key, and drops entries that are too old or exceed
+    /// the limit.
     pub(super) fn insert(&mut self, new: Submission) {
         self.weight += new.weight();
         while let Some(oldest) = self.oldest_first.front()

@@ -53,7 +53,7 @@ impl JobState {
 /// The transport of a node's own worker.
 pub(super) struct NodeTransport {
     shared: Arc<JobState>,
-    /// The scheduler of the current session.
+    /// The location of the scheduler that the worker's current session is with.
     lead: RefCell<Lead>,
     /// The connection to the scheduler for heartbeats; `None` while this node is the scheduler.
     heartbeats: Mutex<Option<Peer>>,

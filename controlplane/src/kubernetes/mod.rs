@@ -48,15 +48,16 @@ use store::{Changes, Event, Store};
 
 /// Delay before a failed step is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of watch events that may wait for the store. At the limit, the watches stop
-/// reading.
+/// Maximum number of Kubernetes watch events that may wait to be applied to the object store. At
+/// the limit, the watches stop reading.
 const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// A controller's role, and the location of the API server.
 pub struct Options {
     /// The kubeconfig file. Without one, the controller uses the service account of its pod.
     pub kubeconfig: Option<PathBuf>,
-    /// The Service in front of the replicas. The Lease has the same name and namespace.
+    /// The Service in front of the controller's replicas. The leader election Lease has the same
+    /// name and namespace.
     pub service: Option<Id>,
     /// Settings for the connections to the other pods of `service`. If `None`, each replica works
     /// alone.
@@ -90,7 +91,7 @@ pub enum StartError {
     /// The credentials or CA certificates cannot be used.
     #[error("--kubernetes: cannot use the credentials: {0}")]
     Credentials(String),
-    /// The mesh has no published Service, so sidecars could not find the control plane.
+    /// The mesh control plane has no Service (`--publish-service`), so sidecars could not find it.
     #[error("--mesh needs --publish-service, by which sidecars reach this node")]
     NoService,
     /// A thread or socket cannot be set up.
@@ -106,7 +107,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Whether a controller runs and has not served its first complete lists yet.
+    /// Whether a Kubernetes controller is running but has not yet applied the initial list of all
+    /// watched objects.
     pub fn is_waiting(&self) -> bool {
         self.is_waiting.load(Ordering::Acquire)
     }
@@ -117,10 +119,11 @@ impl Stats {
     }
 }
 
-/// Applies the objects in the store to the proxy or the mesh.
+/// Applies the watched Kubernetes objects to the proxy or the mesh.
 trait Reconciler: Send {
-    /// Called after each batch of events once all kinds are listed, and at least every
-    /// [`RETRY_INTERVAL`]. Returns whether this replica can serve clients.
+    /// Applies `changes`. Called after each batch of watch events once all initial lists have
+    /// arrived, and at least every [`RETRY_INTERVAL`]. Returns whether this replica can serve
+    /// clients.
     fn reconcile(&mut self, store: &Store, changes: &Changes) -> bool;
 }
 

@@ -19,7 +19,7 @@ pub(super) struct Attachment<'s> {
     pub(super) policy: &'s Policy,
     /// The targeted section: a route rule, a Gateway listener, or a Service port.
     pub(super) section: Option<&'s str>,
-    /// The position of a RateLimitPolicy's first limit in [`Policies::limits`].
+    /// For a RateLimitPolicy, the index of its first limit in [`Policies::limits`].
     first_limit: usize,
 }
 
@@ -28,7 +28,7 @@ pub(super) struct Attachment<'s> {
 pub(super) struct Policies<'s> {
     /// Policies by the kind and name of their target, oldest first.
     by_target: HashMap<(Kind, Id), Vec<Attachment<'s>>>,
-    /// The AccessPolicies without targets.
+    /// The AccessPolicies that have no targets and so apply to a whole namespace, by namespace.
     by_namespace: HashMap<&'s str, Vec<Attachment<'s>>>,
     limit_owners: HashMap<String, &'s Id>,
     pub(super) limits: Vec<Limit>,
@@ -138,7 +138,7 @@ impl<'s> Policies<'s> {
         policies
     }
 
-    /// The AccessPolicies of a whole namespace.
+    /// The AccessPolicies that apply to a whole namespace.
     pub(super) fn of_namespace(&self, namespace: &str) -> &[Attachment<'s>] {
         self.by_namespace.get(namespace).map_or(&[], Vec::as_slice)
     }

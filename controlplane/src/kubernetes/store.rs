@@ -18,7 +18,7 @@ pub(super) enum Event {
     Listed(Kind, Vec<Object>),
     Applied(Box<Object>),
     Deleted(Kind, Id),
-    /// A gateway has a new view of the mesh, or a new certificate.
+    /// A gateway has received a new mesh configuration, or a new mesh certificate.
     Mesh(Arc<Snapshot>),
 }
 
@@ -55,8 +55,8 @@ impl Store {
         }
     }
 
-    /// Whether every kind has been listed. Until then, a route could be served without its
-    /// AccessPolicy.
+    /// Whether the initial list of every watched kind has arrived. Until then, a route could be
+    /// served without its AccessPolicy.
     pub(super) fn is_complete(&self) -> bool {
         self.unlisted.is_empty()
     }
@@ -159,8 +159,9 @@ impl Store {
     }
 }
 
-/// Follows references between objects, and records their targets. A change of a Service, Secret,
-/// ConfigMap or Namespace that nothing refers to needs no new configuration.
+/// Follows references between Kubernetes objects, and records which objects are referenced. A
+/// change to an unreferenced Service, Secret, ConfigMap or Namespace then needs no new
+/// configuration.
 pub(super) struct Resolver<'s> {
     pub(super) store: &'s Store,
     targets: RefCell<HashSet<(Kind, Id)>>,

@@ -14,15 +14,15 @@ use super::objects::{Object, id_of, items};
 use super::store::Event;
 use crate::runtime::random;
 
-/// Number of discovery rounds without a CRD after which its objects count as deleted. A starting
-/// API server can report an existing CRD as missing, which must not remove routes.
+/// Number of API discovery checks that must find a CRD missing before its objects count as deleted.
+/// A starting API server can report an existing CRD as missing, which must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
 
 /// Time without access to Secrets after which their keys and users count as removed. A starting API
 /// server can deny a request that its roles allow.
 const FORBIDDEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Changes the fields of an object before it is read.
+/// A function that adjusts a Kubernetes object's JSON before it is parsed.
 pub(super) type Prepare = fn(&mut serde_json::Value);
 
 /// Sends the changes of all objects of a kind. A kind whose CRD is not installed has no objects.

@@ -1,4 +1,5 @@
-//! The client of a light member: it enrols, makes calls, and moves to another node when one fails.
+//! The client with which a worker or sidecar reaches the cluster: it authenticates, makes calls,
+//! and moves to another node when one fails.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,11 +18,12 @@ use crate::runtime::random;
 /// Timeout of connecting, the handshake and the first call together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_RESPONSE_BYTES: u32 = 64 << 20;
-/// Number of attempts before an anchor mismatch counts. A node that has just started may not know
-/// the token anchor yet.
+/// Number of connection attempts after which a node certificate that is not from the CA pinned in
+/// the join token counts as a rejection. Retries are needed because a node that has just started
+/// may not know that CA yet.
 const ANCHOR_ATTEMPTS: u32 = 5;
 
-/// An error from a light member's call to a node.
+/// An error from a worker's or sidecar's call to a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LightError {
     /// The token is wrong, expired or revoked. Retries cannot help.
@@ -35,11 +37,11 @@ pub enum LightError {
     Failed(String),
 }
 
-/// The token and node list that a light member receives when it connects.
+/// The token and node list that a worker or sidecar receives when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// A token without an expiry, so that a running member keeps working after its join token has
-    /// expired.
+    /// A token without an expiry, so that a running worker or sidecar keeps working after its join
+    /// token has expired.
     pub token: RoleToken,
     /// The peer ports of all nodes.
     pub nodes: Vec<String>,
@@ -58,9 +60,9 @@ struct State {
     token_file: Option<PathBuf>,
 }
 
-/// One connection of a light member, with one call at a time.
+/// One connection from a worker or sidecar to a node, with one call at a time.
 ///
-/// A long poll occupies its connection, so use [`Self::another`] for calls beside it. A call can
+/// A long poll occupies its connection, so use [`Self::another`] for concurrent calls. A call can
 /// be cancelled: its connection then closes, and the next call opens a new one.
 #[derive(Debug)]
 pub struct LightClient {
@@ -83,7 +85,7 @@ impl LightClient {
         Self { state: Arc::new(Mutex::new(state)), instance: random().max(1), connection: None }
     }
 
-    /// Continues with the enrolment of an earlier process.
+    /// Continues with the token and node list that an earlier process received and saved.
     pub fn resume(&self, enrolment: Enrolment) {
         let mut state = self.state();
         (state.enrolment, state.is_enrolled) = (enrolment, true);
@@ -94,7 +96,7 @@ impl LightClient {
         self.state().token_file = file;
     }
 
-    /// Creates a client with a separate connection for the same member.
+    /// Creates a client with a separate connection for the same worker or sidecar.
     #[must_use]
     pub fn another(&self) -> Self {
         Self { state: self.state.clone(), instance: self.instance, connection: None }
@@ -105,7 +107,7 @@ impl LightClient {
         self.instance
     }
 
-    /// The latest enrolment, to store for [`Self::resume`].
+    /// The token and node list most recently received from a node, to store for [`Self::resume`].
     pub fn enrolment(&self) -> Enrolment {
         self.state().enrolment.clone()
     }
@@ -229,8 +231,9 @@ impl State {
         self.current = next.unwrap_or(&candidates[0]).to_string();
     }
 
-    /// The error for a node whose token anchor does not match. It is never fatal for an enrolled
-    /// member, since another cluster may have taken one node's address.
+    /// The error for a node whose certificate is not from the CA pinned in the token. It is never
+    /// fatal once this client has joined, since another cluster may have taken over one node's
+    /// address.
     fn anchor_mismatch(&mut self, address: &str) -> LightError {
         self.anchor_mismatches = self.anchor_mismatches.saturating_add(1);
         if !self.is_enrolled && self.anchor_mismatches >= ANCHOR_ATTEMPTS {
@@ -278,12 +281,12 @@ pub struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(100);
-    /// Maximum number of backoff doublings. The longest pause is 1.6 s, which leaves several
-    /// attempts within a lease.
+    /// Maximum number of backoff doublings. The longest pause is 1.6 s, which leaves time for
+    /// several attempts before the client's lease expires.
     const MAX_DOUBLINGS: u32 = 4;
 
-    /// Waits before the next attempt. Logs the second failure in a row: after the first one,
-    /// another node usually responds.
+    /// Waits before the next attempt. Only the second failure in a row is logged, since after the
+    /// first one another node usually responds.
     pub async fn wait_after(&mut self, error: &LightError) {
         if self.failures == 1 {
             tracing::warn!("cannot reach the control plane, and keeps trying: {error}");

@@ -1,4 +1,5 @@
-//! A sidecar's link to the control plane: it keeps view, certificate and registration current.
+//! A sidecar's link to the control plane: it keeps the sidecar's mesh configuration, certificate
+//! and registration current.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -21,15 +22,16 @@ use super::{
 use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
 use crate::runtime::start_runtime;
 
-/// Name of the file in `--data-dir` that holds the agent's saved state.
+/// Name of the file in `--data-dir` in which a sidecar saves its mesh configuration and
+/// certificate.
 const FILE: &str = "sidecar";
-/// Timeout of a call, beyond the time for which the node may hold it.
+/// Timeout of a call to a node, in addition to the time for which the node may hold a long poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An event that the agent reports to the sidecar.
+/// An event that the sidecar's control plane client reports to the rest of the sidecar.
 #[derive(Debug)]
 pub enum AgentEvent {
-    /// A changed view or certificate.
+    /// The sidecar's mesh configuration or certificate has changed.
     Changed(Arc<Snapshot>),
     /// The cluster lists the instance under this address, as ready or not.
     Registered(SocketAddr, bool),
@@ -46,14 +48,14 @@ struct Saved {
     snapshot: Arc<Snapshot>,
 }
 
-/// The handle to the agent's thread.
+/// The handle to the thread that connects a sidecar to the control plane.
 #[derive(Debug)]
 pub struct Agent {
     runtime: Handle,
     client: LightClient,
     instance: watch::Sender<Option<Instance>>,
     snapshots: watch::Receiver<Option<Arc<Snapshot>>>,
-    /// Whether the first snapshot came from the data directory.
+    /// Whether the first mesh configuration and certificate were restored from the data directory.
     pub is_restored: bool,
 }
 
@@ -176,7 +178,8 @@ impl Agent {
 }
 
 impl Poller {
-    /// Continues with the saved view, if there is one for this token.
+    /// Continues with the mesh configuration saved in the data directory, if there is one for this
+    /// token.
     fn restore(&mut self) -> bool {
         let Some(file) = &self.file else { return false };
         let saved = stored_file::read::<Saved>(file, FILE).unwrap_or_else(|error| {

@@ -1,8 +1,9 @@
 //! The form in which sidecars get AuthPolicies and their Secrets.
 //!
-//! A Secret is reduced to the hashes that the policies use. A sidecar of an earlier release rejects a
-//! view with an unknown field and keeps its old one, which would leave its Service open. A policy with
-//! such fields therefore travels in an annotation of an AccessPolicy that denies all requests.
+//! A Secret is reduced to the hashes that the policies use. An older sidecar rejects an update with
+//! an unknown field and keeps its old configuration, which would leave its Service unprotected. A
+//! policy with such fields is therefore wrapped in an annotation of a deny-all AccessPolicy: newer
+//! sidecars unwrap it, and older ones fail closed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use super::ViewDocument;
 use crate::resources::model::Id;
 use crate::resources::{Key, has_identity_fields};
 
-/// The annotation of a stand-in AccessPolicy that holds the actual policy.
+/// The annotation that holds the actual policy inside a deny-all AccessPolicy, which older sidecars
+/// enforce instead.
 const WRAPPED: &str = "corelane.dev/policy";
 
 /// The parts of a Secret that policies use.
@@ -56,14 +58,15 @@ pub(crate) fn for_sidecars(
     documents
 }
 
-/// The name of the AccessPolicy that stands in for a policy of another kind.
+/// The name of the deny-all AccessPolicy that stands in for a policy of another kind.
 pub(crate) fn stand_in_name(kind: &str, name: &str) -> String {
     let digest = rapidhash::v3::rapidhash_v3(name.as_bytes()) as u32;
     let start = name[..name.len().min(200)].trim_end_matches(['.', '-']);
     format!("{}.{start}.{digest:08x}", kind.to_ascii_lowercase())
 }
 
-/// The policy that a document carries for newer sidecars, if any.
+/// Extracts the actual policy from the annotation of a deny-all AccessPolicy that stands in for it
+/// on older sidecars, if there is one.
 pub(super) fn unwrap(document: &ViewDocument) -> Option<ViewDocument> {
     if document.key.kind != "AccessPolicy" || !document.text.contains(WRAPPED) {
         return None;

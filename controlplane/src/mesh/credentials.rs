@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Common, View};
 
-/// A view of the mesh, together with the sidecar's mutual TLS credentials.
+/// A sidecar's mesh configuration, together with its mutual TLS credentials.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The current view of the mesh.
+    /// The sidecar's current mesh configuration, as received from the control plane.
     pub view: View,
     /// The sidecar's certificate and key.
     pub credentials: Arc<Credentials>,

@@ -79,7 +79,8 @@ pub(crate) struct DocumentIndex {
     filters: BTreeMap<Key, ViewDocument>,
 }
 
-/// The ProxySettings that sidecars get. Only `maxHeadSize` applies to them.
+/// Builds the ProxySettings document for sidecars. It has only `maxHeadSize`, the one setting that
+/// applies to them.
 pub(crate) fn head_limit_document(size: &Value) -> ViewDocument {
     let (kind, name) = ("ProxySettings", "default");
     let document = json!({

@@ -1,4 +1,4 @@
-//! The connection over which a sidecar asks a node to decide rate limits with `scope: cluster`.
+//! The connection over which a sidecar asks a node to evaluate rate limits with `scope: cluster`.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub struct LimitCall {
     /// The bucket key: the limit's name and its key values, separated by colons.
     pub bucket: Vec<u8>,
-    /// The operation, as a frame of the data plane's protocol for limits.
+    /// The rate limit operation, encoded as a frame of the data plane's rate limit protocol.
     pub frame: Vec<u8>,
 }
 

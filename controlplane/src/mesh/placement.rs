@@ -18,7 +18,8 @@ pub struct Placement {
     pub is_sticky: bool,
     /// Whether the Service sets `internalTrafficPolicy: Local`.
     pub is_node_local: bool,
-    /// The locations of the endpoints. Empty if they do not matter.
+    /// The node and topology hints of each endpoint. Empty if they do not affect endpoint
+    /// selection.
     pub sites: BTreeMap<IpAddr, Locality>,
 }
 

@@ -1,8 +1,10 @@
-//! Turns a view into the configuration of a sidecar's proxy, or of a mesh gateway's.
+//! Turns the mesh state from the control plane into the proxy configuration of a sidecar or mesh
+//! gateway.
 //!
-//! Each port of a Service becomes a listener with a number of its own, and a backend. Instances are
-//! not part of the configuration, so their changes leave it the same. The nodes have validated all
-//! documents together, so a reference that is missing here only leads nowhere.
+//! Each Service port becomes a backend, and a listener whose port number is only an internal ID.
+//! Instances are not part of the configuration, so it stays the same when they change. The nodes
+//! have validated all documents together, so a reference that cannot be resolved here is not an
+//! error.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,13 +48,13 @@ pub enum PortKey {
     Export(String),
 }
 
-/// The proxy configuration of a sidecar or mesh gateway, with the virtual port of each listener.
+/// The proxy configuration of a sidecar or mesh gateway, with the purpose of each of its listeners.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The configuration to compile.
     pub input: ConfigInput,
-    /// The virtual port in `input` of each listener, by its [`PortKey`]. No socket is bound to
-    /// these ports.
+    /// The purpose ([`PortKey`]) of each listener in `input`, with its port number there. These
+    /// numbers are only IDs: no socket is bound to them.
     pub ports: Vec<(PortKey, u16)>,
     /// `maxHeadSize` of the ProxySettings, if there are any.
     pub max_head_bytes: Option<u32>,
@@ -69,7 +71,7 @@ struct CalledPort {
     fault: Option<Fault>,
 }
 
-/// The ports of all Services in the view, with the Service's first port first.
+/// The ports of all Services that the sidecar knows, each Service's in their declared order.
 type CalledPorts = HashMap<Id, Vec<CalledPort>>;
 
 pub(super) fn id_of(name: &MemberName) -> Id {
@@ -301,8 +303,9 @@ impl Outbound<'_> {
         routes.into_iter().for_each(|(name, rules)| plan.add_route(name, listener, rules));
     }
 
-    /// The routes of the caller's namespace, or else those of the Service's. No other namespace can
-    /// redirect a caller.
+    /// Selects the routes that apply to a caller of a Service: those in the caller's namespace, or
+    /// else those in the Service's namespace. Routes in other namespaces cannot redirect the
+    /// caller's traffic.
     fn visible<'r, R>(
         &self,
         routes: impl Iterator<Item = &'r R> + Clone,

@@ -1,8 +1,8 @@
 //! The inbound half of the proxy configuration of a sidecar in Kubernetes.
 //!
 //! A pod can be behind several Services, and its identity is its service account. The control plane
-//! therefore lists its ports. A port has the policies of all Services that lead to it, so that none
-//! of them is a way around another's.
+//! therefore lists its ports. A port has the policies of all Services that target it, so that no
+//! Service can be used to bypass another's policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,8 +21,8 @@ use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 /// The ports of a sidecar's own pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodView {
-    /// The pod's IP address, at which the sidecar calls the application, since that need not listen
-    /// on loopback. `None` until an address is assigned.
+    /// The pod's IP address; `None` until one is assigned. The sidecar connects to the application
+    /// at this address, since the application may not listen on loopback.
     pub ip: Option<IpAddr>,
     /// The pod's ports, by the number on which the program listens.
     pub ports: BTreeMap<u16, PodPort>,

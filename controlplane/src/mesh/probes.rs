@@ -27,7 +27,7 @@ const MAX_REDIRECTS: usize = 10;
 /// The probes of a pod by their IDs.
 pub type ProbeTable = BTreeMap<String, ProbeTarget>;
 
-/// The probes of a pod, with the TLS settings needed to run them.
+/// Runs a pod's probes on behalf of the kubelet. Holds their original targets and TLS settings.
 #[derive(Debug)]
 pub struct Prober {
     /// The probes by their IDs.

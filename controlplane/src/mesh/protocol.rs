@@ -1,7 +1,7 @@
-//! Decides the protocol of a Service's port, in the same way for callers and callees.
+//! Decides the protocol of a Service's port, in the same way for client and server sidecars.
 //!
-//! A callee that relayed a caller's pooled HTTP connections as TCP would pass on forged identity
-//! headers, and apply its policies only once for each connection.
+//! They must agree: a server sidecar that relayed a client's pooled HTTP connections as plain TCP
+//! would pass on forged identity headers, and apply its policies only once per connection.
 
 use super::{AppProtocol, Instance};
 use crate::resources::model::ServicePort;
@@ -14,8 +14,9 @@ pub(super) fn declared_protocols(
     instances.iter().filter_map(move |instance| instance.ports.get(&port).copied())
 }
 
-/// The port's `appProtocol`, or else the first declared protocol other than TCP. An instance that
-/// lacks `/http` thus cannot turn off the HTTP policies of the others.
+/// The protocol of a Service port: its `appProtocol`, or else the first protocol other than TCP
+/// that an instance declares. One instance whose `--port` flag lacks `/http` thus cannot turn off
+/// the HTTP policies of the others.
 pub(super) fn protocol_of(
     port: Option<&ServicePort>,
     mut declared: impl Iterator<Item = AppProtocol>,
@@ -39,7 +40,8 @@ mod tests {
     use crate::mesh::{LocalPort, Plan, ServiceView, SidecarSpec, View, ViewDocument};
     use crate::resources::Key;
 
-    /// The plan of an instance of `api` that calls its own Service, beside one other instance.
+    /// Builds the proxy configuration of a sidecar of `api` that calls its own Service, which has
+    /// one other instance.
     fn plan(app_protocol: Option<&str>, own: AppProtocol, other: AppProtocol) -> Plan {
         let port =
             app_protocol.map_or(json!({"port": 80}), |it| json!({"port": 80, "appProtocol": it}));

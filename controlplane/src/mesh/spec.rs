@@ -98,7 +98,7 @@ impl SidecarSpec {
             .unwrap_or_else(|_| unreachable!("the flag's parser has checked the name"))
     }
 
-    /// The Services that the sidecar needs in its view.
+    /// The Services whose configuration and instances the sidecar requests from the control plane.
     pub fn wanted(&self) -> Requested {
         match self.is_transparent {
             true => Requested::All,

@@ -1,4 +1,5 @@
-//! A sidecar's view of the mesh, and the long poll that keeps it current.
+//! The mesh state that a sidecar receives from the control plane, and the long poll that keeps it
+//! current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,4 +1,5 @@
-//! The placement of a replicated cache's keys: the replica map's part in the configuration.
+//! Keeps the replica map, which places a replicated cache's keys on nodes, in line with the
+//! configuration.
 //!
 //! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
 //! that removes it. In between, only the nodes' data planes change it.
@@ -32,13 +33,15 @@ pub fn spec_of(state: &ConfigState) -> Option<ClusterSpec> {
     parse_spec(&state.documents().get(&key())?.text)
 }
 
-/// `spec.cluster` after these changes, if they add or change it.
+/// The Keyspace's `spec.cluster` (cache replication settings) after these changes, if they add or
+/// change it.
 pub(crate) fn changed_spec(state: &ConfigState, changes: &[DocumentChange]) -> Option<ClusterSpec> {
     let keyspace = changes.iter().find(|change| change.key.kind == KIND)?;
     parse_spec(keyspace.text.as_ref()?).filter(|spec| Some(*spec) != spec_of(state))
 }
 
-/// `spec.maxmemory` after these changes, if they change it. The nodes do not have that limit yet.
+/// The Keyspace's new `spec.maxmemory`, if these changes modify it. The nodes have not applied that
+/// limit yet.
 pub(crate) fn changed_maxmemory(state: &ConfigState, changes: &[DocumentChange]) -> Option<u64> {
     let parse = |text: &str| {
         let limit = &serde_json::from_str::<Value>(text).ok()?["spec"]["maxmemory"];
@@ -54,8 +57,8 @@ pub(crate) fn removes_spec(changes: &[DocumentChange]) -> bool {
     keyspaces.any(|change| change.text.as_ref().and_then(|text| parse_spec(text)).is_none())
 }
 
-/// Updates the replica map for a new configuration revision. `first` is the replica set that a new
-/// map begins with.
+/// Updates the placement of the cache's primaries and replicas for a new configuration revision.
+/// `first` is the initial replica set if the revision enables replication.
 pub(crate) fn follow_spec(
     map: &mut Option<ReplicaMap>,
     state: &ConfigState,
@@ -70,12 +73,14 @@ pub(crate) fn follow_spec(
     }
 }
 
-/// The message printed when [`without_replication`] has changed something.
+/// The message that tells the user that `spec.cluster` was removed from the Keyspace by
+/// [`without_replication`].
 pub const REPLICATION_DROPPED: &str = "spec.cluster was removed from the Keyspace: each node keeps its own \
     keys. Apply it again to replicate them";
 
-/// Adds a revision without `spec.cluster`, for a configuration that moves to nodes outside its
-/// replica map. Returns `None` if `spec.cluster` is not set.
+/// Returns `state` with a new revision that removes the Keyspace's `spec.cluster` (cache
+/// replication), for use on nodes outside the original cluster. Returns `None` if `spec.cluster` is
+/// not set.
 pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<ConfigState> {
     spec_of(state)?;
     let mut document: Value = serde_json::from_str(&state.documents().get(&key())?.text).ok()?;

@@ -7,8 +7,8 @@ use raft::NodeId;
 
 use super::{CacheStatus, TopologyError};
 
-/// Rejects a replica map whose slot moves would exceed a primary's memory, estimated from the
-/// primaries' average memory per slot.
+/// Rejects a rebalancing whose hash slot moves would exceed a cache primary's memory, estimated
+/// from the primaries' average memory per slot.
 pub(crate) fn check_rebalancing(
     map: &ReplicaMap,
     nodes: &BTreeMap<NodeId, Option<CacheStatus>>,
@@ -35,7 +35,8 @@ pub(crate) fn check_rebalancing(
     Ok(())
 }
 
-/// Describes the rebalancing steps that bring a replica map in line with its spec, one line each.
+/// Describes the steps that rebalance the cache's current placement of primaries and replicas to
+/// match `spec.cluster`, one line each.
 pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
     let name = |set: usize| match map.sets.get(set) {
         Some(it) => format!("replica set {} (node {})", set + 1, it.primary),
@@ -65,7 +66,8 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
 )]
 pub(crate) struct Irreplaceable(NodeId, &'static str);
 
-/// Whether the replica set of a running node can continue without that node.
+/// Checks that a running node can be removed: the cache primary and replicas that it belongs to
+/// must be able to continue without it.
 pub(crate) fn check_removal(
     map: &ReplicaMap,
     node: NodeId,

@@ -7,7 +7,8 @@ use raft::{GroupStatus, NodeId};
 
 use super::CacheReport;
 
-/// Minimum number of voters with which a failover can be committed when a node fails.
+/// Minimum number of Raft voters for a replicated cache, so that a failover can still be committed
+/// after one node fails.
 const MIN_VOTERS: usize = 3;
 
 /// Why `spec.cluster` cannot be applied.
@@ -70,8 +71,8 @@ pub(crate) fn fit_spec(spec: ClusterSpec, nodes: usize) -> Option<ClusterSpec> {
     (nodes > 1).then_some(ClusterSpec { primaries, replicas, acknowledge })
 }
 
-/// Chooses the initial replica set. Its primary is the node that holds keys, or else the one with
-/// the lowest ID.
+/// Chooses the cache's initial primary and replicas. The primary is the node that already holds
+/// keys, or else the one with the lowest ID.
 pub(crate) fn first_set(
     reports: &BTreeMap<NodeId, Option<CacheReport>>,
 ) -> Result<ReplicaSet, TopologyError> {

@@ -70,7 +70,8 @@ impl BackendUrl {
         Ok(Self { name, upstream, security })
     }
 
-    /// The root of a `file://` URL, which stands for a StaticFiles filter and not for a backend.
+    /// The root directory of a `file://` URL, which is served by a StaticFiles filter instead of a
+    /// backend.
     pub(crate) fn directory(&self) -> Option<&str> {
         if let Upstream::Directory(root) = &self.upstream { Some(root) } else { None }
     }

@@ -102,7 +102,7 @@ fn is_unset(node: &Node, field_type: &FieldType) -> bool {
 
 /// Parses a number of YAML's core schema, if it is a non-negative integer.
 fn whole(text: &str) -> Option<u64> {
-    /// Upper bound (2^53) of the floats that identify a single integer.
+    /// 2^53, the bound below which an `f64` represents every integer exactly.
     const EXACT: f64 = 9_007_199_254_740_992.0;
     let digits = text.strip_prefix('+').unwrap_or(text);
     if let Some(digits) = digits.strip_prefix("0x") {

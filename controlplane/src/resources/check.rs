@@ -118,7 +118,8 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
     }
 }
 
-/// Whether a value has no effect: it is empty, or consists only of `words`.
+/// Whether a value of an unsupported field has no effect, and so can be accepted: it is empty, or
+/// consists only of values in `words`.
 fn is_neutral(node: &Node, words: &[&str]) -> bool {
     match &node.value {
         Value::Null => true,

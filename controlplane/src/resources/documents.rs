@@ -20,7 +20,8 @@ use crate::suggest::{hint, nearest};
 /// Kinds that are planned but not supported yet.
 const LATER: [&str; 2] = ["CachePolicy", "UDPRoute"];
 
-/// Kubernetes kinds that often share a file with ours, each with advice for the user.
+/// Unsupported Kubernetes kinds that often share a file with supported ones, each with advice for
+/// the user.
 const OTHERS: [(&str, &str); 12] = [
     ("CronJob", "`corelane job import FILE` converts it to a ScheduledJob"),
     ("DaemonSet", NO_CONTAINERS),
@@ -240,7 +241,7 @@ impl Documents {
         }
     }
 
-    /// Removes the parsed jobs, and clears the warnings.
+    /// Removes the parsed ScheduledJobs from the collected documents, and clears the warnings.
     pub(super) fn forget_jobs(&mut self) {
         self.model.jobs.clear();
         self.known.places.remove(JOB);

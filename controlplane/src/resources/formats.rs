@@ -162,8 +162,8 @@ pub(crate) static HEADER: Format =
 pub(crate) static PARAMETER: Format =
     Format { expect: "the name of a query parameter, as in version", accepts: is_token };
 
-/// The format of a route match's path, as the Gateway API allows it. The model makes further
-/// checks.
+/// The format of a route match's path, as the Gateway API allows it. Further checks follow when the
+/// route is parsed.
 pub(crate) static PATH: Format = Format {
     expect: "a path that begins with /, of at most 1024 bytes and 31 segments, none of them empty, \
              . or .., without %2F and #",
@@ -198,7 +198,8 @@ pub(crate) static ORIGIN: Format = Format {
     },
 };
 
-/// The format of a route match's path or path regex. The model makes further checks.
+/// The format of a route match's path or path regex. Further checks follow when the route is
+/// parsed.
 pub(crate) static PATTERN: Format = Format {
     expect: "a path or a regular expression of at most 1024 bytes",
     accepts: |text| text.len() <= 1024,
@@ -303,7 +304,7 @@ pub(crate) static LIMIT: Format = Format {
     },
 };
 
-/// The format of one component of a rate limit bucket's name.
+/// The format of a request attribute that serves as a key, such as a TrafficPolicy's `hashKey`.
 pub(crate) static KEY: Format = Format {
     expect: "client.address, header:NAME, path or route",
     accepts: |text| match text.strip_prefix("header:") {

@@ -1,4 +1,5 @@
-//! Detects the document fields for authentication and plans, which earlier releases reject.
+//! Detects the document fields for authentication and for request-dependent rate limits, which
+//! earlier releases reject.
 
 use serde_json::Value;
 
@@ -10,8 +11,8 @@ fn has_any(object: &Value, fields: &[&str]) -> bool {
     fields.iter().any(|field| object.get(field).is_some())
 }
 
-/// Whether a document, as canonical JSON, is an AuthPolicy or uses consumers, claims, plans or a
-/// Gateway as the target of a policy.
+/// Whether a document, as canonical JSON, is an AuthPolicy, or uses consumers, JWT claims,
+/// request-dependent rate limits, or a Gateway as the target of a policy.
 pub(crate) fn has_identity_fields(document: &Value) -> bool {
     let spec = &document["spec"];
     let has_gateway = || items(&spec["targetRefs"]).any(|target| target["kind"] == "Gateway");

@@ -44,8 +44,8 @@ fn document(kind: &Kind) -> Value {
     schema
 }
 
-/// The schema of an object. Unsupported fields are omitted so that editors flag them, unless they
-/// have a neutral value.
+/// The JSON Schema of an object. Unsupported fields are omitted so that editors flag them, unless
+/// they have a no-op value that is accepted.
 fn object(fields: &[&Field], open: bool) -> Value {
     let there = || {
         fields

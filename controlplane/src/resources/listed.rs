@@ -47,7 +47,8 @@ impl ListedDocument {
         Self::new(source, &canonical(Cow::Owned(document)))
     }
 
-    /// The document's kind, namespace and name. Much faster than [`Self::document`].
+    /// The document's kind, namespace and name. Much faster than parsing the whole document with
+    /// [`Self::document`].
     pub(crate) fn key(&self) -> Option<Key> {
         #[derive(serde::Deserialize)]
         struct Head {
@@ -80,7 +81,7 @@ pub(crate) fn masked<'a>(name: &str, value: &'a str) -> &'a str {
     if is_secret(name) { MASK } else { value }
 }
 
-/// Masks the secrets among a job's parameters or values.
+/// Masks the secrets among a job's parameters or output values.
 pub(crate) fn masked_variables(variables: &Variables) -> Variables {
     let mask_secret = |(name, value): (&String, &String)| {
         (name.clone(), if is_job_secret(name) { MASK.into() } else { mask_url(value) })
@@ -195,8 +196,8 @@ pub(crate) struct PlainDocuments {
     pub(crate) whole: Vec<Json>,
     /// Syntax errors, each with its line.
     pub(crate) errors: Vec<String>,
-    /// Whether any document has a `kind`. Needed because text in other formats can partly parse as
-    /// YAML.
+    /// Whether any document has a `kind`. It tells manifests from text in other formats, such as
+    /// crontabs, which can partly parse as YAML.
     pub(crate) have_kinds: bool,
 }
 

@@ -36,7 +36,7 @@ pub(super) fn mistake(document: &Node, name: &str) -> Option<FieldError> {
     Some(FieldError { at: unknown.at, text })
 }
 
-/// The items of a list, or the document itself if it is not a list.
+/// The items of a Kubernetes `List` document, or the document itself if it is not a list.
 pub(super) fn members(document: &Node) -> Vec<Cow<'_, Node>> {
     let is_map = |node: &Node| matches!(node.value, Value::Map(_));
     if let [_, ..] = document.items()

@@ -41,7 +41,7 @@ const SIGNS: [(char, &str); 13] = [
     ('…', "an ellipsis"),
 ];
 
-/// The column and description of the first `known` character in a line.
+/// The column and description of the first character in `line` that is listed in `known`.
 fn first_in(line: &str, known: &[(char, &str)]) -> Option<(usize, String)> {
     // Characters in comments cause no errors.
     let code = line.split(" #").next().filter(|_| !line.starts_with('#'))?;
@@ -52,8 +52,8 @@ fn first_in(line: &str, known: &[(char, &str)]) -> Option<(usize, String)> {
     code.chars().enumerate().find_map(named)
 }
 
-/// Adds a note about lookalikes to the errors on the same line. If there is none, reports the first
-/// invisible character as a separate error.
+/// Adds a note about Unicode lookalikes of YAML syntax to the errors on the same line. If no error
+/// is on such a line, reports the first invisible character as a separate error.
 pub(super) fn explain(file: &Arc<str>, text: &str, errors: &mut Vec<Diagnostic>) {
     if errors.is_empty() || text.is_ascii() {
         return;

@@ -91,10 +91,10 @@ pub enum FieldType {
     Anything,
     /// A field that the API defines but this version does not support.
     Unsupported {
-        /// Values of the unsupported field that have no effect, and are accepted like an empty
-        /// value.
+        /// Values of the unsupported field that would have no effect, and are therefore accepted.
         neutral: &'static [&'static str],
-        /// The advice shown in the error for a value that is not `neutral`.
+        /// The advice shown in the error when the unsupported field is set to a value that would
+        /// have an effect.
         instead: &'static str,
     },
 }
@@ -186,7 +186,7 @@ fn names(fields: &[Field]) -> String {
     supported(fields.iter()).collect::<Vec<_>>().join(", ")
 }
 
-/// Description of fields that are accepted but ignored.
+/// The help text of fields that are accepted but ignored.
 const UNUSED: &str = "Accepted without an effect.";
 
 /// Names of the fields that are supported and do something.
@@ -251,8 +251,8 @@ pub(crate) const fn unsupported(name: &'static str, instead: &'static str) -> Fi
     unsupported_except(name, &[], instead)
 }
 
-/// An unsupported field that still accepts `neutral` values: the API's defaults, which its tools
-/// print.
+/// An unsupported field that still accepts the `neutral` values, which have no effect. These are
+/// the API's defaults, which tools such as kubectl print.
 pub(crate) const fn unsupported_except(
     name: &'static str,
     neutral: &'static [&'static str],

@@ -18,8 +18,8 @@ const SECRET_PARTS: [&str; 13] = [
     "secret",
     "token",
 ];
-/// Name suffixes that mark a secret, but only in jobs. Routes often match on harmless names such as
-/// `X-Shard-Key`.
+/// Name suffixes that mark a value as secret, but only in jobs. In routes they would also hide
+/// harmless headers such as `X-Shard-Key`.
 const JOB_SECRET_SUFFIXES: [&str; 7] = ["auth", "dsn", "key", "pass", "pw", "sig", "signature"];
 
 /// Whether the value of a header or parameter with this name is a secret.

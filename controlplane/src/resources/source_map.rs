@@ -11,7 +11,8 @@ use crate::resources::{Key, SourceText};
 #[derive(Debug, Default)]
 pub struct Places(Vec<(String, SourceLocation)>);
 
-/// The keys of all documents in reverse order, so that referrers usually precede their targets.
+/// The keys of all documents in `texts`, in reverse order, so that a document usually precedes
+/// those that it refers to.
 #[must_use]
 pub fn document_keys(texts: &[SourceText]) -> Vec<Key> {
     let keys = texts.iter().rev().flat_map(|SourceText { name, text }| {

@@ -50,7 +50,8 @@ impl fmt::Debug for ReadOnce {
     }
 }
 
-/// Always equal: the cache is derived from the text, which is compared separately.
+/// Always equal: the cached parse result is derived from the document's text, which is compared
+/// separately.
 impl PartialEq for ReadOnce {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -95,7 +96,8 @@ impl ReadOnce {
 }
 
 impl Documents {
-    /// Creates an empty set that retains its documents for caching.
+    /// Creates an empty document collector that keeps a copy of each valid document, for the parse
+    /// cache.
     fn to_keep() -> Self {
         Self { kept: Some(Vec::new()), ..Self::default() }
     }
@@ -143,7 +145,7 @@ pub(super) fn node(json: Json) -> Node {
     Node { at: Mark::default(), value }
 }
 
-/// A segment of a file with its parse result.
+/// The text of one YAML document of a file, with its parse result.
 #[derive(Debug)]
 struct FilePart {
     text: Box<str>,
@@ -154,7 +156,7 @@ struct FilePart {
 /// unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct FileParts {
-    /// File segments parsed in the previous round of reading, by file and first line.
+    /// The documents parsed when the files were last loaded, by file name and first line.
     last: HashMap<(Arc<str>, u32), FilePart>,
     now: HashMap<(Arc<str>, u32), FilePart>,
 }
@@ -178,13 +180,13 @@ impl FileParts {
         }
     }
 
-    /// Ends a round of reading, and evicts the segments that it did not use.
+    /// Ends one load of all files, and evicts the cached documents that it did not use.
     pub(crate) fn end_round(&mut self) {
         self.last = std::mem::take(&mut self.now);
     }
 
-    /// Parses the segments of a file separately, and returns their first lines. `None` if that is
-    /// impossible or any has an error.
+    /// Parses each document of a file separately, and returns their first line numbers. `None` if
+    /// the file cannot be split or any document has an error.
     fn read_parts(&mut self, file: &Arc<str>, text: &str, others: &Documents) -> Option<Vec<u32>> {
         let (mut lines, mut values) = (Vec::new(), 0);
         for (line, text) in parts(text)? {

@@ -6,7 +6,8 @@
 use super::documents::{Documents, KeptDocument};
 use crate::resources::{DocumentSet, JobDocuments, Key, Stored};
 
-/// Number of changes above which a rebuild is faster, since each change needs a linear search.
+/// Number of changed documents above which rebuilding the parsed model is faster than updating it,
+/// since each change needs a linear search.
 const MAX_CHANGES: usize = 200;
 
 /// An incrementally updated model of valid stored documents.
@@ -15,7 +16,8 @@ pub(crate) struct StoredDocuments {
     /// The source documents. Jobs are left out so that this cache does not keep them alive.
     set: DocumentSet,
     read: Documents,
-    /// The revision that created the newest document. New documents are appended after it.
+    /// The configuration revision that created the newest document in the model. Documents created
+    /// later are appended to the model.
     newest: u64,
 }
 
@@ -41,7 +43,8 @@ impl StoredDocuments {
         self.newest = created;
     }
 
-    /// Updates the model to a mostly similar set; `None` if a document is invalid.
+    /// Incrementally updates the model to match `set`, which should differ only slightly; `None` if
+    /// a document is invalid.
     pub(crate) fn follow(mut self, set: &DocumentSet) -> Option<Self> {
         let before = std::mem::replace(&mut self.set, set.without_jobs());
         let mut changes = Vec::new();
@@ -80,8 +83,8 @@ impl StoredDocuments {
         Some(self)
     }
 
-    /// Runs `work` with `jobs` temporarily added. The jobs in `right` are known to be valid
-    /// together.
+    /// Runs `work` on the parsed documents with `jobs` temporarily added. `right` holds jobs that
+    /// are already known to be valid, and need not be parsed again.
     pub(crate) fn with_jobs<T>(
         &mut self,
         jobs: &JobDocuments,

@@ -13,7 +13,8 @@ use crate::resources::{JobDifference, JobDocuments, Key, job_key, job_name};
 use crate::schedule::{JobName, JobSpec};
 
 impl Documents {
-    /// Adds the jobs of a configuration. The jobs in `right` are known to be valid together.
+    /// Validates and adds the jobs of a configuration. `right` holds jobs that are already known to
+    /// be valid, and need not be parsed again.
     pub(crate) fn read_jobs(&mut self, jobs: &JobDocuments, right: &JobDocuments) {
         self.count += jobs.len();
         let (dependent, were_dependent) = (jobs.dependent(), right.dependent());
@@ -41,7 +42,8 @@ impl Documents {
         }
     }
 
-    /// Adds all jobs that have or are dependencies, and returns their keys.
+    /// Adds all jobs that depend on other jobs or that other jobs depend on, and returns their
+    /// keys.
     pub(crate) fn read_dependent_jobs(&mut self, jobs: &JobDocuments) -> Vec<Key> {
         self.known.set_jobs(jobs);
         let mut open: Vec<JobName> = jobs.dependent().iter().cloned().collect();

@@ -24,7 +24,8 @@ const MAX_DEPTH: usize = 64;
 /// Top-level fields that occur exactly once in each document.
 const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Hint for a duplicate of one of the [`HEAD`] fields.
+/// The hint that is appended to the error for a duplicate `apiVersion`, `kind` or `metadata`
+/// ([`HEAD`]), which suggests a missing `---`.
 const MISSING_LINE: &str = "; two documents need a line with --- between them";
 
 /// A YAML syntax error with its position.

@@ -9,7 +9,8 @@ use super::secret_ref::{SecretKeyRef, SecretValue};
 /// The notification settings of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alerts {
-    /// The job's own webhooks. Without them, those of its graph or namespace apply.
+    /// The job's own webhooks. If `None`, those of its dependency graph's root job or of its
+    /// namespace apply.
     pub notify: Option<Vec<Webhook>>,
     /// Time after its due time by which a run must have ended.
     pub overdue_after: Option<Duration>,

@@ -6,26 +6,30 @@ use jiff::{SignedDuration, Timestamp};
 use super::launch::{just_before, latest};
 use super::recurrence::Schedule;
 
-/// How far back to search for an earlier instant of the awaited schedule. Long enough for a
-/// schedule that fires only on leap days.
+/// How far back to search for an earlier scheduled time of a job in `waitFor.jobs`. Long enough for
+/// a schedule that fires only on leap days.
 const MAX_LOOKBACK: SignedDuration = SignedDuration::from_hours(9 * 366 * 24);
 
-/// The runs of an awaited job that satisfy one waiting run, by their scheduled times.
+/// The period in which a run of a job in `waitFor.jobs` must be scheduled in order to satisfy one
+/// waiting run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AwaitedPeriod {
-    /// The instant of the awaited job's schedule; `None` if it runs only on request.
+    /// The scheduled time of the awaited job's matching run; `None` if that job runs only on
+    /// request.
     pub(crate) instant: Option<Timestamp>,
-    /// The earliest time of a manual run that counts for the instant.
+    /// The earliest time of a manually requested run of the awaited job that also satisfies the
+    /// wait.
     pub(crate) from: Timestamp,
     /// The end of the period, exclusive.
     pub(crate) until: Timestamp,
 }
 
 impl AwaitedPeriod {
-    /// The period for a run that is scheduled `at`, whose days are those of `own_zone`.
+    /// Finds the period of the awaited job (`waitFor.jobs`) that matches a waiting run scheduled at
+    /// `at`. Days are counted in `own_zone`.
     ///
-    /// The instant is the last one of that day until `at`, else the day's first one, else the last
-    /// earlier one.
+    /// The matching run is the awaited job's last one on the same day up to `at`, or else its first
+    /// one on that day, or else its last one before that day.
     pub(crate) fn new(
         awaited: Option<(&Schedule, &TimeZone)>,
         own_zone: &TimeZone,

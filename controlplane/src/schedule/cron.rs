@@ -28,13 +28,14 @@ pub struct Cron {
     pub(crate) nth_weekdays: [u8; 6],
     /// Whether a match of either day of month or weekday suffices. Otherwise both must match.
     pub(crate) either_day: bool,
-    /// Whether minute or hour is `*`. Such a schedule follows the wall clock through DST changes.
+    /// Whether the minute or hour field is `*`. Such a schedule follows the wall clock through DST
+    /// changes, so it runs again in a repeated hour and not at all in a skipped one.
     pub(crate) follows_clock: bool,
 }
 
 const _: () = assert!(size_of::<Cron>() == 48, "a million schedules are small");
 
-/// Index of the month's last occurrence in `nth_weekdays`.
+/// Index in `nth_weekdays` of the mask for a weekday's last occurrence in the month, as in `FRI#L`.
 pub(crate) const LAST: usize = 5;
 
 impl Cron {

@@ -7,13 +7,15 @@ pub(crate) struct Field {
     pub(crate) least: u8,
     /// The highest value. For weekdays it is 7, a second number for Sunday.
     pub(crate) max: u8,
-    /// The number of distinct values. Ranges wrap around at this modulus.
+    /// The number of distinct values of the cron field. Ranges such as `22-2` wrap around at this
+    /// modulus.
     pub(crate) around: u8,
-    /// The unit after which `*` restarts, for warnings.
+    /// The time unit, such as `hour`, after which the field's values start over. Used in warnings.
     pub(crate) each: &'static str,
-    /// Names of the values, starting at `least`.
+    /// Names of the cron field's values, such as `JAN`, starting with the lowest value.
     pub(crate) names: &'static [&'static str],
-    /// The highest value that `H` may choose. For days, it is a day that exists in every month.
+    /// The highest value that `H` (a value hashed from the job's name) may choose. For days, it is
+    /// a day that exists in every month.
     pub(crate) max_hashed: u8,
 }
 

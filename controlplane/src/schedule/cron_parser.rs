@@ -14,7 +14,7 @@ const FIELDS: &str = "expected 5 fields (minute, hour, day of month, month, day 
 /// Parser state for the cron fields of one job.
 pub(crate) struct Reader<'a> {
     pub(crate) job: &'a str,
-    /// Whether an `H` made the schedule depend on the job's name.
+    /// Whether the expression uses `H`, a value hashed from the job's name.
     pub(crate) uses_name: bool,
     pub(crate) warnings: Vec<String>,
 }
@@ -73,7 +73,7 @@ impl Reader<'_> {
         text.split(',').try_fold(0, |values, item| Ok(values | self.item(field, item)?))
     }
 
-    /// The values of one item of a list: bit n for value n.
+    /// Parses one comma-separated item of a cron field into a bit set: bit n for value n.
     fn item(&mut self, field: &Field, item: Piece<'_>) -> Result<u64, Fault> {
         let (base, step) = match item.split_once('/') {
             Some((base, step)) => (base, Some(step)),
@@ -180,12 +180,14 @@ fn is_star(text: Piece<'_>) -> bool {
     text.text.starts_with(['*', '?'])
 }
 
-/// Whether the field is like `H/15`: `*/15` with a hashed offset.
+/// Whether a cron field has the form `H/15`, which means `*/15` with an offset hashed from the
+/// job's name.
 fn is_hashed_step(text: Piece<'_>) -> bool {
     text.strip_start("H/").is_some()
 }
 
-/// The text after a leading `H`, unless that letter begins a name.
+/// The text after a leading `H` (a value hashed from the job's name) in a cron field, unless that
+/// letter begins a longer word.
 fn after_h(text: Piece<'_>) -> Option<Piece<'_>> {
     text.strip_start("H").filter(|rest| rest.text.is_empty() || rest.text.starts_with('('))
 }

@@ -203,8 +203,8 @@ pub enum Step {
     Running,
     /// The job has ended.
     Ended(Outcome),
-    /// The job has several runs, with these outcomes so far. Each run counts as a separate
-    /// dependency for the job's dependents.
+    /// The job has several runs, one per item, with these outcomes so far. Each run counts as a
+    /// separate dependency for the job's dependents.
     Several(Upstream),
 }
 

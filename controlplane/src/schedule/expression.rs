@@ -12,7 +12,7 @@ use crate::suggest::nearest;
 /// The job properties that parsing a schedule depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Job<'a> {
-    /// The job's name, which is hashed for `H`.
+    /// The job's name, whose hash provides the value of `H` in a cron expression.
     pub name: &'a str,
     /// The time zone for instants without an offset.
     pub zone: &'a TimeZone,
@@ -25,7 +25,7 @@ pub struct Job<'a> {
 pub struct Expression {
     /// When the job is due.
     pub schedule: Schedule,
-    /// Whether the schedule has an `H`, and so depends on the job's name.
+    /// Whether the schedule uses `H`, a value hashed from the job's name.
     pub uses_name: bool,
     /// Valid but probably unintended parts, one sentence each.
     pub warnings: Vec<String>,

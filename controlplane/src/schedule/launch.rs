@@ -40,7 +40,8 @@ pub enum MissedRuns {
     All,
 }
 
-/// The delay up to which a run does not count as missed. It is longer than a leader change takes.
+/// The start delay up to which a run does not count as missed. It is longer than a scheduler
+/// failover takes.
 pub(crate) const ON_TIME: SignedDuration = SignedDuration::from_secs(60);
 
 /// A job's rules for starting its scheduled runs.
@@ -52,14 +53,14 @@ pub struct LaunchPolicy {
     pub missed: MissedRuns,
     /// The maximum start delay (`startingDeadlineSeconds`).
     pub deadline: Option<SignedDuration>,
-    /// How long after its instant each run starts; see [`jitter`].
+    /// How long after its scheduled time each run starts; see [`jitter`].
     pub delay: SignedDuration,
 }
 
 /// A job's position in its schedule, and its number of active runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Launches {
-    /// Runs up to this instant have been started or dropped.
+    /// All runs scheduled up to this time have been started or dropped.
     decided: Timestamp,
     active: u32,
 }
@@ -67,14 +68,14 @@ pub struct Launches {
 /// The next action for a job, from [`Launches::decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Start the run of this instant.
+    /// Start the run that is due at `scheduled`.
     Start {
         /// The scheduled time of the run.
         scheduled: Timestamp,
         /// Whether the active runs must be cancelled first.
         replace: bool,
     },
-    /// Drop all undecided runs up to an instant.
+    /// Drop all runs that are due up to `until` and have not started.
     Drop {
         /// The time of the last dropped run, or later.
         until: Timestamp,
@@ -185,8 +186,8 @@ pub(crate) fn just_before(at: Timestamp) -> Timestamp {
     at.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MIN)
 }
 
-/// The last instant of the schedule in `first..=due`. Bisects, since a schedule can only be
-/// searched forward: thirty steps cover an outage of years.
+/// The last time in `first..=due` at which the schedule fires. Uses binary search, since a schedule
+/// can only be searched forward; thirty steps cover an outage of years.
 pub(super) fn latest(
     schedule: &Schedule,
     zone: &TimeZone,

@@ -1,4 +1,4 @@
-//! The settings that make a job a step of a pipeline: lists of items, sensors, and volumes.
+//! The settings that make a job a step of a pipeline: `withItemsFrom`, `waitFor`, and volumes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,26 +20,29 @@ pub struct Pipeline {
     pub items_from: Option<ItemSource>,
     /// The conditions that each run waits for (`waitFor`).
     pub wait_for: Option<WaitFor>,
-    /// Whether the steps of each graph run share a directory. Set only on the first job of a graph.
+    /// Whether the steps of each dependency graph run share a workspace directory. Set only on the
+    /// graph's root job.
     pub has_workspace: bool,
 }
 
-/// The upstream output value that holds a job's items as a JSON array.
+/// The output value of an upstream job that holds, as a JSON array, the items that a job fans out
+/// over (`withItemsFrom`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ItemSource {
-    /// The upstream step.
+    /// The upstream job whose output holds the list of items.
     pub job: JobName,
     /// The key in the upstream step's `CORELANE_OUTPUT`.
     pub value: String,
 }
 
-/// The conditions that a run waits for without holding a worker or a slot.
+/// The conditions that a run waits for without occupying a worker or a concurrency slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitFor {
-    /// Jobs of other schedules whose matching runs must succeed before the first attempt.
+    /// Jobs with other schedules, whose corresponding runs must succeed before this job's first
+    /// attempt.
     pub jobs: Vec<JobName>,
-    /// The delay after each failed check. `None` if the job is not a sensor, so that its action
-    /// runs once.
+    /// The delay after each failed check, for a job whose action is repeated until it succeeds.
+    /// `None` if the action runs only once.
     pub interval: Option<Duration>,
     /// The time after which a run that still waits ends as `TimedOut`.
     pub timeout: Duration,
@@ -67,7 +70,7 @@ pub enum VolumeSource {
     Secret(String),
     /// A file with one value of a Secret.
     SecretKey(SecretKeyRef),
-    /// A named directory that is kept with the graph run's workspace.
+    /// A named directory in the workspace that the steps of a dependency graph's run share.
     Workspace(String),
 }
 

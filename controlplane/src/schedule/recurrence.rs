@@ -39,7 +39,8 @@ pub struct Interval {
     pub(crate) since: i64,
 }
 
-/// Offset changes of this size or more are treated as a change of zone, not as DST.
+/// Changes of a time zone's UTC offset of this size or more are treated as a move to another zone,
+/// not as DST.
 pub(crate) const MOVE: SignedDuration = SignedDuration::from_hours(3);
 
 const SECOND: SignedDuration = SignedDuration::from_secs(1);

@@ -57,19 +57,21 @@ pub struct JobSpec {
     pub active: ActiveLimits,
     /// Notification settings.
     pub alerts: Alerts,
-    /// How long ended runs stay in the history beyond its limits.
+    /// How long ended runs are kept, even beyond the count limits of the run history
+    /// (`keepRunsFor`).
     pub keep_runs_for: Option<Duration>,
-    /// The job's list of items, its waiting conditions and its workspace.
+    /// The job's `withItemsFrom`, `waitFor` and `workspace` settings.
     pub pipeline: Pipeline,
 }
 
 /// Limits on the concurrent runs of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ActiveLimits {
-    /// Maximum number of concurrent runs (`maxActiveRuns`). On a graph's root job it also limits
-    /// the graph's runs.
+    /// Maximum number of concurrent runs (`maxActiveRuns`). On the root job of a dependency graph,
+    /// it also limits concurrent runs of the whole graph.
     pub max_runs: Option<usize>,
-    /// The JobPool in which each run takes a slot, named like a job: `db` or `ops/db`.
+    /// The JobPool in which each run takes a slot: `db` in the `default` namespace, or `ops/db` in
+    /// another.
     pub pool: Option<Arc<str>>,
 }
 
@@ -82,17 +84,18 @@ pub struct Placement {
     pub strategy: Strategy,
     /// Runs with a higher priority start first when capacity is scarce.
     pub priority: i32,
-    /// Whether each instant has one run on every matching worker.
+    /// Whether the job runs on every matching worker at each scheduled time (`everyNode`).
     pub every_node: bool,
 }
 
 /// How one of several workers is chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Strategy {
-    /// The least loaded worker, so that losing one affects few runs.
+    /// Chooses the least loaded worker, so that losing one worker affects few runs.
     #[default]
     Spread,
-    /// The most loaded worker that has room, which keeps others free for large jobs.
+    /// Chooses the most loaded worker that has room (bin packing), which keeps others free for
+    /// large jobs.
     Fit,
 }
 
@@ -221,7 +224,7 @@ pub struct HistoryLimits {
 }
 
 impl JobSpec {
-    /// The pause between two checks, if the job is a sensor.
+    /// The pause between two checks, if `waitFor` repeats the job's action until it succeeds.
     pub(crate) fn check_interval(&self) -> Option<Duration> {
         self.pipeline.wait_for.as_ref()?.interval
     }

@@ -4,8 +4,8 @@
 
 use jiff::SignedDuration;
 
-/// The start delay of a job's runs, below `window`. It is constant for a name, so jobs of the same
-/// minute are spread and each keeps its interval.
+/// The start delay of a job's runs, below `window`. It is derived from the job's name, so jobs
+/// scheduled for the same minute are spread out, while each job keeps a constant interval.
 #[must_use]
 pub fn jitter(job: &str, window: SignedDuration) -> SignedDuration {
     let window = u64::try_from(window.as_millis()).unwrap_or(0);

@@ -27,7 +27,8 @@ impl std::error::Error for ExpressionError {}
 #[derive(Debug)]
 pub(crate) struct Tidy {
     text: String,
-    /// The column that each byte of the text comes from, and where the text ends.
+    /// The original column of each byte of the normalized text, plus one entry for the end of the
+    /// text.
     columns: Vec<usize>,
 }
 

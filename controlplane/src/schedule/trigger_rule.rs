@@ -84,7 +84,8 @@ impl Upstream {
         Self { unfinished: jobs, ..Self::default() }
     }
 
-    /// Replaces one unfinished dependency with the counts of its several runs.
+    /// Replaces one unfinished dependency in the counts with the outcomes of its runs, for a
+    /// dependency that has one run per item.
     pub fn split(&mut self, runs: Self) {
         debug_assert!(self.unfinished > 0, "each ends once");
         self.unfinished = self.unfinished.saturating_sub(1) + runs.unfinished;

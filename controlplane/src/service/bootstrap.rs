@@ -26,7 +26,8 @@ impl ControlPlane {
         Ok((discovered.map_err(|error| format!("--initial-peers: {error}"))?, listener))
     }
 
-    /// Admits nodes that have the secret, and applies `--initial-config` unless the cluster has a revision.
+    /// Starts admitting nodes that have the cluster secret, and applies `--initial-config` unless
+    /// the cluster already has a configuration.
     pub(super) fn follow_discovery(self: &Arc<Self>) -> Result<(), String> {
         let (Some(discovery), Some(cluster)) = (&self.peer.discovery, self.cluster.get()) else {
             return Ok(());

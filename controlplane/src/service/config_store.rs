@@ -44,9 +44,10 @@ pub(super) fn served_file(directory: &Path) -> PathBuf {
 /// The configuration that a node is left with after leaving its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaveOutcome {
-    /// The node keeps this revision.
+    /// After leaving its cluster, the node keeps this configuration revision.
     With(u64),
-    /// The node keeps this revision, which removed `spec.cluster` from the Keyspace.
+    /// After leaving its cluster, the node keeps this new configuration revision, which removes
+    /// cache replication (`spec.cluster`) from the Keyspace.
     WithoutReplication(u64),
     /// The node keeps no configuration, since the other nodes have it.
     Empty,

@@ -13,7 +13,7 @@ use crate::jobs::JobService;
 /// Time without a working leader after which a group counts as having no quorum. An election takes less.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the reason why the cache's journal rejects writes, if it does.
+/// Returns the reason why the cache's write-ahead log rejects writes, if it does.
 pub(super) type JournalFailure = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
 /// The background tasks of a node, except for the Raft group of the configuration.
@@ -48,7 +48,7 @@ pub(crate) struct GroupHealth {
 }
 
 impl ControlPlane {
-    /// Reports failures of the cache's journal in `status` and metrics.
+    /// Reports failures of the cache's write-ahead log in `status` and metrics.
     #[must_use]
     pub fn with_journal(mut self, journal: JournalFailure) -> Self {
         self.tasks.journal = journal;

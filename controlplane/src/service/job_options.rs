@@ -1,12 +1,12 @@
-//! The feature gate for job requests that earlier releases do not know.
+//! Rejects job requests that some cluster members' releases do not support.
 
 use super::ControlPlane;
 use crate::cluster::features::{FeatureError, JOB_OPTIONS, JOB_PIPELINES};
 use crate::jobs::JobError;
 
 impl ControlPlane {
-    /// Raises the cluster's feature level for a job request that older releases do not know. This
-    /// may block.
+    /// Raises the cluster's minimum feature level (compatibility version) for a job request that
+    /// older releases do not support. This may block.
     pub(crate) fn require_job_level(&self, level: u32) -> Result<(), JobError> {
         let feature = if level > JOB_OPTIONS.level { JOB_PIPELINES } else { JOB_OPTIONS };
         let cluster = self.cluster().map_err(|error| JobError::unavailable(error.to_string()))?;

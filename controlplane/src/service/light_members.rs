@@ -1,4 +1,4 @@
-//! Tokens and instances of light members, for the admin API.
+//! Tokens and instances of workers and sidecars, for the admin API.
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ impl From<RoleError> for WriteError {
 }
 
 impl ControlPlane {
-    /// Creates a role token. The first token turns a single node into a cluster.
+    /// Creates a join token for a worker or sidecar. The first token turns a single node into a
+    /// cluster.
     pub(crate) fn invite_light_member(
         self: &Arc<Self>,
         writer: &Writer,
@@ -43,7 +44,8 @@ impl ControlPlane {
         self.record(cluster, writer, &format!("cluster revoke {}", request.name))
     }
 
-    /// The RemoteCluster that describes this cluster. The first call turns a single node into a cluster.
+    /// Returns the RemoteCluster document that other clusters apply to connect to this one. The
+    /// first call turns a standalone node into a cluster.
     pub(crate) fn export(
         self: &Arc<Self>,
         writer: &Writer,

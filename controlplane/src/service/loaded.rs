@@ -9,7 +9,8 @@ use crate::resources::listed::ListedDocument;
 /// The documents of the active configuration.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedDocuments {
-    /// The generation of the active configuration.
+    /// The version number of the active configuration, which increases each time a new one is
+    /// published to the shards.
     pub generation: u64,
     /// The origin and content of the documents.
     pub source: DocumentSource,

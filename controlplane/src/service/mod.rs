@@ -74,7 +74,7 @@ pub trait DataPath: Send + Sync + 'static {
     /// If the configuration is rejected. The previous one stays active.
     fn publish(&self, state: Arc<ConfigState>) -> Result<(), String>;
 
-    /// Errors for the parts of the active configuration that this node does not serve.
+    /// Errors for the parts of the active configuration that this node has failed to activate.
     fn faults(&self) -> Vec<String>;
 
     /// The active documents, without their secrets.
@@ -119,10 +119,11 @@ pub struct ControlPlane {
     data_path: Arc<dyn DataPath>,
     compiler: Arc<Compiler>,
     home: Home,
-    /// The newest known configuration, whether or not it is served.
+    /// The newest configuration that this node knows of, whether or not it is active yet.
     known: watch::Sender<Arc<ConfigState>>,
     served: watch::Sender<Report>,
-    /// The configuration served in a cluster, which is written to the file after a delay.
+    /// The active configuration of a cluster member, which a background task writes to the
+    /// configuration file after a delay.
     to_keep: watch::Sender<Arc<ConfigState>>,
     /// The revision in the configuration file.
     kept: Mutex<u64>,
@@ -331,7 +332,7 @@ impl ControlPlane {
         })
     }
 
-    /// Completes the response to a change that created `revision`.
+    /// Adds the new revision number and any warnings to the response for a committed change.
     fn written(&self, revision: u64, planned: Written) -> Written {
         self.log_change(revision);
         let Written { documents, mut warnings, rebalancing, .. } = planned;
@@ -339,7 +340,7 @@ impl ControlPlane {
         Written { revision, documents, warnings, rebalancing }
     }
 
-    /// Warnings for a revision that this node does not serve, or serves only in part.
+    /// Warnings if this node has failed to activate all or part of a configuration revision.
     fn warnings(&self, revision: u64) -> Vec<Fault> {
         let faults = self.data_path.faults().into_iter().map(not_served);
         self.rejection(revision).into_iter().chain(faults).collect()
@@ -496,7 +497,8 @@ mod tests {
         ControlPlane::new(Arc::default(), home, peer, state, Arc::new(Silent), Arc::new(jobs))
     }
 
-    /// The admin port opens before the node has loaded its keys and contacted the cluster.
+    /// The admin port opens before a cluster member has loaded its cache and contacted the cluster.
+    /// Meanwhile the node reports that it is starting, and rejects changes.
     #[test]
     fn a_starting_member_reports_it_and_rejects_changes() {
         let path = std::env::temp_dir().join(format!("corelane-starting-{}", random()));

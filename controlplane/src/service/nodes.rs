@@ -23,8 +23,9 @@ use crate::resources::SourceText;
 /// be open to the network.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 7900);
 
-/// Delay before a served configuration is written to its file, so that the write slows neither
-/// other nodes nor the next change. The Raft log already has the configuration.
+/// Delay before a newly activated configuration is written to its file, so that the write slows
+/// neither other nodes nor the next change. The delay is safe because the Raft log already has the
+/// configuration.
 const KEEP: Duration = Duration::from_secs(2);
 
 /// The command-line options for joining or forming a cluster.
@@ -42,7 +43,7 @@ pub struct PeerOptions {
     pub trust_domain: Option<String>,
     /// The peer port listener inherited from the process that this one replaces.
     pub inherited: Option<Arc<TcpListener>>,
-    /// The data plane, which gets the member list and the data links.
+    /// The data plane, which receives the member list and other nodes' data plane connections.
     pub data_plane: Option<Arc<dyn cluster::DataPlane>>,
 }
 
@@ -138,7 +139,7 @@ impl ControlPlane {
         self.is_joining.load(Ordering::Relaxed)
     }
 
-    /// The sources of the status that this node reports to the others.
+    /// The local state from which this node builds its status reports to other nodes.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
         let tasks = self.tasks.clone();

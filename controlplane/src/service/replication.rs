@@ -13,7 +13,8 @@ pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
 }
 
-/// A warning for a `spec.cluster` that cannot survive the failure of one node.
+/// A warning for cache replication settings (`spec.cluster`) that cannot survive the failure of one
+/// node.
 pub(super) fn advice(spec: ClusterSpec) -> Option<Fault> {
     (spec.replicas == 1 && spec.acknowledge == Acknowledge::Replicas).then(|| {
         warning(
@@ -27,7 +28,7 @@ fn ends_replication(state: &ConfigState, changes: &[DocumentChange]) -> bool {
     placement::removes_spec(changes) && placement::spec_of(state).is_some()
 }
 
-/// A warning for changes that remove `spec.cluster`.
+/// A warning for changes that remove `spec.cluster`, which ends cache replication.
 pub(super) fn split_warning(state: &ConfigState, changes: &[DocumentChange]) -> Option<Fault> {
     ends_replication(state, changes).then(|| {
         warning(
@@ -76,8 +77,8 @@ impl ControlPlane {
             .map_err(|error| WriteError::Refused(format!("Keyspace default: spec.cluster {error}")))
     }
 
-    /// Waits until a newly written `spec.cluster` is in effect, so that writes after `apply` are
-    /// protected.
+    /// Waits until newly written cache replication settings (`spec.cluster`) are in effect, so that
+    /// cache writes made after `apply` returns are replicated.
     pub(super) fn await_replication(&self, spec: ClusterSpec, moves_keys: bool) -> Option<Fault> {
         (!self.cluster.get()?.wait_for_replicas(spec, moves_keys)).then(|| {
             warning("not all replicas are in sync yet; `corelane status` shows their progress")

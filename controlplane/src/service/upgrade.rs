@@ -14,8 +14,8 @@ impl ControlPlane {
         }
     }
 
-    /// Stops all writes to the data directory and all traffic with other nodes. Returns the peer
-    /// port, if it is open.
+    /// Stops all writes to the data directory and all traffic with other nodes, before a hot
+    /// upgrade. Returns the peer port's listener, if it is open.
     pub fn release(&self) -> Option<TcpListener> {
         self.is_released.store(true, Ordering::Release);
         drop(lock(&self.writing)); // waits for a change in progress
@@ -26,7 +26,7 @@ impl ControlPlane {
         listener
     }
 
-    /// Fails once the data directory belongs to a new process.
+    /// Fails once a hot upgrade has handed the data directory to a new process.
     pub(super) fn require_unreleased(&self) -> Result<(), WriteError> {
         match self.is_released.load(Ordering::Acquire) {
             true => Err(WriteError::Unavailable("this node is being upgraded; try again".into())),

@@ -1,7 +1,7 @@
 //! Decides whether the Raft groups have recovered from the replacement of a node.
 //!
-//! A new node gets its vote a moment after it serves, first in the group of the configuration and then
-//! in that of the jobs. Replacing another node before that can end a quorum for good.
+//! A new node becomes a voter shortly after it starts serving, first in the configuration group and
+//! then in the jobs group. Replacing another node before that can lose the quorum permanently.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,13 +46,14 @@ fn voter_fault(nodes: &[NodeStatus], job_voters: Option<&[u64]>) -> Option<&'sta
 }
 
 impl ControlPlane {
-    /// Whether this node has joined with an empty data directory, and the voters have not been
-    /// complete since.
+    /// Whether this node has joined with an empty data directory, and the Raft groups have not had
+    /// their full set of voters since.
     pub(crate) fn awaits_voters(&self) -> bool {
         self.awaits_voters.load(Ordering::Relaxed)
     }
 
-    /// Starts a thread that clears [`Self::awaits_voters`] once the voters are complete.
+    /// Starts a thread that clears the [`Self::awaits_voters`] flag once the Raft groups have their
+    /// full set of voters.
     pub(super) fn watch_voters(self: &Arc<Self>) -> std::io::Result<()> {
         let plane = Arc::downgrade(self);
         let watch = move || {

@@ -9,7 +9,7 @@ fn defaults() -> String {
     document("JobDefaults", "default", "notify: [{url: 'http://all/'}]")
 }
 
-/// Delivers the pending notifications after a change of the leader.
+/// Simulates a scheduler failover, then delivers and returns the pending notifications.
 fn deliver(harness: &mut Harness) -> Vec<String> {
     harness.fail_over();
     let pending = harness.scheduler.state().notifications().pending().clone();
@@ -80,7 +80,8 @@ fn a_slow_graph_is_overdue_once_and_recovers_with_its_last_step() {
     assert_eq!(deliver(&mut harness), ["http://all/ Recovered first: all steps have ended|"]);
 }
 
-/// Runs the job `a` and its steps for `seconds`. Returns the events, without a leader change.
+/// Runs the job `a` and its dependent steps for `seconds`, and returns the resulting notification
+/// events. No scheduler failover is simulated.
 fn events_of_run(harness: &mut Harness, seconds: i64, ending: Ending) -> String {
     harness.run("a");
     harness.after(seconds);

@@ -46,17 +46,19 @@ pub(super) struct World {
     latest: Timestamp,
     jobs: Vec<Arc<JobSpec>>,
     pub(super) disk: Vec<Change>,
-    /// All effects delivered to workers, each with the length of `disk` at the time of delivery.
+    /// All instructions that the scheduler sent to workers, each with the length of the committed
+    /// log at that time.
     pub(super) effects: Vec<(usize, Effect)>,
     /// Returns the values that an attempt writes to `CORELANE_OUTPUT`.
     pub(super) outputs: fn(FencingToken) -> Variables,
-    /// The state that results from applying all of `disk`.
+    /// The job state that results from applying the whole committed log.
     stored: State,
     scheduler: Scheduler,
     workers: BTreeMap<WorkerId, Worker>,
     /// For each run, the number of attempts that really started, and whether one ran to its end.
     started: HashMap<RunId, (u32, bool)>,
-    /// Whether workers get partitioned, in which case attempts may overlap.
+    /// Whether the simulation partitions workers from the scheduler, in which case attempts may
+    /// overlap.
     cuts: bool,
     calm: bool,
 }

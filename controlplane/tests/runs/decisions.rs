@@ -224,7 +224,7 @@ fn a_backfill_skips_instants_that_already_ran() {
 }
 
 /// An `@every` interval extends back before the job's creation, and overlapping backfills run each
-/// instant once.
+/// scheduled time once.
 #[test]
 fn an_interval_schedule_can_be_backfilled() {
     let mut script = Script::new(vec![job("a", "@every 90m")]);
@@ -330,7 +330,8 @@ fn a_backfill_repeats_no_success_that_left_the_history() {
     assert_eq!(backfill(&mut script), [] as [u64; 0]);
 }
 
-/// Returns the chain load, clean, report, plus an alarm that runs if clean or report fails.
+/// Returns the job chain `load`, `clean`, `report`, plus an `alarm` job that runs if `clean` or
+/// `report` fails.
 fn graph() -> Vec<JobSpec> {
     let step = |name: &str, on: &[&str], rule| {
         let depends_on = on.iter().map(|on| (*on).into()).collect();
@@ -389,7 +390,8 @@ fn a_graph_resumes_from_a_failed_step() {
     assert_eq!(again.unwrap_err().to_string(), reason);
 }
 
-/// Uses the chain one, two, three, four, in which three runs whatever the outcome of two is.
+/// Repeating a failed step also repeats the steps after it. Uses a chain of four jobs, in which the
+/// third runs regardless of the second's outcome.
 #[test]
 fn steps_after_a_failed_one_run_again_too() {
     let step = |name: &str, on: &str, rule| {

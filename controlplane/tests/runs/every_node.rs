@@ -1,4 +1,4 @@
-//! Tests of `everyNode`: limits, parameters, and parts whose worker is lost.
+//! Tests of `everyNode`: limits, parameters, and per-worker runs whose worker is lost.
 
 use controlplane::jobs::{Ending, Run, RunId, WorkerHello, WorkerId};
 use controlplane::schedule::Action;
@@ -14,7 +14,7 @@ fn two_workers(fields: &str) -> Harness {
     harness
 }
 
-/// Returns the part of the run that was assigned to [`WORKER`].
+/// Returns the `everyNode` run that was assigned to [`WORKER`].
 fn first_part(harness: &Harness) -> &Run {
     harness.scheduler.state().run(RunId(1)).expect("the run")
 }

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::harness::{Harness, document, job};
 
-/// Starts the graph `list`, `each`, `sum`, and ends `list` with this value.
+/// Starts the test job chain `list`, `each`, `sum`, and completes the first job with the argument
+/// `list` as the items for `each` to fan out over.
 fn after_list(each_fields: &str, list: &str) -> Harness {
     let mut harness = Harness::new(&[
         document("JobPool", "db", "slots: 1"),

@@ -17,7 +17,7 @@ pub(super) struct Harness {
     pub(super) now: Timestamp,
     pub(super) running: Vec<Launch>,
     pub(super) offer: Offer,
-    /// The first runs of the graph runs whose workspaces were removed.
+    /// The root runs of the dependency graph runs whose workspace directories were removed.
     pub(super) removed_workspaces: Vec<RunId>,
     jobs: Jobs,
     stored: State,
@@ -91,7 +91,8 @@ impl Harness {
         self.running.iter().map(|launch| &*launch.spec.name).collect::<Vec<_>>().join(" ")
     }
 
-    /// The ending and the detail of a job's newest run. An active run has the reason for which it waits.
+    /// The outcome and the status message of a job's newest run. For an active run, the message
+    /// says why it waits.
     pub(super) fn newest(&self, job: &str) -> (Option<Ending>, String) {
         let status = self.scheduler.run_list(Some(job)).remove(0);
         let run = self.scheduler.state().run(RunId(status.run)).expect("a run");

@@ -70,7 +70,7 @@ fn job(name: &str, schedule: &str) -> JobSpec {
     }
 }
 
-/// Returns the offer of a worker with two CPUs, 4 GiB, `places` command slots and four request
+/// Returns the capacity of a worker with two CPUs, 4 GiB, `places` command slots and four request
 /// slots.
 fn offer(places: u32) -> Offer {
     let (cpu, memory) = (2_000, 4 << 30);

@@ -121,7 +121,8 @@ fn a_deadline_keeps_the_order_of_missed_runs_all() {
     script.after(0, "a#13:4");
 }
 
-/// A run that took over a superseded run's queue position still waits for its retry backoff.
+/// A run that inherited the queue position of a missed run that it replaced still waits for its
+/// retry backoff.
 #[test]
 fn retries_back_off_when_slots_are_scarce() {
     let mut spec = picky("a", MissedRuns::Latest);
@@ -215,7 +216,7 @@ fn a_requested_rerun_is_not_dropped_as_missed() {
     script.after(0, "b#3:3 b#4:4");
 }
 
-/// The items of one instant are either all dropped or all run.
+/// The `withItems` runs of one scheduled time are either all dropped or all run.
 #[test]
 fn items_are_missed_together_or_not_at_all() {
     let mut spec = picky("a", MissedRuns::Latest);
@@ -281,8 +282,8 @@ fn a_paused_job_that_follows_others_runs_once_later() {
     script.after(0, "step#4:3");
 }
 
-/// A step of a repeated older graph is created last, but must not supersede the step of a later
-/// instant.
+/// When an older run of a dependency graph is repeated, its steps are created last, but must not
+/// supersede the steps of a later scheduled time.
 #[test]
 fn an_older_graph_does_not_supersede_the_latest_run() {
     let mut script = Script::new(vec![minutely("load"), step(MissedRuns::Latest)]);
@@ -298,8 +299,8 @@ fn an_older_graph_does_not_supersede_the_latest_run() {
     script.runs("load#1:Succeeded load#3:Succeeded step#4:Waiting step#5:Waiting");
 }
 
-/// Time spent waiting for an earlier run of the same job counts for neither the deadline nor
-/// `missedRuns`.
+/// Time that a dependent job's run spends waiting for an earlier run of the same job does not count
+/// toward its start deadline, and does not make it a missed run.
 #[test]
 fn a_step_that_waits_for_its_last_run_is_not_late() {
     let mut follower = step(MissedRuns::Latest);

@@ -1,4 +1,4 @@
-//! Checks lists of items, sensors and workspaces under the faults of [`super::crashes`].
+//! Checks `withItemsFrom`, `waitFor` and workspaces under the faults of [`super::crashes`].
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use super::job;
 
 type Runs = BTreeMap<RunId, Seen>;
 
-/// The graph `list`, `each`, `sum`; a sensor; and `report`, which waits for `sum`.
+/// Returns the job chain `list`, `each`, `sum`; a job with a repeated `waitFor` check; and
+/// `report`, which waits for `sum`.
 fn jobs(rng: &mut Rng) -> Vec<Arc<JobSpec>> {
     let step = |name: &str, upstream: &str| JobSpec {
         schedule: None,
@@ -42,7 +43,8 @@ fn jobs(rng: &mut Rng) -> Vec<Arc<JobSpec>> {
     jobs.map(Arc::new).into()
 }
 
-/// The list that an attempt produces. It differs for each attempt, and may be empty.
+/// The `withItemsFrom` list that a simulated attempt outputs. It differs for each attempt, and may
+/// be empty.
 fn files(token: FencingToken) -> Vec<String> {
     (0..token.0 % 4).map(|index| format!("{}-{index}", token.0)).collect()
 }
@@ -59,8 +61,8 @@ fn steps<'a>(runs: &'a Runs, job: &'a str, first: RunId) -> impl Iterator<Item =
     later.filter(move |run| *run.job == *job && run.cause == Cause::After(first))
 }
 
-/// Checks that the items come from a single attempt of `list`, and that `sum` gets exactly those
-/// items.
+/// Checks that the fanned-out items all come from a single attempt of the job `list`, and that the
+/// final job `sum` gets exactly those items.
 fn check_items(world: &World, runs: &Runs) {
     let items =
         |first| steps(runs, "each", first).filter_map(|run| run.item.clone()).collect::<Vec<_>>();
@@ -85,8 +87,8 @@ fn check_items(world: &World, runs: &Runs) {
     assert!(collected > 2, "the simulation reaches the last step");
 }
 
-/// Checks that a failed sensor check never fails its run, and that `report` starts only after the
-/// `sum` of its instant.
+/// Checks that a failed `waitFor` check never fails its run, and that `report` starts only after
+/// the `sum` of the same scheduled time.
 fn check_waits(world: &World, runs: &Runs) {
     assert!(runs.values().all(|run| *run.job != *"sensor" || run.ending != Some(Ending::Failed)));
     for (position, launch) in launches(world).filter(|(_, launch)| *launch.spec.name == *"report") {

@@ -1,5 +1,5 @@
 //! Tests of the placement of runs, lost and drained workers, and jobs with several runs per
-//! instant.
+//! scheduled time.
 
 use controlplane::jobs::{
     AttemptResult, Effect, Ending, FencingToken, Offer, RunId, Scheduler, State, WorkerHello,
@@ -15,7 +15,7 @@ fn worker(script: &mut Script, id: u64, offer: Offer) {
     script.scheduler.join(WorkerId(id), &hello, script.now);
 }
 
-/// Returns a job for manual runs with the given CPU and memory limits, where 0 means none.
+/// Returns an unscheduled job with the given CPU and memory limits, where 0 means no limit.
 pub(super) fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
     let mut spec = JobSpec { schedule: Some("@yearly".into()), ..minutely(name) };
     if let Action::Command(command) = &mut spec.action {
@@ -25,7 +25,7 @@ pub(super) fn job(name: &str, cpu: u32, memory: u64) -> JobSpec {
     spec
 }
 
-/// Returns a scheduler whose only workers, numbered from 1, have these offers.
+/// Returns a scheduler whose only workers, numbered from 1, have these capacities and labels.
 pub(super) fn script(jobs: Vec<JobSpec>, offers: &[Offer]) -> Script {
     let mut script = Script::new(jobs);
     script.scheduler.lose(WorkerId(0), "", script.now);
@@ -209,8 +209,8 @@ fn a_new_scheduler_reconciles_attempts_with_its_workers() {
     script.runs("once#1:Succeeded once#2:Unknown once#3:Running");
 }
 
-/// Each item gets its own run. The runs of one instant are concurrent, and dependent jobs consider
-/// all of them.
+/// Each `withItems` item gets its own run. The runs of one scheduled time are concurrent, and
+/// dependent jobs consider all of them.
 #[test]
 fn a_run_for_each_item() {
     let mut each = job("each", 0, 0);

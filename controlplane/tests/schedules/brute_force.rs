@@ -8,8 +8,8 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 use super::sample::Sample;
 use super::{at, parse, seed};
 
-/// Time zones with unusual transitions: half an hour, at midnight, during Ramadan, two hours, or a
-/// whole day.
+/// Time zones with unusual clock changes: by half an hour, two hours or a whole day, at midnight,
+/// or during Ramadan.
 pub(crate) const TELLING: [&str; 14] = [
     "Europe/Berlin",
     "Europe/Dublin",

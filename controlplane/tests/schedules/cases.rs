@@ -223,7 +223,8 @@ fn a_time_that_the_clock_repeats_comes_once() {
     }
 }
 
-/// Samoa skipped 30 December 2011, and Kwajalein 21 August 1993.
+/// Schedules handle a time zone that skips a whole day, as Samoa did on 30 December 2011 and
+/// Kwajalein on 21 August 1993.
 #[test]
 fn a_clock_that_is_moved_by_hours_is_followed() {
     check(

@@ -11,10 +11,10 @@ use super::brute_force::place;
 use super::sample::{Item, Sample};
 use super::{parse, seed};
 
-/// The error for an engine's search that timed out. Such cases are not compared.
+/// The error for a cron library's search that timed out. Such cases are not compared.
 pub(crate) const ENDLESS: &str = "endless";
 
-/// An engine's run times, or its error message.
+/// The run times that a third-party cron library computed, or its error message.
 pub(crate) type Response = Result<Vec<Timestamp>, String>;
 
 /// A random input for all engines, together with Corelane's result.
@@ -31,9 +31,9 @@ pub(crate) struct Case {
 
 struct Difference {
     engine: &'static str,
-    /// The other engine's behavior.
+    /// The behavior of the third-party cron library.
     does: &'static str,
-    /// The reason why Corelane differs.
+    /// The reason why Corelane differs from the third-party cron library.
     reason: &'static str,
     applies: fn(&Case) -> bool,
 }
@@ -154,8 +154,8 @@ impl Case {
     }
 }
 
-/// Compares an engine with Corelane on random cases. Every difference must be listed, and every
-/// listed one must occur.
+/// Compares a third-party cron library with Corelane on random cases. Every difference must be in
+/// the list of intended differences, and every listed one must occur.
 pub(crate) fn compare(engine: &str, count: usize, ask: impl FnOnce(&[Case]) -> Vec<Response>) {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let cases: Vec<_> = (0..count).map(|_| Case::new(&mut rng, &names)).collect();

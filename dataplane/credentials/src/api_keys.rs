@@ -20,7 +20,8 @@ pub struct KeyDigest([u8; 32]);
 #[derive(Default)]
 pub struct ApiKeys {
     consumers: HashMap<KeyDigest, Range<u32>, rapidhash::fast::RandomState>,
-    /// All consumer names in one buffer, so that dropping a large table takes no time.
+    /// All consumer names in one buffer, so that dropping a large table frees one allocation
+    /// instead of one per name.
     names: String,
 }
 

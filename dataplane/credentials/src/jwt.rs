@@ -17,7 +17,8 @@ use crate::jwk::Algorithm;
 
 /// Maximum length of a token.
 pub const MAX_TOKEN_BYTES: usize = 8 << 10;
-/// Maximum size of a token's claims, with the full name of each nested value.
+/// Maximum size of a token's claims after flattening, where each nested value is stored with its
+/// full dotted name.
 const MAX_CLAIMS_BYTES: usize = 32 << 10;
 /// Maximum number of keys that are tried for one token.
 const MAX_CANDIDATES: usize = 8;
@@ -75,7 +76,8 @@ pub struct VerifiedToken {
     pub subject: Box<[u8]>,
     /// All claims. Nested ones have names such as `realm_access.roles`.
     pub claims: Pairs,
-    /// The [`KeyStore::epoch`] in which the token was verified.
+    /// The version of the issuer's key set ([`KeyStore::epoch`]) when the token was verified. It
+    /// changes when a key is withdrawn, and the token must then be verified again.
     pub epoch: u64,
     /// When the token is valid, in microseconds of Unix time.
     validity: Range<u64>,
@@ -161,7 +163,8 @@ impl TokenVerifier {
         is_accepted.then_some(()).ok_or(TokenError::Audience)
     }
 
-    /// Returns the epoch of the keys that have verified the signature.
+    /// Verifies a token's signature, and returns the version (epoch) of the key set that verified
+    /// it.
     fn check_signature(
         &self,
         (key_id, algorithm): (Option<&str>, Algorithm),

@@ -16,7 +16,7 @@ const REFETCH_BURST: u32 = 2;
 /// key ID for a new key.
 const RECENT: Duration = Duration::from_secs(15);
 
-/// Global epoch counter, so that no two key stores share an epoch.
+/// Source of key set version numbers (epochs). It is global, so that no two key stores share one.
 static NEXT_EPOCH: AtomicU64 = AtomicU64::new(0);
 
 /// The last key set that was fetched from an issuer.
@@ -29,7 +29,7 @@ pub struct KeyStore {
 
 struct State {
     keys: Arc<KeySet>,
-    /// When a whole burst of refetches is allowed again.
+    /// The time at which the rate limit on key refetches allows a full burst again.
     refetches_restored: Instant,
     /// When the last fetch has ended.
     fetched_at: Instant,
@@ -52,7 +52,8 @@ impl KeyStore {
         }
     }
 
-    /// A number that changes whenever a key is withdrawn. Tokens of earlier epochs must be verified again.
+    /// The version of the key set, which changes whenever a key is withdrawn. Tokens verified with
+    /// an earlier version must be verified again.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)
@@ -96,7 +97,7 @@ impl KeyStore {
         self.state().fetched_at.elapsed() < RECENT
     }
 
-    /// The keys with their epoch.
+    /// The current keys, with a version number that changes whenever a key is withdrawn.
     pub(crate) fn keys(&self) -> (Arc<KeySet>, u64) {
         let state = self.state();
         (state.keys.clone(), self.epoch())

@@ -29,7 +29,7 @@ pub use secret::{Credentials, EntryError, HTPASSWD};
 /// The credentials of Secrets, by `namespace/name`.
 pub type SecretsByName = HashMap<String, Arc<Credentials>>;
 
-/// The parts of a configuration's AuthPolicies that are kept outside its archive.
+/// The credentials and keys that AuthPolicies need in addition to the compiled configuration.
 #[derive(Clone, Debug, Default)]
 pub struct AuthInputs {
     /// The Secrets that the policies refer to. A missing Secret accepts no credentials.

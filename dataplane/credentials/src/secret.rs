@@ -15,21 +15,21 @@ const INGRESS_HTPASSWD: &str = "auth";
 pub struct Credentials {
     /// The Secret's entries as API keys, except for its htpasswd file.
     pub api_keys: ApiKeys,
-    /// The entries that are left out of `api_keys`.
+    /// Errors for the Secret's entries that cannot be used as API keys.
     pub key_errors: Vec<EntryError>,
     /// The users of the Secret's htpasswd file.
     pub users: Users,
-    /// The lines that are left out of `users`.
+    /// Errors for the lines of the Secret's htpasswd file that cannot be used.
     pub user_errors: Vec<EntryError>,
 }
 
 /// Why an entry of a Secret cannot be used. The messages contain no key and no hash.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// This consumer's value is empty.
+    /// The API key of the named consumer is empty.
     #[error("the key of {} is empty", .0.escape_debug())]
     EmptyKey(String),
-    /// This consumer's value begins with `sha256:` but is not a valid digest.
+    /// The API key of the named consumer begins with `sha256:` but is not a valid digest.
     #[error("the key of {}: expected 64 hexadecimal digits after sha256:", .0.escape_debug())]
     Digest(String),
     /// The entry of `data` with this name cannot be decoded.

@@ -11,11 +11,11 @@ pub(crate) const TOKEN: u8 = 1;
 pub(crate) const PATH: u8 = 2;
 /// Class of the bytes of a query: visible ASCII without `#`.
 pub(crate) const QUERY: u8 = 4;
-/// Class of `%` and `.`. A path that contains either may need normalization.
+/// Byte class flag for `%` and `.`. A path that contains either may need normalization.
 pub(crate) const ODD: u8 = 8;
 /// Class of the bytes of a host name: the unreserved characters of RFC 3986 section 2.3.
 pub(crate) const HOST: u8 = 16;
-/// Class of `_`, which some servers treat as `-` in a header name.
+/// Byte class flag for `_`, which some servers treat as `-` in a header name.
 pub(crate) const UNDERSCORE: u8 = 32;
 /// Class of the bytes of an HTTP/2 field name (RFC 9113 section 8.2.1).
 pub(crate) const LOWER_CASE_TOKEN: u8 = 64;
@@ -70,8 +70,8 @@ pub(crate) fn class(byte: u8) -> u8 {
     CLASS[byte as usize]
 }
 
-/// Returns the offset of the first byte from `at` that is not in the class `wanted`, and the union
-/// of the classes of the bytes before it.
+/// Returns the offset of the first byte from `at` on that is not in the byte class `wanted`, and
+/// the union of the class flags of the skipped bytes.
 #[inline(always)]
 pub(crate) fn run(bytes: &[u8], at: usize, wanted: u8) -> (usize, u8) {
     let mut seen = 0;

@@ -22,7 +22,7 @@ impl Span {
         Self { start: start as u32, len: (end - start) as u32 }
     }
 
-    /// The spanned bytes of the scanned buffer `bytes`.
+    /// Returns the part of the scanned buffer `bytes` that this span covers.
     #[inline]
     pub fn of(self, bytes: &[u8]) -> &[u8] {
         &bytes[self.start as usize..][..self.len as usize]

@@ -87,12 +87,12 @@ const _: () = assert!(KnownHeader::ALL.len() < 64, "one bit each, and one for th
 
 /// Length of the longest known header name.
 const MAX_LEN: usize = 19;
-/// Table size. Much larger than the number of names, so that a collision-free multiplier is found
-/// quickly.
+/// Size of the perfect hash table of known header names. Much larger than the number of names, so
+/// that a collision-free multiplier is found quickly.
 const TABLE_SIZE: usize = 256;
 
-/// A table entry. Names are compared by their first and last eight bytes, with bit 5 set in each
-/// byte.
+/// An entry in the hash table of known header names. Names are compared by their first and last
+/// eight bytes, lowercased by setting bit 5 of each byte.
 #[derive(Clone, Copy)]
 struct Entry {
     known: KnownHeader,
@@ -101,7 +101,7 @@ struct Entry {
     last: u64,
 }
 
-/// The hash multiplier and the table that it produces.
+/// The perfect hash table of known header names, with the multiplier of its hash function.
 const TABLE: (u64, [Entry; TABLE_SIZE]) = {
     let mut multiplier = 0x9e37_79b9_7f4a_7c15;
     loop {
@@ -113,7 +113,8 @@ const TABLE: (u64, [Entry; TABLE_SIZE]) = {
 };
 static PLACE: [Entry; TABLE_SIZE] = TABLE.1;
 
-/// Builds the table, or returns `None` if `multiplier` causes a collision.
+/// Builds the perfect hash table of known header names, or returns `None` if `multiplier` causes a
+/// collision.
 const fn table(multiplier: u64) -> Option<[Entry; TABLE_SIZE]> {
     let mut table = [Entry { known: KnownHeader::Other, len: 0, first: 0, last: 0 }; TABLE_SIZE];
     let mut at = 0;
@@ -228,8 +229,8 @@ fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
 mod tests {
     use super::*;
 
-    /// Each name is found in both cases, with or without following bytes. Changing any byte gives
-    /// `Other`.
+    /// Each known header name is recognized in upper and lower case, with or without following
+    /// bytes. Changing any byte gives `Other`.
     #[test]
     fn only_known_names_are_recognized() {
         for (known, name) in KnownHeader::ALL {

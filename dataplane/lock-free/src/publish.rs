@@ -28,9 +28,9 @@ use std::fmt;
 use crate::channel::sync::Arc;
 use current::{Current, Guard};
 
-/// Maximum live generations: the current one, and old ones that shards still hold. Shards refresh
-/// every event loop iteration, so more than two indicate a stuck shard. Eight leave time to notice
-/// that before updates fail.
+/// Maximum number of live versions of a published value: the current one, and old ones that shards
+/// still hold. Shards refresh every event loop iteration, so more than two indicate a stuck shard.
+/// Eight leave time to notice that before updates fail.
 pub const GENERATIONS: usize = 8;
 
 /// The sequence number of a published value, starting at 1.
@@ -40,33 +40,34 @@ pub struct Generation(pub u64);
 /// The error of [`Publisher::update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpdateError<E> {
-    /// [`GENERATIONS`] generations are live, because a shard is stuck or, briefly, because of
-    /// concurrent publishers.
+    /// The limit of [`GENERATIONS`] unfreed versions of the value is reached, because a stuck shard
+    /// still holds old ones or, briefly, because of concurrent publishers.
     TooManyLive,
     /// The `change` closure failed.
     Change(E),
 }
 
-/// Publishes new generations and frees old ones. Clones are equivalent.
+/// Publishes new versions of a value to subscribers, RCU-style, and frees old ones. Clones are
+/// equivalent.
 ///
-/// Publishers should outlive their subscribers. When the last one drops, generations that
-/// subscribers still hold are leaked, since they would otherwise be freed on a shard.
+/// Publishers should outlive their subscribers. When the last one drops, versions that subscribers
+/// still hold are leaked, since they would otherwise be freed on a shard thread.
 pub struct Publisher<T: Send + Sync + 'static>(Arc<Root<T>>);
 
-/// A shard's handle on a published value. It holds one generation until it is refreshed.
+/// A shard's handle on a published value. It holds one version of the value until it is refreshed.
 pub struct Subscriber<T: Send + Sync + 'static> {
     guard: Guard<T>,
     current: Arc<Current<T>>,
 }
 
-/// Publishes the first generation.
+/// Creates a publisher with `first` as the first version of its value.
 #[must_use]
 pub fn publication<T: Send + Sync + 'static>(first: T) -> Publisher<T> {
     Publisher(Arc::new(Root(Arc::new(Current::new(first)))))
 }
 
 impl<T: Send + Sync + 'static> Publisher<T> {
-    /// A subscriber that holds the current generation.
+    /// Creates a subscriber that holds the current version of the value.
     #[must_use]
     pub fn subscribe(&self) -> Subscriber<T> {
         let current = Arc::clone(self.current());
@@ -97,12 +98,14 @@ impl<T: Send + Sync + 'static> Publisher<T> {
         }
     }
 
-    /// Frees the generations that are neither current nor held. `update` also does this first.
+    /// Frees the versions of the value that are neither current nor held by a subscriber. `update`
+    /// also does this first.
     pub fn collect(&self) {
         self.current().collect();
     }
 
-    /// Number of live generations, including those that an `update` is about to publish.
+    /// Number of versions of the value that are not freed yet, including those that an `update` is
+    /// about to publish.
     #[must_use]
     pub fn live(&self) -> usize {
         self.current().live()
@@ -120,20 +123,20 @@ impl<T: Send + Sync + 'static> Clone for Publisher<T> {
 }
 
 impl<T: Send + Sync + 'static> Subscriber<T> {
-    /// The value of the generation held.
+    /// The version of the published value that this subscriber holds.
     #[must_use]
     pub fn get(&self) -> &T {
         &self.guard.value
     }
 
-    /// The generation that this subscriber holds.
+    /// The sequence number of the published value that this subscriber holds.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.guard.generation
     }
 
-    /// Switches to the current generation, and returns whether it is a new one. Costs one load if
-    /// not.
+    /// Switches to the latest published value, and returns whether it is a new one. Costs one
+    /// atomic load if not.
     pub fn refresh(&mut self) -> bool {
         if self.current.is_current(&self.guard) {
             return false;

@@ -2,7 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-/// Maximum pooled buffers: about as many as connections have data in flight at once.
+/// Maximum number of pooled buffers: about the number of connections that have data in flight at
+/// once.
 pub(crate) const MAX_KEPT: usize = 4096;
 const MAX_KEPT_BYTES: usize = 4 << 20;
 /// Capacity of a new buffer.

@@ -2,17 +2,20 @@
 
 use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
 
-/// Number of buffers without bulk data after which a connection returns to the default receive
-/// mode. Together they exceed the part of an upload that is kept for a retry.
+/// Number of received buffers without a long body after which a connection stops receiving one
+/// buffer per event loop iteration, and returns to the default mode. These buffers together exceed
+/// the start of an upload that is buffered for retries.
 const MAX_STEPWISE_BUFFERS: u8 = 6;
-/// Consecutive full buffers that switch a stream to direct mode, or short ones that switch it back.
+/// Number of consecutive full receive buffers after which a proxied byte stream switches to
+/// bypassing the driver's buffers. The same number of consecutive short reads switches it back.
 const STREAM_STREAK: u8 = 4;
 
 /// The protocol's state for choosing one connection's receive mode.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivePath {
     mode: ReceiveMode,
-    /// Number of consecutive buffers that suggest switching the receive mode.
+    /// Number of consecutive received buffers whose size suggests switching to the other receive
+    /// mode.
     streak: u8,
 }
 
@@ -28,8 +31,9 @@ impl ReceivePath {
         self.mode == ReceiveMode::Buffers
     }
 
-    /// Switches to direct receives when a long body begins, and out of them when it ends. The next
-    /// message is likely to be long, too.
+    /// Starts bypassing the driver's receive buffers when a long body begins, and stops when it
+    /// ends. The connection then receives one buffer at a time, since the next message is likely to
+    /// be long, too.
     #[inline]
     pub(crate) fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
         if is_direct != self.is_direct() {

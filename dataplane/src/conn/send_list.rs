@@ -24,14 +24,16 @@ impl SendList {
         self.0.is_empty()
     }
 
-    /// Takes the list, and hints the number of upcoming sends to the driver.
+    /// Takes the list of connections with pending output, and tells the driver how many sends to
+    /// expect.
     #[inline]
     pub(crate) fn begin_flush<D: Driver>(&mut self, driver: &mut D) -> Vec<ConnKey> {
         driver.hint_sends(self.0.len());
         std::mem::take(&mut self.0)
     }
 
-    /// Returns the drained list from [`Self::begin_flush`], to reuse its allocation.
+    /// Gives back the emptied vector that [`Self::begin_flush`] returned, so that its allocation is
+    /// reused.
     #[inline]
     pub(crate) fn end_flush(&mut self, served: Vec<ConnKey>) {
         debug_assert!(served.is_empty(), "they have been drained");

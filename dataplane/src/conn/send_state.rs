@@ -12,14 +12,15 @@ use crate::driver::{ConnKey, Driver};
 /// The sending state of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct SendState {
-    /// Size of the payload in flight. `unsent` is the part that was left at the last check.
+    /// Size in bytes of the payload in flight.
     in_flight: usize,
     unsent: usize,
     /// When sending last made progress.
     since: Nanos,
-    /// This connection's share of the server's total pending output.
+    /// This connection's current contribution, in bytes, to the server's total of pending output.
     accounted: usize,
-    /// Whether the connection is in the [`SendList`].
+    /// Whether the connection is in the [`SendList`], the list of connections to flush at the end
+    /// of the event loop iteration.
     listed: bool,
     /// Whether the sending side is shut down, and the peer's EOF is awaited.
     lingering: bool,
@@ -81,7 +82,8 @@ impl SendState {
         self.accounted = pending;
     }
 
-    /// Adds the connection to `list`, at most once.
+    /// Adds the connection to `list`, the connections to flush at the end of the event loop
+    /// iteration, unless it is already there.
     #[inline]
     pub(crate) fn enlist(&mut self, key: ConnKey, list: &mut SendList) {
         if !std::mem::replace(&mut self.listed, true) {

@@ -11,7 +11,7 @@ use crate::driver::{ConnKey, make_room};
 #[derive(Debug)]
 pub(crate) struct Table<T>(Vec<Option<Box<T>>>);
 
-/// A connection that knows its key.
+/// A connection that knows its own key in the I/O driver's connection table.
 pub(crate) trait Keyed {
     fn key(&self) -> ConnKey;
 }

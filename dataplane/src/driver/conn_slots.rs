@@ -6,7 +6,8 @@
 
 use super::ConnKey;
 
-/// Number of generations. Drivers pack them into 24 bits next to the index.
+/// Number of distinct values of a slab slot's reuse counter. Drivers pack it into 24 bits next to
+/// the index.
 pub(super) const GENERATIONS: u32 = 1 << 24;
 
 /// A slab of per-connection state, addressed by [`ConnKey`].

@@ -23,10 +23,11 @@ pub enum ReceiveMode {
     /// Received bytes are delivered in as many buffers as they fill.
     #[default]
     Buffers,
-    /// One buffer is delivered per event loop iteration, so that a long body stays in the kernel
-    /// after its header.
+    /// Only one buffer is delivered per event loop iteration, so that a long body stays in the
+    /// kernel, available for splicing, while its header is parsed.
     Stepwise,
-    /// Bytes stay in the kernel, and [`super::RecvBuffer::is_notification`] announces them.
+    /// Bytes stay in the kernel, and the driver only reports that the socket is readable
+    /// ([`super::RecvBuffer::is_notification`]).
     Notify,
 }
 
@@ -53,13 +54,15 @@ pub struct PathCounts {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DirectState {
     pub(super) mode: ReceiveMode,
-    /// Whether the protocol read nothing after the last readiness notification.
+    /// Whether the protocol handler read nothing from the socket after the last readiness
+    /// notification.
     pub(super) is_declined: bool,
     is_nonblocking: bool,
 }
 
 impl DirectState {
-    /// Whether the next event is a notification instead of a buffer.
+    /// Whether the connection's next event is a readiness notification instead of a buffer of
+    /// received bytes.
     #[inline]
     pub(super) fn notifies(self) -> bool {
         self.mode == ReceiveMode::Notify && !self.is_declined
@@ -74,7 +77,8 @@ impl DirectState {
     }
 }
 
-/// The pipes and counts of one driver. The methods fail if the connection is broken.
+/// The pipes and byte counters of one driver, for transfers that bypass its receive buffers. The
+/// methods fail if the connection is broken.
 #[derive(Debug, Default)]
 pub(super) struct DirectIo {
     pub(super) pipes: PipePool,
@@ -119,8 +123,8 @@ impl DirectIo {
         Ok(bytes)
     }
 
-    /// Sends a payload up to the end of its last pipe. Returns `false` if the socket fills up
-    /// first.
+    /// Sends a payload up to the end of the last part that is held in a pipe. Returns `false` if
+    /// the socket fills up first.
     pub(super) fn send_piped(
         &mut self,
         socket: BorrowedFd<'_>,

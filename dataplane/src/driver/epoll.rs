@@ -1,7 +1,7 @@
 //! The epoll driver, for kernels and containers without io_uring.
 //!
-//! It is level-triggered, with one receive per ready connection and turn. Sends are attempted
-//! immediately, and continued when the socket is writable.
+//! It is level-triggered, with one receive per ready connection and event loop iteration. Sends are
+//! attempted immediately, and continued when the socket is writable.
 
 #![forbid(unsafe_code)]
 
@@ -28,16 +28,17 @@ use super::{
 };
 use crate::net;
 
-/// Maximum events per event loop iteration. Each may allocate a receive buffer that is then kept,
-/// so this bounds them to 1 MiB per shard. A limit of 256 saved no CPU.
+/// Maximum events per event loop iteration. Each event may allocate a receive buffer that is kept
+/// for reuse, so this caps those buffers at 1 MiB per shard. Raising it to 256 saved no CPU.
 const EVENTS_PER_TURN: usize = 64;
 /// Maximum connections accepted per listener in one event loop iteration.
 const ACCEPTS_PER_TURN: usize = 64;
 /// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
 
-/// Marks a listener in the upper half of an event's user data. Connections carry their generation
-/// there, which is below [`super::conn_slots::GENERATIONS`].
+/// The value in the upper 32 bits of an epoll event's user data that marks a listener. For
+/// connections, those bits hold the slab slot's reuse counter, which is below
+/// [`super::conn_slots::GENERATIONS`].
 const LISTENER: u64 = u32::MAX as u64;
 const WAKER: u64 = LISTENER - 1;
 
@@ -228,7 +229,7 @@ impl Epoll {
         self.watch(key);
     }
 
-    /// Adds a descriptor to the connection table and the epoll set.
+    /// Adds a socket to the driver's connection table and the epoll set.
     fn admit(&mut self, fd: OwnedFd, connecting: bool) -> io::Result<ConnKey> {
         let key = self.conns.next_key();
         let watched = if connecting { EventFlags::OUT } else { EventFlags::IN };
@@ -254,7 +255,7 @@ impl Epoll {
         }
     }
 
-    /// Handles a connection error that a direct receive has hit.
+    /// Handles a connection error from a `splice` or read that bypassed the receive buffers.
     fn receive_failed<T: Default>(&mut self, key: ConnKey, errno: Errno) -> T {
         self.set_closed(key);
         self.pending.push(Event::Reset(key, errno.into()));

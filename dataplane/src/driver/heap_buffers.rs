@@ -52,14 +52,15 @@ impl HeapBuffers {
         &self.buffers[usize::from(buffer.id)][..buffer.len as usize]
     }
 
-    /// Implements [`super::Driver::retain`]. Never fails, since the connections' output limits
-    /// bound retained memory.
+    /// Keeps a receive buffer beyond the current event loop iteration ([`super::Driver::retain`]).
+    /// Never fails, since the connections' output limits bound the retained memory.
     pub(super) fn retain(&self, buffer: RecvBuffer) -> RetainedBuffer {
         let memory = self.buffers[usize::from(buffer.id)].clone();
         RetainedBuffer::of_heap(memory, buffer.len as usize)
     }
 
-    /// Replaces a retained buffer, with a released one if possible.
+    /// Replaces a pool buffer that a connection still holds on to, reusing a previously released
+    /// buffer if possible.
     fn replace_retained(&mut self, id: usize) {
         // Rotate busy buffers to the back, so that a slow peer does not block the reuse of others.
         let mut back = None;

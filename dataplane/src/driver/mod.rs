@@ -61,13 +61,13 @@ const BULK_BUFFERS: u16 = 32;
 /// Copying 256 KiB takes about 40 us.
 pub const SEND_CHUNK_BYTES: usize = 256 << 10;
 
-/// Identifies a connection on one shard. The index is dense and reused, and the generation
-/// distinguishes its users.
+/// Identifies a connection on one shard. The index is dense and reused; `generation` tells apart
+/// the connections that have had the same index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnKey {
     /// Index into per-connection tables.
     pub index: u32,
-    /// Incremented each time the index is reused.
+    /// A counter that is incremented each time `index` is reused, so that stale keys do not match.
     pub generation: u32,
 }
 
@@ -88,7 +88,7 @@ impl ListenerId {
     }
 }
 
-/// A handle to received bytes, valid until the next [`Driver::turn`].
+/// A handle to received bytes, valid until the driver is next polled with [`Driver::turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecvBuffer {
     id: u16,
@@ -99,7 +99,8 @@ impl RecvBuffer {
     /// An empty buffer, which says that a connection in [`ReceiveMode::Notify`] is readable.
     const NOTIFICATION: Self = Self { id: 0, len: 0 };
 
-    /// Whether the bytes are still in the kernel, for [`Driver::splice`] or [`Driver::read_into`].
+    /// Whether this is only a readiness notification: the bytes are still in the kernel, to be
+    /// taken with [`Driver::splice`] or [`Driver::read_into`].
     #[inline]
     pub fn is_notification(self) -> bool {
         self.len == 0
@@ -154,7 +155,7 @@ impl Event {
     }
 }
 
-/// How long [`Driver::turn`] may sleep while no event is ready.
+/// How long polling the driver ([`Driver::turn`]) may block while no event is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// Do not sleep.
@@ -259,8 +260,8 @@ pub trait Driver {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Stops receiving. Data that was already received, and a reset, are still reported, but EOF is
-    /// not. A reset is also reported after EOF.
+    /// Stops receiving on a connection. While it is paused, data that was already received and a
+    /// TCP reset are still reported, but EOF is not. A reset is reported even after EOF.
     fn pause(&mut self, conn: ConnKey);
 
     /// Resumes receiving on a paused connection.
@@ -307,23 +308,24 @@ pub trait Driver {
         None
     }
 
-    /// After a notification, receives into `memory` and returns the part that is filled. If that
-    /// is empty, the driver continues as for [`Driver::splice`].
+    /// After a readiness notification, receives into `memory` and returns the filled part. If that
+    /// is empty, the bytes arrive in a buffer next, as after a failed [`Driver::splice`].
     fn read_into<'a>(&mut self, _conn: ConnKey, _memory: &'a mut [MaybeUninit<u8>]) -> &'a [u8] {
         &[]
     }
 
-    /// The bytes received and sent so far.
+    /// The bytes received and sent so far, by I/O path: buffered, direct, spliced or zero-copy.
     fn path_counts(&self) -> PathCounts {
         PathCounts::default()
     }
 
-    /// Hints how many connections will send before the next [`Driver::turn`]. With few, a driver
-    /// may send synchronously and save the iteration that would reap the completions.
+    /// Hints how many connections will send before the driver is next polled ([`Driver::turn`]). If
+    /// they are few, a driver may send synchronously, which saves the loop iteration that would
+    /// reap the completions.
     fn hint_sends(&mut self, _connections: usize) {}
 
-    /// Lets the next [`Driver::turn`], if it may sleep, collect events for `delay` instead of
-    /// returning with the first one. Only io_uring supports this.
+    /// Lets the next poll ([`Driver::turn`]), if it may block, collect events for `delay` instead
+    /// of returning with the first one. Only io_uring supports this.
     fn gather_events(&mut self, _delay: Nanos) {}
 
     /// Sends a payload. Returns it if the send completed immediately; otherwise `Sent` or
@@ -347,13 +349,14 @@ pub trait Driver {
     /// Shuts down the sending side. Receiving continues.
     fn shutdown_write(&mut self, conn: ConnKey);
 
-    /// Whether the connection has no TLS session, or one that is open and has nothing in flight.
+    /// Whether the connection's TLS session can be moved to another driver now: it has none, or one
+    /// that is established and has nothing in flight.
     fn can_take_tls(&self, _conn: ConnKey) -> bool {
         true
     }
 
-    /// Takes the TLS session out of a connection that is about to be detached, if it has one. Data that
-    /// is reported from now on is encrypted.
+    /// Takes the TLS session, if any, out of a connection that is about to move to another driver.
+    /// Data received from now on is reported undecrypted.
     fn take_tls(&mut self, _conn: ConnKey) -> Option<MovedTls> {
         None
     }
@@ -378,7 +381,7 @@ pub trait Driver {
     /// new event refers to it.
     fn close(&mut self, conn: ConnKey);
 
-    /// The bytes of a receive buffer that the latest [`Driver::turn`] has delivered.
+    /// The bytes of a receive buffer that the latest poll ([`Driver::turn`]) has delivered.
     fn bytes(&self, buffer: RecvBuffer) -> &[u8];
 
     /// Retains a buffer beyond this event loop iteration, to forward its bytes without a copy.
@@ -404,8 +407,9 @@ pub trait Driver {
     /// A handle by which other threads end this driver's sleep.
     fn waker(&self) -> Waker;
 
-    /// Wakes another driver, at the latest with the next [`Driver::turn`] or [`Driver::submit`].
-    /// Between two io_uring drivers, this is cheaper than calling the waker.
+    /// Wakes another shard's driver, at the latest when this one is next polled ([`Driver::turn`])
+    /// or submits its queued operations ([`Driver::submit`]). Between two io_uring drivers, this is
+    /// cheaper than calling the waker.
     fn wake(&mut self, waker: &Waker) {
         waker.wake();
     }

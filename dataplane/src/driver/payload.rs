@@ -18,12 +18,14 @@ pub(super) const MAX_PIECES: usize = 16;
 pub struct Payload {
     bytes: Vec<u8>,
     spliced: Spliced,
-    /// Bytes sent from memory. Bytes sent from a pipe reduce `total` instead.
+    /// Number of bytes already sent from memory. Bytes sent from a pipe are subtracted from `total`
+    /// instead.
     sent: usize,
     total: usize,
 }
 
-/// The spliced-in parts, each with its ascending offset in the bytes.
+/// The buffers that a payload sends by reference, each with the offset at which it is inserted into
+/// the payload's own bytes, in ascending order.
 #[derive(Debug)]
 enum Spliced {
     /// Values from the store, sent without copying.
@@ -55,7 +57,7 @@ impl Spliced {
 }
 
 impl Payload {
-    /// Creates a payload of bytes, with stored values spliced in at ascending offsets.
+    /// Creates a payload of `bytes`, with cache values inserted by reference at ascending offsets.
     pub fn new(bytes: Vec<u8>, blobs: Vec<(usize, Blob)>) -> Self {
         debug_assert!(blobs.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(blobs.iter().all(|(at, _)| *at <= bytes.len()));
@@ -63,7 +65,8 @@ impl Payload {
         Self { bytes, spliced: Spliced::Blobs(blobs), sent: 0, total }
     }
 
-    /// Creates a payload of bytes, with received buffers spliced in at ascending offsets.
+    /// Creates a payload of `bytes`, with received buffers inserted by reference at ascending
+    /// offsets.
     pub fn forwarding(bytes: Vec<u8>, kept: Vec<(usize, RetainedBuffer)>) -> Self {
         debug_assert!(kept.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(kept.iter().all(|(at, _)| *at <= bytes.len()));
@@ -76,7 +79,8 @@ impl Payload {
         self.total - self.sent
     }
 
-    /// The unsent bytes as one slice, if nothing is spliced in. That is the common case.
+    /// The unsent bytes as one slice, if the payload references no other buffers. That is the
+    /// common case.
     pub(crate) fn plain(&self) -> Option<&[u8]> {
         (self.spliced.len() == 0).then(|| &self.bytes[self.sent..])
     }
@@ -104,13 +108,13 @@ impl Payload {
         self.total -= n;
     }
 
-    /// Whether the payload has a stored value of at least `len` bytes.
+    /// Whether the payload references a cache value of at least `len` bytes.
     pub(super) fn has_value_of(&self, len: usize) -> bool {
         matches!(&self.spliced, Spliced::Blobs(blobs) if blobs.iter().any(|(_, blob)| blob.len() >= len))
     }
 
-    /// Calls `each` with the next pieces to send, at most `limit` bytes and [`MAX_PIECES`] of
-    /// them. Pipes are skipped, so `limit` must end before the next one.
+    /// Calls `each` with the next byte slices to send, at most `limit` bytes and [`MAX_PIECES`]
+    /// slices. Pipes are skipped, so `limit` must end before the next one.
     pub(crate) fn each_piece<'a>(&'a self, limit: usize, mut each: impl FnMut(&'a [u8])) {
         let (mut skip, mut room, mut pieces) = (self.sent, limit, 0);
         let mut push = |part: &'a [u8]| {

@@ -18,7 +18,8 @@ use super::{SEND_CHUNK_BYTES, Wait, clock};
 
 const PIPE_BYTES: usize = SEND_CHUNK_BYTES;
 const MAX_PIPES: u64 = 64;
-/// A shard gets one pipe per this many allowed descriptors, so that pipes crowd out no connections.
+/// A shard may open one splice pipe per this many file descriptors of the process limit, so that
+/// pipes do not use up the descriptors needed for connections.
 const DESCRIPTORS_PER_PIPE: u64 = 512;
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 
@@ -27,7 +28,7 @@ pub(super) struct Pipe {
     reader: OwnedFd,
     writer: OwnedFd,
     len: Cell<usize>,
-    /// Whether the pipe has been used since the last sweep.
+    /// Whether the pipe has been used since the last check for unused pipes.
     is_recent: Cell<bool>,
 }
 
@@ -140,7 +141,8 @@ impl PipePool {
         pipe
     }
 
-    /// Closes unused pipes, and shortens `wait` to the next sweep.
+    /// Closes unused pipes, and shortens `wait` so that the driver wakes up for the next such
+    /// check.
     #[inline]
     pub(super) fn sweep(&mut self, wait: Wait) -> Wait {
         if self.pipes.is_empty() {

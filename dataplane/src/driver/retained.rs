@@ -30,7 +30,8 @@ enum Memory {
     Ring(RingShare),
     /// A heap-allocated buffer.
     Heap(Rc<Box<[u8]>>),
-    /// Bytes that stay in the kernel. They can only be sent, as a whole and once.
+    /// Bytes that stay in a kernel pipe for splicing. They cannot be read or sliced, and can be
+    /// sent only once.
     Pipe(Rc<Pipe>),
     /// Memory of the response cache.
     Shared(Rc<dyn SharedBytes>),

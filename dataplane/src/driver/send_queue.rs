@@ -18,7 +18,7 @@ pub(super) fn unacknowledged(fd: BorrowedFd<'_>) -> usize {
     if result == 0 { bytes as usize } else { 0 }
 }
 
-/// The value of `state` while a connection is being established.
+/// The `TCP_SYN_SENT` value of `tcp_info`'s state field: the connection is being established.
 const SYN_SENT: u8 = 2;
 
 /// The start of the kernel's `struct tcp_info`.
@@ -44,7 +44,8 @@ fn tcp_info(fd: BorrowedFd<'_>) -> TcpInfo {
     info
 }
 
-/// Implements [`super::Driver::unresponsive_for`].
+/// Time since the peer's last TCP acknowledgement if it ignores retransmissions or probes, and
+/// otherwise 0. Implements [`super::Driver::unresponsive_for`].
 pub(super) fn unresponsive_for(fd: BorrowedFd<'_>) -> Nanos {
     let info = tcp_info(fd);
     // A connection attempt has had no acknowledgement yet, and ends by its connect timeout.

@@ -9,7 +9,8 @@ use shards::limit::managed::{Caller, Outcome};
 use super::PolicySource;
 use crate::driver::Waker;
 
-/// Maximum number of operations that wait for the node. Further ones are decided locally.
+/// Maximum number of a sidecar's rate limit operations that may wait for a cluster node's decision.
+/// Further ones are decided locally.
 const MAX_WAITING: usize = 4_096;
 
 /// A rate limit operation that a sidecar delegates to a node.
@@ -17,22 +18,23 @@ const MAX_WAITING: usize = 4_096;
 pub struct Delegated {
     /// The bucket's name.
     pub bucket: Box<[u8]>,
-    /// The operation and its waiter.
+    /// The rate limit operation, and the requester that waits for its outcome.
     pub caller: Caller,
     /// The node's decision, if there is one.
     pub outcome: Option<Outcome>,
     pub(super) shard: usize,
 }
 
-/// The state that the limit service shares with a [`Delegate`].
+/// The queues that a sidecar's rate limit thread shares with the [`Delegate`] that forwards its
+/// cluster-wide operations to a node.
 #[derive(Default)]
 pub(super) struct Delegation {
     sender: OnceLock<mpsc::SyncSender<Delegated>>,
     returned: Mutex<Vec<Delegated>>,
 }
 
-/// The handle through which a sidecar takes cluster-scoped operations from its limit service, and
-/// returns their outcomes.
+/// The handle through which a sidecar takes `scope: cluster` rate limit operations from its rate
+/// limit thread, to send them to a node, and passes the node's decisions back.
 pub struct Delegate {
     waiting: mpsc::Receiver<Delegated>,
     delegation: Arc<Delegation>,
@@ -46,7 +48,8 @@ impl Delegation {
         Delegate { waiting, delegation: self.clone(), service }
     }
 
-    /// Offers an operation to the delegate, and returns whether it was taken.
+    /// Queues a rate limit operation to be decided by a cluster node. Returns `false` if it must be
+    /// decided locally instead.
     pub(super) fn offer(
         &self,
         config: &dyn PolicySource,
@@ -67,12 +70,14 @@ impl Delegation {
 }
 
 impl Delegate {
-    /// Waits for an operation, and returns up to `max` of them.
+    /// Waits until there are rate limit operations to send to a cluster node, and returns up to
+    /// `max` of them.
     pub fn next_batch(&self, max: usize) -> Vec<Delegated> {
         self.waiting.recv().into_iter().chain(self.waiting.try_iter()).take(max).collect()
     }
 
-    /// Returns a batch of operations to the limit service, each with or without an outcome.
+    /// Passes delegated rate limit operations back to the sidecar's rate limit thread, each with
+    /// the node's decision. Operations without a decision are then decided locally.
     pub fn complete(&self, batch: Vec<Delegated>) {
         self.delegation.returned.lock().unwrap_or_else(PoisonError::into_inner).extend(batch);
         self.service.wake();

@@ -20,14 +20,15 @@ const MAGIC: &[u8] = b"CLQUOTA1";
 const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
 /// The file is compacted when it exceeds twice its last compacted size by this much.
 const COMPACTION_SLACK: usize = 1 << 20;
-/// Maximum number of saves queued for the disk. There is about one save per second.
+/// Maximum number of writes to the quota file that may be queued for the disk. There is about one
+/// per second.
 const MAX_WAITING_SAVES: usize = 64;
 
 /// Maximum bytes that are buffered for the next attempt while the disk fails.
 pub(super) const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Unix time of the save in microseconds, and the encoded records.
+/// One write to the quota file: its Unix time in microseconds, and the encoded bucket records.
 type Save = (u64, Vec<u8>);
 
 pub(super) struct Record<'a> {
@@ -67,7 +68,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Visits the last record of each bucket, unless the bucket has refilled by `now_us`.
+/// Reads the quota file and calls `visit` with the last record of each rate limit bucket, unless
+/// the bucket has refilled by `now_us`.
 fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<()> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -82,7 +84,8 @@ fn read(path: &Path, now_us: u64, visit: impl FnMut(Record<'_>)) -> io::Result<(
     Ok(())
 }
 
-/// Visits the last record of each used bucket. Returns the number of bytes that do not decode.
+/// Decodes a quota log, and visits the last record of each bucket unless that record is expired or
+/// empty. Returns the number of trailing bytes that do not decode.
 pub(super) fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Record<'_>)) -> usize {
     let mut latest = HashMap::new();
     while let Some((record, after)) = Record::decode(rest) {

@@ -1,8 +1,10 @@
-//! The memory file through which the old process of an upgrade passes on the usage of its quotas.
+//! The memory file through which the old process of an upgrade passes its quota usage to the new
+//! process.
 //!
-//! It has the records of the file `quotas`. The new process reads the buckets once, before it serves.
-//! From then on both processes count, so it adds the old one's *charges* instead: records of the tokens
-//! that one request has taken. They are marked as expired, so that earlier releases skip them.
+//! It uses the record format of the `quotas` file. The new process loads the buckets once, before
+//! it serves. From then on both processes admit requests, so the new one applies only the old one's
+//! *charges*: records of the tokens that one request has taken. Charges are marked as expired, so
+//! that earlier releases skip them.
 
 use std::fs::File;
 use std::io;
@@ -15,15 +17,16 @@ use shards::time::Nanos;
 
 use super::file::{MAX_UNWRITTEN_BYTES, Record, encode_all, visit_latest};
 
-/// Name prefix of a charge record (the tokens that one request took). It keeps the record from
-/// replacing its bucket's record.
+/// Name prefix of a record in the upgrade handover file that holds the tokens taken by one request.
+/// It keeps that record from replacing its bucket's record.
 const CHARGE_PREFIX: &[u8] = b"\0";
 
-/// The writing end of the quota handover file, held by the old process of an upgrade.
+/// The writing end of the in-memory file through which the old process of a hot upgrade passes its
+/// rate limit usage to the new one.
 pub(super) struct Handover {
     file: Arc<File>,
-    /// Encoded token charges, written together with the next bucket records, which already include
-    /// them.
+    /// Encoded records of the tokens that single requests have taken. They are written together
+    /// with the next bucket records, whose state already includes those tokens.
     charges: Vec<u8>,
     /// The size limit of the handover file, not counting the first write, which may contain all
     /// buckets.
@@ -54,19 +57,21 @@ impl Handover {
     }
 }
 
-/// The reading end of the quota handover file, held by the new process of an upgrade.
+/// The reading end of the in-memory file from which the new process of a hot upgrade gets the old
+/// process's rate limit usage.
 pub(super) struct Predecessor {
     file: Arc<File>,
-    /// The end of the records that have been read.
+    /// The offset in the handover file up to which records have been read.
     offset: u64,
-    /// The old process, which has started this one.
+    /// The PID of the old process of the upgrade, which is this process's parent.
     parent: Option<Pid>,
 }
 
 impl Predecessor {
     pub(super) const POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 
-    /// Passes the name, state and age of each bucket to `restore`.
+    /// Loads the rate limit buckets that the old process of an upgrade has handed over, passing the
+    /// name, state and age of each to `restore`.
     pub(super) fn load(
         file: Arc<File>,
         now_us: u64,
@@ -81,7 +86,8 @@ impl Predecessor {
         Ok(predecessor)
     }
 
-    /// Passes the bucket and tokens of each new charge to `charge`. Returns whether more can follow.
+    /// Calls `charge` with the bucket name and token count of each request that the old process of
+    /// an upgrade has admitted since the last call. Returns whether more can follow.
     pub(super) fn poll(&mut self, mut charge: impl FnMut(&[u8], u32)) -> io::Result<bool> {
         // First, so that the last charges of a process that has ended are still read.
         let is_running = getppid() == self.parent;

@@ -19,12 +19,14 @@ use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 1 };
 const GUEST_PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 2 };
-/// Idle timeout of the links to and from a node that has sent nothing.
+/// Time after which the rate limit connections to and from a node are closed if that node has sent
+/// nothing.
 const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// Unsent bytes per node above which further messages to that node are dropped.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
-/// Maximum number of incoming links beyond one for each member.
+/// Maximum number of incoming rate limit connections from other nodes, in addition to one per
+/// cluster member.
 const MAX_EXTRA_LINKS: usize = 64;
 
 pub(super) enum LinkEvent {
@@ -34,7 +36,7 @@ pub(super) enum LinkEvent {
     Failed(MemberId),
 }
 
-/// The buffers of one link.
+/// The buffers of one connection to another node's rate limit service.
 #[derive(Default)]
 struct Stream {
     /// Whether the handshake is done and no send is in progress.
@@ -81,12 +83,13 @@ struct Outgoing {
     conn: Option<ConnKey>,
     stream: Stream,
     next_dial: Nanos,
-    /// When the link was dialed, or when its node last sent data.
+    /// The last sign of life on the connection: when it was dialed, or when the other node last
+    /// sent data.
     alive: Nanos,
 }
 
 struct Incoming {
-    /// The peer's ID; `None` during the handshake.
+    /// The member ID of the node at the other end of the link; `None` during the handshake.
     member: Option<MemberId>,
     is_guest: bool,
     stream: Stream,
@@ -98,7 +101,8 @@ pub(super) struct Links {
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: HashMap<ConnKey, Incoming>,
     pub(super) events: Vec<LinkEvent>,
-    /// The preface sent on the links that this process dials.
+    /// The protocol preface that this process sends on the connections that it opens to other
+    /// nodes.
     preface: Preface,
 }
 
@@ -135,8 +139,9 @@ impl Links {
         }
     }
 
-    /// Closes all links. Later links are dialed as a guest: the old process of an upgrade, which no
-    /// longer has the peer port.
+    /// Closes all rate limit connections to other nodes, because a hot upgrade has given the peer
+    /// port to a new process. Later connections announce that responses must come back on the same
+    /// connection.
     pub(super) fn become_guest(&mut self) {
         self.preface = GUEST_PREFACE;
         let outgoing = std::mem::take(&mut self.outgoing).into_values().filter_map(|it| it.conn);
@@ -161,7 +166,8 @@ impl Links {
         has_events.then_some(now).or(has_links.then_some(now.after(REDIAL_INTERVAL)))
     }
 
-    /// Closes dead links, dials missing ones, and sends the queued messages.
+    /// Closes dead connections to other nodes, opens missing ones, and sends the queued rate limit
+    /// messages.
     pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
         let Self { driver, outgoing, incoming, events, preface } = self;
         incoming.retain(|key, link| {

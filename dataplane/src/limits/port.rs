@@ -1,4 +1,4 @@
-//! A shard's connection to the limit service and to the admin API.
+//! A shard's channels to the node's rate limit thread (the limit service) and to the admin API.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::SyncSender;
@@ -9,13 +9,15 @@ use crate::channel::ring::{Receiver, Sender};
 use crate::driver::{Driver, Waker};
 use crate::shard::Context;
 
-/// Maximum number of batches that a shard takes from the service in one event loop iteration.
+/// Maximum number of batches of rate limit decisions that a shard takes from the rate limit thread
+/// in one event loop iteration.
 const BATCHES_PER_TURN: usize = 8;
 
-/// The batch that a shard sends to the service at the end of an event loop iteration.
+/// The batch of rate limit operations that a shard sends to the rate limit thread at the end of an
+/// event loop iteration.
 pub(super) struct Requests {
     pub(super) batch: Batch<Caller>,
-    /// Whether the service must reload the configuration before this batch.
+    /// Whether the limit service must reload the configuration before it processes this batch.
     pub(super) is_config_new: bool,
     pub(super) shard: Waker,
 }
@@ -28,11 +30,12 @@ pub enum Command {
     /// Applies an operation to the named bucket. No outcome is sent if the bucket belongs to no
     /// limit.
     Apply(Vec<u8>, Operation, SyncSender<Outcome>),
-    /// Lists up to this many of the shard's most rejected buckets.
+    /// Lists up to this many of the shard's rate limit buckets that have rejected the most
+    /// requests.
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
 }
 
-/// One shard's end of the [`LimitService`](super::LimitService).
+/// One shard's end of the message rings to and from the [`LimitService`](super::LimitService).
 pub struct LimitPort {
     pub(super) requests: Sender<Requests>,
     pub(super) responses: Receiver<Responses>,
@@ -108,7 +111,7 @@ impl LimitPort {
         }
     }
 
-    /// Sends the operations of this event loop iteration to the service.
+    /// Sends the rate limit operations of this event loop iteration to the limit service.
     #[inline]
     pub(crate) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if let Some(bucket) = cx.shard.limiter.take_dry_run_sample() {

@@ -24,19 +24,21 @@ use crate::publish::{Publisher, Subscriber};
 
 /// Capacity of each ring between a shard and the limit service, in batches or commands.
 const RING_CAPACITY: usize = 1_024;
-/// Maximum number of incoming links that may wait for the thread.
+/// Maximum number of incoming connections from other nodes that may be queued for the limit
+/// service's thread.
 const WAITING_LINKS: usize = 256;
 const UPGRADE_STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
-/// How long operations on other nodes may take to complete before the links close.
+/// How long the rate limit thread waits for its operations on other nodes to complete before it
+/// closes its connections to them.
 const QUIESCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
-/// Gives the service the limits of the active configuration.
+/// Provides the limit service with the rate limits of the active configuration.
 pub trait PolicySource: Send {
     /// The limits that apply now.
     fn policies(&self) -> Arc<Policies>;
 }
 
-/// The settings of the limit service.
+/// The settings of the limit service, the thread that decides cluster-wide and durable rate limits.
 pub struct LimitServiceSetup {
     /// The number of shards.
     pub shards: usize,
@@ -52,7 +54,8 @@ pub struct LimitServiceSetup {
     pub is_rejoining: bool,
 }
 
-/// The part of an upgrade that the service's thread carries out.
+/// A step of a hot upgrade that the rate limit thread carries out: handing its quota usage to the
+/// new process, or inheriting it from the old one.
 enum UpgradeStep {
     Detach(Handover),
     Inherit(Arc<File>),
@@ -67,7 +70,8 @@ struct Shared {
     delegation: Arc<Delegation>,
 }
 
-/// The handle to a node's limit service. Shards never take its locks.
+/// The handle to a node's limit service, the thread that decides cluster-wide and durable rate
+/// limits. Shards never take its locks.
 pub struct LimitService {
     shared: Arc<Shared>,
     waker: Waker,
@@ -117,20 +121,22 @@ impl LimitService {
         Ok((Self { shared, waker, incoming, commands, thread }, ports))
     }
 
-    /// Accepts a data link from another node, or closes the link if too many are already waiting.
+    /// Accepts a connection from another node's limit service, or closes it if too many are already
+    /// queued.
     pub fn accept(&self, link: IncomingLink) {
         if self.incoming.try_send(link).is_ok() {
             self.waker.wake();
         }
     }
 
-    /// Returns a [`Delegate`] that from now on receives the operations of limits with
-    /// `scope: cluster`.
+    /// Returns the [`Delegate`] through which a sidecar forwards rate limits with `scope: cluster`
+    /// to a node. From now on, their operations go to it.
     pub fn delegate(&self) -> Delegate {
         self.shared.delegation.begin(self.waker.clone())
     }
 
-    /// Queues a command, or drops it if the queue is full. The caller wakes the shard.
+    /// Queues an admin API command for `shard`, or drops it if the queue is full. The caller must
+    /// wake the shard.
     pub fn send(&self, shard: usize, command: Command) {
         let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(queue) = commands.get_mut(shard) {
@@ -143,17 +149,18 @@ impl LimitService {
         Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
     }
 
-    /// Saves the quotas, and hands the quota file and the node's cluster role over to a new
-    /// process.
+    /// Saves the quotas, and hands the quota file and the node's cluster role over to the new
+    /// process of an upgrade.
     ///
-    /// The members then decide cluster limits for this process. The usage of its other quotas goes
-    /// to the memory file `handover`, for [`Self::inherit`].
+    /// Afterwards, other cluster members decide this process's `scope: cluster` limits. Its usage
+    /// of all other quotas is written to the memory file `handover`, which the new process passes
+    /// to [`Self::inherit`].
     pub fn detach(&self, handover: Arc<File>) {
         self.perform(UpgradeStep::Detach(Handover::new(handover)));
     }
 
-    /// Adds the usage that the previous process has counted since its [`Self::detach`], and keeps
-    /// adding new usage until that process exits.
+    /// Adds the rate limit usage that the old process of an upgrade has counted since its
+    /// [`Self::detach`], and keeps adding new usage until that process exits.
     pub fn inherit(&self, handover: Arc<File>) {
         self.perform(UpgradeStep::Inherit(handover));
     }
@@ -179,7 +186,7 @@ fn warn_of_loss(error: &io::Error) {
     tracing::warn!(%error, "the usage of quotas during the upgrade is lost");
 }
 
-/// The service's end of one shard's rings.
+/// The limit service's end of the message rings to and from one shard.
 struct Lane {
     requests: Receiver<Requests>,
     responses: Sender<Responses>,
@@ -198,9 +205,10 @@ struct Worker {
     directory: Subscriber<PeerDirectory>,
     members: Vec<MemberId>,
     file: Option<QuotaFile>,
-    /// The handover file, which replaces `file` after [`LimitService::detach`].
+    /// The in-memory file that passes quota usage to the new process of an upgrade. It replaces the
+    /// quota file after [`LimitService::detach`].
     handover: Option<Handover>,
-    /// The previous process, while it drains.
+    /// The reader of the quota usage that the old process of an upgrade reports while it drains.
     predecessor: Option<Predecessor>,
     shared: Arc<Shared>,
 }
@@ -291,13 +299,15 @@ impl Worker {
         }
     }
 
-    /// Counts the requests that the previous process has admitted since the last call.
+    /// Charges the rate limits for the requests that the old process of an upgrade has admitted
+    /// since the last call.
     fn follow_predecessor(&mut self, now: Now) {
         let charge = |bucket: &[u8], tokens| self.coordinator.inherit_charge(bucket, tokens, now);
         self.predecessor.take_if(|it| !it.poll(charge).inspect_err(warn_of_loss).unwrap_or(false));
     }
 
-    /// Completes the operations in flight, and takes no new ones. A lost response would leak a slot.
+    /// Waits, up to a timeout, for the operations in flight on other nodes, without starting new
+    /// ones. A lost response would leak a concurrency slot.
     fn quiesce(&mut self) {
         let deadline = self.links.now().mono.after(QUIESCE_TIMEOUT);
         while !self.coordinator.is_quiet() && self.links.now().mono < deadline {

@@ -1,4 +1,4 @@
-//! The members of the cluster, and how links to them are secured.
+//! The members of the cluster, and the TLS settings for data plane connections to them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,8 @@ pub struct Member {
     pub server_name: ServerName<'static>,
 }
 
-/// This node's TLS settings for data links.
+/// This node's TLS settings for data links, the node-to-node connections of replication, relayed
+/// clients and rate limits.
 #[derive(Clone, Debug)]
 pub struct LinkSecurity {
     /// TLS configuration for links that this node dials.
@@ -49,7 +50,7 @@ pub struct PeerDirectory {
     pub members: BTreeMap<MemberId, Member>,
     /// The members that are about to exit, and hand their rate-limit buckets over.
     pub leaving: Vec<MemberId>,
-    /// The TLS settings of links; `None` outside a cluster.
+    /// The TLS settings for data plane connections between nodes; `None` outside a cluster.
     pub security: Option<LinkSecurity>,
 }
 
@@ -90,8 +91,9 @@ impl PeerDirectory {
         )
     }
 
-    /// Identifies the member at the other end of a link. On `None`, close the link: the peer has no
-    /// certificate, has a workload certificate, or was removed from the cluster.
+    /// Identifies the cluster member at the other end of a node-to-node connection. On `None`,
+    /// close the connection: the peer has no certificate, has a workload certificate, or was
+    /// removed from the cluster.
     pub fn authenticate(&self, driver: &impl Driver, link: ConnKey) -> Option<MemberId> {
         let node = (self.security.as_ref()?.node_of)(driver.certificate(link)?)?;
         self.members.contains_key(&node).then_some(node)

@@ -9,20 +9,22 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Socket, Waker};
 use crate::publish::{Publisher, publication};
 
-/// Maximum number of links that may wait for one shard. Further ones are closed, and their peers
-/// dial again.
+/// Maximum number of incoming connections from other nodes that may be queued for one shard.
+/// Further ones are closed, and their peers reconnect.
 const WAITING_LINKS: usize = 1_024;
 
-/// A data link before its TLS handshake. Dropping it closes the link.
+/// An accepted connection from another node, before its TLS handshake. Dropping it closes the
+/// connection.
 #[derive(Debug)]
 pub struct IncomingLink {
-    /// The kind and version that the peer has announced.
+    /// The purpose and protocol version of the connection, as the peer has announced them.
     pub preface: Preface,
     /// The link's socket, to be passed to [`PeerDirectory::accept`].
     pub socket: Socket,
 }
 
-/// One shard's end of [`PeerLinks`].
+/// One shard's end of [`PeerLinks`], through which it receives connections from other nodes and the
+/// member list.
 pub struct ShardPeers {
     pub(crate) directory: Publisher<PeerDirectory>,
     pub(crate) incoming: Receiver<IncomingLink>,
@@ -38,8 +40,8 @@ struct Routes {
     claimed: Vec<(LinkKind, LinkConsumer)>,
 }
 
-/// The control plane's handle for passing incoming links and the member list to the shards. Shards
-/// never take its lock.
+/// The control plane's handle for passing the member list, and incoming connections from other
+/// nodes, to the shards. Shards never take its lock.
 pub struct PeerLinks {
     directory: Publisher<PeerDirectory>,
     routes: Mutex<Routes>,
@@ -72,7 +74,8 @@ impl PeerLinks {
         self.routes().wakers = wakers;
     }
 
-    /// Sends all links of one kind to `consumer`, which must not block, instead of to the shards.
+    /// Routes all incoming node-to-node connections of one kind to `consumer` instead of to the
+    /// shards. `consumer` must not block.
     pub fn claim(&self, kind: LinkKind, consumer: impl Fn(IncomingLink) + Send + 'static) {
         self.routes().claimed.push((kind, Box::new(consumer)));
     }
@@ -91,7 +94,8 @@ impl PeerLinks {
         }
     }
 
-    /// Passes a link to the thread that has claimed its kind, or to the shards round-robin.
+    /// Passes an incoming node-to-node connection to the consumer registered for its kind, or else
+    /// to the shards round-robin.
     pub fn route(&self, link: IncomingLink) {
         let mut routes = self.routes();
         if let Some((_, consumer)) =

@@ -12,17 +12,17 @@ use crate::http::KnownHeader;
 use crate::http::write::Scheme;
 
 const CHALLENGE_PATH: &[u8] = b"/.well-known/acme-challenge/";
-/// RFC 1035 section 2.3.4.
+/// Maximum length of a host name (RFC 1035 section 2.3.4).
 const MAX_HOST_BYTES: usize = 253;
 
 /// The responses to plain HTTP on a node with `--acme`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AcmeResponses {
-    /// The key authorization of each token.
+    /// The key authorization for each ACME HTTP-01 challenge token.
     pub challenges: HashMap<Box<[u8]>, Arc<[u8]>>,
     /// The host names that HTTPS serves, in lowercase. `*.` stands for one label.
     pub redirected: HashSet<Box<[u8]>>,
-    /// The number of the `--http` listener.
+    /// The listener number of `--http`, whose requests are redirected to HTTPS.
     pub redirecting_listener: Option<u16>,
 }
 

@@ -1,7 +1,7 @@
-//! One immutable generation of the configuration, with the derived state that shards need to serve
-//! it.
+//! One immutable version (generation) of the configuration, with the derived state that shards need
+//! to serve it.
 //!
-//! Built off the shards by the [`EndpointRegistry`].
+//! Built outside the shard threads by the [`EndpointRegistry`].
 
 #![forbid(unsafe_code)]
 
@@ -40,22 +40,22 @@ use crate::tls::{TlsProfile, UpstreamTls};
 pub(super) use choice::Draw;
 pub use registry::EndpointRegistry;
 
-/// Marks a slot that has no endpoint in this generation.
+/// Marks a node-wide endpoint number that no endpoint has in this version of the configuration.
 const NOT_LISTED: u32 = u32::MAX;
 
-/// An endpoint of this generation.
+/// A backend endpoint in one version of the configuration.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     pub(super) address: EndpointAddress,
     pub(super) text: AddressText,
-    /// Node-wide endpoint number, stable across generations.
+    /// Node-wide endpoint number, stable across configuration changes.
     pub(super) slot: u32,
     pub(super) shared: Arc<EndpointState>,
     /// TLS settings, if the endpoint uses TLS.
     pub(super) tls: Option<UpstreamTls>,
 }
 
-/// State of an endpoint that all shards and generations share.
+/// State of an endpoint that all shards share, and that survives configuration changes.
 #[derive(Debug)]
 pub(crate) struct EndpointState {
     pub(super) health: Health,
@@ -82,7 +82,8 @@ pub struct EndpointView {
     pub failed_check: Option<Failure>,
 }
 
-/// One immutable generation of the proxy's configuration, with its endpoints and derived tables.
+/// One immutable version (generation) of the proxy's configuration, with its endpoints and derived
+/// tables.
 #[derive(Debug)]
 pub struct ActiveConfig {
     pub(super) config: CompiledConfig,
@@ -104,7 +105,7 @@ pub struct ActiveConfig {
     /// The circuit breaker of each backend that has a traffic policy.
     breakers: Vec<Option<Arc<Breaker>>>,
     pub(super) counts: RequestCounts,
-    /// Index into `endpoints` for each slot.
+    /// Index into `endpoints` for each slot (node-wide endpoint number).
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy.
@@ -112,13 +113,14 @@ pub struct ActiveConfig {
     /// Whether any rule has a Cache filter.
     pub(super) has_caches: bool,
     pub(super) patterns: Patterns,
-    /// The rate of each limit.
+    /// The rate of each configured rate limit.
     pub(super) rates: Vec<Rate>,
-    /// The constant response headers of each limit.
+    /// The precomputed, constant part of each rate limit's `RateLimit` response headers.
     pub(super) constant_fields: Vec<Box<[u8]>>,
-    /// The conditions and costs of each limit that has any.
+    /// The conditions (`when`) and request costs of each rate limit that has any.
     pub(super) limit_plans: Vec<Option<LimitPlan>>,
-    /// The limits by name, for clients that address a bucket directly.
+    /// The rate limits by name, for clients that check a bucket directly instead of through a
+    /// route.
     pub(super) policies: Arc<Policies>,
     path_errors: Vec<String>,
     pub(super) socket_guard: unix_sockets::SocketGuard,
@@ -141,7 +143,7 @@ impl ActiveConfig {
     }
 
     /// Sets the listening sockets, indexed by listener number, with `None` for closed listeners.
-    /// The first shard accepts on them from this generation on.
+    /// The first shard accepts on them once this configuration is active.
     #[must_use]
     pub fn listening(mut self, sockets: Vec<Option<Arc<OwnedFd>>>) -> Self {
         self.sockets = sockets;
@@ -155,7 +157,7 @@ impl ActiveConfig {
         self
     }
 
-    /// The compiled configuration that this generation was built from.
+    /// The compiled configuration that this active configuration was built from.
     pub fn config(&self) -> &CompiledConfig {
         &self.config
     }
@@ -216,12 +218,13 @@ impl ActiveConfig {
         &self.trusted
     }
 
-    /// Whether the listener with this number is open in this generation.
+    /// Whether the listener with this number is open in this configuration.
     pub(super) fn is_open(&self, listener: u16) -> bool {
         self.sockets.get(usize::from(listener)).is_none_or(Option::is_some)
     }
 
-    /// The service and socket of each listener. See [`Self::listening`].
+    /// The protocol, TLS profile and socket of each listener, as set by [`Self::listening`]. The
+    /// socket is `None` for a closed listener.
     pub(crate) fn listeners(
         &self,
     ) -> impl ExactSizeIterator<Item = (Listener, Option<&Arc<OwnedFd>>)> + Clone {
@@ -237,8 +240,8 @@ impl ActiveConfig {
         })
     }
 
-    /// The backend and circuit breaker of `target`, if it belongs to this generation and has a
-    /// traffic policy.
+    /// The backend and circuit breaker of `target`, if it was selected under this version of the
+    /// configuration and its backend has a traffic policy.
     pub(super) fn policy(&self, target: &Target) -> Option<(BackendView<'_>, &Arc<Breaker>)> {
         let breaker = self.breaker(target.backend)?;
         let is_own = self.config.generation() == target.generation;
@@ -251,13 +254,13 @@ impl ActiveConfig {
         self.breakers.get(backend.0 as usize)?.as_ref()
     }
 
-    /// Whether `slot` belongs to an endpoint of this generation.
+    /// Whether the node-wide endpoint number `slot` belongs to an endpoint of this configuration.
     pub(super) fn has(&self, slot: u32) -> bool {
         self.places.get(slot as usize).is_some_and(|place| *place != NOT_LISTED)
     }
 
     /// Finds the endpoint of `target`, if it still exists. `target` may come from an older
-    /// generation, whose index and slot may have been reused.
+    /// configuration, whose endpoint index and slot number may have been reused.
     #[inline]
     pub(super) fn find(&self, target: &Target) -> Option<&Endpoint> {
         if target.list == self.list {

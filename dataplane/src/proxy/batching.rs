@@ -7,17 +7,22 @@
 
 use shards::time::Nanos;
 
-/// Length of a measurement period. The traffic of one period sets the batching delay for the next.
+/// Length of a traffic measurement period. The traffic of one period sets how long the shard waits
+/// to batch HTTP/2 sends in the next.
 const PERIOD: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 const MAX_DELAY: Nanos = Nanos(100_000);
-/// The batching delay is at most the mean response time divided by this number.
+/// A shard delays HTTP/2 sends for batching by at most the mean backend response time divided by
+/// this number.
 const RESPONSE_TIME_DIVISOR: u64 = 8;
-/// Cap on response time samples, so that a few slow requests cannot delay many fast ones.
+/// Cap on the response time samples that set the HTTP/2 send batching delay, so that a few slow
+/// requests cannot delay many fast ones.
 const MAX_SAMPLE: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
-/// Minimum number of responses expected during a batching delay. With fewer, it saves no send.
+/// Minimum number of backend responses expected during an HTTP/2 send batching delay. With fewer,
+/// the delay would save no send.
 const MIN_RESPONSES_PER_DELAY: u64 = 2;
 
-/// Recent backend response statistics of a shard, and the batching delay derived from them.
+/// Recent backend response statistics of a shard, and the delay derived from them for batching
+/// HTTP/2 sends.
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
     period: Period,
@@ -43,8 +48,8 @@ impl Batching {
         self.period.response_nanos += duration.min(MAX_SAMPLE).0;
     }
 
-    /// How long to wait for more events. There is no delay while the shard's count of Redis
-    /// `commands` grows.
+    /// How long to wait for more events, so that sends are batched. `None` if batching would not
+    /// help, or if the shard's Redis command count `commands` has grown.
     #[inline]
     pub(crate) fn delay(&mut self, now: Nanos, commands: u64) -> Option<Nanos> {
         let has_commands = commands != self.period.commands;
@@ -69,7 +74,7 @@ impl Period {
 mod tests {
     use super::*;
 
-    /// The delay in microseconds after one period with these responses.
+    /// The send batching delay in microseconds after one measurement period with these responses.
     fn delay_after(responses: u64, micros: u64, is_http2: bool, commands: u64) -> Option<u64> {
         let mut batching = Batching::default();
         (0..responses).for_each(|_| batching.note_response(Nanos(micros * 1_000), is_http2));

@@ -15,8 +15,8 @@ const RETAINED_SMALL_BYTES: usize = 256 << 10;
 const MAX_POOLED_LARGE: usize = 16;
 /// Maximum size of a small buffer: one receive plus its framing.
 const SMALL_BUFFER_BYTES: usize = 2 * RECEIVE_BUFFER_BYTES;
-/// Maximum size of a pooled large buffer: a connection's send credit plus the bytes that arrive
-/// before a pause takes effect.
+/// Maximum size of a pooled large buffer: a connection's limit of unsent bytes, plus the bytes that
+/// arrive before pausing the sender takes effect.
 pub(crate) const LARGE_BUFFER_BYTES: usize = super::SEND_CREDIT_BYTES + 2 * RECEIVE_BUFFER_BYTES;
 
 #[derive(Debug)]
@@ -49,8 +49,8 @@ impl Buffers {
         }
     }
 
-    /// Ensures capacity for `more` bytes. A newly allocated large buffer gets at least the given
-    /// maximum size.
+    /// Swaps `buffer` for a larger one if `more` bytes would not fit; small buffers are left to
+    /// grow by themselves. A newly allocated large buffer gets a capacity of at least `max`.
     #[inline]
     pub(crate) fn make_room(&mut self, buffer: &mut Vec<u8>, more: usize, max: usize) {
         let len = buffer.len() + more;

@@ -24,7 +24,8 @@ pub(super) const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
 const CLIENT_TIMEOUT: Nanos = Nanos(2 * CLIENT_KEEP_ALIVE_SECONDS as u64 * Nanos::SECOND.0);
 /// How long a backend may acknowledge nothing. Keep-alive gives up after the same time.
 const BACKEND_TIMEOUT: Nanos = Nanos(2 * OUTBOUND_KEEP_ALIVE_SECONDS as u64 * Nanos::SECOND.0);
-/// Replaces [`BACKEND_TIMEOUT`] once the endpoint has left the configuration.
+/// How long a backend may acknowledge nothing once its endpoint has left the configuration.
+/// Replaces [`BACKEND_TIMEOUT`].
 const REMOVED_BACKEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 pub(super) fn is_client_dead(driver: &impl Driver, key: ConnKey) -> bool {

@@ -169,8 +169,9 @@ impl ProxyError {
         }
     }
 
-    /// Whether this error leaves an HTTP/1 connection without a known start of the next request:
-    /// the body was truncated, or the client believes that it has a tunnel (RFC 9931).
+    /// Whether this error makes an HTTP/1 connection unusable, because the start of the next
+    /// request is unknown: the body was truncated, or the client believes that it has a tunnel (RFC
+    /// 9931).
     pub(super) fn loses_framing(self) -> bool {
         matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::NoConnect)
     }

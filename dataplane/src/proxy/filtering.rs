@@ -21,7 +21,8 @@ use crate::shard::Context;
 
 /// How often unused cache entries, descriptors and encoders are released.
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
-/// Maximum number of finished [`Filtering`] values pooled to reuse their buffers.
+/// Maximum number of per-request filter states ([`Filtering`]) that are pooled to reuse their
+/// buffers.
 const MAX_SPARE: usize = 256;
 
 /// The per-shard state of the filters.
@@ -39,7 +40,7 @@ impl FilterRuntime {
         Self { services: Services::new(descriptors), spare: Vec::new(), next_sweep: None }
     }
 
-    /// Drops the references to the plans of earlier generations.
+    /// Drops the references to the filter plans of earlier configurations.
     pub(super) fn config_changed(&mut self) {
         self.spare.clear();
     }
@@ -90,7 +91,8 @@ impl HttpProxy {
         self.attach_filters(id, filtering);
     }
 
-    /// The `filters` phase. Returns `None` if the request goes on to a backend.
+    /// Runs the request filters of the request's rule and backend. Returns `None` if the request
+    /// goes on to a backend.
     pub(super) fn run_filters(
         &mut self,
         routed: &Routed<'_>,
@@ -279,7 +281,8 @@ impl HttpProxy {
         }
     }
 
-    /// Whether a file thread has a result, which only wakes the shard and causes no event.
+    /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
+    /// without an I/O event.
     #[inline]
     pub(crate) fn has_file_completions(&self) -> bool {
         self.filters.services.files.has_completions()
@@ -334,8 +337,8 @@ impl Exchange {
 
 impl<'a> Routed<'a> {
     /// Builds the filters' view of the request, with the client's original scheme and port as a
-    /// trusted proxy reports them. A Gateway uses its own port. The `--http` port may be mapped, so
-    /// the port in `Host` is used there.
+    /// trusted proxy reports them. A Gateway listener uses its configured port. The `--http`
+    /// listener uses the port in `Host`, since its own port may be remapped.
     pub(super) fn for_filters(
         &self,
         served: &'a ActiveConfig,

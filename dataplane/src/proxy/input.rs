@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use crate::driver::{Driver, RecvBuffer, RetainedBuffer};
 
-/// Minimum length of body data that is sent straight from its receive buffer. For less, a copy into
-/// the event loop iteration's single send measured cheaper.
+/// Minimum length of body data that is sent straight from its receive buffer. For less, copying it
+/// into the connection's output buffer is cheaper in benchmarks.
 pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 
 /// The bytes that a parser works on.
@@ -19,7 +19,8 @@ pub(super) enum Input {
     Copied(Vec<u8>, usize),
 }
 
-/// A reference to received bytes that does not borrow the driver, which connecting needs mutably.
+/// The location of received bytes. Unlike a slice, it does not borrow the I/O driver, which must be
+/// borrowed mutably to connect to a backend.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Located<'a> {
     /// A receive buffer of the driver, and the offset at which the bytes start.
@@ -27,7 +28,7 @@ pub(super) enum Located<'a> {
     Memory(&'a [u8]),
 }
 
-/// A piece of a body.
+/// A chunk of a request or response body.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BodyData<'a> {
     pub(super) bytes: &'a [u8],

@@ -21,7 +21,8 @@ use super::tunnels::{TunnelListener, Tunnels};
 use crate::http::Fields;
 use crate::tls::UpstreamTls;
 
-/// Response header that tells the calling sidecar that it may retry on another instance (RFC 9209).
+/// Response header with which a sidecar reports that its application is unreachable, so that the
+/// calling sidecar may retry on another instance (RFC 9209).
 const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
 /// Maximum attempts of a request when the applications behind the destination sidecars refuse the
 /// connection.
@@ -36,11 +37,11 @@ pub enum Direction {
     Inbound,
 }
 
-/// The special role of a listener, compared with an ordinary Gateway listener that terminates its
-/// connections.
+/// How a listener handles its connections, if it does not act as an ordinary Gateway listener that
+/// terminates them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenerRole {
-    /// One port of a service in a sidecar.
+    /// The listener serves one port of a service in a sidecar, in the given direction.
     Sidecar(Direction),
     /// Routes by the server name in the ClientHello, without terminating TLS.
     TlsPassthrough,
@@ -65,7 +66,8 @@ pub struct DispatchTable {
     pub other_destinations: Option<u16>,
     /// Listeners by TLS server name (SNI), for connections that no destination entry matches.
     pub by_server_name: HashMap<String, u16>,
-    /// The listener for unlisted server names that refer to a port of the pod.
+    /// The listener for mutual TLS connections whose server name is not listed, but names a port of
+    /// this pod.
     pub other_ports: Option<TunnelListener>,
 }
 
@@ -80,12 +82,14 @@ pub struct EndpointGroup {
     pub is_reserve: bool,
 }
 
-/// The mesh settings of a configuration generation: listener roles and endpoint groups.
+/// The mesh-specific parts of the proxy's configuration: the roles of listeners, and the endpoint
+/// groups of backends.
 #[derive(Clone, Debug, Default)]
 pub struct MeshInputs {
     /// The roles of listeners, by their port in the configuration.
     pub roles: HashMap<u16, ListenerRole>,
-    /// Endpoint groups by backend name. A non-reserve group replaces the backend's other endpoints.
+    /// Endpoint groups by backend name. A group that is not a standby (`is_reserve`) replaces the
+    /// backend's other endpoints.
     pub endpoints: HashMap<String, Vec<EndpointGroup>>,
 }
 
@@ -115,9 +119,9 @@ impl ActiveConfig {
         })
     }
 
-    /// Whether a sidecar forwards a request's path as it was sent. It does not if a decision
-    /// depends on the normalized path, since the application might read the original one
-    /// differently.
+    /// Whether a sidecar forwards a request's path without normalizing it. `false` if a routing or
+    /// policy decision depends on the normalized path, since the application might interpret the
+    /// original one differently.
     #[cold]
     pub(super) fn forwards_path_unchanged(&self, peer: &Peer, found: RouteMatch) -> bool {
         let Some(direction) = peer.direction else { return false };

@@ -19,8 +19,8 @@ use crate::proxy::peer::Peer;
 use crate::proxy::policy::circuit_breaker::Ticket;
 use crate::shard::Context;
 
-/// Maximum number of in-flight mirrored requests per shard. One Service may use at most as many
-/// slots as remain free, so that a stalled Service leaves room for the others.
+/// Maximum number of in-flight mirrored requests per shard. One Service may use at most half of the
+/// capacity that other Services leave, so that a stalled Service cannot take it all.
 const MAX_OPEN_COPIES: usize = 512;
 /// Timeout of a mirrored request, from sending it to the end of its response.
 const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -36,7 +36,8 @@ pub(in crate::proxy) struct Mirrors {
     complete: Vec<ExchangeId>,
     /// All in-flight mirrored requests, each with its Service.
     open: Vec<(ExchangeId, BackendId)>,
-    /// The placeholder peer shared by all mirrored requests.
+    /// The placeholder client connection state shared by all mirrored requests, which have no real
+    /// client.
     peer: Option<std::rc::Rc<Peer>>,
 }
 
@@ -79,8 +80,8 @@ impl HttpProxy {
         }
     }
 
-    /// Selects the endpoint of a mirrored request, and takes its permit. Returns `None` if the
-    /// request must be dropped.
+    /// Selects the endpoint of a mirrored request, and takes a permit under its Service's
+    /// concurrency limit. Returns `None` if the request must be dropped.
     fn admit_copy(
         &mut self,
         to: (RuleId, BackendId),

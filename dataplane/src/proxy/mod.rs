@@ -150,7 +150,7 @@ pub struct HttpProxy {
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
     limits: HeadLimits,
-    /// Whether `served` has changed since the last event loop iteration.
+    /// Whether the active configuration (`served`) has changed since the last event loop iteration.
     is_config_new: bool,
     stats: Arc<ProxyStats>,
     observers: Observers,
@@ -162,7 +162,8 @@ pub struct HttpProxy {
     shard: ShardId,
 }
 
-/// The per-exchange buffer limit, given `pending` unsent bytes across all connections.
+/// The maximum bytes that one request may buffer between client and backend, given `pending` unsent
+/// bytes across all of the shard's connections.
 #[inline]
 fn credit_of(pending: usize) -> usize {
     if pending > MAX_IN_FLIGHT_BYTES { SMALL_SEND_CREDIT_BYTES } else { SEND_CREDIT_BYTES }

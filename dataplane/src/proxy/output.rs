@@ -34,7 +34,7 @@ impl Output {
         self.encoded() + self.send.in_flight()
     }
 
-    /// Bytes that wait for the next send.
+    /// Number of bytes queued for the next send, excluding those in flight.
     pub(crate) fn encoded(&self) -> usize {
         self.bytes.len() + self.kept_bytes
     }
@@ -47,7 +47,8 @@ impl Output {
         &mut self.bytes
     }
 
-    /// Appends a piece of an HTTP/1 body: in place if it is long, otherwise as a copy.
+    /// Appends a chunk of an HTTP/1 body: by reference to its receive buffer if it is long,
+    /// otherwise as a copy.
     #[inline]
     pub(super) fn push_body(
         &mut self,
@@ -66,7 +67,8 @@ impl Output {
         self.push_retained(buffers, buffer.slice(start..start + len), is_chunked);
     }
 
-    /// Appends a piece of an HTTP/1 body that is sent from its receive buffer or its pipe.
+    /// Appends a chunk of an HTTP/1 body that is sent from its receive buffer or its pipe, without
+    /// copying.
     pub(super) fn push_retained(
         &mut self,
         buffers: &mut Buffers,
@@ -94,7 +96,7 @@ impl Output {
         Mark { bytes: self.bytes.len(), kept: self.kept.len() }
     }
 
-    /// Calls `each` with the pieces appended after `mark`, in order.
+    /// Calls `each` with the byte slices appended after `mark`, in order.
     pub(crate) fn each_since(&self, mark: Mark, mut each: impl FnMut(&[u8])) {
         let mut at = mark.bytes;
         for (offset, kept) in &self.kept[mark.kept..] {
@@ -141,8 +143,8 @@ impl Output {
         driver.send(key, payload)
     }
 
-    /// Records a completed send, and schedules any further output. `sum` and `list` are shared by
-    /// all connections.
+    /// Records a completed send, and schedules any further output. `sum` is the shard's total of
+    /// unsent bytes, and `list` holds its connections with output to send.
     #[inline]
     pub(crate) fn sent(&mut self, key: ConnKey, now: Nanos, sum: &mut usize, list: &mut SendList) {
         self.send.settle(now);

@@ -24,8 +24,8 @@ pub(super) struct Peer {
     pub(super) is_trusted: bool,
     /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,
-    /// Cache of the last rate-limit bucket, which saves the lookup if all requests of the
-    /// connection use the same one.
+    /// The rate limit bucket that the connection's last request used, cached to save the lookup
+    /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
     tls: OnceCell<Box<Handshake>>,
 }
@@ -40,7 +40,8 @@ struct Handshake {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KnownBucket {
-    /// The configuration generation for which the cached bucket is valid.
+    /// The version (generation) of the configuration for which the cached rate limit bucket is
+    /// valid.
     pub(super) generation: u64,
     pub(super) limit: LimitId,
     pub(super) handle: BucketHandle,

@@ -40,7 +40,8 @@ pub(super) struct Routed<'a> {
     pub(super) port: PortId,
     /// The request attributes that matched the rule.
     pub(super) query: route::Request<'a>,
-    /// The normalized path. Unlike the one in `query`, it can be `*`.
+    /// The normalized request path. Unlike the path used for route matching (`query`), it can be
+    /// `*`.
     pub(super) path: &'a [u8],
     /// Whether the backend gets `path` instead of the received path.
     pub(super) is_path_normalized: bool,
@@ -50,7 +51,7 @@ pub(super) struct Routed<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Destination {
     pub(super) target: Target,
-    /// Whether the path to forward is the one in `scratch.path`.
+    /// Whether the backend gets the normalized path in `scratch.path` instead of the received path.
     pub(super) is_path_normalized: bool,
 }
 
@@ -65,7 +66,7 @@ pub(super) enum Next {
     Wait(Wait),
 }
 
-/// The result of a wait, with which a request re-enters the phases.
+/// The result of the operation that a request has waited for, with which its routing continues.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resume {
     Start,
@@ -77,7 +78,7 @@ pub(super) enum Resume {
     Delayed,
 }
 
-/// A request's headers as routes see them.
+/// A request's headers as used for route matching: only those that will be forwarded.
 pub(super) struct Forwarded<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) fields: &'a Fields,
@@ -106,8 +107,8 @@ impl ProxyError {
 }
 
 impl HttpProxy {
-    /// Runs the request phases. `path` receives the normalized path, if it differs from the
-    /// received one.
+    /// Takes a request through routing, authentication, access policies, rate limits, filters and
+    /// balancing. `path` receives the normalized path, if it differs from the received one.
     #[inline]
     pub(super) fn run_phases(
         &mut self,
@@ -122,8 +123,8 @@ impl HttpProxy {
         self.apply_rule(shard, &routed, resume).inspect_err(|_| self.begin_filters(&routed))
     }
 
-    /// The `admit` phase: rejects requests that cannot be routed, and drops headers that the peer
-    /// may not send.
+    /// The first step of routing: rejects requests that cannot be routed, and drops headers that
+    /// the peer may not send.
     fn admit(
         &mut self,
         &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
@@ -206,8 +207,8 @@ impl HttpProxy {
         )
     }
 
-    /// Chooses the error for a listener without routes. If the listener has been closed, also makes
-    /// the client reconnect to the port's new owner.
+    /// Chooses the error for a request on a listener without routes. If the listener has been
+    /// closed, also ends keep-alive, so that the client reconnects to whatever serves the port now.
     #[cold]
     fn listener_without_routes(&mut self, incoming: &Incoming<'_>) -> ProxyError {
         let is_closed = !self.served.get().is_open(incoming.peer.listener);
@@ -281,14 +282,15 @@ impl HttpProxy {
         Ok(Next::Forward(Destination { target, is_path_normalized: routed.is_path_normalized }))
     }
 
-    /// The endpoint of the request's session, if it has one that is still configured.
+    /// The endpoint to which session persistence pins the request, if there is one and it is still
+    /// configured.
     fn session_target(&self, id: ExchangeId) -> Option<Target> {
         let target = self.exchanges.peek(id)?.routing.filters.as_ref()?.state.session.target()?;
         self.served.get().find(&target).map(|_| target)
     }
 
-    /// The `balance` phase: a backend of the rule by weight, and one of its endpoints. Returns
-    /// `None` if the request has to wait for its Service.
+    /// The `balance` phase: selects one of the rule's backends by weight, and one of its endpoints.
+    /// Returns `None` if the request is queued under the Service's concurrency limit.
     fn balance(&mut self, routed: &Routed<'_>) -> Result<Option<Target>, ProxyError> {
         let (id, rule, served) = (routed.incoming.id, routed.rule, self.served.get());
         if let Some(target) = served.rule_plans[rule.0 as usize].only {

@@ -191,7 +191,8 @@ impl HttpProxy {
         self.resume_downstream(id);
     }
 
-    /// Writes the head, as the rule changes it, for the exchange's upstream.
+    /// Writes the request head for the backend connection, with the changes made by the rule's
+    /// filters.
     fn write_request_head(
         &mut self,
         id: ExchangeId,

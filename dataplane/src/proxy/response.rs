@@ -21,7 +21,7 @@ const MAX_INTERIM_RESPONSES: u16 = 100;
 /// Why a backend's response is not forwarded.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Rejection {
-    /// A retry policy names this status.
+    /// The response has a status that the retry policy lists, so the request is to be retried.
     Retry(u16),
     Invalid(ProxyError),
 }
@@ -84,8 +84,9 @@ impl HttpProxy {
         Ok(Some(head))
     }
 
-    /// Retries after a status that the policy names. If that is not possible, returns `false`, and
-    /// the same head is accepted when it is parsed again.
+    /// Retries a request whose response has a status that the retry policy lists. Returns `false`
+    /// if no retry is possible; the caller then parses the same response head again, and it is
+    /// forwarded.
     pub(super) fn retry_after_status<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -21,8 +21,9 @@ use crate::telemetry::{Latency, ProxyStats};
 
 /// Number of buffered bytes that counts as a burst, after which memory is returned to the system.
 const BURST_BYTES: usize = 16 << 20;
-/// Buffers are freed each time a burst has shrunk by this factor, down to [`BURST_LOW_BYTES`].
-/// Some are still in use each time and return later.
+/// After a burst of buffered output, pooled buffers are freed each time the unsent bytes have
+/// shrunk by this factor, down to [`BURST_LOW_BYTES`]. Freeing only once would miss the buffers
+/// that are still in use and return to the pool later.
 const BURST_SHRINK_FACTOR: usize = 8;
 const BURST_LOW_BYTES: usize = 32 << 10;
 const _: () = assert!(
@@ -41,7 +42,8 @@ pub(super) struct Io {
     pub(super) due: Vec<ConnKey>,
     /// Unsent bytes of all connections.
     pub(super) pending: usize,
-    /// The value of `pending` below which buffers are next freed. 0 outside a burst.
+    /// The number of unsent bytes below which pooled buffers are next freed after a burst of
+    /// output. 0 outside a burst.
     next_burst_mark: usize,
 }
 
@@ -58,7 +60,7 @@ impl Io {
         }
     }
 
-    /// Frees buffers as a burst ends.
+    /// Frees pooled buffers as the unsent output shrinks after a burst.
     pub(super) fn track_burst(&mut self, stats: &ProxyStats) {
         stats.pending.set(self.pending as u64);
         if self.pending > BURST_BYTES {
@@ -81,7 +83,8 @@ pub(super) struct Backends {
     pub(super) pool: UpstreamPool,
     /// The round-robin position of each backend.
     pub(super) turns: Vec<u64>,
-    /// Slots of endpoints that have left the configuration and may still have idle connections.
+    /// Node-wide numbers (slots) of endpoints that have left the configuration and may still have
+    /// idle connections.
     pub(super) removed: Vec<u32>,
     pub(super) checks: HealthChecks,
     pub(super) shares: PendingShares,
@@ -98,7 +101,7 @@ impl Backends {
 pub(super) struct Scratch {
     /// The headers of the head that was parsed last.
     pub(super) fields: Fields,
-    /// The normalized path, if it differs from the received one.
+    /// Scratch buffer for the normalized request path, if it differs from the received one.
     pub(super) path: Vec<u8>,
     /// Scratch buffer for short-lived text. Empty between uses.
     pub(super) text: Vec<u8>,

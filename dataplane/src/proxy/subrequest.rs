@@ -27,14 +27,15 @@ const NO_RULE: RuleId = RuleId(u32::MAX);
 pub(super) struct Subrequests {
     /// The head of the subrequest that is opened next.
     head: Vec<u8>,
-    /// Subrequests that are sent at the end of the turn, each with its backend and the generation
-    /// of the configuration that the backend belongs to.
+    /// Subrequests to send at the end of the event loop iteration, each with its backend and the
+    /// configuration version in which that backend ID is valid.
     unsent: Vec<(ExchangeId, BackendId, u64)>,
-    /// Subrequests whose parents have ended.
+    /// Subrequests to cancel, because the client requests that made them have ended.
     abandoned: Vec<ExchangeId>,
-    /// Parents whose subrequests have ended.
+    /// Client requests that can resume, because their subrequests have ended.
     resumable: Vec<ExchangeId>,
-    /// The placeholder peer shared by all subrequests.
+    /// The placeholder client connection state shared by all subrequests, which have no real
+    /// client.
     peer: Option<Rc<Peer>>,
 }
 
@@ -58,8 +59,8 @@ impl Subrequests {
 }
 
 impl HttpProxy {
-    /// Opens a GET whose head is in [`Subrequests::begin_head`]. `parent` must then wait for
-    /// [`Wait::Filter`].
+    /// Opens a GET subrequest whose head was written into the buffer from
+    /// [`Subrequests::begin_head`]. The `parent` exchange must then wait with [`Wait::Filter`].
     pub(super) fn open_subrequest(
         &mut self,
         parent: ExchangeId,

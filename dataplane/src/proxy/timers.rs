@@ -27,12 +27,13 @@ pub(super) const OUTPUT_CHECK_INTERVAL: Nanos = Nanos::SECOND;
 pub(super) const MAX_CHECK_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// How often the kernel's send queue is checked while a reset waits for it to drain.
 pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
-/// A connection attempt that its client abandons after this long counts as a failure of the endpoint.
+/// Duration after which a backend connection attempt that the client abandons counts as a failure
+/// of the endpoint.
 pub(super) const SLOW_CONNECT: Nanos = Nanos(400 * Nanos::MILLISECOND.0);
 /// Minimum number of body bytes that a client must send per `bodyTimeout`.
 const MIN_BODY_BYTES: u64 = 5_000;
-/// Pause in a client's upload after which a backend that closes the connection is not counted as
-/// failed.
+/// If a client pauses its upload for at least this long and the backend then closes the connection,
+/// the backend is not counted as failed.
 const LATE_CLIENT: Nanos = Nanos::SECOND;
 /// Timers of each kind that fire in one event loop iteration. Each may close a connection, which
 /// takes about 10 us.

@@ -63,19 +63,23 @@ impl Tunnels {
     }
 }
 
-/// The destination sidecar's settings for tunnels to ports that have no listener of their own.
+/// A sidecar's settings for inbound mutual TLS connections to pod ports that have no listener of
+/// their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TunnelListener {
-    /// The number of a listener with the role `OriginalDestination`.
+    /// The number of the listener that handles these connections. It has the role
+    /// `OriginalDestination`.
     pub number: u16,
     /// The local SPIFFE trust domain.
     pub trust_domain: String,
-    /// Ports that no tunnel may lead to: the sidecar's own, and those with a listener.
+    /// Pod ports that these mutual TLS connections may not reach: the sidecar's own, and those that
+    /// have a listener.
     pub excluded_ports: Vec<u16>,
 }
 
 impl TunnelListener {
-    /// The application port that a tunnel's TLS server name refers to.
+    /// The application port named by the TLS server name (`PORT.pod.DOMAIN`) of an inbound mutual
+    /// TLS connection.
     pub(crate) fn port(&self, server_name: &str) -> Option<u16> {
         let (port, domain) = server_name.split_once(".pod.")?;
         let port = port.parse().ok().filter(|_| domain == self.trust_domain)?;

@@ -1,4 +1,5 @@
-//! The primary's end of a relay link, until the Redis server takes it over as a client.
+//! The primary's end of a relay link, a connection over which another node forwards one Redis
+//! client. Handles the link until the Redis server takes it over as a client.
 
 use std::net::SocketAddr;
 
@@ -10,12 +11,14 @@ use crate::peer::IncomingLink;
 use crate::replication::port::Route;
 use crate::shard::{Context, Owner};
 
-/// Maximum length of a relay header, which is longer than any two socket addresses.
+/// Maximum length of the header with the client's addresses that starts a relayed connection. Any
+/// two socket addresses fit.
 const MAX_HEADER_BYTES: usize = 256;
 
 type Addresses = (Option<SocketAddr>, Option<SocketAddr>);
 
-/// A client of another node, on an authenticated TLS link.
+/// A Redis or memcached client that another node relays to this primary, over an authenticated TLS
+/// connection.
 pub(crate) struct RelayedClient {
     pub(crate) key: ConnKey,
     pub(crate) id: ClientId,
@@ -28,7 +31,8 @@ pub(crate) struct RelayedClient {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientKind {
     Redis,
-    /// A client of the memcached port. `skips_auth` is `--memcached-no-auth` of the relaying node.
+    /// A client of the memcached port. `skips_auth` is whether the relaying node runs with
+    /// `--memcached-no-auth`.
     Memcached {
         skips_auth: bool,
     },
@@ -48,7 +52,8 @@ impl ClientKind {
         Self::Redis,
     ];
 
-    /// The end of the relay header, after the addresses.
+    /// The text that identifies this kind of client in the header of a relayed connection, after
+    /// the client's addresses.
     pub(crate) fn suffix(self) -> &'static str {
         match self {
             Self::Redis => "\n",
@@ -65,7 +70,8 @@ fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
 }
 
 impl Relay {
-    /// Accepts a relay link. If this node cannot serve it, the link is closed and the peer redials.
+    /// Accepts a connection over which another node relays a client to this primary. If this node
+    /// cannot serve it, the connection is closed and the peer reconnects.
     pub(crate) fn accept<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         link.socket.keep_alive(cx.shard.settings.tcp_keepalive);
         if takes_clients(cx)

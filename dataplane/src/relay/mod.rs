@@ -30,12 +30,12 @@ pub(crate) use incoming::{ClientKind, RelayedClient};
 use pipe::Pipe;
 
 pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
-/// The preface for memcached clients. An older primary rejects it, instead of parsing them as Redis
-/// clients.
+/// The preface of a node-to-node connection that relays a memcached client. An older primary
+/// rejects it, instead of parsing the client's requests as RESP.
 pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 2 };
 /// The preface for [`ClientKind::Definitions`], which an older primary rejects too.
 pub(crate) const DEFINITIONS_PREFACE: Preface = Preface { kind: LinkKind::DEFINITIONS, version: 1 };
-/// The primary's first byte on a link that it serves.
+/// The byte with which the primary accepts a connection that relays a client from another node.
 pub(crate) const ACCEPTED: u8 = b'+';
 const TOO_MANY_CLIENTS: u8 = b'-';
 
@@ -44,7 +44,8 @@ const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(50);
 /// How long a client may take to read its last bytes and close.
 const LINGER: Nanos = Nanos::SECOND;
-/// Maximum relay links dialed per event loop iteration.
+/// Maximum number of connections to the primary opened for relayed clients per event loop
+/// iteration.
 const DIALS_PER_TURN: usize = 16;
 const TIMERS_PER_TURN: usize = 256;
 
@@ -55,23 +56,26 @@ const MAX_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 const NOT_PRIMARY: &[u8] =
     b"-CLUSTERDOWN Only the primary of a replicated cache serves cluster ports; use the Redis port\r\n";
 
-/// A Redis client that waits for a link to the primary, and has not been read from yet.
+/// A Redis client that waits for its connection to the cache primary on another node, and has not
+/// been read from yet.
 struct Waiting {
     conn: AcceptedConn,
     deadline: Nanos,
 }
 
 enum State {
-    /// A link that the primary has not accepted yet.
+    /// A connection to the cache primary, opened for a waiting client, that the primary has not
+    /// accepted yet.
     Dialling(Box<Waiting>),
-    /// A client or its link, forwarding bytes to its counterpart.
+    /// One of the two connections of a relayed Redis client (the client's own, or the one to the
+    /// primary). Bytes received on each are forwarded to the other.
     Piping(Pipe),
     /// A client that gets this error for its first request.
     Rejecting(&'static [u8]),
     /// A client whose output is flushed, and whose close is awaited.
     Lingering,
-    /// An incoming link on the primary, with the bytes of its incomplete header. `None` during the
-    /// TLS handshake.
+    /// On the primary, a connection from a node that relays a client, with the bytes so far of the
+    /// header that names the client. `None` during the TLS handshake.
     Incoming(Option<Vec<u8>>),
 }
 
@@ -88,7 +92,8 @@ impl Keyed for Conn {
     }
 }
 
-/// One shard's relayed clients, and those that wait for a primary.
+/// One shard's Redis clients that are relayed to the cache primary on another node, and those that
+/// wait for a primary.
 pub(crate) struct Relay {
     conns: Table<Conn>,
     waiting: VecDeque<Waiting>,
@@ -110,12 +115,14 @@ impl Relay {
         }
     }
 
-    /// Takes a client that this node cannot serve itself.
+    /// Takes over a Redis client that this node cannot serve itself, to relay it to the cache
+    /// primary.
     pub(crate) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         self.waiting.push_back(Waiting { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
     }
 
-    /// Handles a change of primary: closes relayed clients, and redials for the waiting ones.
+    /// Handles a change of the cache primary: closes the clients that are relayed to the old one,
+    /// and connects the waiting clients to the new one.
     pub(crate) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_routed = |conn: &&Conn| matches!(conn.state, State::Dialling(_) | State::Piping(_));
         let keys: Vec<ConnKey> = self.conns.iter().filter(is_routed).map(|conn| conn.key).collect();
@@ -143,7 +150,8 @@ impl Relay {
         }
     }
 
-    /// Handles an event. Returns a client of another node that this shard is to serve.
+    /// Handles an I/O event of a relayed connection. Returns a client relayed from another node,
+    /// once this shard is to serve it.
     pub(crate) fn event<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -217,8 +225,8 @@ impl Relay {
         }
     }
 
-    /// Closes a connection and its counterpart. The client of a link that was not yet accepted
-    /// waits again.
+    /// Closes a relayed client's connection together with its connection to the primary. If the
+    /// primary had not accepted the latter yet, the client waits again instead.
     fn close<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.take(key) else { return };
         cx.driver.close(key);
@@ -237,7 +245,8 @@ impl Relay {
         }
     }
 
-    /// Fires timers, dials for waiting clients, and sends.
+    /// Fires the relay's timers, opens connections to the primary for waiting clients, and sends
+    /// pending bytes.
     pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, mut due) = (cx.now.mono, Vec::new());
         if self.timers.next_deadline().is_some_and(|at| at <= now.0) {
@@ -295,7 +304,8 @@ impl Relay {
         }
     }
 
-    /// Drains at shutdown: the primary replies to what each client has sent, and then closes.
+    /// Starts the graceful shutdown of relayed clients: the primary replies to the requests already
+    /// sent, and then closes each connection.
     pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_dialling = |conn: &&Conn| matches!(conn.state, State::Dialling(_));
         let links: Vec<ConnKey> =

@@ -1,21 +1,24 @@
-//! Passes bytes between a client and its link to the primary, with flow control.
+//! Passes bytes between a relayed Redis client and its connection to the primary, with flow
+//! control.
 
 use super::{LINGER, Relay, State};
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::shard::Context;
 
-/// Unsent bytes on one connection above which reading from its counterpart is paused.
+/// Unsent bytes on one of a relayed client's two connections above which reading from the other is
+/// paused.
 const HIGH_WATER_BYTES: usize = 64 << 10;
 
-/// One of the two connections of a relayed client.
+/// One of the two connections of a relayed Redis client: the client's own, or the one to the
+/// primary.
 pub(super) struct Pipe {
     pub(super) other: ConnKey,
-    /// Bytes from `other` that wait to be sent on this connection.
+    /// Bytes received on the paired connection that wait to be sent on this one.
     output: Vec<u8>,
     spare: Vec<u8>,
     is_sending: bool,
     is_other_paused: bool,
-    /// Whether `other` will deliver nothing more.
+    /// Whether the paired connection will deliver no more bytes to forward.
     has_input_ended: bool,
     is_shut_down: bool,
 }
@@ -82,7 +85,8 @@ impl Relay {
         }
     }
 
-    /// Stops forwarding from `key`. Its counterpart is shut down after the buffered bytes.
+    /// Stops forwarding from the connection `key`. The paired connection is shut down once its
+    /// buffered bytes are sent.
     pub(super) fn end_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(other) = self.pipe(key).map(|pipe| pipe.other) else { return };
         if let Some(target) = self.pipe(other) {

@@ -17,8 +17,8 @@ use shards::replication::Checkpoint;
 use super::port::Shared;
 use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
-/// The checkpoint's name in the data directory. A node that has this file waits for its cluster
-/// before it serves keys.
+/// The file name of the replication checkpoint in the data directory. A node that has this file
+/// waits for its cluster before it serves keys.
 pub const CHECKPOINT_FILE: &str = "replication";
 /// Maximum number of queued disk jobs before the replica applies backpressure to its primary.
 const MAX_JOBS: usize = 64;
@@ -35,13 +35,13 @@ pub fn read_checkpoint(directory: &Path) -> Option<Checkpoint> {
 
 enum Job {
     Append(Box<Batches>),
-    /// Overwrite the checkpoint, or remove it.
+    /// Overwrites the replication checkpoint file, or removes it if `None`.
     Checkpoint(Option<Checkpoint>),
 }
 
 pub(super) struct Disk {
     shared: Arc<Shared>,
-    /// The journal; `None` with `durability: none`.
+    /// The write-ahead log; `None` with `durability: none`.
     journal: Option<JournalCursor>,
     gathered: Box<Batches>,
     jobs: flume::Sender<Job>,
@@ -80,18 +80,20 @@ impl Disk {
         self.journal.is_some()
     }
 
-    /// Position of the last batch appended on this node.
+    /// Position in the replication stream of the last batch of writes appended on this node.
     pub(super) fn end(&self) -> Position {
         let counted = || Position(self.shared.last_batch.load(Ordering::Acquire));
         self.journal.as_ref().map_or_else(counted, JournalCursor::end)
     }
 
-    /// The last batch on disk. Without a journal there is nothing to wait for.
+    /// Position of the last batch of writes that is on disk. Without a journal, this is the last
+    /// appended batch.
     pub(super) fn written(&self) -> Position {
         self.journal.as_ref().map_or_else(|| self.end(), JournalCursor::written)
     }
 
-    /// Requests a wake-up at the next sync. Returns `false` if `written` is already outdated.
+    /// Requests a wake-up when the journal next syncs. Returns `false` if it has already advanced
+    /// past `written`, so that the caller must not sleep.
     pub(super) fn may_sleep_after(&self, written: Position) -> bool {
         self.journal.as_ref().is_none_or(|journal| journal.may_sleep_until(written.next()))
     }
@@ -109,7 +111,8 @@ impl Disk {
         self.jobs.len() > MAX_JOBS || self.journal.as_ref().is_some_and(JournalCursor::is_behind)
     }
 
-    /// Assigns the next position to a batch and buffers it for the journal.
+    /// Assigns the next position in the replication stream to a batch of writes, and buffers it for
+    /// the write-ahead log.
     pub(super) fn append(&mut self, records: &[u8]) -> Position {
         let Some(journal) = &self.journal else {
             return Position(self.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
@@ -128,7 +131,8 @@ impl Disk {
         }
     }
 
-    /// Stores a checkpoint, or removes it, before any batch that is appended later.
+    /// Writes the replication checkpoint, or removes it if `None`. This reaches the disk before any
+    /// batch of writes that is appended later.
     pub(super) fn save(&mut self, checkpoint: Option<Checkpoint>) {
         self.flush();
         let _ = self.jobs.send(Job::Checkpoint(checkpoint));

@@ -16,10 +16,11 @@ const BULK_PIECE: u8 = 2;
 const BULK_END: u8 = 3;
 
 const HEAD_BYTES: usize = 5;
-/// Maximum bytes of bulk messages per send.
+/// Maximum bytes of bulk (non-control) replication messages per send.
 const PIECE_BYTES: usize = 256 << 10;
 const MAX_FRAME_BYTES: usize = 1 << 20;
-/// Size of the bulk queue above which PUBLISH messages are dropped.
+/// Size of the data queued on a replication connection, excluding control messages, above which
+/// PUBLISH messages are dropped.
 const MAX_BULK_BYTES: usize = 32 << 20;
 
 /// The handshake message that a node sends when a replication link opens, and again whenever its
@@ -82,7 +83,7 @@ impl Hello {
     }
 }
 
-/// A complete unit that was received over a link.
+/// A complete message received over a replication link.
 pub(super) enum Received {
     Hello(Hello),
     Message(Message),
@@ -96,13 +97,14 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, write_body: impl FnOnce(&mut Vec<u8>))
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
 }
 
-/// The send queue of a link. The protocol's window limits the bulk messages.
+/// The send queue of a replication link. The replication protocol's flow-control window bounds the
+/// bulk messages in it.
 #[derive(Default)]
 pub(super) struct Outbox {
     control: Vec<u8>,
     bulk: VecDeque<Message>,
     bulk_bytes: usize,
-    /// Bytes of the first bulk message's records that have been sent.
+    /// Number of payload bytes of the first queued bulk message that have already been sent.
     sent: usize,
 }
 

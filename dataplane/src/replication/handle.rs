@@ -20,12 +20,13 @@ use crate::publish::Publisher;
 use crate::shard::ShardHandle;
 use crate::storage::port::{JournalPort, Wake};
 
-/// Maximum number of incoming links that may wait for the thread.
+/// Maximum number of incoming replication connections that may be queued for the replication
+/// thread.
 const WAITING_LINKS: usize = 64;
 
 /// The inputs of the replication thread.
 pub struct ReplicationSetup {
-    /// The thread's end of the rings to the shards.
+    /// The replication thread's end of the message rings to the shards.
     pub ports: ThreadPorts,
     /// The shards, with their wakers.
     pub shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),
@@ -43,10 +44,12 @@ pub struct ReplicationSetup {
     pub announced: Endpoint,
 }
 
-/// The committed replica map and membership, from the control plane.
+/// An update from the control plane: the committed placement of the cache's primaries and replicas
+/// on nodes, and the cluster membership.
 #[derive(Clone)]
 pub struct ClusterUpdate {
-    /// The replica map; `None` if the cache is not replicated.
+    /// The placement of the cache's primaries and replicas on nodes; `None` if the cache is not
+    /// replicated.
     pub map: Option<Arc<ReplicaMap>>,
     /// The ID of this node.
     pub me: MemberId,
@@ -65,13 +68,13 @@ pub struct ClusterUpdate {
 pub struct ReplicationStatus {
     /// The state of the replication protocol.
     pub progress: Progress,
-    /// The node that serves this node's clients.
+    /// The cache primary that serves this node's Redis clients, if there is one.
     pub primary: Option<MemberId>,
     /// Number of in-sync copies of the data, including the primary's.
     pub in_sync: usize,
     /// Number of copies, summed over all replica sets, that are missing to match `spec.cluster`.
     pub missing_copies: usize,
-    /// The replica set's share of a cache that is sharded, or has been.
+    /// The node's replica set and hash slots, if the cache is sharded or has been.
     pub share: Option<ShareStatus>,
     /// The node's memory capacity and usage.
     pub capacity: Capacity,
@@ -81,18 +84,20 @@ pub struct ReplicationStatus {
     pub saved_keys: Option<PathBuf>,
 }
 
-/// A node's replica set and slot share in a sharded cache.
+/// A node's replica set in a sharded cache, and the hash slots that this set owns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShareStatus {
-    /// The index of the node's replica set; `None` for a spare.
+    /// The index of the node's replica set (a primary with its replicas); `None` for a spare node,
+    /// which holds no keys.
     pub set: Option<usize>,
     /// The number of slots that the node's replica set owns.
     pub slots: usize,
-    /// Slots of the whole cache that are still to move.
+    /// Number of hash slots, across the whole cache, that still have to migrate to another replica
+    /// set.
     pub unbalanced_slots: usize,
     /// The configured number of primaries (`spec.cluster.primaries`).
     pub primaries: usize,
-    /// The current number of replica sets.
+    /// The current number of replica sets, each a primary with its replicas.
     pub sets: usize,
     /// Whether Redis clients can connect to this node.
     pub takes_clients: bool,
@@ -150,12 +155,14 @@ impl Replication {
         Box::new(move || shared.wake_thread())
     }
 
-    /// Sets the thread's own port to the journal. Call this before the first update.
+    /// Sets the replication thread's handle for writing to the journal. Call this before the first
+    /// `update`.
     pub fn set_journal(&self, port: JournalPort) {
         lock(&self.thread).journal = Some(port);
     }
 
-    /// The incarnation under which this process would become the first primary.
+    /// The random ID that distinguishes this process from the node's earlier runs. It is recorded
+    /// in the cluster state if the node becomes the cache's first primary.
     pub fn first_incarnation(&self) -> Incarnation {
         self.incarnation
     }

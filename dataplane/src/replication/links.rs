@@ -18,16 +18,17 @@ const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
 /// Idle timeout of a replication link. Nodes send a status four times a second.
 const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(100);
-/// Delay before redialing a node with a different Redis password. The mismatch is reported for
-/// three times as long.
+/// Delay before reconnecting to a node whose Redis password differs, which prevents replication.
+/// The mismatch stays in the status for three times this long.
 const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
-/// Maximum number of links that may be in their handshake at once, beyond one for each member.
+/// Maximum number of replication connections that may be in their handshake at once, in addition to
+/// one per cluster member.
 const MAX_PENDING_LINKS: usize = 64;
 
-/// An event from the links for the replicator.
+/// An event on the replication connections to other nodes, for the replication state machine.
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
-    /// The link to this node is new or has broken.
+    /// The replication connection to this node has just been established or has broken.
     Reset(MemberId),
 }
 
@@ -36,7 +37,7 @@ struct Link {
     /// The node at the other end: the one dialed, or the one named by the peer's certificate.
     peer: Option<MemberId>,
     is_tls: bool,
-    /// The peer's hello, once it has been accepted.
+    /// The peer's handshake message, once it has been accepted.
     hello: Option<Hello>,
     last_contact: Nanos,
     inbox: Inbox,
@@ -55,7 +56,7 @@ pub(super) struct Links {
     last_message: BTreeMap<MemberId, Nanos>,
     /// The time at which each node last presented a different password.
     rejected: BTreeMap<MemberId, Nanos>,
-    /// This node's hello; `None` while the cache is not replicated.
+    /// This node's handshake message; `None` while the cache is not replicated.
     hello: Option<Hello>,
     pub(super) events: Vec<LinkEvent>,
 }
@@ -79,7 +80,8 @@ impl Links {
         self.driver.waker()
     }
 
-    /// Sets this node's handshake message. A different map ID closes all links.
+    /// Sets this node's replication handshake message. If the ID of the replica map (the cache's
+    /// placement on nodes) in it changes, all replication connections are closed.
     pub(super) fn set_hello(&mut self, hello: Option<Hello>) {
         if hello == self.hello {
             return;
@@ -93,13 +95,14 @@ impl Links {
         self.hello = hello;
     }
 
-    /// The hellos of the nodes that are connected.
+    /// The connected nodes, each with its handshake message.
     pub(super) fn peers(&self) -> impl Iterator<Item = (MemberId, &Hello)> {
         let hello = |key| self.links.get(key)?.hello.as_ref();
         self.established.iter().filter_map(move |(node, key)| Some((*node, hello(key)?)))
     }
 
-    /// The members that were linked once, and have sent nothing for [`SILENCE_TIMEOUT`].
+    /// The members that were connected for replication at some time, and have sent nothing for
+    /// [`SILENCE_TIMEOUT`].
     pub(super) fn silent(&self, now: Nanos) -> impl Iterator<Item = MemberId> {
         let silent =
             self.last_message.iter().filter(move |(_, at)| now.since(**at) > SILENCE_TIMEOUT);
@@ -244,7 +247,8 @@ impl Links {
         Some(())
     }
 
-    /// Establishes a link at its first hello. It replaces an older link to the same node.
+    /// Completes a replication connection on the peer's first handshake message. It replaces any
+    /// older connection to the same node.
     fn greet(&mut self, key: ConnKey, peer: MemberId, hello: Hello, now: Nanos) -> Option<()> {
         let own = self.hello.as_ref().filter(|own| own.map_id == hello.map_id)?;
         if self.established.get(&peer) != Some(&key) {

@@ -26,8 +26,8 @@ const RING_SLOTS: usize = 64;
 pub(crate) enum Mode {
     /// The cache is not replicated.
     Standalone,
-    /// Clients change the store. Batches go to the replication thread, and replies are held until
-    /// replication allows them.
+    /// The shard is part of a primary: clients change the store. Their writes go to the replication
+    /// thread in batches, and replies are held until replication allows them.
     Primary,
     /// The shard is stepping down as primary: clients are disconnected, and their commands in
     /// progress are finished and replicated.
@@ -41,7 +41,7 @@ pub(crate) enum Mode {
 pub(crate) enum Route {
     /// Clients are served on this node.
     Local,
-    /// Clients are relayed to the primary of this epoch.
+    /// Clients are relayed to this node, which is the primary in this epoch (failover term).
     Remote(MemberId, Epoch),
     /// There is no primary yet, so new clients wait.
     Wait,
@@ -56,29 +56,31 @@ impl Route {
     }
 }
 
-/// The slot plan and routing for the shards of a sharded cache.
+/// Tells the shards of a sharded cache which hash slots to serve, hold back or discard, and the
+/// cluster topology for redirecting clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SlotDirective {
-    /// A counter that is incremented with each change of the slot plan or the route.
+    /// The directive's version, incremented whenever the handling of hash slots or the routing of
+    /// clients changes.
     pub(crate) generation: u64,
     pub(crate) plan: SlotPlan,
-    /// Slots for which new commands are executed.
+    /// The hash slots for which new commands are executed.
     pub(crate) admitted: StripeSet,
-    /// Slots for which new commands wait: the plan's held slots, and slots that not all shards
-    /// execute yet.
+    /// Hash slots for which new commands wait: those that a slot migration holds back, and those
+    /// that not all shards serve yet.
     pub(crate) held: StripeSet,
     pub(crate) topology: Arc<ClusterTopology>,
 }
 
-/// The replication state that a shard must adopt. The replication thread resends it periodically as
-/// a liveness check.
+/// The replication mode and client routing that the replication thread tells a shard to adopt. It
+/// is resent periodically, to check that the shard is alive.
 #[derive(Clone, Debug)]
 pub(crate) struct Directive {
     pub(crate) generation: u64,
     pub(crate) mode: Mode,
     pub(crate) route: Route,
-    /// The position of the node's last batch. On a replica, earlier commands have delivered the
-    /// shard's part of all batches up to it.
+    /// The replication stream position of the node's last batch of writes. On a replica, the shard
+    /// has already been sent its part of all batches up to this position.
     pub(crate) end: Position,
     pub(crate) topology: Option<Arc<Topology>>,
     pub(crate) slots: Option<SlotDirective>,
@@ -90,35 +92,41 @@ pub(crate) struct Directive {
 #[derive(Debug)]
 pub(crate) enum Command {
     Direct(Directive),
-    /// Apply the shard's part of some of the primary's batches.
+    /// Applies the writes for this shard's keys from one or more batches that the primary has
+    /// replicated.
     Apply(Batches),
-    /// Import the shard's part of the records of slots that move to this node.
+    /// Imports this shard's share of the keys of hash slots that are migrating to this node.
     Import(Vec<u8>),
     /// Deliver Pub/Sub messages that were published on another node.
     Publish(Arc<Vec<u8>>),
-    /// Start a key scan with this ID over these slots, to send their keys to another node. `None`
-    /// stops it.
+    /// Starts a scan, with this ID, that sends all keys of these hash slots to another node. `None`
+    /// stops the scan.
     Walk(Option<(u64, StripeSet)>),
     /// Start (`true`) or stop (`false`) a dump of the store for a backup.
     Dump(bool),
 }
 
-/// A replication command in transit to a shard, which blocks key rebalances meanwhile.
+/// A replication command in transit to a shard. Until it is executed, keys are not redistributed
+/// among the shards.
 #[derive(Debug)]
 pub(crate) struct PinnedCommand {
     pub(crate) command: Command,
-    /// Blocks key rebalances from when the command is sent until all shards have executed it.
+    /// Keeps keys from being redistributed among the shards, from when the command is sent until
+    /// all shards have executed it.
     pub(crate) _pin: Option<Arc<KeyShardPin>>,
 }
 
-/// A shard's output for the replication thread: batches, or one chunk of a key scan or dump.
+/// A shard's output for the replication thread: batches of writes to replicate, or one chunk of
+/// keys for a full resync, slot migration or backup.
 #[derive(Debug, Default)]
 pub(crate) struct StreamBuffer {
-    /// The batches, each as its length and records.
+    /// The batches of writes, each encoded as its length followed by its records.
     pub(crate) bytes: Vec<u8>,
-    /// The position of each batch, and where it ends in `bytes`.
+    /// For each batch of writes, its position in the replication stream and its end offset in
+    /// `bytes`.
     pub(crate) marks: Vec<(Position, usize)>,
-    /// A chunk of a key scan or dump, with the position of the node's last batch when it was taken.
+    /// A chunk of keys for a full resync, slot migration or backup, with the replication stream
+    /// position at which it was read.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,
     pub(crate) dump: Option<Result<DumpChunk, DumpError>>,
     /// PUBLISH messages for the other nodes.
@@ -129,24 +137,29 @@ pub(crate) struct StreamBuffer {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct ShardFlags {
-    /// The generation of the last directive that the shard has read.
+    /// The version of the last replication mode and routing update that the shard has read from the
+    /// replication thread.
     pub(crate) seen: AtomicU64,
-    /// The generation of the last directive whose mode the shard has reached.
+    /// The version of the last update from the replication thread whose mode (primary, replica or
+    /// other) the shard has fully entered.
     pub(crate) settled: AtomicU64,
-    /// The shard's key count when it reached the requested mode.
+    /// The shard's key count when it completed its last change of replication mode.
     pub(crate) keys: AtomicU64,
-    /// Whether the shard had a hash with expiring fields when it reached the requested mode.
+    /// Whether the shard had a hash with expiring fields when it completed its last change of
+    /// replication mode.
     pub(crate) fields_expire: AtomicBool,
-    /// Flow-control credit: the number of chunks that the shard may still send.
+    /// Flow-control credit: the number of chunks of keys that the shard may still send for a full
+    /// resync, slot migration or backup.
     pub(crate) chunk_credit: AtomicU32,
     /// Whether the shard is sleeping while it holds replies or reads that wait for replication.
     pub(crate) awaits_gate: AtomicBool,
-    /// Whether the shard failed to apply a batch.
+    /// Whether the shard failed to apply a batch of replicated writes.
     pub(crate) has_failed: AtomicBool,
     pub(crate) has_ended: AtomicBool,
-    /// The generation of the last [`SlotDirective`] whose plan the shard has applied.
+    /// The version of the last change to the hash slots to serve ([`SlotDirective`]) that the shard
+    /// has applied.
     pub(crate) slots_settled: AtomicU64,
-    /// Whether the slots that the current slot plan discards are empty.
+    /// Whether the shard has deleted all keys of the hash slots that it was told to discard.
     pub(crate) is_clean: AtomicBool,
     /// Whether imported keys did not fit into `maxmemory`.
     pub(crate) import_is_full: AtomicBool,
@@ -159,9 +172,11 @@ pub(crate) struct ShardFlags {
 /// State shared by all shards and the replication thread.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    /// End of the primary's lease, on the lease clock. Replies may be sent only before it.
+    /// When the primary's lease ends, on a clock that keeps running during suspend. Replies to
+    /// clients may be sent only before then.
     pub(crate) lease_until: AtomicU64,
-    /// The position of the first batch that replies must wait for.
+    /// The position of the first batch of writes that replicas have not confirmed. Replies that
+    /// depend on it or on later batches are held back.
     pub(crate) first_unconfirmed: AtomicU64,
     /// Whether clients that write must wait for the replicas.
     pub(crate) is_behind: AtomicBool,
@@ -169,11 +184,11 @@ pub(crate) struct Shared {
     pub(crate) failover: Arc<FailoverRequest>,
     /// Whether a shard has accepted a change that older releases cannot read.
     pub(crate) has_new_records: Arc<AtomicBool>,
-    /// The position of the latest batch on a node without a journal, from which new batches are
-    /// numbered.
+    /// On a node without a write-ahead log, the replication stream position of the latest batch of
+    /// writes, from which new batches are numbered.
     pub(crate) last_batch: AtomicU64,
     pub(crate) shards: Box<[ShardFlags]>,
-    /// Whether the shards' route is [`Route::Wait`].
+    /// Whether new Redis clients must wait because there is no primary yet ([`Route::Wait`]).
     pub(super) holds_clients: AtomicBool,
     pub(super) thread_sleeps: AtomicBool,
     pub(super) thread: OnceLock<Waker>,
@@ -200,7 +215,8 @@ impl Shared {
 pub struct ReplicationPort {
     pub(crate) shared: Arc<Shared>,
     pub(crate) shard: usize,
-    /// Whether the shard must wait for its first directive before it serves or changes keys.
+    /// Whether the shard must wait for the replication thread to assign its mode before it serves
+    /// or changes keys.
     pub(crate) starts_as_replica: bool,
     pub(crate) commands: Receiver<PinnedCommand>,
     pub(crate) buffers: Sender<StreamBuffer>,
@@ -235,9 +251,9 @@ pub struct ThreadPorts {
 }
 
 impl ThreadPorts {
-    /// Creates the replication thread's end and one port per shard. With `starts_as_replica` the
-    /// node may belong to a replica set, so Redis clients wait for the control plane's first
-    /// update.
+    /// Creates the replication thread's end of the channels, and one end per shard.
+    /// `starts_as_replica` says that the node may be part of a replicated cache, so Redis clients
+    /// wait for the control plane's first update.
     pub fn new(shards: usize, starts_as_replica: bool) -> (Self, Vec<ReplicationPort>) {
         let shared = Arc::new(Shared {
             lease_until: AtomicU64::new(0),

@@ -12,7 +12,8 @@ use super::port::Route;
 use super::roster::KnownEndpoints;
 use super::session::{Resources, Session};
 
-/// The replica set for ROLE, INFO and SENTINEL. A replica without a link has no known address.
+/// Describes the node's replica set for ROLE, INFO and SENTINEL. A replica that is not connected to
+/// this node has no known address.
 pub(super) fn topology(
     session: &Session,
     links: &Links,

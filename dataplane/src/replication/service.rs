@@ -50,9 +50,9 @@ pub(super) struct Service {
     settings: Subscriber<Settings>,
     settings_publisher: Publisher<Settings>,
     directory: Subscriber<PeerDirectory>,
-    /// The hash seed of the stores.
+    /// The hash seed of the shards' key-value stores.
     seed: u64,
-    /// The incarnation that each session begins with.
+    /// The random ID of this run of the process, with which each replication session begins.
     incarnation: Incarnation,
     /// The host that is announced to clients; empty for the host of the peer address.
     announced_host: String,
@@ -63,7 +63,7 @@ pub(super) struct Service {
     /// Whether the control plane has sent its first update.
     has_cluster_state: bool,
     leaving_since: Option<Nanos>,
-    /// When the current session began.
+    /// When the current replication session began.
     session_start: Nanos,
     system_memory: u64,
 }
@@ -174,7 +174,8 @@ impl Service {
         is_closing
     }
 
-    /// Starts, updates or ends the session to match the replica map.
+    /// Starts, updates or ends this node's replication to match the control plane's current
+    /// placement of primaries and replicas.
     fn follow(&mut self, update: ClusterUpdate) {
         let map_id = update.map.as_ref().map(|map| map.id);
         let is_first = !std::mem::replace(&mut self.has_cluster_state, true);

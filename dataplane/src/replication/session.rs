@@ -1,5 +1,5 @@
-//! A replication session, which lasts as long as one replica map: runs the replicator's actions on
-//! the stores and the disk.
+//! A replication session, which lasts as long as one replica map (placement of the cache on nodes).
+//! It runs the replication state machine's actions on the shards and the disk.
 
 use std::path::{Path, PathBuf};
 
@@ -20,18 +20,22 @@ use super::port::Mode;
 use super::slots::SlotControl;
 use super::stores::{Output, Stores};
 
-/// Bytes of batches that are buffered before they are passed to the shards and the journal.
+/// Bytes of replicated writes that a replica buffers before it passes them to the shards and the
+/// write-ahead log.
 const GATHER_BYTES: usize = 128 << 10;
-/// Maximum time that batches are buffered, unless the primary waits for this node's disk.
+/// Maximum time that a replica buffers replicated writes, unless the primary is waiting for them to
+/// reach this node's disk.
 pub(super) const GATHER_TIME: Nanos = millis(5);
-/// How long a node reports itself as faulted after it fails to apply a batch or to save its keys.
+/// How long a node reports itself as faulty after it fails to apply replicated writes or to back up
+/// its keys.
 const FAULT_TIME: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-/// The value of the first unconfirmed batch position that holds back every reply.
+/// The value for the first unconfirmed position in the replication stream that makes shards hold
+/// back every reply to clients.
 const GATE_CLOSED: Position = Position(0);
 const GATE_OPEN: Position = Position(u64::MAX);
 
-/// The parts of the node that outlive a session.
+/// The replication resources of a node that outlive a replication session.
 pub(super) struct Resources {
     pub(super) stores: Stores,
     pub(super) disk: Disk,
@@ -44,25 +48,27 @@ pub(super) struct Session {
     pub(super) replicator: Replicator,
     pub(super) cluster: ClusterUpdate,
     pub(super) checkpoint: Checkpoint,
-    /// Slots of the whole cache that are still to move.
+    /// Number of hash slots, across the whole cache, that still have to migrate to another replica
+    /// set.
     pub(super) unbalanced_slots: usize,
-    /// Whether the stores may hold keys from before this replica map, which a full resync would
-    /// destroy.
+    /// Whether the shards may hold keys from before the node joined replication, which a full
+    /// resync would destroy.
     has_own_keys: bool,
     backup: Option<Backup>,
-    /// The RDB backup of the keys that the node had before it joined this replica map.
+    /// The RDB backup of the keys that the node had before it joined replication.
     pub(super) saved_keys: Option<PathBuf>,
     pub(super) fault: Option<Fault>,
-    /// Bytes that wait for the next flush.
+    /// Bytes of replicated writes that are buffered for the shards and the write-ahead log.
     gathered_bytes: usize,
     pub(super) gathered_since: Option<Nanos>,
-    /// The last batch that was confirmed while the node kept up.
+    /// The offset of the last batch that this replica has confirmed to the primary. It does not
+    /// advance while the disk or the shards are congested.
     confirmed: Option<Offset>,
     failover: PendingFailover,
 }
 
-/// Candidate paths for the backup of the keys that a node had before it joined this replica map. An
-/// existing file is never replaced.
+/// Candidate paths for the backup of the keys that a node had before it joined the replicated
+/// cache. An existing file is never replaced.
 fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
     let suffixes = std::iter::once(String::new()).chain((2_u64..).map(|n| format!("-{n}")));
     suffixes.map(move |suffix| data_dir.join(format!("before-replication-{map_id}{suffix}.rdb")))
@@ -84,7 +90,8 @@ pub(super) struct Fault {
 }
 
 impl Session {
-    /// Creates a session. `stored` is the node's checkpoint, if it belongs to this replica map.
+    /// Creates a replication session. `stored` is the node's replication checkpoint, if it is from
+    /// the same replicated cache.
     pub(super) fn new(
         replicator: Replicator,
         cluster: ClusterUpdate,
@@ -112,7 +119,7 @@ impl Session {
         (self.unbalanced_slots, self.cluster) = (unbalanced_slots(&cluster), cluster);
     }
 
-    /// Passes the shards' output to the replicator.
+    /// Passes the shards' new writes and key chunks to the replication state machine.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {
@@ -144,7 +151,8 @@ impl Session {
         self.replicator.invalidate();
     }
 
-    /// The next mode in the transition to the replicator's target mode.
+    /// The replication mode that the shards must enter next on their way to the one that the
+    /// replication state machine wants.
     pub(super) fn next_mode(&mut self, node: &mut Resources) -> Mode {
         let (stores, end) = (&mut node.stores, node.disk.end());
         let is_drained = stores.is_settled()
@@ -164,7 +172,8 @@ impl Session {
         }
     }
 
-    /// The store mode that the shards have actually reached, which the replicator may rely on.
+    /// The replication mode that all shards have actually reached, which the replication state
+    /// machine may rely on. `None` during a transition.
     fn reached_mode(&mut self, node: &mut Resources, now: Nanos) -> Option<StoreMode> {
         match node.stores.mode() {
             _ if !node.stores.is_settled() => None,
@@ -178,7 +187,8 @@ impl Session {
         }
     }
 
-    /// Takes the next step of the backup that must precede the first full resync.
+    /// Advances the backup of the node's pre-existing keys, which must complete before the first
+    /// full resync replaces them.
     fn save_own_keys(&mut self, node: &mut Resources, now: Nanos) {
         let saved = match self.backup.take_if(|backup| backup.is_finished()) {
             Some(backup) => {
@@ -220,7 +230,8 @@ impl Session {
         node.disk.save(Some(checkpoint));
     }
 
-    /// The node's state, apart from its health, capacity and failure domain.
+    /// Collects the node's state for the replication state machine, except for its health, capacity
+    /// and failure domain.
     pub(super) fn local_state(
         &mut self,
         node: &mut Resources,
@@ -255,8 +266,9 @@ impl Session {
         }
     }
 
-    /// Publishes which replies may be sent, and executes the replicator's actions. With
-    /// `is_silent`, as when a shard is hung, nothing is sent to other nodes.
+    /// Tells the shards which held replies may be sent, and executes the replication state
+    /// machine's actions. With `is_silent`, as when a shard is hung, nothing is sent to other
+    /// nodes.
     pub(super) fn act(&mut self, node: &mut Resources, is_silent: bool, now: Now) {
         self.publish_gate(node);
         let actions = self.replicator.take_actions();
@@ -317,7 +329,7 @@ impl Session {
         (self.cluster.propose)(Proposal { map_id: self.checkpoint.map_id, change });
     }
 
-    /// Journals one batch and queues it for the shards.
+    /// Appends one batch of replicated writes to the write-ahead log, and queues it for the shards.
     fn store(&mut self, node: &mut Resources, records: &[u8], now: Nanos) {
         let records = &*join_ranges(records);
         let position = node.disk.append(records);
@@ -331,7 +343,7 @@ impl Session {
         }
     }
 
-    /// Passes the gathered batches to the journal and the shards.
+    /// Passes the buffered batches of replicated writes to the write-ahead log and the shards.
     pub(super) fn flush(&mut self, node: &mut Resources) {
         (self.gathered_bytes, self.gathered_since) = (0, None);
         node.disk.flush();

@@ -1,4 +1,5 @@
-//! Drives the shards from one slot plan to the next, on the replication thread.
+//! Applies each slot plan (which hash slots the node serves, holds back or discards) to the shards,
+//! from the replication thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +17,21 @@ use super::stores::Stores;
 
 #[derive(Default)]
 pub(super) struct SlotControl {
-    /// The plan that the shards were last given, and whether the node serves clients under it.
+    /// The slot plan (which hash slots to serve, hold back or discard) last sent to the shards, and
+    /// whether the node serves clients under it.
     directed: Option<(SlotPlan, bool)>,
     generation: u64,
-    /// Slots that all shards are known to execute.
+    /// Hash slots for which all shards are known to execute commands.
     open: StripeSet,
-    /// The position of the node's last batch when all shards had applied the slot plan.
+    /// The replication stream position of the node's last write at the time when all shards had
+    /// applied the latest change to the hash slots that they serve.
     barrier: Option<Position>,
     topology: Option<Arc<ClusterTopology>>,
 }
 
 impl SlotControl {
-    /// The slot plan that all shards have applied, and whether its discarded slots are empty.
+    /// The slot plan (which hash slots to serve, hold back or discard) that all shards have
+    /// applied, and whether the keys of its discarded slots are gone.
     pub(super) fn reached(
         &mut self,
         stores: &Stores,
@@ -43,7 +47,8 @@ impl SlotControl {
         (is_collected && is_stored).then_some((plan, is_clean))
     }
 
-    /// The slot directive for the shards. `None` if the cache is not sharded.
+    /// Builds the update that tells the shards which hash slots to serve. `None` if the cache is
+    /// not sharded.
     pub(super) fn directive(
         &mut self,
         plan: Option<SlotPlan>,
@@ -75,8 +80,8 @@ impl SlotControl {
         })
     }
 
-    /// Updates the cluster topology from the replica map and the links. A node's address is kept
-    /// after its link closes.
+    /// Updates the Redis Cluster topology from the placement of primaries and replicas, and from
+    /// the addresses that connected nodes announce. A node's address is kept after it disconnects.
     pub(super) fn update_topology(
         &mut self,
         map: &Arc<ReplicaMap>,

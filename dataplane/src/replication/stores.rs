@@ -1,4 +1,5 @@
-//! The replication thread's control of the shards: their mode, their batches, and their key scans.
+//! The replication thread's control of the shards: their replication mode, the writes that they
+//! produce or apply, and their key scans for resyncs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,12 +20,14 @@ use super::reads::ReadControl;
 use crate::driver::Waker;
 use crate::shard::{KeyShardPin, SharedRebalance};
 
-/// Interval at which the current directive is resent to the shards, as a liveness check.
+/// Interval at which the replication thread resends its current directive (mode and routing) to the
+/// shards, as a liveness check.
 const DIRECTIVE_INTERVAL: Nanos = millis(200);
-/// Time without reading a directive after which a shard counts as hung. A script in a transaction
-/// may take 5 s.
+/// How long a shard may leave the replication thread's messages unread before it counts as hung.
+/// Longer than the 5 s that a script in a transaction may take.
 const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
-/// Number of chunks that each shard may send ahead.
+/// Flow-control window for sending keys in a full resync, slot migration or backup: the number of
+/// unconsumed chunks that each shard may send.
 const CHUNK_CREDIT: u32 = 4;
 /// Maximum capacity of a buffer that is reused. A larger one is freed.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
@@ -32,9 +35,11 @@ const KEPT_BUFFER_BYTES: usize = 256 << 10;
 /// Number of commands queued for a shard above which PUBLISH messages are dropped.
 const MAX_WAITING_PUBLISHES: usize = 4_096;
 
-/// Output of the shards, in stream order.
+/// An item that the shards have produced for the replication thread. Items are merged in
+/// replication stream order.
 pub(super) enum Output {
-    /// Encoded batches, each as its length and records, and their count.
+    /// Batches of writes, each encoded as its length followed by its records, and the number of
+    /// batches.
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
     Dump(Result<DumpChunk, DumpError>),
@@ -47,10 +52,12 @@ struct ShardChannel {
     waker: Waker,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
-    /// Stream buffers received from the shard, each with the index of its next batch.
+    /// Buffers of writes received from the shard, each with the index of its next unprocessed
+    /// batch.
     received: VecDeque<(Box<StreamBuffer>, usize)>,
     to_apply: Batches,
-    /// The last directive that the shard has read, and when that was noticed.
+    /// The version of the last mode and routing update that the shard has read, and when the
+    /// replication thread noticed that. Used to detect a hung shard.
     last_seen: (u64, Nanos),
 }
 
@@ -64,7 +71,8 @@ impl ShardChannel {
         marks.map(|(position, _)| *position)
     }
 
-    /// Takes the next chunk, if it precedes the batch `next`.
+    /// Takes the shard's next chunk of keys (for a resync, slot migration or backup), if it was
+    /// read before position `next` of the replication stream.
     fn take_chunk(&mut self, next: Position) -> Option<Output> {
         let (buffer, _) = self.received.front_mut()?;
         let chunk =
@@ -74,7 +82,8 @@ impl ShardChannel {
         Some(output)
     }
 
-    /// Moves the batch `next` to `out`; `false` if it is not this shard's next one.
+    /// Moves this shard's next batch of writes to `out` if it is at position `next` of the
+    /// replication stream. Returns `false` otherwise.
     fn take_batch(&mut self, next: Position, out: &mut Vec<Output>) -> bool {
         let Some((buffer, index)) = self.received.front_mut() else { return false };
         let Some(&(_, end)) = buffer.marks.get(*index).filter(|(at, _)| *at == next) else {
@@ -97,7 +106,8 @@ impl ShardChannel {
         true
     }
 
-    /// Drops the batches before `next`; `true` if there were any.
+    /// Drops this shard's batches of writes before position `next` of the replication stream.
+    /// Returns whether there were any.
     fn discard_before(&mut self, next: Position) -> bool {
         let mut has_discarded = false;
         while let Some((buffer, index)) = self.received.front_mut()
@@ -127,11 +137,13 @@ pub(super) struct Stores {
     channels: Vec<ShardChannel>,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
-    /// Blocks key rebalances while batches are buffered for the shards.
+    /// Keeps keys from being redistributed among the shards while replicated writes are buffered
+    /// for them.
     apply_pin: Option<Arc<KeyShardPin>>,
     directive: Directive,
     directed_at: Nanos,
-    /// The generation of the directive that set the current mode.
+    /// The version of the update with which the replication thread set the shards' current
+    /// replication mode.
     mode_generation: u64,
     /// The position of the next batch to add to the replication stream; `None` while batches are
     /// not streamed.
@@ -185,7 +197,8 @@ impl Stores {
         }
     }
 
-    /// Blocks key rebalances, and routes by the current number of key shards.
+    /// Returns a guard that keeps keys from being redistributed among the shards, and updates the
+    /// routing to the current number of shards that hold keys.
     fn pin(&mut self) -> Arc<KeyShardPin> {
         let pin = self.rebalance.pin();
         if pin.key_shards > 0 {
@@ -211,7 +224,7 @@ impl Stores {
         self.shared.shards.iter().filter(|flags| !flags.has_ended.load(Ordering::Acquire))
     }
 
-    /// Whether all shards have reached the current mode.
+    /// Whether all shards have completed the last requested change of replication mode.
     pub(super) fn is_settled(&self) -> bool {
         self.running().all(|flags| flags.settled.load(Ordering::Acquire) >= self.mode_generation)
     }
@@ -235,8 +248,8 @@ impl Stores {
         has_failed
     }
 
-    /// Takes the import failure since the last call, if any. `Some(true)` means that memory ran
-    /// out.
+    /// Returns `Some` if a shard has failed to import migrated keys since the last call.
+    /// `Some(true)` means that memory ran out.
     pub(super) fn take_import_failure(&self) -> Option<bool> {
         let any = |flag: fn(&ShardFlags) -> &AtomicBool| {
             let is_set = |flags: &&ShardFlags| {
@@ -248,8 +261,9 @@ impl Stores {
         (is_full || has_failed).then_some(is_full)
     }
 
-    /// Whether the discarded slots of the [`SlotDirective`] with this generation are empty. `None`
-    /// until all shards have applied it.
+    /// Whether the shards have deleted the keys of the hash slots that they were told to give up by
+    /// the [`SlotDirective`] with version `generation`. `None` until all shards have applied that
+    /// update.
     pub(super) fn slots_settled(&self, generation: u64) -> Option<bool> {
         let mut shards = self.shared.shards.iter();
         let is_settled =
@@ -269,7 +283,8 @@ impl Stores {
         self.channels.iter().any(|channel| !channel.overflow.is_empty())
     }
 
-    /// Whether some shard has stopped reading its directives.
+    /// Whether some shard is hung: it has stopped reading the replication thread's periodic
+    /// messages.
     pub(super) fn is_stalled(&mut self, now: Nanos) -> bool {
         let mut is_stalled = false;
         for (channel, flags) in self.channels.iter_mut().zip(&self.shared.shards) {
@@ -290,7 +305,7 @@ impl Stores {
         self.directive.upstream.as_ref().map(|(it, _)| key(it)) == upstream.map(key)
     }
 
-    /// Whether [`Stores::direct`] would send a directive.
+    /// Whether [`Stores::direct`] would send a replication mode and routing update to the shards.
     pub(super) fn needs_directive(
         &self,
         mode: Mode,
@@ -305,7 +320,8 @@ impl Stores {
             || !is_idle && !self.is_congested() && now.since(self.directed_at) >= DIRECTIVE_INTERVAL
     }
 
-    /// Sends a directive to all shards. `end` is the node's last batch.
+    /// Sends the replication mode and client routing to all shards. `end` is the replication stream
+    /// position of the node's last batch of writes.
     pub(super) fn direct(
         &mut self,
         mode: Mode,
@@ -355,7 +371,7 @@ impl Stores {
         Ok(())
     }
 
-    /// Queues the batches that [`Stores::apply`] has gathered.
+    /// Queues the replicated writes that [`Stores::apply`] has buffered, for sending to the shards.
     pub(super) fn flush_batches(&mut self) {
         let pin = self.apply_pin.take();
         for channel in self.channels.iter_mut().filter(|channel| !channel.to_apply.is_empty()) {
@@ -364,7 +380,8 @@ impl Stores {
         }
     }
 
-    /// Divides records of slots that move to this node among the shards.
+    /// Splits the keys of hash slots that are migrating to this node among the shards that will own
+    /// them.
     pub(super) fn import(&mut self, records: Vec<u8>) -> Result<(), RecordError> {
         if self.partition.is_single() {
             self.channels[0].send(Command::Import(records), None);
@@ -400,7 +417,8 @@ impl Stores {
         self.broadcast(|| Command::Dump(is_on));
     }
 
-    /// Grants the shards credit to send more chunks of their key scans or dumps.
+    /// Grants the shards flow-control credit to send more chunks of keys for a resync, slot
+    /// migration or backup.
     pub(super) fn grant_chunks(&self) {
         for (channel, flags) in self.channels.iter().zip(&self.shared.shards) {
             if flags.chunk_credit.swap(CHUNK_CREDIT, Ordering::AcqRel) == 0 {
@@ -449,8 +467,9 @@ impl Stores {
         }
     }
 
-    /// Merges the shards' output in stream order. Also returns whether batches outside the stream
-    /// were dropped.
+    /// Merges the shards' writes and key chunks in replication stream order. Also returns whether
+    /// any writes were dropped because they precede the stream, or because nothing is being
+    /// streamed.
     pub(super) fn collect(&mut self) -> (Vec<Output>, bool) {
         let mut published = Vec::new();
         self.receive(&mut published);
@@ -481,8 +500,9 @@ impl Stores {
         (out, has_discarded)
     }
 
-    /// Publishes the lease and the first unconfirmed batch, which decide when replies may be sent,
-    /// and wakes the shards that hold replies.
+    /// Publishes the primary's lease and the first stream position that replicas have not
+    /// confirmed, which together decide when replies may be sent. Wakes the shards that hold
+    /// replies.
     pub(super) fn set_gate(&self, lease_until: Nanos, unconfirmed: Position, is_behind: bool) {
         let shared = &*self.shared;
         shared.is_behind.store(is_behind, Ordering::Relaxed);

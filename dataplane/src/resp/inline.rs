@@ -9,10 +9,12 @@ use shards::command::Span;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Unbalanced;
 
-/// The unquoted arguments, concatenated, and their spans.
+/// The arguments of an inline (space-separated) Redis command with quotes and escapes resolved:
+/// their concatenated bytes, and the position of each.
 type Unquoted = (Vec<u8>, Vec<Span>);
 
-/// Splits `line`, which begins at `offset` of the slice that the spans point into.
+/// Splits an inline request into arguments, whose positions, shifted by `offset`, go to `spans`. A
+/// line with quotes is instead returned as a copy with its quotes and escapes resolved.
 pub(super) fn split(
     line: &[u8],
     offset: usize,
@@ -54,7 +56,8 @@ fn unquote(line: &[u8]) -> Result<Unquoted, Unbalanced> {
     }
 }
 
-/// Appends one unquoted word and returns what follows it.
+/// Appends one argument of an inline request to `bytes`, with its quotes and escapes resolved, and
+/// returns the rest of the line.
 fn word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
     loop {
         match rest {

@@ -43,13 +43,14 @@ impl ParserLimits {
 /// The result of one call to the parser.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A request ended; its arguments are in the span list, and the next one begins at
-    /// `end`. An empty request (`*0` or a blank line) has no spans and no reply.
+    /// A request is complete; its arguments are in the span list, and the next request begins at
+    /// `end`. An empty request (`*0` or a blank line) has no spans and gets no reply.
     Request {
         /// Offset of the first byte after the request.
         end: usize,
     },
-    /// An inline request whose arguments had to be unquoted into a new buffer.
+    /// An inline request with quotes, whose arguments were copied into a new buffer with the quotes
+    /// and escapes resolved.
     Unquoted {
         /// Offset of the first byte after the request.
         end: usize,
@@ -58,8 +59,8 @@ pub enum Step {
         /// Position of each argument in `bytes`.
         spans: Vec<Span>,
     },
-    /// A large bulk string begins at `start`. The caller collects `len` bytes and the CRLF, then
-    /// calls [`Parser::large_done`].
+    /// A large bulk string begins at `start`. The caller receives its `len` bytes and the CRLF
+    /// separately, then calls [`Parser::large_done`].
     Large {
         /// Offset of the bulk's first byte.
         start: usize,
@@ -170,7 +171,7 @@ impl Parser {
         self.at
     }
 
-    /// Moves the position past bytes that another parser has read.
+    /// Moves the position past bytes that another parser, such as the memcached one, has consumed.
     pub fn skip_to(&mut self, at: usize) {
         self.at = at;
     }
@@ -394,8 +395,9 @@ fn short_request(
     Some(offset + end + 2)
 }
 
-/// Matches the CRLF before an argument and its `$len` line, for a `len` up to 99. Returns `len` and
-/// the size of the match. Even an empty last argument leaves eight bytes, so one word is compared.
+/// Matches the CRLF before a RESP argument and its `$len` line, for a `len` up to 99. Returns `len`
+/// and the number of bytes matched. Reads them as one 64-bit word, which is safe because at least
+/// eight bytes follow even if the last argument is empty.
 #[inline]
 fn short_head(input: &[u8]) -> Option<(usize, usize)> {
     const fn word(text: &[u8; 8]) -> u64 {

@@ -19,7 +19,8 @@ use super::output::pubsub::number_of;
 use crate::driver::{Driver, Waker};
 use crate::shard::{Context, Owner, ShardHandle};
 
-/// Sockets that the first shard has not adopted yet.
+/// Sockets through which the node reads its own keys to write the RDB file (`dbfilename`), until
+/// shard 0 adopts them as clients.
 #[derive(Debug, Default)]
 pub(crate) struct BackupSockets(Mutex<Vec<OwnedFd>>);
 

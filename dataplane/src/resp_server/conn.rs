@@ -26,10 +26,10 @@ use crate::driver::ConnKey;
 pub(super) enum Gate {
     /// Parsing may continue.
     Open,
-    /// Waits for the last parsed request to execute, since that may change the parser's limits or
-    /// take long.
+    /// Parsing waits for the last parsed request to execute, since that request may change the
+    /// parser's limits, as AUTH does, or may take long.
     Barrier,
-    /// Waits for an incremental operation.
+    /// Parsing waits for a long command that runs in steps over several event loop iterations.
     Long(Box<IncrementalOp>),
     /// Waits for other shards to reply to earlier requests.
     AfterRemote,
@@ -90,12 +90,14 @@ pub(super) struct Conn {
     pub(super) mobility: Mobility,
     /// Keeps replies in request order while some are pending on other shards.
     pub(super) order: ReplyQueue,
-    /// Invalidations that wait for the reply of a running operation.
+    /// Client-tracking invalidation messages that must not be sent before the reply of the client's
+    /// running multi-shard operation.
     pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
     /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
-    /// Length of the prefix of `input.unread` that is batched or executed.
+    /// Number of bytes at the start of the connection's buffered input whose requests are already
+    /// queued for execution or executed.
     pub(super) consumed: usize,
     pub(super) send: SendState,
     /// Whether execution is suspended until the client reads some of its replies.
@@ -103,15 +105,19 @@ pub(super) struct Conn {
     pub(super) stall: OutputStall,
     /// The connection's running SYNC or CL.EXPORT.
     pub(super) export: Option<Box<Export>>,
-    /// Whether further commands wait because the client wrote while the journal was behind.
+    /// Whether further commands wait because the client wrote while the journal's disk writes were
+    /// lagging.
     pub(super) awaits_journal: bool,
     /// Whether the next command waits for the end of a CLIENT PAUSE.
     pub(super) postponed: bool,
-    /// Whether the connection is in `RespServer::waiting`.
+    /// Whether the connection is listed in `RespServer::waiting`, to have its buffered input
+    /// parsed.
     pub(super) waiting: bool,
-    /// Whether the connection is in `CrossShard::runnable`.
+    /// Whether the connection is listed in `CrossShard::runnable`, to have its queued requests
+    /// executed.
     pub(super) runnable: bool,
-    /// Whether the connection is in `CrossShard::needs_credit`.
+    /// Whether the connection is listed in `CrossShard::needs_credit`, waiting because too many
+    /// command batches to another shard are in flight.
     pub(super) needs_credit: bool,
     /// Whether the peer has closed its sending side.
     pub(super) ended: bool,
@@ -202,7 +208,8 @@ impl Conn {
         !self.queued.is_empty() || self.gate.is_busy()
     }
 
-    /// Whether the connection still depends on the queues of `CrossShard`.
+    /// Whether the connection still has cross-shard work pending, and so needs the shard's
+    /// `CrossShard` state.
     pub(super) fn needs_queue(&self) -> bool {
         let waits = matches!(
             self.gate,
@@ -216,7 +223,8 @@ impl Conn {
         if let Gate::Blocked(place) = self.gate { Some(place) } else { None }
     }
 
-    /// Whether BLPOP or a similar command waits, as opposed to a long script.
+    /// Whether the client is blocked in BLPOP or a similar command, as opposed to waiting for a
+    /// long-running script.
     pub(super) fn is_blocked_on_key(&self) -> bool {
         self.waits_at().is_some()
             && self.session.last_command.is_some_and(|spec| spec.flags.has(Flags::BLOCKING))

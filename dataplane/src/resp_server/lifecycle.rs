@@ -112,8 +112,8 @@ impl RespServer {
         }
     }
 
-    /// Returns a connection to the table after executing its commands. Handles an earlier EOF if
-    /// one of them has blocked.
+    /// Puts a connection back into the connection table after its commands have run. If the client
+    /// has already sent EOF and one of the commands has blocked, handles that EOF now.
     #[inline]
     pub(super) fn put_back<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut conn: Box<Conn>) {
         let key = conn.key;

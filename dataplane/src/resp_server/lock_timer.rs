@@ -1,12 +1,13 @@
-//! Measures how long all slots of a shard are locked, during which no other core can use its keys.
+//! Measures how long all hash slots of a shard are locked, during which no other core can use its
+//! keys.
 
 #![forbid(unsafe_code)]
 
 use shards::stats::Counter;
 use shards::time::Nanos;
 
-/// Accumulates the time for which all slots are locked. Samples once per event loop iteration, so
-/// it misses locks that begin and end within one iteration.
+/// Accumulates the time for which all of a shard's hash slots are locked. Samples once per event
+/// loop iteration, so it misses locks that begin and end within one iteration.
 #[derive(Debug, Default)]
 pub(super) struct LockTimer {
     /// The time of the last sample, if all slots were locked then.

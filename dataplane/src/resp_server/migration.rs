@@ -26,8 +26,8 @@ use super::relayed::is_dead_relay;
 use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
-/// Maximum number of connections that may begin to move in one event loop iteration. Each costs a
-/// few system calls.
+/// Maximum number of Redis connections that may begin to move to another shard in one event loop
+/// iteration. Each costs a few system calls.
 const MOVES_PER_TURN: usize = 8;
 /// Number of subscriptions on a shard above which new subscribers are spread over all shards, so
 /// that a large fan-out uses all cores.
@@ -36,14 +36,16 @@ const MANY_SUBSCRIPTIONS: usize = 256;
 /// The shards to which a connection may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mobility {
-    /// The connection cannot move, because it uses its shard's cluster port.
+    /// The connection cannot move, because it uses its shard's cluster port, on which the shard
+    /// acts as a Redis Cluster node.
     Fixed,
-    /// The connection may live on any shard that serves connections.
+    /// The connection may move to any shard that currently serves Redis connections.
     Free,
-    /// The connection must live on a key shard, because its transactions or scripts need several
-    /// round trips from elsewhere.
+    /// The connection must live on a shard that owns keys, because from any other shard its
+    /// transactions or scripts need several round trips.
     KeyShard,
-    /// The connection may live on any shard, whatever the load, since it cannot move after subscribing.
+    /// The connection is about to subscribe. It may be placed on any shard, regardless of the
+    /// current load, because it cannot move after subscribing.
     Subscriber,
 }
 
@@ -79,10 +81,11 @@ impl MovedClient {
     }
 }
 
-/// An operation that searches the clients of all shards.
+/// A multi-shard operation that searches the clients of all shards, such as CLIENT LIST.
+/// Connections must not move between shards while it runs.
 struct ClientSearch {
     operation: u64,
-    /// The operation's first step, held back until no connection is in transit between shards.
+    /// The operation's first step, held back until no connection is moving between shards.
     held_step: Option<Step>,
     _guard: TransitGuard,
 }
@@ -96,12 +99,14 @@ pub(super) struct Migrations {
 }
 
 impl Migrations {
-    /// Whether an operation waits for connections in transit.
+    /// Whether an operation that searches all clients is waiting for connections to finish moving
+    /// between shards.
     pub(super) fn has_held_operations(&self) -> bool {
         self.searches.iter().any(|search| search.held_step.is_some())
     }
 
-    /// Returns the first step of a new operation, unless it has to wait for connections in transit.
+    /// Returns the first step of a new multi-shard operation, or `None` if it searches all clients
+    /// and must first wait for connections to finish moving between shards.
     pub(super) fn admit_operation(
         &mut self,
         placement: &Arc<SharedPlacement>,
@@ -283,7 +288,7 @@ impl RespServer {
         }
     }
 
-    /// Starts the operations that have waited for connections in transit.
+    /// Starts the operations that were waiting for connections to finish moving between shards.
     #[inline]
     pub(super) fn start_held_operations<D>(&mut self, cx: &Context<'_, D>) {
         let (migrations, Some(cross)) = (&mut self.migrations, &mut self.cross) else { return };

@@ -107,26 +107,29 @@ pub(crate) struct RespServer {
     conns: Table<Conn>,
     clients: usize,
     batch: Box<Batch>,
-    /// Replaces `batch` while that executes. Swapping boxes is cheaper than moving their contents.
+    /// A second request batch that takes the place of `batch` while that one executes. Swapping
+    /// boxes is cheaper than moving their contents.
     spare_batch: Option<Box<Batch>>,
-    /// The spec of CL.THROTTLE, which is prefetched from the limiter instead of the store.
+    /// The command spec of CL.THROTTLE, used to recognize requests whose prefetch targets the rate
+    /// limiter instead of the key-value store.
     throttle: Option<&'static CommandSpec>,
     pending_throttles: execute::throttle::PendingThrottles,
     /// Connections with something to send.
     dirty: SendList,
     /// Connections with unread bytes that may be parsed.
     waiting: Vec<ConnKey>,
-    /// Connections that have written while the journal or eviction was behind.
+    /// Connections that are paused because they wrote while the journal's disk writes or eviction
+    /// were lagging.
     awaiting_journal: Vec<ConnKey>,
-    /// Connections with a running incremental operation.
+    /// Connections with a long command that runs in steps over several event loop iterations.
     long: VecDeque<ConnKey>,
-    /// Connections whose export needs its next chunk.
+    /// Connections whose RDB export (SYNC or CL.EXPORT) needs its next chunk.
     exports: Vec<ConnKey>,
     pool: Pool,
     pending_output: usize,
     paused: usize,
     wheel: TimerWheel<Timer>,
-    /// When blocked commands are next retried without a change of their keys.
+    /// When blocked commands are next retried even if their keys have not changed.
     next_retry: Option<shards::time::Nanos>,
     sweeping: bool,
     eviction: EvictionProgress,
@@ -136,7 +139,8 @@ pub(crate) struct RespServer {
     scripts: VecDeque<RunningScript>,
     /// The last CLIENT PAUSE that this shard has observed.
     pause: Option<Pause>,
-    /// The slot reassignment in progress, in a sharded cache.
+    /// This shard's progress in applying a change of the hash slots that the node serves, in a
+    /// cache with several primaries.
     slots: execute::slots::SlotChange,
     /// The last version of the node's MONITOR and client-tracking registrations that this shard has
     /// read.
@@ -156,7 +160,8 @@ pub(crate) struct RespServer {
     stage_ends: [Nanos; 2],
     /// Requests executed in this event loop iteration.
     requests: u64,
-    /// The part of `requests` whose replies have been flushed.
+    /// How many of the requests executed in this event loop iteration have had their replies
+    /// flushed.
     requests_sent: u64,
 }
 
@@ -165,15 +170,17 @@ pub(crate) struct RespServer {
 pub enum Message {
     /// The receiver's part of a multi-shard operation.
     Task(SendTask),
-    /// The result of a task, with its journal changes.
+    /// The result of one shard's part of a multi-shard operation, with the changes to record in the
+    /// write-ahead log.
     TaskReply(OpId, TaskReply<SendTaskReply>),
     /// Removes all watches of a client.
     ForgetClient(ClientId),
-    /// Asks for the next chunk of a client's dump.
+    /// Requests the next chunk of the receiver's keys for a client's RDB export (SYNC or
+    /// CL.EXPORT).
     ReadDump(ConnKey, ClientId),
     /// The reply to [`Message::ReadDump`]: the next chunk of the dump, or an error.
     DumpChunk(ConnKey, Result<DumpChunk, DumpError>),
-    /// A client has abandoned its dump.
+    /// A client has abandoned its RDB export, so the receiver stops dumping its keys.
     EndDump(ClientId),
     /// The node is above `maxmemory`, and the receiver has the best keys to evict.
     Evict,
@@ -181,9 +188,11 @@ pub enum Message {
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.
     AwaitKeys(ConnKey, AwaitedKeys),
-    /// One of the keys that the client awaits may have data.
+    /// Notifies a client that is blocked on keys of several shards that one of those keys may have
+    /// data.
     OfferKeys(ConnKey),
-    /// The client found no data after [`Message::OfferKeys`], and stays blocked.
+    /// A blocked client that was notified with [`Message::OfferKeys`] found no data, and stays
+    /// blocked.
     DeclineKeys(ConnKey),
     /// Removes the client from the receiver's wait queues.
     CancelAwait(ConnKey),
@@ -195,7 +204,8 @@ pub enum Message {
     Learn(Arc<Script>),
     /// A script has exceeded `busy-reply-threshold`, so commands for its slots get BUSY.
     Busy { op: OpId, slots: LockRequest, is_function: bool },
-    /// A slow-log entry, sent to the client's shard for details and then to shard 0.
+    /// A SLOWLOG entry. It goes first to the client's shard, which adds the client's details, and
+    /// then to shard 0, which keeps the log.
     Slow(Slow),
     /// A MONITOR line or a client-tracking event.
     Notice(Notice),

@@ -31,11 +31,14 @@ use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts, message
 pub enum Moved {
     /// Keys and subscriptions, sent to their new shard.
     Keys(Handover),
-    /// A blocked command, sent from its keys' old shard to the shard of its client.
+    /// A blocked command whose keys are moving between shards, sent from the keys' old shard back
+    /// to the client's shard.
     Recalled(MovedWaiter),
-    /// A blocked command, sent from the shard of its client to its keys' new shard.
+    /// A blocked command whose keys have moved between shards, sent from the client's shard to the
+    /// keys' new shard.
     Waiter(MovedWaiter),
-    /// The connection, keys and queue number of a command that is blocked on several shards.
+    /// A command that is blocked on several shards rejoins the wait queues after a key rebalance.
+    /// Holds its connection, its keys and its earlier queue position.
     Await(ConnKey, AwaitedKeys, u64),
 }
 
@@ -44,14 +47,17 @@ pub enum Moved {
 struct Attempt {
     number: u32,
     since: Nanos,
-    /// The deadline at which the rebalance is aborted; `None` once the shard has switched to the
-    /// new key layout.
+    /// The deadline at which the key rebalance is aborted; `None` once the shard has switched to
+    /// the new assignment of keys to shards.
     deadline: Option<Nanos>,
-    /// Whether the shard has reported its pending work in the current rebalance phase.
+    /// Whether the shard has reported its amount of unfinished work in the current phase of the key
+    /// rebalance.
     has_joined: bool,
-    /// The pending work that the shard has reported so far.
+    /// The amount of unfinished work that the shard has reported so far to the key rebalance, which
+    /// waits for it to reach zero.
     reported: u32,
-    /// Whether the shard's own report has ended the phase, so that no other shard wakes it.
+    /// Whether this shard's own progress report ended the rebalance phase, in which case no other
+    /// shard will wake it.
     has_ended_phase: bool,
 }
 
@@ -60,9 +66,12 @@ struct Attempt {
 pub(super) struct Rebalance {
     attempt: Option<Attempt>,
     held: Vec<ConnKey>,
-    /// Clients with watches that disconnected during the attempt. Their watches may have been in transit.
+    /// Clients with WATCHed keys that disconnected during the key rebalance, while their watches
+    /// may have been in transit between shards.
     departed_watchers: Vec<ClientId>,
-    /// The node's [`PortFallback`] state, as this shard last read it.
+    /// This shard's last reading of [`PortFallback`]: whether commands on the per-shard Redis
+    /// Cluster ports wait until keys are spread over all shards, or are forwarded to the shard that
+    /// owns them.
     port_fallback: PortFallback,
 }
 
@@ -97,7 +106,9 @@ impl Rebalance {
         Routed::Queued
     }
 
-    /// Asks the first shard to spread the keys if a request on a cluster port uses any.
+    /// Handles a request on a shard's Redis Cluster port. If it uses keys, asks shard 0 to spread
+    /// the keys over all shards, and may hold the request until then. Returns `None` if it is not
+    /// held.
     fn intercept_on_port<D: Driver>(
         &mut self,
         cx: &RequestParts<'_, D>,
@@ -130,8 +141,8 @@ impl Rebalance {
         }
     }
 
-    /// Records a disconnecting client whose watches may be in transit. Must be called before its
-    /// session ends.
+    /// Records a client that disconnects during a key rebalance, while its WATCHed keys may be
+    /// moving between shards. Must be called before its session ends.
     pub(super) fn client_left(&mut self, conn: &Conn) {
         if self.is_active() && !conn.session.watched.is_empty() {
             self.departed_watchers.push(conn.session.id);
@@ -207,8 +218,8 @@ impl RespServer {
         }
     }
 
-    /// Adopts the new number of key shards, and sends away the keys and state that now belong to
-    /// other shards.
+    /// Adopts the new number of shards that own keys, and sends away the keys and state that now
+    /// belong to other shards.
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
         // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
@@ -232,8 +243,8 @@ impl RespServer {
         }
     }
 
-    /// Takes over keys or blocked commands from the shard `from`. This shard must already use the
-    /// new key layout.
+    /// Takes over keys or blocked commands from the shard `from` during a rebalance. This shard
+    /// must already use the new assignment of keys to shards.
     pub(super) fn take_moved<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -250,7 +261,8 @@ impl RespServer {
         }
     }
 
-    /// Reports this shard's pending work to the rebalance, or aborts the rebalance.
+    /// Reports this shard's amount of unfinished work to the key rebalance, which waits for it to
+    /// drain, or aborts the rebalance.
     #[inline]
     pub(crate) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if let Some(attempt) = self.rebalance.attempt {
@@ -279,8 +291,8 @@ impl RespServer {
         Attempt { has_joined: true, reported: pending, has_ended_phase, ..attempt }
     }
 
-    /// Whether any unfinished work, other than blocked commands, was routed by the current key
-    /// layout.
+    /// Whether any unfinished work, other than blocked commands, relies on the current assignment
+    /// of keys to shards.
     fn is_using_keys<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
         cx.is_loading()
             || !self.batch.entries.is_empty()

@@ -24,8 +24,8 @@ pub(super) fn is_dead_relay<D: Driver>(cx: &Context<'_, D>, conn: &Conn) -> bool
 }
 
 impl RespServer {
-    /// Serves a relay link from another node as a client. The link's first byte (`ACCEPTED`) is
-    /// queued like an ordinary reply.
+    /// Starts serving a Redis or memcached client that another node relays to this primary. The
+    /// byte that confirms the connection (`ACCEPTED`) is queued like an ordinary reply.
     pub(crate) fn adopt_relayed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -160,21 +160,23 @@ fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
 }
 
 impl RespServer {
-    /// Whether a connection's incremental operation is only waiting, with no work of its own.
+    /// Whether a connection's long-running command is only waiting for another thread, with no work
+    /// of its own.
     pub(super) fn only_waits(&self, key: ConnKey) -> bool {
         self.conns
             .peek(key)
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))
     }
 
-    /// The current time if this event loop iteration has commands, or else `start`, which saves a
-    /// clock read.
+    /// The end time of a stage of the event loop iteration: the current time if the iteration has
+    /// commands, or else `start`, which saves a clock read.
     fn stage_end<D: Driver>(&self, cx: &Context<'_, D>, start: Nanos) -> Nanos {
         let any = self.requests > 0 || !self.batch.entries.is_empty();
         if any { cx.driver.monotonic() } else { start }
     }
 
-    /// Advances incremental tasks and the connections that other shards have unblocked.
+    /// Advances the long tasks that run in steps, and the connections that other shards have
+    /// unblocked.
     fn advance_cross_shard<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.cross.is_none() {
             return;
@@ -197,8 +199,8 @@ impl RespServer {
         }
     }
 
-    /// Drops the cross-shard state of a single-shard node once it is unused, which makes requests
-    /// cheaper.
+    /// Drops a single-shard node's locking state once no script or operation uses it, which makes
+    /// requests cheaper.
     fn end_locking<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let Some(cross) = &mut self.cross else { return };
         let holds_slots = cx.shard.routing.as_ref().is_some_and(|routing| !routing.held.is_empty());

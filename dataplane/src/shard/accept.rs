@@ -279,7 +279,7 @@ impl Acceptor {
         self.awaited_headers.next_poll().into_iter().chain(self.dispatcher.next_poll()).min()
     }
 
-    /// Whether a connection must start with a PROXY protocol header.
+    /// Whether a new connection must start with a PROXY protocol header.
     fn is_announced(&self, socket: &Socket, listener: Listener) -> bool {
         let is_proxied = listener.service.configured().is_some();
         let peer = || socket.addresses().0;
@@ -329,7 +329,7 @@ impl Acceptor {
         }
     }
 
-    /// Gives a new connection to the shard with the fewest of its protocol.
+    /// Assigns a new connection to the shard with the fewest connections of that protocol.
     fn place<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

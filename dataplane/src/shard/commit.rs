@@ -35,33 +35,36 @@ use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};
 use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 
-/// Maximum number of chunks of records loaded per event loop iteration: about 0.6 ms.
+/// Maximum number of chunks of stored keys that a shard loads at startup per event loop iteration:
+/// about 0.6 ms.
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
-/// How long new Redis clients are held back while keys load. A node with few keys is ready within
-/// 0.1 s, and scripts that wait for its port expect it to serve.
+/// How long new Redis clients are held back at startup while keys load from disk. A node with few
+/// keys is ready within 0.1 s, and scripts that only wait for its port to open expect it to serve.
 const LOADING_GRACE: Nanos = Nanos::SECOND;
-/// How long replies wait for a disk that rejects writes. By then no shard accepts writes, so later
-/// replies reflect nothing that could be lost. The first shard to time out notifies the others, so
-/// a disconnected client finds all of them serving.
+/// How long replies are held while the disk rejects writes. After this time no shard accepts writes
+/// any more, so later replies need not wait: they cannot reflect a write that could be lost. The
+/// first shard to time out tells the others, so that a client that reconnects does not wait again
+/// on another shard.
 const GIVE_UP_AFTER: Nanos = Nanos(1_000 * Nanos::MILLISECOND.0);
-/// How long a stopping shard waits for the log thread to take its last changes.
+/// How long a stopping shard waits for the journal writer thread to take its last changes.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard's connections to the storage threads, on a node with a data directory.
 pub struct ShardStorage {
     /// Delivers the stored records at startup.
     pub load: LoadPort,
-    /// Delivers the shard's journal port once all shards have loaded their keys.
+    /// Delivers the shard's channel to the journal writer thread, once all shards have loaded their
+    /// keys.
     pub journal: Receiver<JournalPort>,
-    /// Number of shards that have their journal port. Writes start when all do.
+    /// Number of shards that are connected to the journal writer thread. Writes start when all are.
     pub attached: Arc<AtomicU16>,
-    /// The shard's side of snapshots.
+    /// The shard's channel to the snapshot thread.
     pub snapshots: SnapshotPort,
 }
 
-/// The shard's journal, snapshot and replication state.
+/// A shard's state for the write-ahead log, snapshots and replication.
 #[derive(Default)]
 pub(super) struct Commit {
     loading: Option<ShardStorage>,
@@ -73,7 +76,8 @@ pub(super) struct Commit {
     snapshots: Option<SnapshotPort>,
     /// The result of the last step of a running snapshot.
     snapshot: Option<SnapshotStep>,
-    /// Whether the shard is shutting down, so that changes are flushed without batching delay.
+    /// Whether the shard is shutting down, so that changes go to the write-ahead log without the
+    /// usual batching delay.
     closing: bool,
     /// Whether clients that write have to wait until the disk has caught up.
     pub(super) behind: bool,
@@ -81,16 +85,17 @@ pub(super) struct Commit {
     refused_since: Option<Nanos>,
     /// Whether replies have stopped waiting for the failed disk.
     has_given_up: bool,
-    /// When the journal port must next be polled.
+    /// When the shard must next pass its buffered changes to the journal writer thread, even
+    /// without new writes.
     again: Option<Nanos>,
-    /// Replies that wait until a batch is on the disk.
+    /// Replies that wait until the write-ahead log is on disk up to the given position.
     held: VecDeque<(Position, ConnKey, Payload)>,
     /// The shard's part in replication; `None` in a simulation.
     pub(super) member: Option<Box<ShardMember>>,
 }
 
-/// Whether replies wait for the disk. They also wait behind held replies after durability was
-/// lowered, to stay in order.
+/// Whether replies must wait for the write-ahead log to reach the disk: with `durability: always`,
+/// or while earlier replies are still held, so that they stay in order after durability is lowered.
 #[inline]
 fn replies_wait(held: &VecDeque<(Position, ConnKey, Payload)>, settings: &Settings) -> bool {
     settings.durability == Durability::Always || !held.is_empty()
@@ -102,8 +107,8 @@ impl Commit {
         self.loads_until
     }
 
-    /// Ends the current batch of changes, if any, and assigns its journal position. Must precede
-    /// every reply that reflects the changes.
+    /// Ends the current batch of key changes, if any, and assigns its position in the write-ahead
+    /// log. Must precede every reply that reflects the changes.
     #[inline]
     fn end_batch(&mut self, shard: &mut Shard, now: Now) {
         if self.is_replicated() {
@@ -139,7 +144,7 @@ impl Commit {
         self.held.is_empty() && self.member.as_ref().is_none_or(|member| member.gated.is_empty())
     }
 
-    /// The journal position of the node's latest batch.
+    /// The write-ahead log position of the node's latest batch of key changes.
     fn end(&self) -> Position {
         match (&self.port, &self.member) {
             (Some(port), _) => port.end(),
@@ -148,8 +153,8 @@ impl Commit {
         }
     }
 
-    /// Ends the current batch of changes, assigns its journal position, and copies it for the
-    /// replicas.
+    /// Ends the current batch of key changes, assigns its position in the write-ahead log, and
+    /// copies it for the replicas.
     fn end_replicated_batch(&mut self, shard: &mut Shard, now: Now) {
         let Some(member) = &mut self.member else { return };
         if let Some(recorder) = shard.store.recorder.as_deref_mut().filter(|it| it.is_open()) {
@@ -170,8 +175,8 @@ impl Commit {
         }
     }
 
-    /// Whether a reply must wait for the disk. `end` was the node's last batch when the reply was
-    /// built.
+    /// Whether a reply must wait for the disk. `end` is the write-ahead log position of the node's
+    /// last change when the reply was built.
     fn awaits_disk(&self, end: Position, settings: &Settings) -> bool {
         let is_unwritten = |port: &JournalPort| port.written() < end;
         replies_wait(&self.held, settings)
@@ -212,8 +217,8 @@ impl Commit {
         }
     }
 
-    /// `Some` if a snapshot needs work in this event loop iteration; `Some(true)` for its first
-    /// step.
+    /// `Some` if a snapshot needs work in this event loop iteration; `Some(true)` if that work is
+    /// the snapshot's first step.
     #[inline]
     pub(super) fn snapshot_turn(&self) -> Option<bool> {
         let snapshots = self.snapshots.as_ref().filter(|snapshots| snapshots.is_busy())?;
@@ -232,7 +237,8 @@ impl Commit {
         }
     }
 
-    /// Withdraws the wake-up request of [`Self::must_not_park`].
+    /// Withdraws the wake-up request that [`Self::must_not_park`] registered before the shard went
+    /// to sleep.
     pub(super) fn awake(&self) {
         if let Some(port) = self.port.as_ref().filter(|_| !self.held.is_empty()) {
             port.awake();
@@ -241,22 +247,22 @@ impl Commit {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// Ends the current batch of changes and assigns its journal position. Must be called before
-    /// any reply or message leaves the shard.
+    /// Ends the current batch of key changes and assigns its position in the write-ahead log. Must
+    /// be called before any reply or message leaves the shard.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
         self.commit.end_batch(self.shard, self.now);
     }
 
-    /// Whether writing clients must wait for the disk. Commands from other shards continue, so that
-    /// no shard waits for another.
+    /// Whether clients that write must wait for the write-ahead log to catch up. Commands forwarded
+    /// from other shards still run, so that no shard waits for another.
     #[inline]
     pub(crate) fn is_journal_behind(&self) -> bool {
         self.commit.behind
     }
 
-    /// Advances a running snapshot or resync by one step, after this shard's changes. Returns the
-    /// locked slot that it waits for, if any.
+    /// Advances a running snapshot or full resync by one step. Returns the locked hash slot that it
+    /// has to wait for, if any.
     #[inline]
     pub(crate) fn step_snapshot(&mut self) -> Option<SlotId> {
         let is_replicated = self.commit.is_replicated();

@@ -31,7 +31,7 @@ pub struct Context<'a, D> {
     pub driver: &'a mut D,
     /// The shard's data: keys, rate limits, settings and counters.
     pub shard: &'a mut Shard,
-    /// The links to the other shards, if there are any.
+    /// The channels to the node's other shards, if there are any.
     pub mesh: Option<&'a mut Mesh>,
     /// The handles of all shards, by ID. The first also holds node-wide state, such as client
     /// counts.
@@ -91,7 +91,8 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// Like [`Self::connect`], to the Unix socket that an `O_PATH` descriptor refers to.
+    /// Like [`Self::connect`], but connects to the Unix socket that the `O_PATH` descriptor
+    /// `socket` refers to.
     pub(crate) fn connect_pinned(&mut self, socket: OwnedFd, owner: Owner) -> io::Result<ConnKey> {
         let to = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
         let key = self.driver.connect_unix(&to, Some(socket))?;
@@ -120,7 +121,7 @@ impl<D: Driver> Context<'_, D> {
         }
     }
 
-    /// Expires keys and releases memory, within a budget.
+    /// Expires keys and releases unused memory, doing a bounded amount of work.
     pub(super) fn tick(&mut self) -> NextTick {
         let began = self.shard.times_own_work().then(|| self.driver.monotonic());
         let next = self.shard.store.tick(self.now, TICK_BUDGET);
@@ -167,11 +168,11 @@ pub(crate) struct RequestParts<'a, D> {
     pub(crate) now: Now,
 }
 
-/// The protocol of each connection: one byte per [`ConnKey::index`], so that routing an event takes
-/// one read.
+/// The protocol of each connection, as one byte per [`ConnKey::index`], so that routing an event
+/// takes one read.
 ///
-/// Generations are ignored. Events of a closed connection still go to its protocol, which detects
-/// the stale key.
+/// Reuse of an index is not detected here. Events of a closed connection still go to a protocol
+/// handler, which recognizes the stale key.
 #[derive(Debug, Default)]
 pub(super) struct Owners(Vec<Option<Owner>>);
 

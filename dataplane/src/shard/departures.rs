@@ -17,7 +17,7 @@ use crate::resp_server::{self, MovedClient};
 pub(super) struct Departures(Vec<(ConnKey, ShardId, Box<MovedClient>)>);
 
 impl Departures {
-    /// Whether `event` belongs to a connection that is leaving.
+    /// Whether `event` belongs to a connection that is moving to another shard.
     #[inline]
     pub(super) fn concern(&self, event: &Event) -> bool {
         !self.0.is_empty() && self.position(event).is_some()

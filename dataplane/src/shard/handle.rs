@@ -66,7 +66,8 @@ pub struct ShardHandle {
     run_state: AtomicU8,
     /// Whether the shard has stopped accepting clients.
     pub(super) closed: AtomicBool,
-    /// The shortened drain time; see [`ShardHandle::limit_drain`].
+    /// The time limit for in-flight requests at shutdown, if [`ShardHandle::limit_drain`] has set
+    /// one.
     drain_limit: OnceLock<Nanos>,
     /// The node's clients, by protocol. Used only on the first shard's handle.
     clients: [ClientCounter; Owner::COUNT],
@@ -81,13 +82,14 @@ pub struct ShardHandle {
     pub(crate) observers_version: AtomicU64,
     /// Listeners opened by `CONFIG SET bind`. Used only on the first shard's handle.
     pub(super) new_addresses: Arc<NewAddresses>,
-    /// Connections of the thread that writes `dbfilename`. Used only on the first shard's handle.
+    /// The sockets through which a background thread reads the node's keys to write the RDB file
+    /// (`dbfilename`). Used only on the first shard's handle.
     pub(crate) backup_sockets: crate::resp_server::BackupSockets,
     /// The node's HTTP response cache. Used only on the first shard's handle.
     pub response_cache: Arc<crate::proxy::ResponseCache>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
-    /// Whether databases other than 0 had keys when the shard last replied to the `stages` mailbox.
+    /// Whether Redis databases other than 0 had keys when the shard last reported its statistics.
     pub has_other_databases: AtomicBool,
     /// Counters of the event loop.
     pub loop_stats: Arc<LoopStats>,
@@ -138,7 +140,7 @@ impl ShardHandle {
         self.clients.iter().all(ClientCounter::is_empty)
     }
 
-    /// Whether the shard gives up its keys, because of a shutdown or an upgrade.
+    /// Whether the shard is about to stop serving its keys, because of a shutdown or an upgrade.
     pub fn is_leaving(&self) -> bool {
         self.run_state() != RunState::Run || self.upgrade.phase() >= UpgradePhase::ReleaseCache
     }

@@ -1,4 +1,5 @@
-//! Starts key rebalances from the first shard, and retries aborted ones.
+//! Starts key rebalances, which change the number of shards that own keys, and retries aborted
+//! ones. Runs on shard 0.
 
 #![forbid(unsafe_code)]
 
@@ -8,26 +9,31 @@ use super::rebalance::{Phase, PortFallback, SharedRebalance};
 use super::{Context, RunState, UpgradePhase};
 use crate::driver::Driver;
 
-/// How long the first rebalance attempt may hold commands. The timeout doubles with each retry.
+/// How long the first attempt to rebalance keys between shards may hold back new commands while
+/// running ones finish. The timeout doubles with each retry.
 const MIN_DRAIN_TIMEOUT: Nanos = Nanos(4 * Nanos::MILLISECOND.0);
 const MAX_DRAIN_TIMEOUT: Nanos = Nanos(128 * Nanos::MILLISECOND.0);
-/// Maximum drain timeout when the number of key shards shrinks. It must outlast a long queue of
-/// scripts that lock all slots, whose clients wait as long anyway.
+/// Maximum time that a rebalance of keys to fewer shards holds back new commands while running ones
+/// finish. It must be long enough for a queue of scripts that lock all hash slots to drain; their
+/// clients would wait that long anyway.
 const MAX_SHRINK_TIMEOUT: Nanos = Nanos(512 * Nanos::MILLISECOND.0);
-/// The delay before a retry, in drain timeouts. It bounds the share of time lost to failing attempts.
+/// The delay before an aborted key rebalance is retried, as a multiple of the time for which it
+/// could hold back commands. It bounds the share of time lost to failing attempts.
 const RETRY_FACTOR: u64 = 8;
-/// How long clients of cluster ports wait for a rebalance that fails to drain, before their
-/// commands are forwarded.
+/// How long commands on the per-shard Redis Cluster ports wait for a key rebalance whose attempts
+/// time out. After that they are forwarded to the shard that owns their keys.
 const FORWARD_AFTER: Nanos = Nanos::SECOND;
-/// How long clients of cluster ports wait while the key shards are frozen, before their commands
-/// are forwarded. Outlasts the pin held by one replication command.
+/// How long commands on the per-shard Redis Cluster ports wait for a key rebalance that
+/// long-running work is blocking, before they are forwarded to the shard that owns their keys. It
+/// exceeds the time for which one replication command can block a rebalance.
 const FORWARD_AFTER_IF_FROZEN: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
-/// How long a frozen rebalance is retried at `FAST_POLL`, before it slows to `SLOW_POLL`.
+/// How long a key rebalance that is blocked by long-running work is retried at the interval
+/// `FAST_POLL`, before it slows to `SLOW_POLL`.
 const FAST_POLL_PERIOD: Nanos = Nanos(3 * Nanos::SECOND.0);
 const FAST_POLL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 const SLOW_POLL: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
-/// A requested change of the number of key shards that has not happened yet.
+/// A requested change of the number of shards that own keys, which has not happened yet.
 pub(super) struct PendingChange {
     pub(super) target: u16,
     since: Nanos,
@@ -40,7 +46,8 @@ impl PendingChange {
         Self { target, since: now, next_attempt: now, drain_timeout: MIN_DRAIN_TIMEOUT }
     }
 
-    /// Creates the initial rebalance, which may have to wait for threads that are still starting.
+    /// Creates the key rebalance that runs at startup. It gets the maximum timeout, since other
+    /// shards' threads may still be starting.
     pub(super) fn at_startup(target: u16, now: Nanos) -> Self {
         Self { drain_timeout: MAX_DRAIN_TIMEOUT, ..Self::new(target, now) }
     }
@@ -73,7 +80,7 @@ impl PendingChange {
 }
 
 impl<'a, D: Driver> Context<'a, D> {
-    /// The node-wide rebalance state.
+    /// The node-wide state of rebalancing keys between shards.
     #[inline]
     pub(crate) fn rebalance(&self) -> &'a SharedRebalance {
         &self.node[0].rebalance
@@ -84,8 +91,8 @@ impl<'a, D: Driver> Context<'a, D> {
         self.commit.is_loading()
     }
 
-    /// Whether long-running work depends on the shard's slot range, so that the key shards must not
-    /// change.
+    /// Whether long-running work depends on the shard's range of hash slots, so that keys must not
+    /// be rebalanced between shards.
     pub(crate) fn are_key_shards_frozen(&self) -> bool {
         let handle = &self.node[usize::from(self.shard.id.0)];
         self.rebalance().is_pinned()

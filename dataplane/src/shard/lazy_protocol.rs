@@ -11,7 +11,8 @@ use crate::driver::{Driver, Wait};
 /// The due time of a protocol that waits only for events.
 const NEVER: Nanos = Nanos(u64::MAX);
 
-/// A protocol and the time at which it next has work.
+/// A protocol handler that the event loop skips while it is idle, and the time at which it next has
+/// work.
 pub(super) struct LazyProtocol<P> {
     protocol: Box<P>,
     until: Nanos,
@@ -23,13 +24,14 @@ impl<P> LazyProtocol<P> {
         Self { protocol: Box::new(protocol), until: Nanos(0) }
     }
 
-    /// Accesses the protocol without making it due.
+    /// Mutably accesses the protocol handler without scheduling it to run.
     #[inline]
     pub(super) fn get_mut(&mut self) -> &mut P {
         &mut self.protocol
     }
 
-    /// Accesses the protocol and makes it due, in this event loop iteration or the next.
+    /// Mutably accesses the protocol handler and schedules it to run, in this event loop iteration
+    /// or the next.
     #[inline]
     pub(super) fn wake(&mut self) -> &mut P {
         self.until = Nanos(0);

@@ -51,8 +51,8 @@ struct Link {
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
     spare: Vec<Box<CommandBatch>>,
     open: Option<OpenBatch>,
-    /// Batches to send at the next flush: local ones with requests, and remote ones with their
-    /// replies.
+    /// Command batches to send to the other shard at the next flush: this shard's own, with
+    /// requests, and the other shard's, with replies.
     leaving: Vec<OpenBatch>,
     outbox: Vec<Message>,
 }
@@ -60,8 +60,9 @@ struct Link {
 /// A command batch that is being filled with requests for another shard.
 pub struct OpenBatch {
     batch: Box<CommandBatch>,
-    /// Large arguments, with their request and argument index. They are detached from the store at
-    /// the flush, since the parse batch references them until then.
+    /// Large arguments, each with its request and argument index. They are transferred out of this
+    /// shard's memory only when the batch is sent, since the parsed requests reference them until
+    /// then.
     long: Vec<(u32, u32, Blob)>,
 }
 
@@ -103,30 +104,30 @@ pub struct MeshStats {
 /// One shard's channels to all other shards.
 pub struct Mesh {
     me: ShardId,
-    /// Number of batches per link.
+    /// Maximum number of command batches in flight to each other shard.
     batches: usize,
-    /// The links, indexed by shard ID; `None` for this shard.
+    /// The channel to each other shard, indexed by shard ID; `None` for this shard.
     links: Vec<Option<Link>>,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
-    /// The link that is polled next, round-robin for fairness.
+    /// The index of the shard whose channel is polled next, round-robin for fairness.
     next: usize,
-    /// Allocates and detaches the large values of this shard's store.
+    /// Allocates this shard's large values, and prepares them for transfer to other shards.
     blobs: BlobSource,
-    /// Local values that other shards are reading.
+    /// Large values of this shard that are lent to other shards for reading.
     exports: BlobExports,
     /// Queue of large values borrowed from other shards that are no longer read, and can be
     /// returned to their owners.
     releases: Rc<ReleaseQueue>,
     released: Vec<ExportId>,
-    /// Redis server messages that this shard has posted, minus those that it has received. Wraps on
-    /// overflow.
+    /// The number of Redis server messages that this shard has sent to other shards, minus those
+    /// that it has received. Wraps on overflow.
     redis_balance: u32,
     /// Traffic counters.
     pub stats: Arc<MeshStats>,
 }
 
-/// One shard's ends of all rings, before it runs on its thread.
+/// One shard's ends of the channels to all other shards, before the shard's thread has started.
 pub struct MeshEndpoint {
     me: ShardId,
     batches: usize,
@@ -144,7 +145,8 @@ impl std::fmt::Debug for MeshEndpoint {
 }
 
 impl MeshEndpoint {
-    /// Creates a fully connected set of endpoints, one per shard. `batches` is the number per link,
+    /// Creates the channel endpoints that connect every pair of shards, one endpoint per shard.
+    /// `batches` is the maximum number of command batches in flight from one shard to another,
     /// normally [`BATCHES_PER_LINK`].
     pub fn between(shards: u16, batches: usize) -> Vec<Self> {
         assert!(batches > 0, "a request needs a batch");
@@ -232,7 +234,8 @@ impl Mesh {
         self.links[usize::from(shard.0)].as_mut().expect("a shard has no link to itself")
     }
 
-    /// The batch for the next request to `shard`, or `None` while all batches are in flight.
+    /// The command batch to which the next request for `shard` is added, or `None` if the maximum
+    /// number of batches to that shard is in flight.
     #[inline]
     pub fn open(&mut self, shard: ShardId) -> Option<&mut OpenBatch> {
         let link = self.links[usize::from(shard.0)].as_mut()?;
@@ -255,7 +258,8 @@ impl Mesh {
         self.link(shard).outbox.push(message);
     }
 
-    /// Receives the next batch: a remote one with requests, or a local one with replies.
+    /// Receives the next command batch from another shard: one with that shard's requests, or one
+    /// of this shard's own returning with replies.
     pub fn receive(&mut self) -> Option<(ShardId, Box<CommandBatch>)> {
         for _ in 0..self.links.len() {
             let shard = self.next;
@@ -275,21 +279,22 @@ impl Mesh {
         self.redis_balance
     }
 
-    /// Returns a local batch to the spares after its replies have been delivered.
+    /// Returns one of this shard's command batches to the pool, after its replies have been
+    /// delivered.
     pub fn recycle(&mut self, shard: ShardId, mut batch: Box<CommandBatch>) {
         debug_assert_eq!(batch.owner, self.me, "only local batches are recycled");
         batch.reset();
         self.link(shard).spare.push(batch);
     }
 
-    /// Queues a remote batch with its replies for return to `shard`.
+    /// Queues a command batch received from `shard`, now filled with replies, to be returned to it.
     pub fn give_back(&mut self, shard: ShardId, batch: Box<CommandBatch>) {
         debug_assert_eq!(batch.owner, shard, "a batch returns to its owner");
         self.link(shard).leaving.push(OpenBatch::new(batch));
     }
 
-    /// Sends all pending batches and messages, and wakes sleeping receivers. The parse batch must
-    /// no longer reference their arguments.
+    /// Sends all pending batches and messages to other shards, and wakes sleeping receivers. The
+    /// batch of parsed requests must no longer reference their arguments.
     pub fn flush(&mut self, wake: &mut dyn FnMut(&Waker)) {
         if !self.releases.is_empty() {
             let mut released = std::mem::take(&mut self.released);
@@ -332,12 +337,14 @@ impl Mesh {
         wakeups.filter_map(|wakeup| wakeup.waker.get()).for_each(Waker::wake);
     }
 
-    /// The converter that prepares tasks and replies for sending to another shard.
+    /// The converter that prepares parts of multi-shard operations, and their results, for sending
+    /// to another shard's thread.
     pub fn packer(&mut self) -> ToThread<'_> {
         ToThread { blobs: &self.blobs, exports: &mut self.exports }
     }
 
-    /// The converter for tasks and replies received from other shards.
+    /// The converter for parts of multi-shard operations, and their results, received from other
+    /// shards.
     pub fn unpacker(&self) -> FromThread<'_> {
         FromThread { blobs: &self.blobs, releases: &self.releases }
     }
@@ -347,7 +354,7 @@ impl Mesh {
         self.exports.export(blob)
     }
 
-    /// Ends the loan of an exported value.
+    /// Releases a large value that was lent to another shard.
     pub fn release(&mut self, id: ExportId) {
         self.exports.release(id);
     }
@@ -357,7 +364,8 @@ impl Mesh {
         self.exports.outstanding()
     }
 
-    /// The queue into which borrowed values are dropped.
+    /// The queue that collects large values borrowed from other shards once they are dropped, so
+    /// that they can be returned.
     pub fn releases(&self) -> Rc<ReleaseQueue> {
         self.releases.clone()
     }
@@ -379,7 +387,8 @@ impl Mesh {
         self.parker.unpark();
     }
 
-    /// Number of unsent messages. Pending value releases count as one.
+    /// Number of unsent messages to other shards. All pending returns of borrowed large values
+    /// together count as one.
     pub fn queued_messages(&self) -> usize {
         let posted: usize = self.links.iter().flatten().map(|link| link.outbox.len()).sum();
         posted + usize::from(!self.releases.is_empty())

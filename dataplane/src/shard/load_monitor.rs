@@ -1,7 +1,8 @@
 //! Measures the load of the shards, and places keys and Redis connections accordingly.
 //!
-//! Waking a second core costs more than most commands, so both stay on as few shards as keep up. Each
-//! shard publishes its CPU time, and the first one feeds the [`Scaler`] and applies its decisions.
+//! Waking a second core costs more than most commands, so keys and connections stay on the fewest
+//! shards that can handle the load. Each shard publishes its CPU time, and shard 0 feeds the
+//! [`Scaler`] and applies its decisions.
 
 #![forbid(unsafe_code)]
 
@@ -20,18 +21,22 @@ use crate::driver::{Driver, Wait};
 
 /// The period over which shard load is averaged.
 const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
-/// The shortest measurement window, used to end a scaling trial early when it reduces throughput.
+/// The shortest period over which shard load is measured. It is used to abandon an experiment with
+/// more shards early if throughput drops.
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
-/// How long all shards keep their keys after a client of a cluster port has last used keys.
+/// How long keys stay spread over all shards after a client last used keys on a per-shard Redis
+/// Cluster port.
 const PORT_LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// Interval between forced rebalances when `Settings::cycles_key_shards` is set.
 const CYCLE: Nanos = Nanos(30 * Nanos::MILLISECOND.0);
-/// Minimum time charged for a script that locks all slots of several key shards.
+/// Minimum execution time attributed to a script that locks all hash slots, when estimating how
+/// much work cannot run in parallel on several shards.
 const ALL_SLOTS_SCRIPT_NS: u64 = 100_000;
 
-/// Publishes a shard's CPU time. On the first shard, it also decides the placement.
+/// Publishes a shard's CPU time. On shard 0, it also decides how many shards own keys and serve
+/// Redis connections.
 pub(super) struct LoadMonitor {
     next_sample: Nanos,
     window: Window,
@@ -49,7 +54,8 @@ struct IdleSample {
 }
 
 impl LoadMonitor {
-    /// Publishes the initial placement. Returns `None` if it can never change.
+    /// Publishes the initial number of shards that own keys and serve Redis connections, and
+    /// creates the load monitor. Returns `None` if those numbers can never change.
     pub(super) fn start(shard: &Shard, node: &[Arc<ShardHandle>], now: Nanos) -> Option<Box<Self>> {
         shard.stats.key_shards.set((shard.id.0 < shard.partition.key_shards()).into());
         let scaler = Scaler::new(bounds(shard, false, now));
@@ -70,8 +76,8 @@ impl LoadMonitor {
         shard.moves_connections().then(|| Box::new(monitor))
     }
 
-    /// Applies the settings and the scaler's decision, before the event loop iteration's commands
-    /// run.
+    /// Applies the settings and the latest decision on how many shards own keys and serve
+    /// connections, before the event loop iteration's commands run.
     #[inline]
     pub(super) fn begin_turn<D: Driver>(&mut self, cx: &Context<'_, D>) {
         if cx.shard.id != ShardId(0) || cx.is_loading() {
@@ -128,8 +134,8 @@ impl LoadMonitor {
         }
     }
 
-    /// The number of idle cores since the previous window, if a shard was saturated in both
-    /// windows.
+    /// The average number of idle CPU cores since the previous load measurement, if a shard was
+    /// saturated in both this and the previous measurement.
     fn measure_idle_cores(&mut self, load: Load, driver: &impl Driver, now: Nanos) -> Option<f64> {
         let previous = self.idle_sample.take();
         let can_grow = self.scaler.level() != self.scaler.bounds().max;
@@ -150,7 +156,7 @@ impl LoadMonitor {
             || elapsed >= MIN_WINDOW && self.scaler.harmful_rate().is_some_and(is_below)
     }
 
-    /// Limits the sleep of the first shard while it has a decision to make or to apply.
+    /// Shortens the sleep `wait` of shard 0 while it has a scaling decision to make or to apply.
     #[inline]
     pub(super) fn wait(&self, shard: &Shard, wait: Wait, now: Nanos) -> Wait {
         let (level, key_shards) = (self.scaler.level(), shard.partition.key_shards());
@@ -183,7 +189,8 @@ impl LoadMonitor {
     }
 }
 
-/// The range of shard counts that the settings and the clients of cluster ports allow.
+/// The range of shard counts that scaling may choose from, given the settings and whether clients
+/// use the per-shard Redis Cluster ports.
 #[inline]
 fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
     let (settings, shards) = (&shard.settings, shard.partition.shards());
@@ -210,7 +217,8 @@ fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
 #[derive(Clone, Copy, Default)]
 struct Counts {
     commands: u64,
-    /// The time for which all slots were locked, or would have been with several key shards.
+    /// The time spent on work that cannot run in parallel: while all hash slots were locked at
+    /// once, or would have been if several shards owned keys.
     serial_ns: u64,
 }
 
@@ -227,7 +235,7 @@ impl Counts {
     }
 }
 
-/// The node's counters at the start of the current window.
+/// The node's counters at the start of the current load measurement period.
 struct Window {
     start: Nanos,
     counts: Counts,
@@ -235,7 +243,7 @@ struct Window {
 }
 
 impl Window {
-    /// Returns the load since the window began, and begins the next one.
+    /// Returns the shards' load since the measurement period began, and begins the next period.
     fn finish(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> Load {
         let elapsed_ns = now.since(std::mem::replace(&mut self.start, now)).0.max(1) as f64;
         let counts = Counts::read(node);

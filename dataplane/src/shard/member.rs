@@ -1,5 +1,5 @@
-//! A shard's part in a replicated cache: it streams or applies batches, and holds replies until
-//! they are replicated.
+//! A shard's part in a replicated cache: it streams its writes to the replication thread or applies
+//! the primary's, and holds replies until they are replicated.
 
 #![forbid(unsafe_code)]
 
@@ -19,28 +19,33 @@ use crate::driver::{ConnKey, Payload, Wait};
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
 
-/// Retry interval while a ring is full, a slot is locked or local work is unfinished.
+/// Retry interval of a shard's replication work while a ring is full, a hash slot is locked or
+/// local work is unfinished.
 const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 
-/// Resync chunks below this size use no flow-control credit, so that scanning nearly empty slots
-/// never waits for another thread.
+/// Chunks of a full resync below this size use no flow-control credit, so that scanning nearly
+/// empty hash slots never waits for the replication thread.
 const FREE_CHUNK_BYTES: usize = 512;
 
-/// The client ID of the backup's dump. Real clients are numbered from 1.
+/// The client ID under which the shard dumps its keys for the backup before a full resync. Real
+/// clients are numbered from 1.
 const BACKUP: ClientId = ClientId(0);
 
-/// A held reply, with the node's last batch at the time it was built.
+/// A reply that waits for replication: the position of the node's last write batch when it was
+/// built, its connection and its bytes.
 pub(super) type HeldReply = (Position, ConnKey, Payload);
 
 struct OutgoingWalk {
     id: u64,
     walk: Walk,
-    /// The slot ranges that remain to be sent after the one in `walk`, in reverse order.
+    /// The hash slot ranges whose keys remain to be sent to another node after the current range,
+    /// in reverse order.
     rest: Vec<SlotRange>,
-    /// Whether the last step of the key scan had to wait for an operation or a snapshot.
+    /// Whether the last step of the scan that sends keys to another node had to wait for a
+    /// multi-shard operation or a snapshot.
     is_held: bool,
-    /// Whether the key scan is inside a large collection, whose changes the recorder tracks
-    /// meanwhile.
+    /// Whether the scan that sends keys to another node is partway through a large collection, so
+    /// that concurrent changes to that collection are being tracked.
     is_following: bool,
 }
 
@@ -48,16 +53,19 @@ pub(super) struct ShardMember {
     pub(super) port: ReplicationPort,
     pub(super) mode: Mode,
     pub(super) route: Route,
-    /// The replication directive whose mode the shard has not reached yet, and its arrival time.
+    /// The version and arrival time of the replication thread's latest mode change, while the shard
+    /// has not completed it.
     pub(super) unsettled: Option<(u64, Nanos)>,
-    /// The last batch applied to the store, on a replica.
+    /// On a replica, the replication stream position of the last batch of writes applied to the
+    /// store.
     pub(super) applied: Option<Position>,
-    /// Batches that have not gone to the replication thread yet.
+    /// Batches of writes that have not been sent to the replication thread yet.
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
     is_dumping: bool,
-    /// A guard that keeps records which copy one key to another out of the replication stream. The
-    /// receiver's snapshot or full resync may have taken the two keys at different times.
+    /// While this guard is held, RENAME is replicated as a write of the whole value instead of as a
+    /// rename. This is needed because a snapshot or full resync may have captured the source and
+    /// destination keys at different times.
     whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
     pub(super) slots: ShardSlots,
@@ -85,8 +93,8 @@ impl ShardMember {
         }
     }
 
-    /// Applies a directive of the replication thread. If the route has changed, returns whether
-    /// clients may stay connected.
+    /// Applies a mode and routing update from the replication thread. Returns whether clients may
+    /// stay connected if the routing has changed.
     pub(super) fn direct(
         &mut self,
         directive: Directive,
@@ -135,7 +143,8 @@ impl ShardMember {
         keeps_clients
     }
 
-    /// Tells the replication thread that the shard has reached the mode of the last directive.
+    /// Tells the replication thread that the shard has completed the last requested change of
+    /// replication mode.
     pub(super) fn settle(&mut self, shard: &Shard) {
         let Some((generation, _)) = self.unsettled.take_if(|_| self.buffer.is_none()) else {
             return;
@@ -150,7 +159,8 @@ impl ShardMember {
         self.port.shared.notify_thread();
     }
 
-    /// Applies batches that the replication thread has journaled.
+    /// Applies batches of replicated writes to the store, after the replication thread has added
+    /// them to the write-ahead log.
     pub(super) fn apply(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
         let (loader, store) = (Loader::new(shard.partition.slots(shard.id)), &mut shard.store);
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
@@ -182,7 +192,7 @@ impl ShardMember {
         }
     }
 
-    /// Copies the batch that has just ended for the replication thread.
+    /// Copies the batch of writes that has just ended into the buffer for the replication thread.
     pub(super) fn stream(&mut self, position: Position, recorder: &Recorder) {
         let empty = &mut self.port.empty_buffers;
         let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
@@ -190,8 +200,8 @@ impl ShardMember {
         buffer.marks.push((position, buffer.bytes.len()));
     }
 
-    /// Adds the shard's PUBLISH messages to the next stream buffer, unless the buffer already has
-    /// some.
+    /// Moves the shard's PUBLISH messages into the next buffer for the replication thread, unless
+    /// that buffer already has some.
     pub(super) fn take_published(&mut self, shard: &mut Shard) {
         if let Some(published) = shard.published().filter(|published| !published.is_empty()) {
             let empty = &mut self.port.empty_buffers;
@@ -202,7 +212,7 @@ impl ShardMember {
         }
     }
 
-    /// Sends the copied batches to the replication thread, unless its ring is full.
+    /// Sends the buffered batches of writes to the replication thread, unless its ring is full.
     pub(super) fn flush(&mut self) {
         if let Some(buffer) = self.buffer.take() {
             self.buffer = self.port.buffers.push(buffer).err();
@@ -219,7 +229,8 @@ impl ShardMember {
         self.buffer.is_some() || self.port.shared.is_behind.load(Ordering::Relaxed)
     }
 
-    /// Whether a reply may be sent. `end` was the node's last batch when the reply was built.
+    /// Whether replication allows a reply to be sent: the primary's lease is valid, and replicas
+    /// have confirmed all writes up to `end`, the stream position when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
         matches!(self.mode, Mode::Standalone | Mode::Replica)
@@ -272,7 +283,7 @@ impl ShardMember {
         }
     }
 
-    /// Whether replication has unfinished work on the shard's range of slots.
+    /// Whether replication has unfinished work that depends on which hash slots this shard owns.
     pub(super) fn depends_on_slots(&self) -> bool {
         matches!(self.mode, Mode::Fencing | Mode::Replica)
             || self.unsettled.is_some()
@@ -281,7 +292,8 @@ impl ShardMember {
             || !self.slots.is_idle()
     }
 
-    /// Whether the outgoing key scan is using the recorder, so that a snapshot must wait.
+    /// Whether the scan that sends keys to another node is tracking changes to a large collection.
+    /// A snapshot needs the same tracking, and so must wait.
     pub(super) fn is_following(&self) -> bool {
         self.walk.as_ref().is_some_and(|walk| walk.is_following)
     }
@@ -291,8 +303,8 @@ impl ShardMember {
             && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the next chunk of the outgoing key scan or dump. Returns the chunk's slot if a
-    /// multi-shard operation has locked it.
+    /// Sends the next chunk of keys for a full resync, slot migration or backup. Returns the
+    /// chunk's hash slot if a multi-shard operation has locked it, so that the chunk must wait.
     pub(super) fn step_walk(&mut self, shard: &mut Shard, end: Position) -> Option<SlotId> {
         if !self.may_walk() || self.buffer.is_some() || self.port.buffers.is_full() {
             return None;

@@ -23,11 +23,12 @@ use super::{Listener, Owner};
 use crate::driver::{ConnKey, Socket};
 use crate::net::proxy_protocol::ForwardedAddresses;
 
-/// Maximum requests in a batch.
+/// Maximum number of requests in one command batch sent to another shard.
 const MAX_REQUESTS: usize = 256;
 /// Argument bytes at which a command batch is full. The last request may exceed the limit.
 const MAX_BYTES: usize = 64 << 10;
-/// Reply bytes in a batch above which further replies are sent as separate messages.
+/// Reply bytes in a cross-shard command batch above which further replies are sent as separate
+/// messages.
 pub const REPLY_BYTES_MAX: usize = 1 << 20;
 /// Buffers with a larger capacity are freed instead of reused when a batch returns.
 const KEPT_BYTES: usize = 256 << 10;
@@ -41,7 +42,7 @@ pub struct ReplyTo {
     pub requester: Owner,
     /// The reply's position in the connection's reply queue.
     pub seq: Seq,
-    /// Whether the command is ordered as a write.
+    /// Whether the command counts as a write for ordering a connection's commands across shards.
     pub write: bool,
     /// Whether the reply is suppressed by CLIENT REPLY.
     pub silent: bool,
@@ -73,7 +74,8 @@ pub struct CommandHeader {
 pub struct ReplyEnd {
     /// End offset in [`CommandBatch::replies`].
     pub end: usize,
-    /// Whether the reply is deferred and arrives as a separate message.
+    /// Whether the command had to wait, so that its reply arrives as a separate message instead of
+    /// in the batch.
     pub late: bool,
 }
 
@@ -205,7 +207,8 @@ impl CommandBatch {
         (&self.bytes, &self.spans[head.first_span as usize..][..head.spans as usize])
     }
 
-    /// Clears the batch for reuse. Messages and lent values must have been taken out.
+    /// Clears the command batch for reuse. Its piggybacked messages and large reply values must
+    /// have been taken out first.
     pub fn reset(&mut self) {
         debug_assert!(self.lent.is_empty() && self.messages.is_empty(), "all was taken out");
         self.bytes.clear();

@@ -89,7 +89,7 @@ pub struct Setup {
     pub open_listeners: Vec<(ListenerId, Listener)>,
     /// Protocol-specific setup.
     pub protocols: ProtocolSetup,
-    /// The links to the other shards of the node, if there are any.
+    /// The channels to the node's other shards, if there are any.
     pub mesh: Option<MeshEndpoint>,
     /// The memory budget shared by the node's shards.
     pub budget: Arc<MemoryBudget>,

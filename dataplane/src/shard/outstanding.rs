@@ -20,7 +20,7 @@ pub struct Outstanding {
     pub watches: usize,
     /// Multi-shard operations that this shard coordinates, and their queued steps and tasks.
     pub operations: usize,
-    /// Incremental tasks running on this shard.
+    /// Parts of multi-shard operations that are running in steps on this shard.
     pub running: usize,
     /// Granted and queued lock requests.
     pub locks: usize,

@@ -54,8 +54,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.pending_wait)
     }
 
-    /// The remaining sleep timeout. It counts from the start of the last event loop iteration, so
-    /// that a long iteration does not delay timers twice.
+    /// The time that the shard may still sleep. The timeout counts from the start of the last event
+    /// loop iteration, so that the iteration's own duration does not delay timers further.
     fn rest_of_wait(&self) -> Wait {
         match self.wait {
             Wait::AtMost(ns) => {

@@ -12,7 +12,8 @@ use crate::driver::{ConnKey, Driver};
 use crate::peer::{IncomingLink, PeerDirectory, ShardPeers};
 use crate::publish::Subscriber;
 
-/// Maximum number of incoming links that a shard takes in one event loop iteration.
+/// Maximum number of incoming connections from other nodes that a shard takes in one event loop
+/// iteration.
 const LINKS_PER_TURN: usize = 16;
 
 pub(super) struct Peers {
@@ -21,7 +22,8 @@ pub(super) struct Peers {
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// Connects the shard to the peer port. Call this before it runs.
+    /// Connects the shard to the peer port, on which other cluster nodes connect. Call this before
+    /// the shard runs.
     pub fn with_peers(&mut self, ShardPeers { directory, incoming }: ShardPeers) {
         self.peers = Some(Peers { directory: directory.subscribe(), incoming });
     }
@@ -31,7 +33,8 @@ impl<D: Driver> EventLoop<D> {
         self.protocols.limits = Some(port);
     }
 
-    /// Refreshes the member list, and gives incoming links to their protocols.
+    /// Refreshes the member list, and passes incoming connections from other nodes to their
+    /// protocols.
     #[inline]
     pub(super) fn take_links(&mut self) {
         let Some(peers) = &mut self.peers else { return };
@@ -84,7 +87,8 @@ impl<D: Driver> Context<'_, D> {
         Ok(key)
     }
 
-    /// Authenticates the peer of a link; see [`PeerDirectory::authenticate`].
+    /// Identifies the cluster member at the other end of a node-to-node connection; see
+    /// [`PeerDirectory::authenticate`].
     pub fn authenticate_link(&self, link: ConnKey) -> Option<MemberId> {
         self.peers()?.authenticate(&*self.driver, link)
     }

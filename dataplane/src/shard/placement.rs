@@ -10,10 +10,11 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use shards::ids::{ClientId, ShardId};
 
-/// The increment for one connection in transit, in the low half of [`SharedPlacement::transit`].
+/// The amount that one connection moving between shards adds to [`SharedPlacement::transit`], whose
+/// low 32 bits count such connections.
 const MOVE: u64 = 1;
-/// The increment for one operation that prevents connection moves, in the high half of
-/// `SharedPlacement::transit`.
+/// The amount that one operation which prevents connection moves, such as CLIENT LIST, adds to
+/// `SharedPlacement::transit`, whose high 32 bits count such operations.
 const SEARCH: u64 = 1 << 32;
 
 /// The shard that serves `client` while connections are spread over the first `shards`. Doubling
@@ -28,8 +29,9 @@ pub(crate) fn shard_of_client(client: ClientId, shards: u16) -> ShardId {
 #[repr(align(128))] // read for each request, so no frequently written counter may share its cache line
 pub(crate) struct SharedPlacement {
     pub(super) connection_shards: AtomicU16,
-    /// Packed counts of connections in transit ([`MOVE`]) and of operations that prevent moves
-    /// ([`SEARCH`]). They share one atomic, so that of two concurrent starts, one sees the other.
+    /// Packed counts of connections that are moving between shards ([`MOVE`]) and of operations
+    /// that prevent such moves ([`SEARCH`]). They share one atomic, so that if a move and such an
+    /// operation start concurrently, one sees the other.
     transit: AtomicU64,
 }
 
@@ -40,7 +42,8 @@ impl SharedPlacement {
         self.connection_shards.load(Ordering::Relaxed)
     }
 
-    /// Registers a connection in transit, unless moves are prevented.
+    /// Registers a connection as moving between shards. Returns `None` if an operation currently
+    /// prevents moves.
     pub(crate) fn begin_move(self: &Arc<Self>) -> Option<TransitGuard> {
         let add = |transit| (transit < SEARCH).then_some(transit + MOVE);
         self.transit.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
@@ -53,13 +56,14 @@ impl SharedPlacement {
         TransitGuard { placement: self.clone(), amount: SEARCH }
     }
 
-    /// Whether any connection is in transit.
+    /// Whether any connection is moving between shards.
     pub(crate) fn has_moves(&self) -> bool {
         !self.transit.load(Ordering::Acquire).is_multiple_of(SEARCH)
     }
 }
 
-/// A guard for a connection move, or for a ban on moves, that ends when it is dropped.
+/// A guard that marks a connection move between shards as in progress, or prevents such moves,
+/// until it is dropped.
 #[derive(Debug)]
 pub(crate) struct TransitGuard {
     placement: Arc<SharedPlacement>,

@@ -49,7 +49,7 @@ pub(crate) trait Protocol<D: Driver> {
     /// When the driver fails as a whole.
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()>;
 
-    /// How long this protocol allows the shard to sleep.
+    /// Returns how long the shard's event loop may sleep before this protocol has work to do.
     fn wait(&self, now: Now) -> Wait;
 
     /// Closes idle clients, because the node is shutting down.
@@ -60,8 +60,9 @@ pub(crate) trait Protocol<D: Driver> {
 pub(crate) enum RemoteReply<'a> {
     /// The reply arrived with the command's batch.
     Ready(EncodedReply<'a>),
-    /// The batch returned without the reply, which follows as `Late`.
+    /// The command's batch has returned without its reply, which follows separately as `Late`.
     Deferred,
-    /// The reply arrived separately. It may overtake its `Deferred`.
+    /// The reply arrived separately from its command's batch. It may arrive before the
+    /// corresponding `Deferred`.
     Late(EncodedReply<'a>),
 }

@@ -48,7 +48,8 @@ pub enum Owner {
     Http,
     /// The TCP proxy: its clients, and its connections to backends.
     Tcp,
-    /// The relay of Redis clients to the primary. Its clients count as those of `Resp`.
+    /// The relay that forwards Redis clients to the primary node. Its connections count towards the
+    /// Redis server's clients.
     Relay,
     /// The proxy port for plain Redis clients, and its links. Its clients count as those of `Resp`.
     RespProxy,
@@ -62,7 +63,8 @@ impl Owner {
 /// The service that a listener provides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
-    /// The Redis server: all keys of the node, or this shard as a node of a cluster.
+    /// The Redis server, either standalone with all keys of the node, or with this shard acting as
+    /// one Redis Cluster node.
     Resp(ServerMode),
     /// The Redis server in the node's true role. Its clients are never relayed.
     Direct,
@@ -97,7 +99,8 @@ impl Service {
         }
     }
 
-    /// The listener's number in the proxies' configuration.
+    /// The listener's index in the proxy configuration; `None` unless the service is the HTTP or
+    /// TCP proxy.
     pub(super) fn configured(self) -> Option<usize> {
         match self {
             Self::Resp(_) | Self::Direct | Self::Memcached | Self::RespProxy | Self::Rls => None,
@@ -105,7 +108,8 @@ impl Service {
         }
     }
 
-    /// Whether connections stay on the accepting shard, as on a cluster port.
+    /// Whether connections stay on the shard that accepted them, as they do on a shard's own Redis
+    /// Cluster port.
     pub(super) fn stays(self) -> bool {
         self == Self::Resp(ServerMode::Cluster)
     }
@@ -118,7 +122,8 @@ pub enum Message {
     Connection(AcceptedConn),
     /// A reply that was not ready when its command batch returned to the sender.
     DeferredReply(ReplyTo, SendReply),
-    /// The sender has finished reading a value that it had borrowed.
+    /// The sending shard has finished reading a large value that it had borrowed, so the owner may
+    /// release it.
     ReleaseBlob(ExportId),
     /// A message between the Redis servers of two shards.
     Resp(resp_server::Message),
@@ -145,7 +150,7 @@ pub struct ProtocolSetup {
 /// Setup that the event loop passes to all protocols.
 pub(super) struct SharedSetup<'a> {
     pub(super) handle: &'a ShardHandle,
-    /// The handles of all shards, in their order.
+    /// The handles of all shards of the node, indexed by shard ID.
     pub(super) node: &'a [Arc<ShardHandle>],
     /// The ID of this shard, in a node with several.
     pub(super) shard: Option<ShardId>,
@@ -167,7 +172,7 @@ pub struct ProtocolStats {
     pub tcp: Arc<TcpStats>,
 }
 
-/// The listeners of a configuration, by their numbers in it.
+/// The proxy listeners of one configuration, in the order of their indexes in it.
 pub(super) struct ConfiguredListeners {
     /// The proxies whose forwarded client addresses are trusted.
     pub(super) trusted: Arc<TrustedProxies>,
@@ -333,8 +338,8 @@ impl Protocols {
         }
     }
 
-    /// Passes a data link from another node to its protocol. Closes a link of an unsupported kind
-    /// or version.
+    /// Passes a connection from another node to its protocol. Closes it if its kind or version is
+    /// unsupported.
     pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         match link.preface {
             relay::PREFACE | relay::MEMCACHED_PREFACE | relay::DEFINITIONS_PREFACE => {
@@ -357,8 +362,8 @@ impl Protocols {
         self.resp_proxy.get_or_insert_with(|| Box::new(RespProxy::new(now)))
     }
 
-    /// Handles a change of the node that serves Redis clients. Clients must reconnect unless they
-    /// follow redirections.
+    /// Handles a change of the node that serves Redis clients. Closes all Redis connections unless
+    /// `keeps_clients` is set.
     pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>, keeps_clients: bool) {
         if !keeps_clients {
             self.resp.close_all(cx);
@@ -366,7 +371,8 @@ impl Protocols {
         self.relay(cx.now).reroute(cx);
     }
 
-    /// Notifies the Redis server that the slots which this shard serves or holds may have changed.
+    /// Notifies the Redis server that the hash slots which this shard serves, or for which it
+    /// delays commands, may have changed.
     pub(super) fn routing_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.routing_changed(cx);
         if cx.shard.id == ShardId(0) && cx.shard.is_sharded() {
@@ -374,7 +380,8 @@ impl Protocols {
         }
     }
 
-    /// Takes the next step in applying a slot plan. Returns `true` once the shard has applied it.
+    /// Takes the next step in applying a change of the hash slots that this node serves. Returns
+    /// `true` once the shard has applied it.
     pub(super) fn follow_slot_plan<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -384,7 +391,8 @@ impl Protocols {
         self.resp.follow_slot_plan(cx, generation, plan)
     }
 
-    /// Number of a shard's open connections of one protocol, given the total `assigned` to it.
+    /// Number of a shard's open connections of the protocol `owner`. `assigned` is the number of
+    /// such connections that the shard has been given so far.
     pub(super) fn clients_of(owner: Owner, shard: &ShardHandle, assigned: u64) -> u64 {
         let (came, gone) = match owner {
             Owner::Resp | Owner::Relay | Owner::RespProxy => {
@@ -400,8 +408,8 @@ impl Protocols {
         came.saturating_sub(gone)
     }
 
-    /// Receives batches from other shards, up to a limit per event loop iteration. Without the
-    /// limit, senders could extend one iteration forever.
+    /// Receives batches of commands and replies from other shards, up to a limit per event loop
+    /// iteration. Without the limit, senders could extend one iteration forever.
     pub(super) fn receive<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         let (requests, mut queued) = (self.resp.requests(), 0);
         while queued + (self.resp.requests() - requests) < REMOTE_COMMANDS_PER_TURN
@@ -442,7 +450,8 @@ impl Protocols {
         }
     }
 
-    /// Delivers the replies of a returned batch, and recycles it.
+    /// Delivers the replies in a command batch that another shard has executed and sent back, and
+    /// recycles the batch.
     fn complete_batch<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -616,7 +625,7 @@ impl Protocols {
         self.resp.report_rebalance(cx);
     }
 
-    /// Requests the lock of `slot` for a snapshot.
+    /// Requests the lock of a hash slot that a snapshot needs to read next.
     pub(super) fn wait_for_slot(&mut self, slot: SlotId) {
         self.resp.wait_for_slot(slot);
     }
@@ -626,7 +635,7 @@ impl Protocols {
         self.resp.end_turn(started, ended);
     }
 
-    /// Adds the protocols' latency histograms to `form`.
+    /// Adds the protocols' latency histograms to the merged histograms in `form`.
     pub(super) fn measure(&self, form: &mut Stages) {
         form.add(self.resp.stages());
         if let Some(http) = &self.http {
@@ -650,7 +659,8 @@ impl Protocols {
     }
 }
 
-/// Wakes and calls an optional protocol, or returns `absent`.
+/// Calls `ask` on an optional protocol, and marks the protocol as having work. Returns `absent` if
+/// the node does not run that protocol.
 #[inline]
 fn with<P, R>(
     protocol: &mut Option<LazyProtocol<P>>,

@@ -21,8 +21,8 @@ use shards::time::Nanos;
 
 const SHARD_BITS: u32 = MAX_SHARDS.ilog2() + 1;
 const ATTEMPT_BITS: u32 = 9;
-/// Width of the pending-work counter. It wraps at about a million, far above what the rings can
-/// hold.
+/// Width in bits of the counter of pending work in the packed rebalance state. It wraps at about a
+/// million, far above what the rings between shards can hold.
 const PENDING_BITS: u32 = u64::BITS - 2 - ATTEMPT_BITS - 3 * SHARD_BITS;
 
 /// The phase of a key rebalance.
@@ -43,7 +43,8 @@ pub(crate) struct RebalanceState {
     /// The sequence number of the rebalance attempt, so that late reports about an aborted attempt
     /// are ignored.
     pub(crate) attempt: u32,
-    /// The number of key shards for the next command. 0 until the first change.
+    /// The number of shards that own keys, which determines the routing of new commands. 0 until
+    /// the first rebalance.
     pub(crate) key_shards: u16,
     target: u16,
     joined: u16,
@@ -96,19 +97,21 @@ pub(crate) struct Progress {
     pub(crate) pending: u32,
 }
 
-/// Coordinates changes of the key shards between the threads of a node.
+/// Coordinates key rebalances, which change the number of shards that own keys, between the threads
+/// of a node.
 #[derive(Debug, Default)]
 #[repr(align(128))] // read in each turn, and rarely written
 pub(crate) struct SharedRebalance {
     state: AtomicU64,
     drain_timeout_ns: AtomicU64,
     pins: AtomicU32,
-    /// Set when a client of a cluster port uses keys, and cleared by the first shard.
+    /// Set when a client uses keys on a per-shard Redis Cluster port, and cleared by shard 0.
     pub(crate) are_ports_in_use: AtomicBool,
     port_fallback: AtomicU8,
 }
 
-/// The treatment of commands on cluster ports while the shards do not own the slots of their ports.
+/// How commands on the per-shard Redis Cluster ports are handled while the shards do not own the
+/// hash slots that their ports advertise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PortFallback {
     /// Commands that use keys wait for the rebalance.
@@ -147,8 +150,8 @@ impl SharedRebalance {
         before.is_ok_and(|word| RebalanceState::decode(word).phase != phase)
     }
 
-    /// Begins a rebalance to `target` key shards, unless one is in progress. The caller must wake
-    /// all shards.
+    /// Begins to rebalance keys over `target` shards, unless a rebalance is in progress. The caller
+    /// must wake all shards.
     pub(crate) fn begin(&self, target: u16, drain_timeout: Nanos) {
         self.drain_timeout_ns.store(drain_timeout.0, SeqCst);
         self.update(|state| {
@@ -159,12 +162,14 @@ impl SharedRebalance {
         });
     }
 
-    /// How long a shard holds commands before it aborts the current attempt.
+    /// How long a shard delays new commands, while earlier ones finish, before it aborts the key
+    /// rebalance.
     pub(crate) fn drain_timeout(&self) -> Nanos {
         Nanos(self.drain_timeout_ns.load(SeqCst))
     }
 
-    /// Aborts `attempt` if it is still draining. If so, returns `true` and the caller wakes all shards.
+    /// Aborts the key rebalance `attempt` if no keys have started to move. If so, returns `true`
+    /// and the caller must wake all shards.
     pub(crate) fn abort(&self, attempt: u32) -> bool {
         self.update(|state| {
             let is_draining = (state.phase, state.attempt) == (Phase::Draining, attempt);
@@ -172,8 +177,8 @@ impl SharedRebalance {
         })
     }
 
-    /// Adds the progress of one of `shards` shards. If that ends the phase, returns `true` and the caller
-    /// wakes all shards.
+    /// Adds one shard's progress report for a key rebalance among `shards` shards. If that ends the
+    /// current phase, returns `true` and the caller must wake all shards.
     pub(crate) fn report(&self, progress: Progress, shards: u16) -> bool {
         self.update(|mut state| {
             if state.attempt != progress.attempt || state.phase == Phase::Stable {
@@ -192,13 +197,15 @@ impl SharedRebalance {
         })
     }
 
-    /// Whether a [`KeyShardPin`] exists. A shard that sees one while draining aborts the change.
+    /// Whether a [`KeyShardPin`] currently fixes the number of shards that own keys. If so, a
+    /// rebalance that has not started to move keys is aborted.
     pub(crate) fn is_pinned(&self) -> bool {
         self.pins.load(SeqCst) > 0
     }
 
-    /// Pins the number of key shards without waiting. Aborts a rebalance that is draining, and
-    /// adopts the result of one that is switching.
+    /// Returns a guard that fixes the number of shards that own keys, without waiting. A rebalance
+    /// that is still draining commands is aborted; for one that is already moving keys, the new
+    /// number applies.
     pub(crate) fn pin(self: &Arc<Self>) -> KeyShardPin {
         self.pins.fetch_add(1, SeqCst);
         // Shards notice the abort when they are woken for the pinned work, or at their deadline.
@@ -207,10 +214,12 @@ impl SharedRebalance {
     }
 }
 
-/// Keeps the number of key shards constant while another thread has work for specific shards.
+/// Keeps the number of shards that own keys constant while another thread has work for specific
+/// shards.
 #[derive(Debug)]
 pub(crate) struct KeyShardPin {
-    /// The pinned number of key shards; see [`RebalanceState::key_shards`].
+    /// The number of shards that own keys while this guard lives; see
+    /// [`RebalanceState::key_shards`].
     pub(crate) key_shards: u16,
     shared: Arc<SharedRebalance>,
 }

@@ -14,11 +14,11 @@ use crate::driver::Driver;
 use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, PinnedCommand, Route};
 
-/// Maximum number of commands of the replication thread in one event loop iteration: about 0.6 ms
-/// of applying.
+/// Maximum number of commands from the replication thread that a shard applies per event loop
+/// iteration, which takes about 0.6 ms.
 const COMMANDS_PER_TURN: usize = 2;
-/// How long fencing waits for batches between shards. Rate-limit batches of the proxy never stop, so
-/// it cannot wait for zero.
+/// How long a primary that steps down waits for command batches in flight between shards. It cannot
+/// wait until there are none, since the proxy's rate limit checks never stop.
 const MESH_DRAIN_TIME: Nanos = millis(50);
 
 impl<D: Driver> EventLoop<D> {
@@ -100,8 +100,8 @@ impl<D: Driver> EventLoop<D> {
         self.follow_slots();
     }
 
-    /// Whether the shard has reached the requested replication mode. It is fenced once no client
-    /// work in progress can change keys.
+    /// Whether the shard has reached the requested replication mode. When stepping down as primary,
+    /// that is once no client work in progress can change keys.
     fn may_settle(&self) -> bool {
         let fencing = self.commit.member.as_ref().filter(|member| member.mode == Mode::Fencing);
         let Some((_, since)) = fencing.and_then(|member| member.unsettled) else { return true };
@@ -112,7 +112,8 @@ impl<D: Driver> EventLoop<D> {
         is_mesh_drained && busy + operations + running + locks + waiting == 0
     }
 
-    /// Whether keys must not expire here, because the primary decides that.
+    /// Whether this node is a replica, and so must not expire keys itself: the primary decides when
+    /// they expire.
     #[inline]
     pub(super) fn follows_primary(&self) -> bool {
         self.commit

@@ -72,7 +72,8 @@ impl ShardRunner {
         with_loop!(self, event_loop => event_loop.with_tls(configs, listeners))
     }
 
-    /// Connects the shard to the peer port; see [`EventLoop::with_peers`].
+    /// Connects the shard to the peer port, on which other cluster nodes connect; see
+    /// [`EventLoop::with_peers`].
     pub fn with_peers(&mut self, peers: ShardPeers) {
         with_loop!(self, event_loop => event_loop.with_peers(peers));
     }

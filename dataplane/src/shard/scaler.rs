@@ -7,35 +7,38 @@
 
 use shards::time::Nanos;
 
-/// The share of a core from which a shard counts as saturated.
+/// The CPU use, as a fraction of a core, at which a shard counts as saturated.
 const SATURATED: f64 = 0.85;
 /// The fraction of a core up to which a shard counts as lightly loaded.
 const LIGHT: f64 = 0.6;
-/// Commands per second below which a saturated shard is busy with something else, such as the proxy.
+/// Minimum Redis commands per second for scaling up. Below this rate, a saturated shard must be
+/// busy with other work, such as the proxy.
 const MIN_RATE: f64 = 10.0;
-/// The factor by which more shards must raise the throughput.
+/// The factor by which a trial with more shards must raise the throughput to be kept.
 const MIN_GAIN: f64 = 1.1;
-/// The fraction of the previous throughput below which a scaling trial is ended early.
+/// The fraction of the previous throughput below which a trial with more shards is ended early.
 const HARMFUL: f64 = 0.8;
-/// Number of consecutive windows below `MIN_GAIN` after which a successful scaling trial is undone.
+/// Number of consecutive measurement windows with a throughput gain below `MIN_GAIN` after which an
+/// earlier scale-up to more shards is undone.
 const MAX_MISSES: u8 = 4;
-/// The factor by which CPU time per command must change to count as a new workload, which needs a
-/// new scaling trial.
+/// The factor by which CPU time per command must change to count as a new workload, for which the
+/// number of shards is tested again.
 const WORKLOAD_CHANGE: f64 = 2.0;
-/// The fraction of time with all slots locked above which a single key shard is faster.
+/// The fraction of time with all hash slots locked above which it is faster to keep all keys on one
+/// shard.
 const MAX_SERIAL: f64 = 0.1;
-/// Initial delay before scaling is retried after every kind of trial has failed. It doubles with
-/// each further round.
+/// Initial delay before more shards are tried again, after every way of adding shards has failed to
+/// raise the throughput. It doubles with each further round.
 const MIN_RETRY_DELAY: Nanos = Nanos(4 * Nanos::SECOND.0);
 const MAX_RETRY_DELAY: Nanos = Nanos(64 * Nanos::SECOND.0);
 /// Idle cores needed to try more shards. With fewer, additional shards only take CPU time from the
 /// clients.
 const MIN_IDLE: f64 = 0.5;
-/// How long a scaling trial waits for an idle core before it starts anyway. More threads can still
-/// win CPU time from other programs.
+/// How long a trial with more shards waits for an idle core before it starts anyway, since more
+/// threads can still win CPU time from other programs.
 const MAX_IDLE_WAIT: Nanos = Nanos(30 * Nanos::SECOND.0);
 
-/// The load of the node during one window.
+/// The load of the node during one measurement window.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     /// Commands per second.
@@ -44,7 +47,8 @@ pub(super) struct Load {
     pub(super) busiest: f64,
     /// CPU use of all shards, in cores.
     pub(super) total: f64,
-    /// The share of the time for which all slots were locked, or would be with several key shards.
+    /// The fraction of time for which all hash slots were locked at once, or would have been if
+    /// several shards owned keys.
     pub(super) serial: f64,
     /// Idle capacity of the machine, in cores. Measured only while a shard is saturated.
     pub(super) idle: Option<f64>,
@@ -56,7 +60,7 @@ impl Load {
         self.busiest >= SATURATED && self.rate >= MIN_RATE
     }
 
-    /// Whether one shard would probably be slower.
+    /// Whether the measured load is probably too high for a single shard.
     pub(super) fn needs_several_cores(&self) -> bool {
         self.total > 2.0 * SATURATED && self.serial <= MAX_SERIAL && self.rate >= MIN_RATE
     }
@@ -70,11 +74,13 @@ pub(super) struct Level {
     pub(super) connection_shards: u16,
 }
 
-/// The range of levels that the settings allow.
+/// The minimum and maximum numbers of shards that the settings allow to own keys and to serve Redis
+/// connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) min: Level,
-    /// The highest level. Its number of key shards is a multiple of that of every other level.
+    /// The maximum shard counts. Its number of key-owning shards is a multiple of every smaller
+    /// number that the scaler may choose.
     pub(super) max: Level,
 }
 
@@ -83,8 +89,8 @@ pub(super) struct Bounds {
 enum Trial {
     MoreKeys,
     MoreConnections,
-    /// Spreads to the highest level at once, for workloads where a small step gains less than the
-    /// cross-shard hops cost.
+    /// Scales to the maximum number of shards at once, for workloads where a small step gains less
+    /// than the cross-shard messages cost.
     FullSpread,
 }
 
@@ -94,28 +100,30 @@ const TRIALS: [Trial; 3] = [Trial::MoreKeys, Trial::MoreConnections, Trial::Full
 #[derive(Debug)]
 struct Expansion {
     previous: Level,
-    /// Commands per second that the previous level reached when it was saturated.
+    /// Commands per second that the node reached at saturation before this scale-up.
     previous_rate: f64,
-    /// CPU seconds per command when the trial succeeded; `None` until then.
+    /// CPU seconds per command when the scale-up proved to raise the throughput; `None` until then.
     cost: Option<f64>,
     misses: u8,
 }
 
-/// The controller of the node's [`Level`].
+/// Decides how many shards own keys and serve Redis connections (the node's [`Level`]), based on
+/// the measured load.
 #[derive(Debug)]
 pub(super) struct Scaler {
     bounds: Bounds,
     level: Level,
     expansions: Vec<Expansion>,
-    /// Commands per second in the last window, if a shard was saturated in it.
+    /// Commands per second in the last measurement window, if a shard was saturated in it.
     saturated_rate: Option<f64>,
-    /// The index of the next trial in [`TRIALS`]. A kind that has succeeded is tried again first.
+    /// The index in [`TRIALS`] of the next way of adding shards to try. A way that has succeeded is
+    /// tried again first.
     trial: usize,
-    /// Number of kinds of scaling trials that have failed consecutively.
+    /// Number of ways of adding shards that have consecutively failed to raise the throughput.
     failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
-    /// The time since which a due scaling trial has been waiting for an idle core.
+    /// The time since which a due trial with more shards has been waiting for an idle core.
     waiting_since: Option<Nanos>,
 }
 
@@ -138,12 +146,13 @@ impl Scaler {
         self.bounds
     }
 
-    /// The level that the node should have.
+    /// The numbers of shards that should own keys and serve Redis connections.
     pub(super) fn level(&self) -> Level {
         self.level
     }
 
-    /// During a trial, the rate of commands below which the window should end early.
+    /// While more shards are being tried, the command rate below which the measurement window
+    /// should end early.
     pub(super) fn harmful_rate(&self) -> Option<f64> {
         let trial = self.expansions.last().filter(|last| last.cost.is_none())?;
         Some(trial.previous_rate * HARMFUL)
@@ -216,7 +225,8 @@ impl Scaler {
         }
     }
 
-    /// Moves on to the next kind of trial, after a delay if all have failed.
+    /// Records that a way of adding shards has not helped, and moves on to the next one, after a
+    /// delay if all have failed.
     fn fail(&mut self, now: Nanos) {
         (self.trial, self.failures) = ((self.trial + 1) % TRIALS.len(), self.failures + 1);
         if self.failures == TRIALS.len() {

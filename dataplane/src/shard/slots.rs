@@ -1,4 +1,5 @@
-//! A shard's part in a sharded cache: it applies the slot plan, and imports and discards keys.
+//! A shard's part in a sharded cache: it applies changes of hash slot ownership, and imports and
+//! discards keys.
 
 #![forbid(unsafe_code)]
 
@@ -17,24 +18,28 @@ use crate::replication::port::{Mode, Route, SlotDirective};
 
 /// Maximum number of keys removed, or empty slots visited, per event loop iteration: about 50 us.
 const DISCARD_BUDGET: usize = 256;
-/// Polling interval while the shard waits for a lock, an export or the disk.
+/// Polling interval in nanoseconds while a change of hash slot ownership waits for a lock, an RDB
+/// dump or the disk.
 const RETRY_NS: u64 = 1_000_000;
 
 #[derive(Default)]
 pub(super) struct ShardSlots {
     directive: Option<SlotDirective>,
-    /// The generation of the last slot directive that the shard has fully applied.
+    /// The version number of the last hash slot update from the replication thread that the shard
+    /// has fully applied.
     settled: u64,
-    /// Discarded slots that may still have keys, from `cursor` on.
+    /// Hash slots that the node no longer owns and that may still have keys to delete, starting at
+    /// `cursor`.
     dirty: StripeSet,
     cursor: u16,
-    /// Whether the last step of discarding had to wait.
+    /// Whether the last step of deleting the keys of hash slots that the node no longer owns had to
+    /// wait.
     is_paused: bool,
 }
 
 impl ShardSlots {
-    /// Starts applying a slot directive. Commands already admitted keep their slots until it is
-    /// fully applied.
+    /// Starts applying a hash slot update from the replication thread. Commands already admitted
+    /// may use their slots until the update is fully applied.
     pub(super) fn direct(
         &mut self,
         directive: Option<SlotDirective>,
@@ -69,17 +74,20 @@ impl ShardSlots {
         self.directive = directive;
     }
 
-    /// Whether the node redirects its connected clients while it is not a primary.
+    /// Whether the node routes commands by hash slot, as part of a sharded cache. It then redirects
+    /// its clients while it is not a primary.
     pub(super) fn is_routing(&self) -> bool {
         self.directive.is_some()
     }
 
-    /// Whether the journal must not wait for its next regular sync.
+    /// Whether a hash slot migration needs the journal to be synced now, rather than at its next
+    /// regular sync.
     pub(super) fn needs_sync(&self) -> bool {
         self.directive.as_ref().is_some_and(|directive| directive.plan.needs_sync)
     }
 
-    /// Whether the shard has applied the slot plan, and removed the keys of discarded slots.
+    /// Whether the shard has applied the latest change of hash slot ownership, and deleted the keys
+    /// of the slots that it gave up.
     pub(super) fn is_idle(&self) -> bool {
         self.is_settled() && self.dirty.is_empty()
     }
@@ -88,8 +96,8 @@ impl ShardSlots {
         self.directive.as_ref().is_none_or(|directive| directive.generation == self.settled)
     }
 
-    /// Removes a batch of keys from discarded slots. Pauses while `is_behind`, or while an export
-    /// may still need the keys.
+    /// Deletes a batch of keys from hash slots that the node no longer owns. Pauses while the
+    /// journal lags (`is_behind`), or while an RDB dump in progress may still need the keys.
     fn discard(&mut self, shard: &mut Shard, is_behind: bool) {
         self.is_paused = is_behind || shard.store.has_dumps();
         let own = shard.partition.slots(shard.id);
@@ -117,7 +125,7 @@ impl ShardSlots {
 }
 
 impl ShardMember {
-    /// Stores records of slots that move to this node.
+    /// Stores the encoded keys of hash slots that are migrating to this node.
     pub(super) fn import(&self, records: &[u8], shard: &mut Shard, now: Now) {
         let flags = self.port.flags();
         match (self.mode == Mode::Primary).then(|| shard.import(records, now)) {
@@ -132,7 +140,8 @@ impl ShardMember {
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// Makes progress on the slot plan, and reports it to the replication thread.
+    /// Makes progress on the latest change of hash slot ownership, and reports it to the
+    /// replication thread.
     pub(super) fn follow_slots(&mut self) {
         let Some(member) = &self.commit.member else { return };
         let flags = member.port.flags();

@@ -8,12 +8,12 @@
 
 use shards::time::Nanos;
 
-/// Weight of the newest gap in the average, as a shift: an eighth.
+/// Weight of the newest idle gap in the moving average, as a right shift: one eighth.
 const SHIFT: u32 = 3;
 
 pub(super) struct Spin {
     span: Nanos,
-    /// Moving average of the length of recent idle gaps.
+    /// Moving average of the length of the event loop's recent idle periods.
     gap: u64,
 }
 
@@ -22,12 +22,12 @@ impl Spin {
         Self { span, gap: 0 }
     }
 
-    /// How long to spin, or `None` to sleep immediately.
+    /// How long the shard should busy-poll before it sleeps, or `None` to sleep immediately.
     pub(super) fn worth(&self) -> Option<Nanos> {
         (self.span.0 > 0 && self.gap < self.span.0).then_some(self.span)
     }
 
-    /// Records the length of an idle gap.
+    /// Records how long the event loop has been idle.
     pub(super) fn note(&mut self, gap: Nanos) {
         // One long pause should not end spinning for good, so it counts as four spans.
         let gap = gap.0.min(self.span.0.saturating_mul(4));

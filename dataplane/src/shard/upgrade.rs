@@ -22,14 +22,17 @@ use crate::driver::{Driver, Wait};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 
-/// Time for accepts that the kernel had begun when a listener was paused.
+/// How long an upgrade waits for accepts that the kernel had already begun when a listener was
+/// paused.
 const ACCEPT_GRACE: Nanos = millis(20);
-/// Time in which Redis clients that have just connected can send their commands.
+/// How long Redis clients that have just connected get to send their commands before an upgrade
+/// closes them.
 const REDIS_GRACE: Nanos = millis(100);
-/// Time after which busy Redis clients are closed, since new ones are waiting.
+/// Time after which an upgrade closes Redis clients that are still busy, since new clients are
+/// waiting for the new process.
 const REDIS_TIMEOUT: Nanos = millis(2_000);
-/// Time limit for the cross-shard links to drain. Batches of the proxy's rate limits never stop, so
-/// the links may never become empty.
+/// How long an upgrade waits for the messages between shards to drain. They may never drain
+/// completely, since the proxy's rate limit checks never stop.
 const MESH_GRACE: Nanos = millis(50);
 /// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
 /// request. Most clients send one within this time, and get `Connection: close`.
@@ -47,7 +50,8 @@ pub enum UpgradePhase {
     Serve,
     /// The new process accepts no connection yet.
     Standby,
-    /// The old process closes its Redis clients and passes its last changes on. It still proxies.
+    /// The old process closes its Redis clients, and passes its last key changes to the new
+    /// process. It keeps serving proxy traffic.
     ReleaseCache,
     /// The journal is closed, and the old process frees the memory of its keys.
     DropKeys,
@@ -68,7 +72,7 @@ enum Stage {
     Frozen,
 }
 
-/// The upgrade state that a shard shares with the control side.
+/// The state of a hot upgrade that a shard shares with the control plane.
 #[derive(Debug, Default)]
 pub struct UpgradeHandle {
     phase: AtomicU8,
@@ -97,7 +101,8 @@ impl UpgradeHandle {
         }
     }
 
-    /// Makes the shard write its keys to `file` when it releases the cache.
+    /// Makes the shard write its keys to `file` when it hands the cache over to the new process of
+    /// an upgrade.
     pub fn export_keys_to(&self, file: &Arc<File>) {
         self.export_file.get_or_init(|| Arc::downgrade(file));
     }
@@ -121,12 +126,14 @@ pub(super) struct Upgrade {
     empty_since: Option<Nanos>,
     import: Option<LoadPort>,
     export: Option<Box<KeyExport>>,
-    /// The detached recorder, kept alive for the values that it has lent to storage threads.
+    /// The store's change recorder after the journal has closed. Kept alive because storage threads
+    /// may still read large values borrowed from it.
     detached_recorder: Option<Box<Recorder>>,
 }
 
 impl Upgrade {
-    /// Whether keys must not expire, because they are being passed between the processes.
+    /// Whether keys must not expire, because an upgrade is transferring them from the old process
+    /// to the new one.
     #[inline]
     pub(super) fn holds_keys(&self) -> bool {
         self.stage == Stage::Frozen || self.import.is_some()
@@ -273,8 +280,8 @@ impl<D: Driver> EventLoop<D> {
         self.shard.store.flush_all();
     }
 
-    /// Drains the proxy of a process that has been replaced. Returns whether all connections that
-    /// this shard has accepted have reached their protocol.
+    /// Drains the proxy connections of the old process after an upgrade. Returns whether no
+    /// accepted connection is still waiting to be handed to its protocol.
     pub(super) fn drain_retiring(&mut self) -> bool {
         let elapsed = self.now.mono.since(self.upgrade.since);
         let (mut cx, protocols, acceptor) = self.split();

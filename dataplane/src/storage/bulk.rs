@@ -17,7 +17,7 @@ use shards::journal::BLOCK_BYTES;
 use super::disk::{Aligned, Disk, DiskFile};
 use super::ring::{Completion, Ring, RingFile};
 
-/// Size of one read or write.
+/// Size of one read or write request for a large file.
 const PIECE_BYTES: usize = 1 << 20;
 /// Maximum reads or writes in flight per file.
 const DEPTH: usize = 4;

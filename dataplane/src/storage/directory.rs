@@ -35,7 +35,7 @@ pub const RAFT_JOBS: &str = "raft/jobs";
 /// The contents of a data directory's identity file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The directory's ID, repeated in the header of each of its files.
+    /// The data directory's random ID, repeated in the header of each of its files.
     pub node: NodeId,
     /// Seed of the key hash. SCAN cursors and snapshots depend on it.
     pub seed: u64,

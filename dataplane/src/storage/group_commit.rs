@@ -20,23 +20,24 @@ const MAX_DELAY: Duration = Duration::from_millis(2);
 /// Delays a sync briefly, so that it covers more writes.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
-    /// Bytes to wait for: three quarters of the previous sync.
+    /// Pending bytes for which the next sync waits: three quarters of the bytes of the previous
+    /// sync.
     wanted: u64,
     /// Deadline of the wait.
     until: Option<Instant>,
 }
 
 impl GroupCommit {
-    /// Returns how many bytes to wait for beyond the `there` already pending, and the time left, or
-    /// `None` to sync now.
+    /// Decides whether to delay a journal sync, given that `there` bytes are pending. Returns how
+    /// many more bytes to wait for and the time left, or `None` to sync now.
     pub(super) fn missing(&self, there: u64, now: Instant) -> Option<(u64, Duration)> {
         let missing = self.wanted.checked_sub(there).filter(|missing| *missing > 0)?;
         let left = self.until?.checked_duration_since(now).filter(|left| !left.is_zero())?;
         Some((missing, left))
     }
 
-    /// Records a completed sync. After a single batch the next sync is not delayed: a lone client's
-    /// next write may be shorter, and no other would arrive.
+    /// Records a completed sync. If it covered only one batch, the next sync is not delayed: a lone
+    /// client waits for its reply, so no further writes would arrive.
     pub(super) fn synced(&mut self, batches: u64, bytes: u64, took: Duration, now: Instant) {
         self.wanted = if batches > 1 { bytes / 4 * 3 } else { 0 };
         self.until = Some(now + took.min(MAX_DELAY));

@@ -1,7 +1,7 @@
 //! Inspects stored files, and reconstructs damaged headers from the file contents.
 //!
-//! A file's salt can be derived from any of its checksums, and a segment's first frame repeats the
-//! numbers in the segment header.
+//! A file's salt (the seed of its checksums) can be derived from any of its checksums, and a
+//! journal segment's first frame repeats the numbers in the segment header.
 
 #![forbid(unsafe_code)]
 
@@ -47,15 +47,16 @@ pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Se
     Ok(is_valid.then_some(SegmentHead { salt, first_frame, first_position }))
 }
 
-/// Derives a snapshot's salt from its first chunk. If that is damaged too, the salt matches no
-/// chunk.
+/// Derives a snapshot's salt (the seed of its checksums) from its first chunk. If that is damaged
+/// too, the result matches no chunk.
 pub(super) fn of_snapshot<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Salt>> {
     let mut bytes = Aligned::new(BLOCK_BYTES);
     let len = disk.open(path)?.read_at(&mut bytes, BLOCK_BYTES as u64)?;
     Ok(bytes[..len].first_chunk::<CHUNK_HEAD_BYTES>().and_then(ChunkHead::salt))
 }
 
-/// Returns the directory ID in the headers of the snapshots and segments, if any is readable.
+/// Returns the ID of the data directory that wrote the files under `root`, taken from the first
+/// readable header of a snapshot or journal segment.
 pub(super) fn owner<D: Disk>(disk: &D, root: &Path) -> Option<NodeId> {
     let files = [(SNAPSHOTS, FileKind::Snapshot), (JOURNAL, FileKind::Journal)];
     files.into_iter().find_map(|(dir, kind)| {

@@ -1,6 +1,6 @@
-//! The journal writer, which packs batches into frames.
+//! The journal writer, which packs batches of changes into checksummed frames.
 //!
-//! It accepts batches only in position order, tracks the last durable batch, and can resume in the
+//! It accepts batches only in sequence order, tracks the last durable batch, and can resume in the
 //! middle of a batch after the disk was full.
 
 #![forbid(unsafe_code)]
@@ -13,17 +13,18 @@ use shards::time::UnixMs;
 use super::disk::{Aligned, Disk};
 use super::segments::{LogError, Segments};
 
-/// Packs batches into frames and writes them to segments.
+/// The journal writer: packs batches of changes into checksummed frames, and writes them to segment
+/// files.
 pub struct Journal<D: Disk> {
     segments: Segments<D>,
     /// The current frame: space for the header, then the payload.
     frame: Aligned,
     len: usize,
-    /// Position and payload offset of the first batch that starts in the current frame.
+    /// Journal position and payload offset of the first batch that starts in the current frame.
     first: Option<(Position, usize)>,
-    /// Position of the batch being appended, or of the next one.
+    /// Journal position of the batch being appended, or else of the next one.
     next: Position,
-    /// Bytes of batch `next` already copied into frames.
+    /// Bytes of the batch being appended that have already been copied into frames.
     copied: usize,
     /// The last batch that is completely written, though perhaps not synced.
     written: Position,

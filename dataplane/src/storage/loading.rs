@@ -24,7 +24,8 @@ use shards::time::Now;
 use super::port::Wake;
 use crate::channel::ring::{Receiver, Sender, ring};
 
-/// Target size of one chunk: about a thousand keys, which a shard loads in 0.3 ms.
+/// Target size of one chunk of records sent to a shard during recovery: about a thousand keys,
+/// which it loads in 0.3 ms.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks queued per shard: 8 MB, which keeps the shard busy while a file is
 /// read.
@@ -36,7 +37,8 @@ const FULL_RING_POLL: Duration = Duration::from_micros(100);
 enum LoadItem {
     /// Records from a snapshot.
     Chunk(Vec<u8>),
-    /// The snapshot is complete. Journal records that it already covers are to be skipped.
+    /// The snapshot has been sent completely. Holds the journal positions that it covers, whose
+    /// records must be skipped.
     Known(Arc<Positions>),
     /// Batches from the journal.
     Batches(Batches),
@@ -49,9 +51,9 @@ enum LoadItem {
 struct Shared {
     /// The first load error of any shard.
     error: OnceLock<LoadError>,
-    /// Set if a shard dropped its port before it finished loading.
+    /// Set if a shard dropped its `LoadPort` before it finished loading.
     gone: AtomicBool,
-    /// Set when the recovery thread drops its end.
+    /// Set when the recovery thread drops its `LoadRouter`, so that no more records will arrive.
     closed: AtomicBool,
     /// Number of shards that have finished loading.
     done: AtomicU16,
@@ -70,7 +72,7 @@ pub struct LoadPort {
 pub enum LoadStep {
     /// One chunk was loaded, and more may be ready.
     Loaded,
-    /// The ring is empty. The shard is woken when more records arrive.
+    /// No records are queued. The shard is woken when more arrive.
     Waiting,
     /// All keys are loaded.
     Done,
@@ -141,7 +143,7 @@ pub(super) enum Stopped {
     Gone,
 }
 
-/// The recovery thread's end: routes records to the shards that own their slots.
+/// Routes the records that the recovery thread reads to the shards that own their hash slots.
 pub struct LoadRouter {
     partition: Partition,
     lanes: Vec<(Sender<LoadItem>, Wake)>,
@@ -158,7 +160,7 @@ impl Drop for LoadRouter {
 }
 
 impl LoadRouter {
-    /// Creates the router, and one port for each shard of `partition`.
+    /// Creates the router, and a receiving end for each shard of `partition`.
     pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
         assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
         let shared = Arc::<Shared>::default();
@@ -203,7 +205,7 @@ impl LoadRouter {
         self.each(|_| LoadItem::Known(known.clone()))
     }
 
-    /// Sends a batch of the journal to the shards that it concerns.
+    /// Sends a batch of journal records to the shards that own its keys.
     pub(super) fn batch(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
         if self.partition.is_single() {
             self.batches[0].records().push_encoded(records);

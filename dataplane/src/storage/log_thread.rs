@@ -34,20 +34,21 @@ use crate::thread_scheduling;
 const MAX_SYNC_DELAY: Duration = Duration::from_millis(500);
 /// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
-/// Capacity that a buffer keeps when it returns to its shard.
+/// Maximum capacity that a buffer of journal records keeps when it is returned to its shard for
+/// reuse.
 const BUFFER_KEEPS_BYTES: usize = 256 << 10;
 
-/// A message to the log thread.
+/// A message to the journal writer thread.
 enum Command<F> {
     /// Remove the segments that hold no batch after this position.
     RemoveUntil(Position),
-    /// Reply once all batches numbered so far are durable.
+    /// Reply once all batches that have been assigned a journal position are durable.
     Sync(flume::Sender<Result<Position, JournalState>>),
     /// The result of preparing the next segment.
     Prepared(io::Result<Spare<F>>),
 }
 
-/// A cloneable handle for controlling the log thread.
+/// A cloneable handle for controlling the journal writer thread.
 pub struct JournalHandle<D: Disk> {
     commands: flume::Sender<Command<D::File>>,
     shared: Arc<Shared>,
@@ -65,7 +66,8 @@ impl<D: Disk> JournalHandle<D> {
         self.shared.set_always(always);
     }
 
-    /// Removes the segments that a snapshot up to `known` has made obsolete.
+    /// Removes the journal segments that are obsolete because a snapshot covers all batches up to
+    /// position `known`.
     pub fn remove_until(&self, known: Position) {
         self.notify(Command::RemoveUntil(known));
     }
@@ -113,7 +115,7 @@ impl<D: Disk> JournalHandle<D> {
     }
 }
 
-/// The log thread's end of one shard's rings.
+/// The journal writer thread's end of the message rings to and from one shard.
 struct Lane {
     from: Receiver<Batches>,
     back: Sender<Batches>,
@@ -143,7 +145,7 @@ struct LogThread<D: Disk> {
     commands: flume::Receiver<Command<D::File>>,
     to_self: flume::Sender<Command<D::File>>,
     preparing: bool,
-    /// Whether the last event loop iteration stopped early because the next segment was not ready.
+    /// Whether the last write cycle stopped early because the next journal segment was not ready.
     lacks_segment: bool,
     retry_at: Option<Instant>,
     unsynced_since: Option<Instant>,
@@ -270,8 +272,9 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Appends batches until the next position is missing. If replies wait for durability, the last
-    /// frame is held until the sync, so that more batches can join it.
+    /// Appends received batches to the journal in order, until the next one has not arrived. If
+    /// replies wait for durability, the last frame is held until the sync, so that more batches can
+    /// join it.
     fn write_all(&mut self) -> Result<(), LogError> {
         let now = now();
         loop {
@@ -387,7 +390,7 @@ impl<D: Disk> LogThread<D> {
         }
     }
 
-    /// Starts preparing the next segment, unless a spare exists.
+    /// Starts preallocating the next journal segment, unless one is ready already.
     fn prepare_ahead(&mut self) {
         if self.preparing || self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;

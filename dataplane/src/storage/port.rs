@@ -25,11 +25,12 @@ use crate::channel::doorbell::Notifier;
 use crate::channel::ring::{Receiver, Sender};
 use crate::driver::EventFd;
 
-/// Maximum buffers per shard queued for the log thread.
+/// Maximum number of batch buffers that one shard may queue for the journal writer thread.
 pub(super) const BUFFERS: usize = 32;
 /// Bytes that a shard accumulates before sending them, when no reply waits for durability.
 const SEND_THRESHOLD_BYTES: usize = 64 << 10;
-/// Maximum time that a shard holds a numbered batch. Later batches of other shards wait as long.
+/// Maximum time that a shard holds a batch after assigning its journal position. Since the journal
+/// is written in order, later batches of other shards wait as long.
 const MAX_SEND_DELAY: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// Unwritten bytes per node above which writes are paused: about a second of an average disk, so
 /// that one slow sync stalls no client.
@@ -47,12 +48,13 @@ pub enum JournalState {
     Failed = 2,
 }
 
-/// Flag in the state byte: a shard has stopped holding replies for a full or failed journal.
+/// Flag in the journal's state byte: the shards no longer delay replies until writes are durable,
+/// because the disk is full or has failed.
 const GIVEN_UP: u8 = 1 << 7;
 
-/// State shared by the shards and the log thread.
+/// State shared by the shards and the journal writer thread.
 pub(super) struct Shared {
-    /// The last position assigned to a batch.
+    /// The last journal position assigned to a batch.
     taken: AtomicU64,
     /// The position up to which all batches are durable.
     written: AtomicU64,
@@ -61,7 +63,8 @@ pub(super) struct Shared {
     pub(super) bytes: AtomicU64,
     /// Bytes that the shards have recorded and the log thread has not written yet.
     pub(super) waiting_bytes: AtomicU64,
-    /// Value of `waiting_bytes` at which the log thread wants to be woken.
+    /// Number of unwritten bytes (`waiting_bytes`) at which the journal writer thread must be
+    /// woken.
     pub(super) wanted_bytes: AtomicU64,
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
@@ -73,7 +76,8 @@ pub(super) struct Shared {
 /// Wakeup request of a sleeping shard, on its own cache line.
 #[repr(align(128))]
 struct SleepingShard {
-    /// The position that the shard waits to become durable, or 0.
+    /// The journal position that must become durable before the sleeping shard is woken, or 0 for
+    /// none.
     wants: AtomicU64,
     wake: Wake,
 }
@@ -146,7 +150,8 @@ impl Shared {
         self.eventfd.ring();
     }
 
-    /// Sets the journal's state. Only the log thread does that; shards merely add `GIVEN_UP`.
+    /// Sets the journal's state. Only the journal writer thread calls this; shards only set the
+    /// `GIVEN_UP` flag.
     pub(super) fn set_state(&self, state: JournalState) {
         if self.state() != state {
             self.state.store(state as u8, Ordering::Release);
@@ -162,8 +167,8 @@ impl Shared {
         }
     }
 
-    /// Whether enough bytes are waiting to wake the log thread. With a nonzero threshold, the
-    /// thread also wakes by timeout.
+    /// Whether enough bytes are waiting that the journal writer thread must be woken. If its
+    /// threshold is nonzero, the thread also wakes by timeout.
     pub(super) fn has_enough(&self) -> bool {
         // Either the log thread sees the bytes, or we see its threshold.
         fence(Ordering::SeqCst);
@@ -180,21 +185,21 @@ impl Shared {
     }
 }
 
-/// Sends one shard's batches to the log thread. Owned by the shard's thread.
+/// Sends one shard's batches of changes to the journal writer thread. Owned by the shard's thread.
 pub struct JournalPort {
     shard: ShardId,
     to: Sender<Batches>,
     back: Receiver<Batches>,
-    /// Empty buffers returned by the log thread.
+    /// Empty batch buffers that the journal writer thread has returned for reuse.
     #[expect(clippy::vec_box, reason = "the rings carry boxes")]
     blanks: Vec<Box<Batches>>,
     notifier: Notifier,
     shared: Arc<Shared>,
-    /// The time at which the oldest unsent batch was numbered.
+    /// The time at which the oldest unsent batch was assigned its journal position.
     waiting_since: Option<Nanos>,
-    /// Bytes of the recorder already included in `Shared::waiting_bytes`.
+    /// Bytes of this shard's recorded changes that are already included in `Shared::waiting_bytes`.
     counted: u64,
-    /// The last value passed to `set_always`.
+    /// The setting last reported to the journal writer thread: whether replies wait for durability.
     always: Option<bool>,
 }
 
@@ -235,8 +240,8 @@ impl JournalPort {
         }
     }
 
-    /// Frees large values that the journal has written. Their memory may otherwise cause the next
-    /// write to be rejected.
+    /// Releases the large values that the journal has finished writing. Until then they count
+    /// towards `maxmemory`, and may cause writes to be rejected.
     #[inline]
     pub fn take_back(&mut self, recorder: &mut Recorder) {
         while recorder.is_lending()
@@ -275,7 +280,7 @@ impl JournalPort {
         None
     }
 
-    /// Ends the recorder's open batch, and assigns its journal position.
+    /// Ends the open batch of changes in `recorder`, and assigns its journal position.
     #[inline]
     pub fn end_batch(&mut self, recorder: &mut Recorder, now: Nanos) -> Position {
         let position = self.shared.take_position();
@@ -299,14 +304,14 @@ impl JournalPort {
         Ok(())
     }
 
-    /// Creates a handle with which another thread assigns positions to this port's batches, and
-    /// tracks their durability.
+    /// Creates a handle with which another thread assigns journal positions to this shard's
+    /// batches, and tracks their durability.
     pub fn cursor(&self) -> JournalCursor {
         JournalCursor { lane: self.shard, shared: self.shared.clone() }
     }
 
-    /// Adds the recorder's bytes to the node's backlog. Must precede sending them, because the log
-    /// thread subtracts them.
+    /// Adds the size of the changes in `recorder` to the node's journal backlog. Must precede
+    /// sending them, because the journal writer thread subtracts them.
     fn count_waiting(&mut self, recorder: &Recorder) {
         let bytes = recorder.waiting_bytes() as u64;
         self.shared.waiting_bytes.fetch_add(bytes - self.counted, Ordering::Relaxed);
@@ -320,8 +325,8 @@ impl JournalPort {
         self.shared.waiting_bytes.load(Ordering::Relaxed) > limit
     }
 
-    /// The last position assigned on any shard. Once it is durable, so is everything that a reply
-    /// has seen.
+    /// The last journal position assigned on any shard. Once it is durable, so is every change that
+    /// a reply built so far can reflect.
     pub fn end(&self) -> Position {
         self.shared.end()
     }
@@ -336,8 +341,9 @@ impl JournalPort {
         self.shared.state()
     }
 
-    /// Stops all shards from holding replies for a full or failed journal. It applies node-wide,
-    /// because other shards' clients may have learned of this shard's replies.
+    /// Stops all shards from holding back replies for a full or failed journal. It applies
+    /// node-wide, because once one shard releases such replies, clients of other shards may learn
+    /// of the same writes.
     pub fn give_up(&self) {
         let state = self.state() as u8;
         if state != JournalState::Open as u8 {
@@ -368,7 +374,8 @@ impl JournalPort {
     }
 }
 
-/// The replication thread's view of the journal. Its batches go through a port on another thread.
+/// The replication thread's handle for assigning journal positions and tracking their durability.
+/// The batches themselves are sent through a `JournalPort` on another thread.
 pub struct JournalCursor {
     lane: ShardId,
     shared: Arc<Shared>,

@@ -1,7 +1,7 @@
 //! Recovery without an event loop, and salvage of a damaged data directory.
 //!
 //! Stores are loaded on temporary threads. A running node uses the same components, but loads
-//! within the event loop turns of its shards.
+//! within the event loops of its shards.
 
 #![forbid(unsafe_code)]
 
@@ -123,12 +123,12 @@ pub fn open_journal<D: Disk>(
     Ok(Journal::new(segments, recovered.end.position))
 }
 
-/// Result of a salvage.
+/// Result of salvaging a damaged data directory into a new one.
 #[derive(Debug)]
 pub struct Saved {
     /// Number of keys written to the new directory.
     pub keys: u64,
-    /// One line for each piece of damage that was skipped.
+    /// One line of text for each corrupt range that was skipped.
     pub damage: Vec<String>,
 }
 

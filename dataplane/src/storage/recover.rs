@@ -33,7 +33,8 @@ pub enum OnDamage {
     Refuse,
     /// Skip the corrupt range and continue (salvage).
     Skip {
-        /// Whether the directory's hash seed is known. Snapshot chunk ranges depend on it.
+        /// Whether the directory's key hash seed is known. The key ranges that snapshot chunks
+        /// cover depend on it.
         has_seed: bool,
     },
 }
@@ -338,7 +339,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok((positions, end))
     }
 
-    /// Replays the journal after position `known`. It must reach at least `needed`.
+    /// Replays the journal after position `known`, up to which the snapshot covers all changes. The
+    /// journal must reach at least position `needed`.
     fn journal(
         &mut self,
         segments: &[Segment],

@@ -82,7 +82,8 @@ pub struct NextSegment {
     len: u64,
 }
 
-/// The point at which a log continues.
+/// The point at which writing continues in a segmented log: the next segment, frame and batch
+/// numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
     /// The number of the next segment.
@@ -108,7 +109,8 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Classifies the error of a write that nothing depends on yet.
+    /// Classifies an I/O error as a full disk, which can be retried, or as a failure. Only for
+    /// writes on which no durable data depends yet.
     pub(super) fn of_write(error: io::Error) -> Self {
         if Self::is_full(&error) { Self::Full } else { Self::Failed(error) }
     }
@@ -178,13 +180,13 @@ pub struct Segments<D: Disk> {
     synced: u64,
     /// Total bytes of the frames written by this process.
     written_bytes: u64,
-    /// Generator state for the salts of new segments.
+    /// Random generator state for the salts (checksum seeds) of new segments.
     random: u64,
 }
 
 impl<D: Disk> Segments<D> {
     /// Continues a log at `end`, in a new segment. `closed` lists the existing segments, and
-    /// `random` seeds the salts.
+    /// `random` seeds the per-segment checksum salts.
     pub fn new(disk: D, place: LogLocation, end: LogEnd, closed: Vec<Closed>, random: u64) -> Self {
         Self {
             disk,
@@ -299,7 +301,8 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Removes the segments that hold no batch after `known`, and returns their number.
+    /// Removes the segments that hold no batch after the journal position `known`, and returns how
+    /// many were removed.
     pub fn remove_until(&mut self, known: Position) -> usize {
         let before = self.closed.len();
         while let Some(first) = self.closed.front()

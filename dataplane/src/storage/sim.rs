@@ -19,15 +19,15 @@ use super::disk::{Aligned, Disk, DiskFile};
 /// Faults to inject.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// File syncs that succeed before one fails and loses its data.
+    /// Number of file syncs that succeed before one fails and loses its data.
     pub failing_sync: Option<u32>,
-    /// Writes that succeed before one fails.
+    /// Number of writes that succeed before one fails.
     pub failing_write: Option<u32>,
     /// Maximum total size of all files.
     pub capacity: Option<u64>,
     /// Whether writes may be cut short.
     pub short_writes: bool,
-    /// File syncs that succeed before one reports success but loses its data.
+    /// Number of file syncs that succeed before one reports success but loses its data.
     pub lying_sync: Option<u32>,
     /// Creating a file blocks while this is set.
     pub stalled: bool,

@@ -25,7 +25,7 @@ pub struct SnapshotWriter<D: Disk> {
     salt: Salt,
     chunks: u64,
     entries: u64,
-    /// The earliest position of a chunk.
+    /// The earliest journal position at which any chunk of the snapshot was taken.
     earliest: Option<Position>,
     /// The chunk whose parts are still arriving.
     open: Option<OpenChunk>,

@@ -47,7 +47,8 @@ const MIN_JOURNAL_BYTES: u64 = 256 << 20;
 #[derive(Default)]
 struct Part {
     chunk: Chunk,
-    /// Borrowed large values that the thread has finished reading.
+    /// Large values that the snapshot thread has finished reading, and that their shard may now
+    /// release.
     returned: Vec<ExportId>,
     /// Whether this is the shard's last chunk.
     last: bool,
@@ -69,16 +70,17 @@ pub struct SnapshotPort {
     back: Receiver<Part>,
 }
 
-/// When a shard must next step its snapshot.
+/// When a shard must next call `step` to continue its part of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotStep {
     /// The shard has no snapshot work left.
     Idle,
-    /// Step again in the next event loop iteration.
+    /// The snapshot needs another step in the next event loop iteration.
     More,
-    /// Step again when the queued chunks have been written.
+    /// The snapshot needs another step once the queued chunks have been written.
     Waiting,
-    /// An operation has locked this slot. Step again after the lock is released.
+    /// An operation has locked this hash slot. The snapshot needs another step after the lock is
+    /// released.
     Held(SlotId),
 }
 
@@ -94,7 +96,7 @@ impl SnapshotPort {
         self.walk.is_some() || self.is_new()
     }
 
-    /// Whether a snapshot has begun that this shard has not taken part in.
+    /// Whether a snapshot has begun for which this shard has not yet produced a chunk.
     #[inline]
     pub fn is_new(&self) -> bool {
         self.started.load(Ordering::Acquire) != self.seen
@@ -148,7 +150,7 @@ impl SnapshotPort {
     }
 }
 
-/// The snapshot thread's end of one shard's rings.
+/// The snapshot thread's end of the message rings to and from one shard.
 struct Lane {
     from: Receiver<Part>,
     back: Sender<Part>,
@@ -163,7 +165,8 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Creates the rings, and one port for each of `shards` shards.
+    /// Creates the channels between the snapshot thread and `shards` shards. Also returns each
+    /// shard's end.
     pub fn new(shards: u16) -> (Self, Vec<SnapshotPort>) {
         let (started, persistence) = (Arc::<AtomicU64>::default(), Arc::<Persistence>::default());
         let (lanes, ports) = (0..shards)
@@ -196,7 +199,7 @@ pub struct SnapshotLocation {
     pub node: NodeId,
     /// The number of the next snapshot.
     pub next: u64,
-    /// Random seed for the salts of snapshot files.
+    /// Random seed from which the checksum salts of snapshot files are generated.
     pub random: u64,
 }
 

@@ -14,8 +14,8 @@ use shards::store::ScanCursor;
 
 use super::loading::{LoadRouter, Stopped};
 
-/// Size of a chunk header: the length of the records, and the first and last cursor that they
-/// cover.
+/// Size of a chunk header in the key transfer file of an upgrade: the length of the records, and
+/// the first and last scan cursor that they cover.
 const HEADER_BYTES: usize = 3 * size_of::<u64>();
 
 /// Error from loading the keys of the previous process.

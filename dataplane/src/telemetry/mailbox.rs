@@ -32,8 +32,9 @@ impl<T> Default for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// Submits the empty `form`, wakes the shard with `nudge`, and calls `pause` until the form is
-    /// filled. Gives up when `pause` returns false.
+    /// Asks the shard to fill in the empty value `form`, and returns the filled value. `nudge` must
+    /// wake the shard. `pause` is called repeatedly while waiting; if it returns `false`, the
+    /// result is `None`.
     pub fn ask(&self, form: Box<T>, nudge: impl Fn(), pause: impl Fn() -> bool) -> Option<Box<T>> {
         while self.reading.swap(true, Ordering::Acquire) {
             if !pause() {

@@ -1,7 +1,7 @@
 //! Per-shard metrics that other threads read without a lock.
 //!
-//! Only the shard writes its counters. Histograms are too large for atomics, so a reader passes an
-//! empty set through a [`Mailbox`] and gets it back filled.
+//! Only the shard writes its counters. Histograms are too large for atomics, so a reader passes
+//! empty histograms through a [`Mailbox`] and gets them back filled.
 
 mod mailbox;
 mod stages;
@@ -119,7 +119,7 @@ counts! {
 }
 
 impl LoopStats {
-    /// Publishes the driver's counts.
+    /// Publishes the I/O driver's counters as metrics of the event loop.
     pub(crate) fn set_path_counts(&self, counts: PathCounts) {
         self.received_buffered.set(counts.received_buffered);
         self.received_direct.set(counts.received_direct);

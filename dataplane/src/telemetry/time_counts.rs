@@ -15,7 +15,8 @@ const MAX_NS: u64 = 60_000_000_000;
 const BITS: u32 = 8;
 const BUCKETS: usize = bucket_of(MAX_NS) + 1;
 
-/// The bucket of a duration: exact below 2^8, and by its top eight bits above.
+/// The histogram bucket of a duration in nanoseconds. Values below 2^8 have a bucket each, and
+/// larger ones are grouped by their top eight bits.
 #[inline]
 const fn bucket_of(ns: u64) -> usize {
     let shift = (ns | ((1 << BITS) - 1)).ilog2() + 1 - BITS;
@@ -28,7 +29,7 @@ fn first_of(bucket: usize) -> u64 {
     ((bucket - (shift << (BITS - 1))) as u64) << shift
 }
 
-/// An empty histogram with matching buckets.
+/// Creates an empty HDR histogram with the same buckets as `TimeCounts`.
 pub(super) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_NS, 2).expect("the bounds are in order")
 }
@@ -44,7 +45,7 @@ impl Default for TimeCounts {
 }
 
 impl TimeCounts {
-    /// Records `span` with the weight `times`.
+    /// Records the duration `span` as if it had occurred `times` times.
     #[inline]
     pub(super) fn record(&mut self, span: Nanos, times: u64) {
         self.0[bucket_of(span.0.clamp(1, MAX_NS))] += times;

@@ -31,8 +31,9 @@ impl AlpnChallenges {
         Ok(())
     }
 
-    /// The settings for a validating CA, if a challenge is open. They ask for no client certificate,
-    /// so such a session must carry no data and must not be resumable.
+    /// The TLS configuration for an ACME CA that validates a TLS-ALPN-01 challenge, if one is open.
+    /// It asks for no client certificate, so such a session must carry no data and must not be
+    /// resumable.
     pub(super) fn server_config(self) -> Result<Option<Arc<ServerConfig>>, Error> {
         if self.0.is_empty() {
             return Ok(None);

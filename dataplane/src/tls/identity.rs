@@ -131,7 +131,8 @@ pub struct Certificates {
     by_name: HashMap<String, Candidates>,
     /// Wildcard certificates by their suffix. `*` matches exactly one label (RFC 9525 section 6.3).
     by_parent: HashMap<String, Candidates>,
-    /// Certificates by the suffix of a wildcard hostname of a Gateway's listener.
+    /// Certificates of Gateway listeners that have a wildcard hostname, keyed by the suffix after
+    /// `*.`.
     by_suffix: HashMap<String, Candidates>,
     /// The default certificates: for all other names, and for clients without SNI.
     default: Candidates,
@@ -165,7 +166,8 @@ impl Certificates {
         candidates.or_default().push(identity.clone());
     }
 
-    /// Whether a certificate is meant for `name`: by its hostname, or as a default one that is valid for it.
+    /// Whether there is a certificate for the server name `name`: one configured for that hostname,
+    /// or a default certificate that is valid for it.
     pub fn covers(&self, name: &str) -> bool {
         self.find(name).is_some() || Self::by_own_names(&self.default).find(name).is_some()
     }

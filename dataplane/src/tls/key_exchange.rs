@@ -24,7 +24,8 @@ pub struct ServerConfigs {
 }
 
 impl ServerConfigs {
-    /// Builds both variants by calling `make` with their key exchange groups.
+    /// Builds the listener's TLS configurations with and without P-384, by calling `make` with each
+    /// list of key exchange groups.
     pub(super) fn new(
         groups: &[NamedGroup],
         is_relayed: bool,

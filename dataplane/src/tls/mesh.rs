@@ -113,8 +113,9 @@ struct DomainVerifier {
     domains: HashMap<String, Arc<dyn ClientCertVerifier>>,
 }
 
-/// The trust domain of a certificate's names. Only the local CA may add names to the SPIFFE ID,
-/// since AccessPolicies match any of them.
+/// The SPIFFE trust domain that a certificate claims in its subject alternative `names`. Only a
+/// certificate of the `local` domain may have names besides its SPIFFE ID, because an AccessPolicy
+/// accepts a match on any name.
 fn claimed_domain<'a>(names: &'a [Box<str>], local: &str) -> Option<&'a str> {
     let mut ids = names.iter().filter_map(|name| name.strip_prefix("spiffe://"));
     let id = ids.next().filter(|_| ids.next().is_none())?;

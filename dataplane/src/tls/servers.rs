@@ -29,7 +29,8 @@ pub fn server_verifier(
     Ok(Arc::new(KnownServers::new(roots, own, &[])?))
 }
 
-/// The certificate verifier behind [`server_verifier`].
+/// The server certificate verifier that [`server_verifier`] returns: checks a server's chain and
+/// name.
 #[derive(Debug)]
 pub(super) struct KnownServers {
     roots: Arc<RootCertStore>,

@@ -33,7 +33,8 @@ impl UpstreamTls {
         Ok(Self(Arc::new(UpstreamSettings { identity, name: None, http, http2, tcp })))
     }
 
-    /// The rustls settings that offer no ALPN protocol, for clients outside the shards.
+    /// The rustls client configuration without ALPN, for connections that are made outside the
+    /// shards' event loops.
     pub fn without_alpn(&self) -> Arc<ClientConfig> {
         self.0.tcp.clone()
     }

@@ -13,7 +13,8 @@ use crate::cases;
 use crate::differential::agree;
 use crate::read::Kind;
 
-/// Headers that the writers generate, or that depend on whether the client is trusted.
+/// Headers that the proxy's HTTP/1 writers generate themselves, or that depend on whether the
+/// client is trusted.
 const MADE: [KnownHeader; 13] = [
     KnownHeader::Host,
     KnownHeader::ContentLength,
@@ -43,8 +44,9 @@ fn kept(bytes: &[u8], fields: &Fields) -> Vec<(Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-/// The headers of a forwarded request that [`kept`] should find. Only a trusted client can set
-/// `X-Real-IP` and `X-Forwarded-*`; otherwise `X-Real-IP` has the client's address.
+/// The headers, other than generated ones, that a request should have after forwarding. Only a
+/// trusted client can set `X-Real-IP` and `X-Forwarded-*`; otherwise `X-Real-IP` has the client's
+/// address.
 fn expected_headers(bytes: &[u8], fields: &Fields, trusted: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut headers = kept(bytes, fields);
     let is_real_ip = |name: &[u8]| name.eq_ignore_ascii_case(b"x-real-ip");

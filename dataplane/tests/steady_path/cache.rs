@@ -1,6 +1,6 @@
-//! The cache's steady path on both drivers: GET, same-size SET, INCR, EXPIRE, CL.THROTTLE and
-//! misses, with and without pipelining. With several shards, it covers single requests and
-//! pipelined reads.
+//! Tests that the cache neither allocates nor waits on a futex in steady state, on both I/O
+//! drivers: GET, same-size SET, INCR, EXPIRE, CL.THROTTLE and misses, with and without pipelining.
+//! With several shards, it covers single requests and pipelined reads.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -100,7 +100,7 @@ fn request(out: &mut Vec<u8>, words: &str) {
 /// Number of requests that [`steps`] returns.
 const STEPS: usize = 11;
 
-/// Creates the buckets that [`steps`] uses, and empties those that must reject.
+/// Creates the rate limit buckets that [`steps`] uses, and empties those that must reject requests.
 fn prime(client: &mut TcpStream) {
     let replies = "*5\r\n:0\r\n:1\r\n:0\r\n:-1\r\n:5000000000\r\n\
                    *5\r\n:0\r\n:1000000000\r\n:999999999\r\n:-1\r\n:0\r\n";
@@ -114,7 +114,8 @@ fn prime(client: &mut TcpStream) {
     }
 }
 
-/// Returns one request of each steady-path kind, with the length of its reply.
+/// Returns one request of each kind that must not allocate in steady state, with the length of its
+/// reply.
 fn steps(n: usize) -> [(String, usize); STEPS] {
     let key = n % 100;
     [
@@ -159,7 +160,8 @@ fn exchange(client: &mut TcpStream, requests: &[u8], reply: usize, buffer: &mut 
     assert_eq!(errors, 0, "no errors");
 }
 
-/// Makes each client send `rounds` pipelines of `depth` rounds each.
+/// Makes each client send `rounds` pipelines, each with `depth` repetitions of the test's request
+/// sequence.
 fn load(clients: &mut [TcpStream], rounds: usize, depth: usize) {
     let mut buffer = Vec::new();
     for n in 0..rounds {
@@ -206,8 +208,9 @@ fn nothing_is_allocated(driver: DriverKind, face: ServerMode) {
     assert!(spent.0 > 0, "the counter counts");
 }
 
-/// Repeats `work` until five consecutive runs neither allocate nor wait on a futex. Runs in which a
-/// shard ran out of cross-shard batches are ignored, since a descheduled peer forces copies.
+/// Repeats `work` until five consecutive runs neither allocate nor wait on a futex. Ignores runs in
+/// which a shard ran out of preallocated buffers for cross-shard commands, which happens when
+/// another shard's thread is descheduled.
 fn until_steady(server: &Server, mut work: impl FnMut()) {
     let waits = || -> u64 { server.mesh.iter().map(|stats| stats.waits.get()).sum() };
     let mut windows = Vec::new();
@@ -225,7 +228,8 @@ fn until_steady(server: &Server, mut work: impl FnMut()) {
     panic!("the machine is too busy: {windows:?}");
 }
 
-/// Checks the steady path across several shards: single requests, and pipelined reads.
+/// Checks that single requests and pipelined reads across several shards neither allocate nor wait
+/// on a futex in steady state.
 fn nor_is_it_across(driver: DriverKind, shards: u16) {
     let server = Server::start(driver, ServerMode::Standalone, shards);
     let mut clients = connect(&server, 20);

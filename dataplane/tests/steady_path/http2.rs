@@ -1,4 +1,5 @@
-//! The steady path of HTTP/2: one proxy multiplexes requests to a second one. Both are counted.
+//! Tests that HTTP/2 proxying neither allocates nor waits on a futex in steady state. One proxy
+//! multiplexes requests to a second one, and both are measured.
 
 use std::net::TcpStream;
 

@@ -1,4 +1,4 @@
-//! On the steady path, a shard neither allocates nor waits on a futex.
+//! Tests that in steady state, a shard neither allocates nor waits on a futex.
 //!
 //! Each shard runs on a thread whose allocations and futex waits are counted. After a warm-up, both
 //! counts must stay at zero. Tests run one at a time, since they share the counters.

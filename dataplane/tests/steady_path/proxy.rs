@@ -1,5 +1,6 @@
-//! The proxy's steady path with routes, a rate limit and the access log: GET and POST, fixed-length
-//! and chunked, short and long, with and without pipelining.
+//! Tests that the proxy neither allocates nor waits on a futex in steady state, with routes, a rate
+//! limit and the access log: GET and POST, fixed-length and chunked, short and long, with and
+//! without pipelining.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -27,13 +28,14 @@ const LONG: usize = 300_000;
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
                        Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
 
-/// Returns a response with a long body that ends in `hello`, like the others.
+/// Returns a response with a long body. Like all test responses, it ends in `hello`.
 fn long() -> Vec<u8> {
     let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LONG}\r\n\r\n");
     [head.as_bytes(), &vec![b'.'; LONG - 5], b"hello"].concat()
 }
 
-/// Adds a lifetime that is long enough for the old `Date` of these responses.
+/// Makes a response cacheable by adding a `max-age` so long that it is fresh despite its old `Date`
+/// header.
 fn cacheable(response: &[u8]) -> Vec<u8> {
     let (status_line, rest) = response.split_at(b"HTTP/1.1 200 OK\r\n".len());
     [status_line, b"Cache-Control: max-age=2147483647\r\nVary: Accept\r\n", rest].concat()
@@ -180,7 +182,7 @@ impl Drop for Server {
     }
 }
 
-/// One request of each steady-path kind.
+/// One HTTP request of each kind that must not allocate in steady state.
 const REQUESTS: [&str; 6] = [
     "GET /cached HTTP/1.1\r\nHost: shop.example\r\nAccept: */*\r\n\r\n",
     "GET /plain?x=1 HTTP/1.1\r\nHost: shop.example\r\nUser-Agent: test\r\nAccept: */*\r\n\r\n",

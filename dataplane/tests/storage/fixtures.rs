@@ -87,7 +87,8 @@ fn scored(score: f64, member: &str) -> Vec<u8> {
     [&score.to_le_bytes()[..], &items(&[member])].concat()
 }
 
-/// Encodes a 64-bit number, such as a list index, followed by `rest`.
+/// Encodes a collection item that consists of the 64-bit number `rank`, such as a list index,
+/// followed by `rest`.
 fn ranked(rank: u64, rest: &[u8]) -> Vec<u8> {
     [&rank.to_le_bytes()[..], rest].concat()
 }

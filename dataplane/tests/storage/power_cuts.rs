@@ -42,7 +42,7 @@ struct World {
     recorder: Recorder,
     journal: Journal<SimDisk>,
     next_snapshot: u64,
-    /// Content after each batch since `first`.
+    /// The expected keys and values after each journal batch, starting at position `first`.
     history: Vec<Model>,
     first: u64,
     seen: Seen,
@@ -98,7 +98,7 @@ impl World {
         self.random % below
     }
 
-    /// Changes some keys as one batch, and appends it.
+    /// Changes some keys, and appends the changes to the journal as one batch.
     fn write(&mut self) -> Result<(), LogError> {
         let mut model = self.history.last().cloned().unwrap_or_default();
         for _ in 0..1 + self.draw(3) {
@@ -277,7 +277,7 @@ fn seeds() {
     assert!(happened.iter().all(|times| *times > 0), "all of it has happened: {all:?}");
 }
 
-/// Returns a world whose journal has several frames and was closed cleanly.
+/// Returns a simulated node whose journal has several frames and was closed cleanly.
 fn closed() -> World {
     let mut world = World::new(1);
     for _ in 0..30 {

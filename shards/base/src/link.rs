@@ -1,11 +1,12 @@
-//! The preface of a data link: four plain bytes on the peer port, before the TLS handshake.
+//! The preface of a data link, a node-to-node connection for replication, relayed clients or rate
+//! limits: four plaintext bytes on the peer port, before the TLS handshake.
 
 #![forbid(unsafe_code)]
 
 /// A node's number in its cluster, as `corelane status` prints it.
 pub type MemberId = u64;
 
-/// The protocol of a data link. The numbers are part of the wire protocol.
+/// The protocol of a node-to-node data plane connection. The numbers are part of the wire protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkKind(pub u8);
 
@@ -25,7 +26,8 @@ impl LinkKind {
 pub struct Preface {
     /// The link's protocol.
     pub kind: LinkKind,
-    /// Version of the kind's protocol. A receiver closes a link whose version it does not know.
+    /// Version of the link's protocol (`kind`). A receiver closes a connection whose version it
+    /// does not know.
     pub version: u8,
 }
 

@@ -25,10 +25,11 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// The partition of a node with one shard.
+    /// The slot assignment of a node with only one shard.
     pub const SINGLE: Self = Self { shards: 1, key_shards: 1 };
 
-    /// The partition among 1 to [`MAX_SHARDS`] shards, all of which own keys.
+    /// Creates an assignment that divides the hash slots among `shards` shards, which must be 1 to
+    /// [`MAX_SHARDS`].
     pub const fn new(shards: u16) -> Option<Self> {
         match shards {
             1..=MAX_SHARDS => Some(Self { shards, key_shards: shards }),
@@ -36,13 +37,15 @@ impl Partition {
         }
     }
 
-    /// Returns a partition in which at most `count` shards own all slots. 0 means all shards.
+    /// Returns an assignment in which the hash slots are divided among at most `count` shards. 0
+    /// means all shards.
     pub const fn with_key_shards(self, count: u16) -> Self {
         let key_shards = if count == 0 || count > self.shards { self.shards } else { count };
         Self { key_shards, ..self }
     }
 
-    /// The partition in which every shard owns slots. Token buckets always use it.
+    /// Returns the partition in which every shard owns hash slots. Rate limit buckets are always
+    /// distributed this way, regardless of where keys are.
     #[inline]
     pub const fn spread(self) -> Self {
         Self { key_shards: self.shards, ..self }
@@ -94,8 +97,9 @@ impl Partition {
         slot(first(shard.0))..=slot(first(shard.0 + 1) - 1)
     }
 
-    /// The numbers of the shards that must load stored records for `slots`. Records for all slots
-    /// also go to shards without keys, because these may define users and libraries.
+    /// The numbers of the shards that must load stored records for `slots`. Records that cover all
+    /// slots also go to shards without keys, because such records may define ACL users and function
+    /// libraries.
     pub fn receivers(self, slots: &RangeInclusive<SlotId>) -> RangeInclusive<u16> {
         if *slots == (SlotId::FIRST..=SlotId::LAST) {
             return 0..=self.shards - 1;

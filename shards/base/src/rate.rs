@@ -43,14 +43,14 @@ impl RateError {
 /// The exact time that a bucket needs to refill: nanoseconds and a fraction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Debt {
-    /// The whole nanoseconds of the debt.
+    /// The whole nanoseconds of the time that the bucket needs to refill.
     pub ns: u64,
     /// Fraction of a nanosecond, in units of `1 / Rate::parts()`.
     pub parts: u64,
 }
 
 impl Debt {
-    /// The debt of a full bucket.
+    /// A refill time of zero, which means a full bucket.
     pub const ZERO: Self = Self { ns: 0, parts: 0 };
 
     /// The refill time in nanoseconds, rounded up.
@@ -66,7 +66,7 @@ pub struct Rate {
     tokens: u64,
     period: u64,
     burst: Tokens,
-    /// The time that refilling one token takes.
+    /// The time that the bucket needs to gain one token.
     one: Debt,
     /// The time that refilling the empty bucket takes.
     capacity: Debt,
@@ -99,12 +99,13 @@ impl Rate {
         self.burst
     }
 
-    /// The time that refilling the empty bucket takes, which is the maximum debt.
+    /// The time that refilling the empty bucket takes, which is the largest possible `Debt`.
     pub const fn capacity(&self) -> Debt {
         self.capacity
     }
 
-    /// The denominator of [`Debt::parts`].
+    /// The number of parts into which a nanosecond is divided for exact refill times: the
+    /// denominator of [`Debt::parts`].
     pub const fn parts(&self) -> u64 {
         self.tokens
     }
@@ -120,7 +121,7 @@ impl Rate {
         }
     }
 
-    /// Adds two debts.
+    /// Adds two refill times exactly, carrying the fractions of a nanosecond.
     #[inline]
     pub const fn sum(&self, a: Debt, b: Debt) -> Debt {
         debug_assert!(
@@ -135,7 +136,7 @@ impl Rate {
         }
     }
 
-    /// Subtracts `b` from `a`, which must not be smaller.
+    /// Subtracts the refill time `b` from `a`, which must not be smaller.
     #[inline]
     pub const fn difference(&self, a: Debt, b: Debt) -> Debt {
         let borrow = a.parts < b.parts;
@@ -143,7 +144,7 @@ impl Rate {
         Debt { ns: a.ns - b.ns - borrow as u64, parts }
     }
 
-    /// Whole tokens left in a bucket with this debt.
+    /// Whole tokens left in a bucket that needs the time `debt` to refill completely.
     pub fn remaining(&self, debt: Debt) -> Tokens {
         if debt >= self.capacity {
             return Tokens(0);

@@ -24,18 +24,20 @@ pub type Epoch = u64;
 
 const EPOCH_BITS: u32 = 32;
 
-/// The id of the replica set that an epoch belongs to. The first set has 0, and no id is used twice.
+/// The ID of the replica set that an epoch belongs to. The first replica set has ID 0, and no ID is
+/// used twice.
 pub const fn set_id(epoch: Epoch) -> u32 {
     (epoch >> EPOCH_BITS) as u32
 }
 
-/// The epoch as displayed: the number of primaries that its set has had.
+/// The epoch as displayed: the number of primaries that its replica set has had.
 pub const fn epoch_number(epoch: Epoch) -> u64 {
     epoch as u32 as u64
 }
 
-/// A random number that identifies one copy of the keys in one process. It changes with a restart
-/// and with a full resync, because both can lose batches that the node has confirmed.
+/// A random number that identifies one node's current copy of the keys. It changes with a restart
+/// and with a full resync, because both can lose writes that the node has acknowledged to its
+/// primary.
 pub type Incarnation = u64;
 
 /// The point at which the primary replies to a client.
@@ -86,11 +88,13 @@ pub struct ReplicaSet {
     pub epoch: Epoch,
     /// The primary of the epoch.
     pub primary: MemberId,
-    /// Whether no earlier primary can still hold a lease, so that this one need not wait.
+    /// Whether no earlier primary can still hold its leader lease, so that the new primary need not
+    /// wait for that lease to expire.
     pub is_handover: bool,
     /// The nodes that are to hold a copy, including the primary. All other nodes are spares.
     pub members: BTreeSet<MemberId>,
-    /// The copies that the primary waits for, including its own. Only these can take over.
+    /// The in-sync copies of the data, including the primary's own, each as its node and
+    /// incarnation. The primary waits for them, and only they can take over.
     pub in_sync: BTreeMap<MemberId, Incarnation>,
 }
 
@@ -108,22 +112,25 @@ impl ReplicaSet {
         }
     }
 
-    /// The set's identifier; see [`set_id`].
+    /// The replica set's ID, taken from its epoch; see [`set_id`].
     pub fn id(&self) -> u32 {
         set_id(self.epoch)
     }
 
-    /// The members, and former members that are still listed as in sync. May yield duplicates.
+    /// The members of the replica set, and former members that are still listed as in sync. May
+    /// yield duplicates.
     pub fn nodes(&self) -> impl Iterator<Item = MemberId> {
         self.members.iter().chain(self.in_sync.keys()).copied()
     }
 
-    /// Whether `node` is a member of the set, or a former member that is still listed as in sync.
+    /// Whether `node` is a member of the replica set, or a former member that is still listed as in
+    /// sync.
     pub fn has(&self, node: MemberId) -> bool {
         self.members.contains(&node) || self.in_sync.contains_key(&node)
     }
 
-    /// Whether this copy of the keys is in sync.
+    /// Whether the copy of the keys that `node` holds under `incarnation` is in sync with the
+    /// primary.
     pub fn is_in_sync(&self, node: MemberId, incarnation: Incarnation) -> bool {
         self.in_sync.get(&node) == Some(&incarnation)
     }
@@ -132,15 +139,15 @@ impl ReplicaSet {
 /// All replica sets of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaMap {
-    /// The revision of the configuration that added `spec.cluster`. Offsets and epochs of
-    /// different maps are unrelated.
+    /// The ID of this replica map: the revision of the configuration that added `spec.cluster`.
+    /// Replication offsets and epochs of different maps are unrelated.
     pub id: u64,
     /// The current `spec.cluster`.
     pub spec: ClusterSpec,
-    /// One set for each primary. Sets are added and removed at the end.
+    /// The replica sets, one for each primary. They are added and removed at the end of the list.
     pub sets: Vec<ReplicaSet>,
-    /// The replica set that owns each slot. `None` until the cache is first sharded, because the
-    /// only set owns all slots.
+    /// The replica set that owns each hash slot. `None` until the cache is first sharded, while its
+    /// only replica set owns all slots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slots: Option<SlotMap>,
     /// Nodes that are giving up their roles, because they are being removed from the cluster or
@@ -149,23 +156,25 @@ pub struct ReplicaMap {
     pub draining: BTreeSet<MemberId>,
 }
 
-/// A change of the replica map. Each change has a condition, because it can commit long after it
-/// was proposed.
+/// A change of the replica map. Each one applies only if its precondition still holds, because Raft
+/// can commit it long after it was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MapChange {
-    /// Replaces a replica set, if the new value has the next version and uses no node of another
-    /// set.
+    /// Replaces a replica set, if the new value has the next version number and shares no node with
+    /// another replica set.
     Set(ReplicaSet),
-    /// Makes a spare the primary of a new set, if there are too few sets.
+    /// Makes a spare node the primary of a new replica set, if there are too few replica sets.
     AddSet(MemberId, Incarnation),
-    /// Removes the last set, if it has this epoch, is not needed and owns no slots.
+    /// Removes the last replica set, if it has this epoch, is not needed and owns no hash slots.
     RemoveSet(Epoch),
-    /// Starts a slot move, if no other move has started since its source read the map.
+    /// Starts a migration of hash slots, unless another migration has started since the source
+    /// primary read the replica map.
     BeginMove(Move),
-    /// Gives the slots of the move with this id to its target, if it is still under way.
+    /// Completes the slot migration with this ID, if it is still in progress, by assigning its
+    /// slots to the target replica set.
     FinishMove(u64),
-    /// Cancels the move with this id, if it is still under way.
+    /// Cancels the slot migration with this ID, if it is still in progress.
     CancelMove(u64),
     /// Sets or clears a node's draining flag.
     Drain(MemberId, bool),
@@ -182,18 +191,19 @@ pub struct Proposal {
 }
 
 impl ReplicaMap {
-    /// A map whose only set owns all slots.
+    /// Creates a replica map whose only replica set, `first`, owns all hash slots.
     pub fn new(id: u64, spec: ClusterSpec, first: ReplicaSet) -> Self {
         let slots = (spec.primaries > 1).then(SlotMap::default);
         Self { id, spec, sets: vec![first], slots, draining: BTreeSet::new() }
     }
 
-    /// Whether clients must follow redirections.
+    /// Whether the cache is sharded over replica sets, so that clients must follow Redis Cluster
+    /// redirections.
     pub fn is_sharded(&self) -> bool {
         self.spec.primaries > 1 || self.sets.len() > 1
     }
 
-    /// The index of the set that a node belongs to; `None` for a spare.
+    /// The index of the replica set that a node belongs to; `None` for a spare node.
     pub fn set_of(&self, node: MemberId) -> Option<usize> {
         self.sets.iter().position(|set| set.has(node))
     }
@@ -219,14 +229,16 @@ impl ReplicaMap {
         self.sets.len() == self.spec.primaries && self.plan().is_empty()
     }
 
-    /// In-sync copies that the sets lack to match the spec, including those of missing sets.
+    /// Number of in-sync copies that the replica sets lack to match `spec.cluster`, including the
+    /// copies of replica sets that do not exist yet.
     pub fn missing_copies(&self) -> usize {
         let in_sync = |index: usize| self.sets.get(index).map_or(0, |set| set.in_sync.len());
         let missing = |index| (1 + self.spec.replicas).saturating_sub(in_sync(index));
         (0..self.spec.primaries).map(missing).sum()
     }
 
-    /// Applies a proposal; `false` if its condition does not hold.
+    /// Applies a proposed change to the replica map. Returns `false` if its precondition no longer
+    /// holds.
     pub fn commit(&mut self, proposal: Proposal) -> bool {
         proposal.map_id == self.id && self.apply(proposal.change).is_some()
     }
@@ -285,7 +297,8 @@ impl ReplicaMap {
         is_valid.then(|| (slots.last_move, slots.moving) = (new.id, Some(new)))
     }
 
-    /// Changes the spec. Proposals that were made under the old one can no longer commit.
+    /// Replaces the `spec.cluster` settings. Proposals that were made under the old settings can no
+    /// longer commit.
     pub fn set_spec(&mut self, spec: ClusterSpec) {
         if self.spec == spec {
             return;

@@ -20,14 +20,15 @@ pub struct Transfer {
     pub stripes: StripeSet,
 }
 
-/// One attempt at a [`Transfer`] of slots. A new primary on either side cancels the move.
+/// One attempt at a [`Transfer`] of hash slots between replica sets. It is cancelled if the source
+/// or the target gets a new primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// The move's ID, which increases with each attempt in the map.
+    /// The slot migration's ID, which increases with each migration started in this replica map.
     pub id: u64,
     /// The slots to move, with their source and target replica sets.
     pub transfer: Transfer,
-    /// The epochs of the source and the target.
+    /// The epochs of the source and the target replica set when the slot migration began.
     pub epochs: [Epoch; 2],
 }
 
@@ -35,7 +36,7 @@ pub struct Move {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SlotMap {
-    /// The index of the owning set for each stripe.
+    /// The index of the owning replica set for each stripe (a group of 64 hash slots).
     owners: Vec<u8>,
     /// Version of the slot assignment, incremented on each change of ownership.
     pub version: u64,
@@ -55,7 +56,7 @@ impl Default for SlotMap {
 }
 
 impl SlotMap {
-    /// The index of the set that owns a slot.
+    /// The index of the replica set that owns a hash slot.
     pub fn owner(&self, slot: SlotId) -> usize {
         self.owners[usize::from(stripe_of(slot))].into()
     }
@@ -75,7 +76,8 @@ impl SlotMap {
         self.version += 1;
     }
 
-    /// The fewest transfers after which the first `primaries` sets own equal shares, within one stripe.
+    /// The fewest slot transfers after which the first `primaries` replica sets own equal shares,
+    /// to within one stripe (64 slots).
     pub fn plan(&self, primaries: usize) -> Vec<Transfer> {
         let sets =
             self.owners.iter().map(|owner| usize::from(*owner) + 1).fold(primaries, usize::max);
@@ -107,7 +109,8 @@ impl SlotMap {
 mod tests {
     use super::*;
 
-    /// Planning again after each stripe, as nodes do, moves no more than the first plan.
+    /// Replanning after each moved stripe (64 slots), as nodes do, moves no more slots than the
+    /// initial plan.
     #[test]
     fn rebalancing_moves_the_fewest_stripes() {
         let mut map = SlotMap::default();

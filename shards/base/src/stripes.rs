@@ -13,7 +13,7 @@ use crate::ids::{SLOTS, SlotId};
 
 /// Number of stripes, the groups of slots that move between primaries as a unit.
 pub const STRIPES: usize = 256;
-/// The number of slots in a stripe.
+/// The number of hash slots in a stripe, the group of slots that moves between primaries as a unit.
 pub const SLOTS_PER_STRIPE: usize = SLOTS as usize / STRIPES;
 
 /// The stripe that a slot belongs to: the slot number modulo 256.
@@ -28,9 +28,9 @@ pub const fn stripe_of(slot: SlotId) -> u8 {
 pub struct StripeSet([u64; 4]);
 
 impl StripeSet {
-    /// The empty stripe set.
+    /// The empty set of hash slots.
     pub const EMPTY: Self = Self([0; 4]);
-    /// The set of all stripes, which covers every slot.
+    /// The set of all hash slots.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
     /// The set with this bitmap.
@@ -49,7 +49,7 @@ impl StripeSet {
         *self == Self::EMPTY
     }
 
-    /// The number of stripes in the set.
+    /// The number of stripes (groups of 64 hash slots) in the set.
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
@@ -70,7 +70,7 @@ impl StripeSet {
         self.0[usize::from(stripe / 64)] >> (stripe % 64) & 1 != 0
     }
 
-    /// The stripes in ascending order.
+    /// The numbers of the set's stripes (groups of 64 hash slots), in ascending order.
     pub fn stripes(self) -> impl DoubleEndedIterator<Item = u8> {
         (0..=u8::MAX).filter(move |stripe| self.has_stripe(*stripe))
     }

@@ -7,8 +7,8 @@ pub const ONES: u64 = 0x0101_0101_0101_0101;
 /// The highest bit of each byte.
 pub const HIGH: u64 = ONES << 7;
 
-/// Sets the high bit of each byte that equals `wanted`. Only the lowest mark is exact; the result
-/// is 0 if no byte matches.
+/// Sets the high bit of each byte of `word` that equals `wanted`. Bytes above the lowest match may
+/// be false positives. The result is 0 if no byte matches.
 #[inline]
 pub const fn mark(word: u64, wanted: u8) -> u64 {
     let differs = word ^ (ONES * wanted as u64);

@@ -15,7 +15,8 @@
 const LEVEL_BITS: u32 = 6;
 const SLOTS: usize = 1 << LEVEL_BITS;
 const LEVELS: usize = 8;
-/// Range of the wheel in ticks. Later deadlines are clamped, and reinserted when they come up.
+/// Range of the timing wheel in ticks. Timers with later deadlines are clamped to it, and
+/// reinserted when that time is reached.
 const SPAN: u64 = 1 << (LEVEL_BITS * LEVELS as u32);
 const NONE: u32 = u32::MAX;
 
@@ -318,7 +319,8 @@ mod tests {
         assert!(visits <= LEVELS);
     }
 
-    /// A timer beyond the span is a full rotation of the last level away, in its current slot.
+    /// A timer beyond the wheel's range lands in the current slot of the top level, a full rotation
+    /// away. It must not hide an earlier timer.
     #[test]
     fn distant_timer_does_not_hide_an_earlier_one() {
         let slot = 1 << (LEVEL_BITS * (LEVELS as u32 - 1));

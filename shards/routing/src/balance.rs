@@ -33,7 +33,8 @@ pub const EJECTION: Nanos = Nanos(10_000_000_000);
 pub const MAX_EJECTION_TIME: Nanos = Nanos(300_000_000_000);
 /// Decay time of the peak EWMA.
 const MEMORY: Nanos = Nanos(10_000_000_000);
-/// Minimum share of its traffic that an endpoint gets during slow start, in 1/1024.
+/// Minimum fraction of its normal traffic that an endpoint gets during slow start, in units of
+/// 1/1024.
 const MIN_SLOW_START_SHARE: u64 = 102;
 
 /// How requests are spread over a backend's endpoints.
@@ -43,7 +44,8 @@ pub enum Policy<'a> {
     LeastLoad,
     /// Each endpoint in turn.
     RoundRobin,
-    /// Consistent hashing. The request's key is passed in place of the random number.
+    /// Consistent hashing. The caller passes the hash of the request's key instead of a random
+    /// number.
     Key(&'a Maglev),
 }
 
@@ -82,8 +84,8 @@ impl Health {
         self.since.store(now.0, Ordering::Relaxed);
     }
 
-    /// Whether slow start skips the endpoint for this request. The probability falls linearly over
-    /// `span`.
+    /// Whether slow start skips the endpoint for this request. The probability of a skip falls
+    /// linearly over the slow-start duration `span`.
     pub fn is_skipped(&self, span: Nanos, now: Nanos, random: u64) -> bool {
         let age = now.0.saturating_sub(self.since.load(Ordering::Relaxed));
         if age >= span.0 {
@@ -160,7 +162,7 @@ impl Health {
 /// decays over ten seconds ("peak EWMA", as in Finagle).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResponseTimeEstimate {
-    /// The estimate in nanoseconds. 0 before the first response.
+    /// The estimated response time in nanoseconds. 0 before the first response.
     nanos: u64,
     at: Nanos,
 }
@@ -241,8 +243,9 @@ pub enum Outcome {
 }
 
 impl CheckStreak {
-    /// Records a check. `failures` consecutive failures mark the endpoint down, and `passes`
-    /// successes bring it back. The very first check decides alone.
+    /// Records the result of a health check. `failures` consecutive failures mark the endpoint
+    /// down, and `passes` consecutive successes bring it back. The first check sets the state
+    /// regardless of these thresholds.
     pub fn note(&mut self, passed: bool, failures: u32, passes: u32) -> Option<Outcome> {
         let (count, needed) = match self.last {
             None => (1, 1),
@@ -321,8 +324,8 @@ pub fn choose(
     ring().find(|n| fits(*n)).or_else(sound).or_else(fallback)
 }
 
-/// Picks an endpoint by round robin. The turns of endpoints that `fits` rejects are spread evenly
-/// over the others.
+/// Picks an endpoint by round robin, using the counter `turn`. The share of endpoints that `fits`
+/// rejects is spread evenly over the others.
 fn in_turn(len: usize, turn: u64, fits: impl Fn(usize) -> bool) -> usize {
     let (round, own) = (turn / len as u64, (turn % len as u64) as usize);
     if fits(own) {
@@ -353,8 +356,8 @@ fn of_two(all: &impl EndpointSet, random: u64, fits: impl Fn(usize) -> bool) -> 
     }
 }
 
-/// Picks uniformly among the endpoints that `fits` accepts. Taking the next one in the ring instead
-/// would give it the whole share of the ejected endpoints before it.
+/// Picks uniformly among the endpoints that `fits` accepts. Simply taking the next acceptable
+/// endpoint would give it the whole share of the ejected endpoints before it.
 #[cold]
 fn any_fitting(len: usize, random: u64, fits: &impl Fn(usize) -> bool) -> Option<usize> {
     let fitting = || (0..len).filter(|n| fits(*n));
@@ -498,8 +501,9 @@ mod tests {
         assert!(time.load(0, Nanos(60 * second)) < 5 * ms);
     }
 
-    /// `+` is a passed check and `-` a failed one. `d` and `u` mark verdict changes, with
-    /// thresholds of three failures and two passes.
+    /// Health check verdicts change after three consecutive failures or two passes. In the test's
+    /// notation, `+` is a passed check, `-` a failed one, and `d` and `u` mark changes to down and
+    /// up.
     #[test]
     fn consecutive_checks_change_the_verdict() {
         for text in ["-d++u--+---d", "+--+---d-+-++u", "-d---++u", "++---d", "-d+-+-++u"] {

@@ -21,7 +21,8 @@ use crate::retry_budget::RetryBudget;
 
 /// Length of the window in which the error rate is measured.
 const SPAN: Nanos = Nanos(10_000_000_000);
-/// The increment for a failure in `outcomes`, which packs failures and requests into one word.
+/// The value to add to the breaker's `outcomes` counter for one failure. Failures are counted in
+/// its upper 32 bits, and requests in the lower.
 const FAILURE: u64 = 1 << 32;
 
 /// The conditions that open a circuit breaker.
@@ -77,8 +78,9 @@ impl Breaker {
         self.take_number(max.into()).is_some()
     }
 
-    /// Queues a request if the queue has room. The caller must call [`Breaker::leave`] for it, but
-    /// only after [`Breaker::has_turn`].
+    /// Queues a request for a concurrency permit, if the queue has room. The caller must later call
+    /// [`Breaker::leave`] for it, even if it is cancelled, but not before [`Breaker::has_turn`]
+    /// returns `true`.
     pub fn enqueue(&self, max: u32, max_pending: u32) -> Option<QueueNumber> {
         let one_more = |there: u32| (there < max_pending).then_some(there + 1);
         let order = Ordering::Relaxed;
@@ -92,7 +94,7 @@ impl Breaker {
         number.map(QueueNumber)
     }
 
-    /// Counts a queued request as admitted or cancelled.
+    /// Stops counting a request as queued, because it has been admitted or cancelled.
     pub fn end_wait(&self) {
         self.pending.fetch_sub(1, Ordering::Relaxed);
     }
@@ -102,8 +104,9 @@ impl Breaker {
         number.0 < self.left.load(Ordering::Relaxed) + u64::from(max)
     }
 
-    /// Takes the next ticket number, unless `max` tickets are outstanding. A stale read of `left`
-    /// only errs toward rejecting.
+    /// Takes the next position in the admission order, unless `max` requests are already admitted
+    /// or queued. Reading a stale count of finished requests can only cause a needless rejection,
+    /// never exceed the limit.
     fn take_number(&self, max: u64) -> Option<u64> {
         let left = self.left.load(Ordering::Relaxed);
         let one_more = |entered: u64| (entered.saturating_sub(left) < max).then_some(entered + 1);

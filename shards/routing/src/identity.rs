@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-/// Claims whose text is a list of words (RFC 8693 section 4.2).
+/// The JWT claims whose value is a space-separated list (RFC 8693 section 4.2).
 const WORD_LISTS: [&[u8]; 2] = [b"scope", b"scp"];
 
 /// The identity of a request without credentials.
@@ -42,8 +42,8 @@ impl Identity {
         &self.consumer
     }
 
-    /// Records a successful authentication. The first consumer name is kept, so that further
-    /// credentials cannot evade a limit on that consumer.
+    /// Records a successful authentication. If there are several, the first consumer name is kept,
+    /// so that sending extra credentials cannot evade that consumer's rate limit.
     pub fn authenticate(&mut self, consumer: &[u8]) {
         self.is_authenticated = true;
         if self.consumer.is_empty() {

@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use base::time::Nanos;
 
-/// Cost of one retry. A request deposits its `budgetPercent`.
+/// Cost of one retry in the retry budget. Each request deposits its `budgetPercent`, so 100 of
+/// these units buy one retry.
 const RETRY_COST: u64 = 100;
-/// The initial balance, which never expires, so that a quiet Service can retry.
+/// The initial balance of a retry budget. It never expires, so that a Service with little traffic
+/// can retry.
 const RESERVE: u64 = 10 * RETRY_COST;
 /// Length of a budget window. Deposits expire after one to two windows.
 const WINDOW: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -37,7 +39,7 @@ impl RetryBudget {
         }
     }
 
-    /// Pays for one retry. Returns `false` if the balance is too low.
+    /// Takes one retry from the budget. Returns `false` if the balance is too low.
     pub fn withdraw(&self) -> bool {
         self.balance.fetch_update(Relaxed, Relaxed, |it| it.checked_sub(RETRY_COST)).is_ok()
     }

@@ -21,8 +21,8 @@ pub struct Request<'a> {
     pub databases: u8,
 }
 
-/// Why a request is denied. If several selectors deny it, the reason that is declared last is
-/// reported.
+/// Why an ACL check denies a request. If several selectors deny it, the latest variant in this enum
+/// is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
     /// The database is not allowed.
@@ -57,7 +57,8 @@ impl Denial {
         }
     }
 
-    /// The text for the client, without an error code. Only ACL DRYRUN is `verbose`.
+    /// The error message of an ACL denial, without an error code. `verbose` is set only for ACL
+    /// DRYRUN.
     pub(crate) fn message(self, user: &[u8], request: &Request<'_>, verbose: bool) -> String {
         let [user, object] = [user, self.object(request)].map(String::from_utf8_lossy);
         let noun = if self.reason == Reason::Key { "key" } else { "channel" };
@@ -194,7 +195,8 @@ impl Selector {
     }
 }
 
-/// The permissions that a request needs for its `nth` key. 0 accepts any matching pattern.
+/// The `READ` and `WRITE` permission bits that a request needs for its `nth` key. With 0, any ACL
+/// key pattern that matches the key suffices.
 fn needed_permissions(Request { spec, args, .. }: &Request<'_>, nth: usize) -> u8 {
     let has = |from, word: &[u8]| args.from(from).any(|arg| arg.eq_ignore_ascii_case(word));
     match spec.name {

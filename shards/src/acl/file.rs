@@ -31,12 +31,12 @@ pub enum UserError {
     TooLarge,
 }
 
-/// The stored forms of users, by name.
+/// The ACL users that a Redis configuration or ACL file defines, by name, each encoded for storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredUsers(pub(crate) BTreeMap<Vec<u8>, Vec<u8>>);
 
-/// Joins the arguments from an opening to a closing parenthesis into one rule. The error is the
-/// start of a selector without an end.
+/// Joins the ACL SETUSER arguments from an opening to a closing parenthesis into one selector rule.
+/// If a selector is never closed, the error holds its start.
 pub(crate) fn join_selectors<'a>(
     args: impl Iterator<Item = &'a [u8]>,
 ) -> Result<Vec<Vec<u8>>, &'a [u8]> {

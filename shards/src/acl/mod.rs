@@ -1,7 +1,8 @@
 //! ACL users: their rules, the permission check, and the log of denied requests.
 //!
-//! Users are stored in the [catalog](crate::store::Catalog). A shard checks the commands of its own
-//! clients before it routes them, so the shard that owns a key does not check again.
+//! Users are stored in the [catalog](crate::store::Catalog), alongside function libraries. A shard
+//! checks the commands of its own clients before it routes them, so the shard that owns a key does
+//! not check again.
 
 #![forbid(unsafe_code)]
 
@@ -68,13 +69,14 @@ pub(crate) enum RuleError {
 /// The parsed users of a node.
 #[derive(Debug)]
 pub struct Users {
-    /// Users from the catalog, without the default user.
+    /// The stored ACL users by name, without the default user.
     named: BTreeMap<Arc<[u8]>, Arc<User>>,
-    /// The default user from the catalog, if ACL SETUSER has changed it.
+    /// The default user as stored, if ACL SETUSER has changed it.
     stored_default: Option<User>,
     /// The default user in force, which also depends on `requirepass`.
     default: Arc<User>,
-    /// The user called [`BACKUP_USER`].
+    /// The internal user [`BACKUP_USER`], under which the node reads its own keys to write an RDB
+    /// file.
     backup: Arc<User>,
 }
 

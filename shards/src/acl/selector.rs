@@ -37,7 +37,8 @@ const UNSUPPORTED_COMMANDS: &[&str] = &[
     "cluster|setslot", "cluster|slot-stats", "cluster|syncslots",
 ];
 
-/// Whether a rule names an unsupported command, or allows one with a first argument.
+/// Whether an ACL rule names a Redis command that Corelane lacks. If the rule allows the command
+/// (`is_allowed`), the form `command|first-arg` also counts.
 fn is_unsupported(name: &[u8], is_allowed: bool) -> bool {
     let is_of_module = |prefix: &&str| {
         let rest = name.strip_prefix(prefix.as_bytes()).unwrap_or_default();
@@ -82,11 +83,11 @@ pub(super) const WRITE: u8 = 2;
 /// One set of ACL rules. A request is allowed if a single selector allows all its parts.
 #[derive(Clone, Debug)]
 pub(crate) struct Selector {
-    /// Whether each command is allowed, by its number.
+    /// Whether each command is allowed, indexed by its position in the command table.
     pub(super) commands: Vec<bool>,
     /// Denied commands that are allowed with this first argument, such as `+select|0`.
     pub(super) first_args: Vec<(usize, Box<[u8]>)>,
-    /// Whether `command_rules` start from `+@all`.
+    /// Whether the selector's command rules start from `+@all` rather than `-@all`.
     starts_from_all: bool,
     /// The command rules that follow the initial `+@all` or `-@all`, in the order in which they
     /// apply.

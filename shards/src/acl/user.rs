@@ -61,8 +61,8 @@ pub struct User {
     pub(crate) credentials: Credentials,
     /// The user's selectors, starting with the root selector.
     pub(crate) selectors: Vec<Selector>,
-    /// For the default user: the hash of the `requirepass` that `credentials` have replaced.
-    /// `None` while `requirepass` is the password.
+    /// For the default user: the hash of the `requirepass` value at the time when ACL SETUSER gave
+    /// the user its own passwords. `None` while `requirepass` is still the password.
     replaced_requirepass: Option<PasswordHash>,
 }
 
@@ -89,8 +89,8 @@ impl User {
         user
     }
 
-    /// The default user in force. Passwords from ACL SETUSER yield to a different `requirepass`,
-    /// so that an operator can always get in with the flag.
+    /// Returns the effective default user. If `requirepass` has changed since ACL SETUSER set the
+    /// user's passwords, it overrides them, so that an operator can always log in with it.
     pub(super) fn with_requirepass(mut self, settings: &Settings) -> Self {
         let (is_empty, current) = (settings.requirepass.is_empty(), hash(&settings.requirepass));
         let keeps_own = self.replaced_requirepass.is_some_and(|old| is_empty || old == current)
@@ -103,13 +103,15 @@ impl User {
         self
     }
 
-    /// Makes the default user's passwords independent of the current `requirepass`.
+    /// Records that the default user's own passwords now take the place of the current
+    /// `requirepass` value.
     pub(crate) fn replace_requirepass(&mut self, settings: &Settings) {
         self.replaced_requirepass = Some(hash(&settings.requirepass));
     }
 
-    /// The default user with `requirepass` in place of its stored passwords; `None` if it has none.
-    /// The new password is stored too, because a restart forgets the setting and would open the node.
+    /// Returns the default user with its ACL SETUSER passwords replaced by `requirepass`; `None` if
+    /// it has no such passwords. The new password is stored too, since a restart forgets CONFIG SET
+    /// and would otherwise leave the node without a password.
     pub(crate) fn with_rotated_password(&self, settings: &Settings) -> Option<Self> {
         self.replaced_requirepass?;
         let mut user =

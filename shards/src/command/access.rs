@@ -1,8 +1,9 @@
-//! Applies ACL users to the commands of clients, and keeps the parsed catalog up to date.
+//! Applies ACL users to the commands of clients, and keeps the parsed users and function libraries
+//! up to date.
 //!
-//! All checks happen on the client's shard. A script of a restricted or observed client therefore
-//! runs there too, with a [`Caller`], and sends each of its commands to the shard that owns the
-//! key.
+//! All checks happen on the client's shard. So if a client is subject to ACL rules, tracking or
+//! MONITOR, its scripts run there too, with a [`Caller`], and send each command to the shard that
+//! owns the key.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +25,8 @@ use crate::time::Now;
 use crate::tracking::Tracker;
 
 impl Shard {
-    /// Stores a definition in this shard's catalog; an empty body removes it.
+    /// Stores the definition of an ACL user, function library or setting on this shard. An empty
+    /// `body` removes the definition.
     pub(super) fn define(&mut self, section: Section, name: &[u8], body: &[u8]) {
         self.store.catalog.set(section, name, body);
         if let Some(recorder) = self.store.recorder.as_mut().filter(|_| self.id == ShardId(0)) {
@@ -33,8 +35,9 @@ impl Shard {
         self.parse_catalog();
     }
 
-    /// Applies catalog changes from the journal or a primary. Returns whether connected clients
-    /// must reconnect, because they were admitted before the default user's passwords were known.
+    /// Applies changes of ACL users and function libraries that came from the journal or a primary.
+    /// Returns whether connected clients must reconnect, because they were admitted before the
+    /// default user's passwords were known.
     #[inline]
     pub fn follow_catalog(&mut self) -> bool {
         let has_changes = self.store.catalog.has_changes() || self.has_unapplied_users;
@@ -89,7 +92,7 @@ impl Shard {
         self.update_hooks();
     }
 
-    /// CONFIG SET requirepass replaces the passwords that ACL SETUSER gave the default user.
+    /// Replaces the passwords that ACL SETUSER gave the default user, after CONFIG SET requirepass.
     pub(super) fn reset_default_passwords(&mut self) {
         let stored = self.users.stored_default();
         if let Some(user) = stored.and_then(|user| user.with_rotated_password(&self.settings)) {
@@ -111,8 +114,8 @@ impl Shard {
         self.log_slow(Slow::Denied(Box::new(entry)));
     }
 
-    /// Processes the key reads, MONITOR lines and ACL denials of scripts that ran with a
-    /// [`Caller`]. `session` is the current client, if `node` does not list it.
+    /// Processes the key reads (for client tracking), MONITOR lines and ACL denials that scripts
+    /// have recorded. `session` is the client whose command is running, which `node` does not list.
     pub fn report_script_events(
         &mut self,
         node: &dyn NodeApi,
@@ -139,7 +142,8 @@ impl Shard {
     }
 }
 
-/// The user of a client, unless it may run everything. A removed user may run nothing.
+/// The client's ACL user, or `None` if that user is unrestricted. A user that has been deleted may
+/// run nothing.
 pub(super) fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
     match shard.users.get(session.username()) {
         _ if session.is_trusted => None,

@@ -17,7 +17,8 @@ pub struct Span {
 }
 
 impl Span {
-    /// Placeholder for an argument that is stored in a separate blob.
+    /// Placeholder span for a large argument, which is stored in its own buffer (`Blob`) instead of
+    /// the request buffer.
     pub const ELSEWHERE: Self = Self { start: u32::MAX, len: 0 };
 }
 
@@ -40,7 +41,8 @@ impl<'a> Args<'a> {
         Self { bytes, spans, blobs, hashed: 0, at: KeyHash::default(), hint: EntryHint::default() }
     }
 
-    /// Attaches the precomputed hash and entry hint of the key at index `number`.
+    /// Attaches the precomputed hash of the key at argument index `number`, and the prefetched
+    /// location of its entry.
     pub fn with_key(self, number: u32, at: KeyHash, hint: EntryHint) -> Self {
         Self { hashed: number, at, hint, ..self }
     }
@@ -74,7 +76,8 @@ impl<'a> Args<'a> {
         head(self.len()) + args.sum::<usize>()
     }
 
-    /// Appends all arguments except blobs to `bytes`, and their positions to `spans`.
+    /// Appends all arguments to `bytes`, except large ones held in their own buffers, and their
+    /// positions to `spans`.
     pub(crate) fn append_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
         let offset = bytes.len() as u32;
         let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
@@ -188,7 +191,8 @@ pub struct SendArgs {
 }
 
 impl SendArgs {
-    /// Converts to [`OwnedArgs`] on the receiving shard, which takes over the blobs with `adopt`.
+    /// Converts to [`OwnedArgs`] on the receiving shard, which takes over each large argument with
+    /// `adopt`.
     pub fn unpack(self, mut adopt: impl FnMut(SendBlob) -> Blob) -> OwnedArgs {
         let blobs = self.long.into_iter().map(|(n, long)| (n, adopt(long))).collect();
         OwnedArgs { bytes: self.bytes, spans: self.spans, blobs }
@@ -215,7 +219,7 @@ impl OwnedArgs {
         self.spans.push(Span { start: self.bytes.len() as u32, len: 0 });
     }
 
-    /// Converts to [`SendArgs`], releasing the blobs from this shard with `detach`.
+    /// Converts to [`SendArgs`], releasing each large argument from this shard with `detach`.
     pub fn pack(self, mut detach: impl FnMut(Blob) -> SendBlob) -> SendArgs {
         let long = self.blobs.into_iter().map(|(n, blob)| (n, detach(blob))).collect();
         SendArgs { bytes: self.bytes, spans: self.spans, long }

@@ -1,5 +1,5 @@
-//! Lets a cluster client send the same change of ACL users or function libraries to every cluster
-//! port.
+//! Lets a Redis Cluster client send the same change of ACL users or function libraries to every
+//! shard's cluster port.
 //!
 //! Redis Cluster nodes each have their own users and libraries, so clients send such commands to
 //! all primaries. The shards of a node share theirs. The first port therefore applies the change,
@@ -19,7 +19,8 @@ use crate::store::Section;
 /// cluster port before it sends them to the next.
 const MAX_CHANGES: usize = 1_024;
 
-/// A command that succeeded on a cluster port, and whose result has not been changed since.
+/// A change of ACL users or function libraries that succeeded on one shard's Redis Cluster port,
+/// and has not been overwritten since.
 #[derive(Debug)]
 struct CatalogChange {
     section: Section,
@@ -27,7 +28,7 @@ struct CatalogChange {
     name: Option<Box<[u8]>>,
     command: [u8; 32],
     reply: Vec<u8>,
-    /// The shards whose ports have received the command.
+    /// The shards whose Redis Cluster ports have received this command.
     ports: Vec<ShardId>,
 }
 
@@ -41,7 +42,8 @@ pub(super) struct CatalogChanges {
 }
 
 impl CatalogChanges {
-    /// Forgets the commands that a new definition of `name` may have undone.
+    /// Forgets the remembered commands whose effect a new definition of the user or library `name`
+    /// may have undone, so that they run again if repeated.
     pub(super) fn invalidate(&mut self, section: Section, name: &[u8]) {
         self.recent
             .retain(|it| it.section != section || it.name.as_deref().is_some_and(|it| it != name));
@@ -66,8 +68,8 @@ impl CatalogChanges {
     }
 }
 
-/// Runs `handler`, which changes the definition `name`, unless the same command has done so through
-/// another cluster port.
+/// Runs `handler`, which changes the ACL user or function library `name`. If the same command has
+/// already run through another shard's Redis Cluster port, repeats its reply instead.
 pub(super) fn apply_once(
     c: &mut Context<'_>,
     section: Section,

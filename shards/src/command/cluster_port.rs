@@ -1,8 +1,8 @@
-//! The slots of cluster ports. Clients cache the assignment, so it stays the same while the key
-//! shards change.
+//! The hash slots of the cluster ports, on which each shard acts as a Redis Cluster node. Clients
+//! cache the assignment, so it stays the same when keys are rebalanced between shards.
 //!
-//! While the keys are not spread over all shards, a port's commands run at the one shard that has its
-//! slots, and cover only these.
+//! While the keys are not spread over all shards, a port's commands run on the one shard that owns
+//! its slots, and cover only those slots.
 
 #![forbid(unsafe_code)]
 
@@ -13,10 +13,11 @@ use crate::partition::Partition;
 use crate::script::Reach;
 use crate::session::{ServerMode, Session};
 
-/// The slots of a cluster port, and the shard that owns them now.
+/// The hash slots that one shard's Redis Cluster port advertises, and the shard that currently owns
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterPort {
-    /// The shard that has the port's keys.
+    /// The shard that currently owns the hash slots of this Redis Cluster port.
     pub home: ShardId,
     first: SlotId,
     last: SlotId,
@@ -34,13 +35,14 @@ impl ClusterPort {
 }
 
 impl Shard {
-    /// The assignment of slots to cluster ports.
+    /// The assignment of hash slots to the shards' Redis Cluster ports, as advertised to clients.
     #[inline]
     pub fn port_partition(&self) -> Partition {
         if self.settings.has_dynamic_key_shards { self.partition.spread() } else { self.partition }
     }
 
-    /// Whether a client uses a cluster port while the shards do not own the slots of their ports.
+    /// Whether a client uses a per-shard Redis Cluster port while keys are not spread over all
+    /// shards, so that the shards do not own the hash slots that their ports advertise.
     #[inline]
     pub fn lacks_port_slots(&self, session: &Session) -> bool {
         session.mode == ServerMode::Cluster && self.partition != self.port_partition()
@@ -58,7 +60,8 @@ impl Shard {
         Some(ClusterPort { home: self.partition.home(first), first, last })
     }
 
-    /// The slots of a client's cluster port, if this shard also owns the slots of other ports.
+    /// The hash slots of the Redis Cluster port that the client uses, if this shard stores the keys
+    /// of several ports, so that commands must be limited to those slots.
     pub(crate) fn shared_port_slots(&self, session: &Session) -> Option<SlotRange> {
         self.cluster_port(session)
             .filter(|_| self.lacks_port_slots(session))
@@ -88,7 +91,9 @@ pub(crate) fn covers_unnamed_keys(spec: &CommandSpec) -> bool {
     }
 }
 
-/// Whether a request may use any key of its cluster port, also from a script or a transaction.
+/// Whether a request may access keys that it does not name, as SCAN and FLUSHALL do, or a script or
+/// transaction that contains such a command. On a Redis Cluster port, it then concerns all of that
+/// port's hash slots.
 pub fn covers_port(
     shard: &Shard,
     session: &Session,

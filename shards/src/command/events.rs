@@ -80,7 +80,8 @@ pub(super) fn notify_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
     publish_message(shard, db, key.bytes, (EventClass::KeyMiss, "keymiss"));
 }
 
-/// Publishes the events for one side of a cross-shard RENAME or COPY.
+/// Publishes the keyspace event `name`, if given, for the source or the destination key of a
+/// cross-shard RENAME or COPY.
 pub(crate) fn notify_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
     let changes = shard.store.take_changes();
     let Some(name) = name else { return };

@@ -1,5 +1,5 @@
-//! How a shard keeps the node within `maxmemory`: it evicts its own keys, or wakes the shard that has
-//! colder ones.
+//! How a shard keeps the node within `maxmemory`: it evicts its own keys, or wakes the shard that
+//! has better eviction candidates.
 
 #![forbid(unsafe_code)]
 
@@ -22,7 +22,8 @@ enum Step {
     Evicted,
     /// Sampling found no key that may be evicted now.
     Missed,
-    /// Another shard has been asked to evict, or all slots are pinned.
+    /// Eviction is postponed: another shard has been asked to evict, or all hash slots are in use
+    /// by running scripts or operations.
     Postponed,
     /// The node has no key that the policy may evict.
     Exhausted,

@@ -1,6 +1,6 @@
 //! FUNCTION: loads, lists and removes libraries. FCALL runs like EVAL, in `scripting`.
 //!
-//! Changes run on all shards under one lock, so all copies of the catalog stay equal.
+//! Changes run on all shards under one lock, so that every shard has the same libraries.
 
 #![forbid(unsafe_code)]
 

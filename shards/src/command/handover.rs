@@ -1,7 +1,7 @@
 //! The state that shards exchange when the number of key-owning shards changes.
 //!
-//! Keys, watches and leases go from their old owner to the new one. Subscriptions are announced
-//! again by the subscriber's shard, so that a later unsubscribe cannot overtake them.
+//! Keys, watches and CL.FETCH leases go from their old owner to the new one. Subscriptions are
+//! announced again by the subscriber's shard, so that a later unsubscribe cannot overtake them.
 
 #![forbid(unsafe_code)]
 

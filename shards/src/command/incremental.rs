@@ -22,16 +22,19 @@ use crate::time::Now;
 use super::Shard;
 use super::server::replication::ReplicaWait;
 
-/// Entries visited per step, which takes 20 to 40 us.
+/// Number of keys that an incremental command such as KEYS visits per step, which takes 20 to 40
+/// us.
 pub const STEP_ENTRIES: usize = 256;
 
-/// Byte comparisons allowed per entry of the budget. A full step's comparisons take 100 us.
+/// Byte comparisons that glob matching may use per key in a step's budget. A full step's
+/// comparisons take 100 us.
 const WORK_PER_ENTRY: usize = 256;
 
-/// Entries visited between checks of the comparison budget.
+/// Number of keys visited between two checks of the remaining budget for glob matching.
 const PIECE: usize = 16;
 
-/// Size at which the reply buffer is moved into chunks.
+/// Size at which the buffered reply of KEYS or SCAN is moved into separate chunks, which are sent
+/// without copying.
 const SPILL_BYTES: usize = 16 << 10;
 
 /// Keys longer than this are sent by reference instead of being copied.
@@ -46,7 +49,8 @@ enum Work {
     Walk(Box<Walk>),
     /// Waits for the snapshot with this number.
     Save(u64),
-    /// Waits for the save of SHUTDOWN SAVE, which replies only if it has failed.
+    /// Waits for the save that SHUTDOWN SAVE has started. The client gets a reply only if the save
+    /// fails.
     FinalSave(u64),
     /// Waits for replicas to acknowledge.
     Wait(Box<ReplicaWait>),
@@ -74,14 +78,14 @@ struct Walk {
     db: DbId,
     slots: RangeInclusive<SlotId>,
     cursor: ScanCursor,
-    /// Whether the walk has advanced. From then on, cursor 0 means the end.
+    /// Whether the scan has advanced. From then on, cursor 0 means the end.
     began: bool,
     pattern: Option<Box<[u8]>>,
-    /// Whether the pattern has so many stars that nothing matches.
+    /// Whether the glob pattern has so many `*` wildcards that, as in Valkey, it matches nothing.
     hopeless: bool,
     /// Number of entries that SCAN has yet to visit; `None` for other commands.
     wanted: Option<u64>,
-    /// Maximum number of keys to return.
+    /// Maximum number of keys that the scan returns.
     max: usize,
     /// Whether to include expired keys that have not been removed yet.
     expired: bool,
@@ -89,7 +93,7 @@ struct Walk {
     ends_here: bool,
     /// The TYPE filter, if any.
     kind: Option<Kind>,
-    /// Visited keys whose pattern match is unfinished.
+    /// Keys that the scan has visited, but has not finished matching against the glob pattern.
     left: VecDeque<(OwnedValue, GlobMatcher)>,
     found: Found,
 }
@@ -100,7 +104,7 @@ struct Found {
     count: usize,
     full: Vec<Blob>,
     filling: Option<BlobBuilder>,
-    /// The part of the reply that follows the chunks.
+    /// The most recently encoded keys, which have not been moved into the reply's chunks yet.
     tail: Reply,
 }
 
@@ -129,7 +133,8 @@ impl Found {
         }
     }
 
-    /// Moves the tail into chunks. Bytes for which no chunk can be allocated stay in the tail.
+    /// Moves the buffered end of the reply into chunks that are sent without copying. Bytes for
+    /// which no chunk can be allocated stay buffered.
     fn spill(&mut self, store: &Store) {
         let mut left = &self.tail.bytes[..];
         while !left.is_empty() {
@@ -369,17 +374,18 @@ impl Walk {
     }
 }
 
-/// Maximum number of stars in a pattern. Valkey abandons a glob match at this many (util.c,
+/// Maximum number of `*` wildcards in a glob pattern. Valkey abandons a match at this many (util.c,
 /// stringmatchlen).
 const MAX_STARS: usize = 1_000;
 
-/// Whether a pattern has too many stars to match any key. Consecutive stars count as one.
+/// Whether a glob pattern has so many `*` wildcards that it matches no key. Consecutive ones count
+/// as one.
 fn has_many_stars(pattern: &[u8]) -> bool {
     let rows = pattern.chunk_by(|a, b| a == b).filter(|row| row[0] == b'*');
     pattern.len() > MAX_STARS && rows.count() > MAX_STARS
 }
 
-/// The remaining budget of a step.
+/// The work that an incremental key scan may still do in its current step.
 struct StepBudget {
     entries: usize,
     /// Byte comparisons left for pattern matching.

@@ -15,7 +15,8 @@ use super::types::options::is;
 pub enum KeySearch {
     /// The keys are the first half of the arguments after STREAMS.
     Streams,
-    /// The key after the last STORE or STOREDIST among the options, which begin at this argument.
+    /// The key is the argument after the last STORE or STOREDIST option. Holds the index of the
+    /// first option argument.
     Store(u8),
 }
 

@@ -26,7 +26,7 @@ struct Folded {
     last: u64,
 }
 
-/// Names up to this length are identified by [`Folded`] alone.
+/// Command names up to this length are identified by their fingerprint ([`Folded`]) alone.
 const FINGERPRINT_BYTES: usize = 16;
 
 impl Folded {

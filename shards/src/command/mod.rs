@@ -248,7 +248,8 @@ pub enum Flow {
     Close,
     /// The command continues in steps. The client's later commands wait for it.
     Pending(IncrementalOp),
-    /// The command blocks. The state needed to resume it is in the shard's effects.
+    /// The command blocks, like BLPOP. The state needed to resume it has been stored in the shard's
+    /// `Effects`.
     Blocked,
     /// The server sends an RDB file, or its next chunk.
     Export(ExportFraming),
@@ -287,7 +288,8 @@ impl<'a> Context<'a> {
         databases(self.shard, self.session)
     }
 
-    /// Rejects a subcommand with more than `max` arguments, including its names.
+    /// Rejects a subcommand call with more than `max` arguments, counting the command and
+    /// subcommand names.
     fn limit_arguments(&self, max: usize) -> Result<(), CommandError> {
         if self.args.len() <= max {
             return Ok(());
@@ -438,7 +440,8 @@ fn dispatch_slow(
     }
 }
 
-/// Runs a command of this shard's own client, and reports it to monitors and the tracking table.
+/// Runs a command of this shard's own client, and reports it to MONITOR clients and to client-side
+/// cache tracking.
 fn execute_observed(
     shard: &mut Shard,
     session: &mut Session,
@@ -571,8 +574,8 @@ fn execute(
     context.flow
 }
 
-/// Runs a command as one part of a multi-shard operation: counted, checked for memory and admitted
-/// by the shard where the operation began.
+/// Runs a command as one part of a multi-shard operation. The shard where the operation began has
+/// already counted it and done the memory and admission checks.
 pub(crate) fn run_sub_command(
     shard: &mut Shard,
     session: &mut Session,

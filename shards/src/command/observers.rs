@@ -1,7 +1,7 @@
 //! Reports commands and changed keys to MONITOR and CLIENT TRACKING.
 //!
 //! A command is reported by its client's shard, and a changed key by the shard that owns it. None
-//! of this runs while [`Shard::has_hooks`] is false.
+//! of this runs while no client uses these features ([`Shard::has_hooks`] is false).
 
 #![forbid(unsafe_code)]
 
@@ -48,14 +48,16 @@ impl Shard {
         self.tracking.clients() > 0 || !self.observers.tracking_shards.is_empty()
     }
 
-    /// Recomputes the command hooks. Must be called after the users or the observers have changed.
+    /// Recomputes whether commands need ACL checks, MONITOR reporting or client tracking
+    /// (`has_hooks`). Must be called after the ACL users or the monitoring or tracking clients have
+    /// changed.
     pub fn update_hooks(&mut self) {
         self.has_hooks =
             self.users.are_in_use() || self.tracking.clients() > 0 || self.observers.has_monitors();
         self.store.note_changes(self.settings.notify.any() || self.has_trackers());
     }
 
-    /// Lets the other shards know that this shard's observers have changed.
+    /// Tells the other shards that this shard's MONITOR or CLIENT TRACKING clients have changed.
     pub(super) fn publish_observers(&mut self) {
         self.stats.tracking_clients.set(self.tracking.clients() as u64);
         self.stats.monitors.set(self.observers.monitors.len() as u64);
@@ -194,7 +196,8 @@ pub(super) fn end_command(shard: &mut Shard, session: &Session, spec: &CommandSp
     }
 }
 
-/// Reports a command that is about to be sent to other shards, or to wait for a lock.
+/// Reports a command to MONITOR and client tracking before it is sent to other shards, or waits for
+/// a lock.
 #[cold]
 pub fn observe_routed(
     shard: &mut Shard,

@@ -1,8 +1,8 @@
 //! Decides which shard runs a command.
 //!
-//! A key's home is the shard that owns its slot. A command whose keys share one home runs there
-//! unchanged; any other is split by `crate::multi_shard`. This module only decides, and sends
-//! nothing.
+//! Each key belongs to the shard that owns its hash slot. A command whose keys all belong to one
+//! shard runs there unchanged; any other is split by `crate::multi_shard`. This module only
+//! decides, and sends nothing.
 
 #![forbid(unsafe_code)]
 
@@ -41,7 +41,8 @@ pub enum RequestPolicy {
     RenameIfFree,
     /// COPY: copies the value to the destination's shard.
     Copy,
-    /// All keys are gathered on the shard that owns the first one.
+    /// The command's keys are moved temporarily to the shard that owns the first one, and the
+    /// command runs there.
     Gather,
     /// WATCH: registers the client's ID on each key's shard.
     Watch,
@@ -53,8 +54,8 @@ pub enum RequestPolicy {
     FirstShard,
     /// The command runs on the shard that owns the channel in its first argument.
     Channel,
-    /// Notifies the shards that own the channels, then runs on the client's shard. A subscriber's
-    /// RESET does the same.
+    /// The command first notifies the shards that own its channels, and then runs on the client's
+    /// shard. Also used for RESET from a subscribed client.
     Subscribe,
     /// The command is split by channel, from the second argument on, and the array replies are
     /// concatenated.
@@ -74,28 +75,31 @@ pub enum ResponsePolicy {
     DoneIndependently,
     /// Concatenates the array replies, without locking.
     Arrays,
-    /// Picks one key uniformly. Locks all shards, because a key in a cross-shard RENAME is briefly
-    /// on none.
+    /// Picks one shard's RANDOMKEY reply, so that all keys are equally likely. Locks all shards,
+    /// because a key in a cross-shard RENAME is briefly absent from both of its shards.
     RandomKey,
     /// Concatenates the lines of CLIENT LIST.
     Clients,
     /// Merges the INFO texts, summing the additive fields.
     Info,
-    /// Sums the killed clients, or reports whether there was one.
+    /// Merges CLIENT KILL replies: sums the numbers of killed clients or, for the old syntax,
+    /// succeeds if any shard killed one.
     Kills,
     /// Succeeds if any shard killed a script.
     ScriptKill,
     /// Merges the replies of MEMORY STATS.
     Memory,
-    /// Changes users or libraries atomically on all shards, whichever port the client uses.
+    /// Changes ACL users or function libraries atomically on all shards, even if the client uses
+    /// one shard's Redis Cluster port.
     Catalog,
-    /// Keeps the longest reply, which comes from a shard that is running a function.
+    /// Keeps the longest reply. For FUNCTION STATS, that is the reply of a shard that is running a
+    /// function.
     Longest,
 }
 
 impl RequestPolicy {
-    /// Whether the command covers only one shard's keys on a cluster port. Other commands, such as
-    /// CLIENT LIST, cover the whole node on every port.
+    /// Whether the command covers only one shard's keys when it is sent to that shard's Redis
+    /// Cluster port. Other commands, such as CLIENT LIST, cover the whole node on every port.
     pub(crate) const fn is_per_shard_in_cluster(self) -> bool {
         match self {
             Self::Cursor => true,
@@ -118,7 +122,8 @@ impl ResponsePolicy {
         matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Catalog)
     }
 
-    /// Whether the command only concerns keys or channels, so that shards without any are left out.
+    /// Whether the command concerns only keys or Pub/Sub channels, so that shards which own no hash
+    /// slots need not run it.
     pub const fn is_for_key_shards(self) -> bool {
         matches!(self, Self::Count | Self::Done | Self::RandomKey | Self::Arrays)
     }
@@ -272,7 +277,8 @@ fn may_touch_more(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
 }
 
 impl CommandSpec {
-    /// Whether a shard that owns all keys can run any call of this command without other shards.
+    /// Whether every call of this command can run on a single shard when that shard owns all keys
+    /// of the node.
     #[inline]
     pub fn stays_on_only_key_shard(&self) -> bool {
         use RequestPolicy::{
@@ -293,14 +299,15 @@ impl CommandSpec {
             && !self.flags.has(Flags::CONTAINER)
     }
 
-    /// The partition that places the command's keys. The "key" of a rate limit names a token bucket,
-    /// and those are spread over all shards.
+    /// The slot-to-shard assignment that applies to the command's keys: normally `of_keys`, but the
+    /// "key" of a rate limit command names a token bucket, and buckets are spread over all shards.
     #[inline]
     pub fn partition(&self, of_keys: Partition) -> Partition {
         if self.group == Group::Limits { of_keys.spread() } else { of_keys }
     }
 
-    /// Whether a call may need shards without keys: for token buckets, or for INFO in a script.
+    /// Whether a call may need shards that currently own no keys: for rate limit buckets, or for
+    /// INFO in a script.
     pub(crate) fn needs_shards_without_keys(
         &self,
         args: &Args<'_>,
@@ -315,8 +322,8 @@ impl CommandSpec {
     }
 }
 
-/// Whether a command received on a cluster port must be forwarded, because other shards may own the
-/// port's slots.
+/// Whether a command received on a shard's Redis Cluster port must be forwarded, because another
+/// shard may currently own that port's hash slots.
 fn is_forwarded_from_port(
     shard: &Shard,
     session: &Session,
@@ -328,8 +335,9 @@ fn is_forwarded_from_port(
         && redirect_for(shard, session, spec, args).is_none()
 }
 
-/// [`command_target`] for a client of a cluster port. Commands on keys are never forwarded; only
-/// node-wide commands and pub/sub involve other shards.
+/// Decides where a command runs, like [`command_target`], for a client of a shard's Redis Cluster
+/// port. Commands on keys are never forwarded; only node-wide commands and pub/sub involve other
+/// shards.
 fn target_in_cluster(
     shard: &Shard,
     session: &Session,

@@ -27,10 +27,11 @@ use super::{
 type Done = Result<(), CommandError>;
 
 const NO_SCRIPT: CommandError = CommandError::Text("NOSCRIPT No matching script.");
-/// Number of interpreter pauses after which a script yields to other work on the shard: about 200
-/// us.
+/// Number of interpreter pauses (about 50 us of Lua execution each) after which a script yields to
+/// other work on the shard.
 const TURN: u32 = 4;
-/// Number of commands called by a script that count as one interpreter pause.
+/// Number of Redis commands called by a script that count as one interpreter pause (about 50 us of
+/// Lua execution) towards its time slice.
 const COMMANDS: u32 = 64;
 /// Time limit of a script that cannot yield.
 const ATOMIC_SCRIPT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -80,7 +81,8 @@ pub(crate) fn script_of<'a>(
     }
 }
 
-/// The keys that a script call may access. An unknown script accesses only declared ones.
+/// Classifies which keys a script call may access: only its declared keys, or others too. A script
+/// that is not cached counts as accessing only declared keys.
 pub(crate) fn reach_of(scripts: &Scripts, spec: &CommandSpec, args: &Args<'_>) -> Reach {
     script_of(scripts, spec, args).map_or(Reach::Keys, |script| script.reach)
 }
@@ -137,8 +139,9 @@ fn no_writes(shard: &Shard) -> Option<&'static str> {
     }
 }
 
-/// Bytes that a script may allocate if its shards store `data_bytes`. The limit grows with the data,
-/// because running out of memory between taking elements and storing them would lose them.
+/// Bytes that a script may allocate if its shards store `data_bytes`. The limit grows with the
+/// data, because a script that pops elements and runs out of memory before storing them again would
+/// lose them.
 fn max_memory(shard: &Shard, data_bytes: u64) -> usize {
     /// Factor by which short strings take more memory in Lua than in the store.
     const LUA_OVERHEAD: u64 = 4;
@@ -224,8 +227,8 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Resumes a script that has yielded, with its keys still locked. `session` represents its client.
-/// Returns `true` when the script is done.
+/// Resumes a script that has yielded, with its keys still locked. `session` stands in for the
+/// client that called it. Returns `true` when the script is done.
 pub fn resume_script(
     shard: &mut Shard,
     session: &mut Session,
@@ -236,7 +239,8 @@ pub fn resume_script(
     go_on(shard, session, node, (run, None), now, false)
 }
 
-/// Runs a script until it ends or yields. `first` is its first key, already hashed.
+/// Runs a script until it ends or yields. `first` is the script's first declared key, already
+/// hashed.
 fn go_on(
     shard: &mut Shard,
     session: &mut Session,

@@ -63,7 +63,7 @@ pub struct Shard {
     pub persistence: Arc<Persistence>,
     /// The journal's progress, for WAITAOF.
     pub journal_progress: JournalProgress,
-    /// The replica set, while this node is the primary of a replicated cache.
+    /// The state of the replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
     /// The replica set, while this node is not its primary but has Redis clients of its own.
     pub replica: Option<Box<ShardReplica>>,
@@ -73,8 +73,8 @@ pub struct Shard {
     pub routing: Option<Box<SlotRouting>>,
     /// Whether loading or a journal failure restricts commands.
     pub availability: Availability,
-    /// Whether commands need permission checks or have observers. The only cost of these features
-    /// while they are unused is a test of this flag.
+    /// Whether commands need ACL checks, MONITOR reporting or client tracking. While these features
+    /// are unused, their only cost is a test of this flag.
     pub has_hooks: bool,
     /// The node's ACL users.
     pub users: Users,
@@ -86,20 +86,23 @@ pub struct Shard {
     pub taps: Taps,
     /// The node's ACL LOG entries; used only on the first shard.
     pub(super) acl_log: AclLog,
-    /// Recent changes of users and libraries that came through a cluster port.
+    /// Recent changes of ACL users and function libraries that came through a shard's Redis Cluster
+    /// port, so that the same command on another shard's port is not applied twice.
     pub(super) catalog_changes: CatalogChanges,
-    /// Whether the running command has expired hash fields, for its keyspace events.
+    /// Whether the running command has deleted hash fields by expiring them, which affects its
+    /// keyspace notifications.
     pub(super) has_expired_fields: bool,
     /// Whether the configured users of `corelane redis-server` are waiting to be applied until the
     /// stored users have been loaded.
     pub(super) has_unapplied_users: bool,
-    /// Whether a change of the document has replaced a value that CONFIG REWRITE stored.
+    /// Whether a change of the configuration document has superseded a value that CONFIG REWRITE
+    /// stored.
     pub(super) has_outdated_settings: bool,
     /// The node's COMMANDLOG; used only on the first shard.
     pub(super) command_logs: [SlowLog; CommandLog::NAMES.len()],
     /// The node's latency spikes; used only on the first shard.
     pub(super) spikes: Spikes,
-    /// Number of upcoming calls that are timed regardless of sampling.
+    /// Number of upcoming commands whose duration is measured, even if sampling would skip them.
     pub(super) timed_calls: u32,
     /// Minimum sizes of the requests and replies that COMMANDLOG records.
     pub(super) large: [usize; 2],
@@ -217,8 +220,8 @@ impl Shard {
         self.has_expired_fields = count > 0 && self.store.has_changes();
     }
 
-    /// Moves the keys that became ready into the effects. Returns whether any effect must be
-    /// applied to clients before the next command runs.
+    /// Moves the changed keys that blocked clients wait for into `effects`. Returns whether any
+    /// effect must be applied to clients before the next command runs.
     #[inline]
     pub fn collect_effects(&mut self) -> bool {
         self.store.watches.collect_ready(&mut self.effects.ready);
@@ -260,7 +263,8 @@ impl Shard {
         &self.hasher
     }
 
-    /// The state of the file that SAVE writes: `dbfilename` if there is one, or else the snapshot.
+    /// The progress and result of saves, as SAVE reports them: those of the RDB file `dbfilename`
+    /// if one is configured, and otherwise those of snapshots.
     pub(super) fn saves(&self) -> &Persistence {
         self.settings.redis_server.as_ref().map_or(&self.persistence, |it| &it.dump_file.saves)
     }

@@ -32,7 +32,8 @@ pub enum Admission {
     Serve,
     /// The command waits, because its slots are about to move to another node.
     Hold,
-    /// [`super::dispatch`] replies with a redirect on the client's shard.
+    /// The command is not run, and [`super::dispatch`] replies with a Redis Cluster redirect on the
+    /// client's shard.
     Redirect,
 }
 
@@ -71,14 +72,16 @@ pub fn admission(
     }
 }
 
-/// The slots served to this session. A remote session was already admitted on its client's shard.
+/// The hash slots in which this node executes commands for `session`. For commands forwarded by
+/// another shard, which has already admitted them, this includes slots that no longer accept new
+/// commands.
 #[inline]
 fn served<'a>(routing: &'a SlotRouting, session: &Session) -> &'a StripeSet {
     if session.is_remote { &routing.executed } else { &routing.admitted }
 }
 
-/// Fast path of admission: whether the command has one key, whose slot is known and served by this
-/// node.
+/// Fast path of the sharded cache's routing check: whether the command has one key, whose hash slot
+/// is known and served by this node.
 #[inline]
 pub(super) fn is_plainly_served(
     routing: &SlotRouting,
@@ -188,7 +191,7 @@ impl Shard {
         })
     }
 
-    /// The reply to a blocked command, if one of its keys is no longer served here.
+    /// The redirect for a blocked command, if one of its keys has moved to another node.
     pub fn redirect_blocked(
         &self,
         session: &Session,
@@ -203,8 +206,8 @@ impl Shard {
         Some(reply)
     }
 
-    /// Ends a client's sharded subscriptions to slots that have moved away, and pushes
-    /// `sunsubscribe` as Redis does.
+    /// Ends a client's SSUBSCRIBE subscriptions to channels whose hash slots have moved to another
+    /// node, and pushes `sunsubscribe` as Redis does.
     pub fn end_moved_subscriptions(&mut self, session: &mut Session, reply: &mut Reply) -> bool {
         let Some((routing, topics)) = self.routing.as_ref().zip(session.topics.as_mut()) else {
             return false;
@@ -250,7 +253,8 @@ impl Shard {
         others.any(|node| node.direct_port.is_some()).then_some(&mut replication.published)
     }
 
-    /// Delivers another node's messages to this shard's own subscribers.
+    /// Delivers Pub/Sub messages that were published on another node to this shard's own
+    /// subscribers.
     pub fn deliver_published(&mut self, messages: &[u8]) {
         let mut rest = Bytes(messages);
         while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {

@@ -267,7 +267,7 @@ impl Keys {
             .chain(searched)
     }
 
-    /// Distance between consecutive keys after `numkeys`.
+    /// Distance in argument positions between consecutive keys of the list that follows `numkeys`.
     pub(super) const fn counted_step(self) -> usize {
         if self.first == 0 && self.step == 2 { 2 } else { 1 }
     }

@@ -40,7 +40,8 @@ pub(super) fn parse(line: &'static str) -> Vec<ArgSyntax> {
 
 type Words = std::iter::Peekable<std::str::SplitWhitespace<'static>>;
 
-/// Reads alternatives up to a closing bracket or the end.
+/// Parses the `|`-separated alternatives of a command syntax line, up to a closing bracket or the
+/// end.
 fn sequence(words: &mut Words) -> (Vec<Vec<ArgSyntax>>, bool) {
     let mut alternatives = vec![Vec::new()];
     while let Some(word) = words.next() {

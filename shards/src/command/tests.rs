@@ -101,7 +101,8 @@ impl Client {
         }
     }
 
-    /// Executes a line of words. `\_` is a space within a word, and `\e` an empty word.
+    /// Executes a command given as space-separated words. `\_` is a space within a word, and `\e`
+    /// an empty word.
     pub(super) fn run_line(&mut self, line: &str) -> String {
         let reply = whole(&self.reply(line));
         String::from_utf8_lossy(&reply).replace("\r\n", " ").trim_end().to_string()
@@ -142,7 +143,7 @@ impl Client {
     }
 }
 
-/// The bytes of a reply, with its blobs inlined.
+/// The bytes of a reply, including the large values that it only references.
 fn whole(reply: &Reply) -> Vec<u8> {
     let (mut whole, mut from) = (Vec::new(), 0);
     for (at, blob) in &reply.blobs {

@@ -22,7 +22,7 @@ const TIMED_AFTER_RESET: u32 = 10_000;
 const ANY_MAY_BE_SLOW: i64 = 1_000;
 
 impl Shard {
-    /// Whether the next call is timed regardless of sampling.
+    /// Whether the duration of the next command must be measured, even if sampling would skip it.
     #[inline]
     pub(super) fn times_next_call(&mut self) -> bool {
         if self.timed_calls == 0 {
@@ -98,8 +98,8 @@ impl Shard {
         self.command_logs[CommandLog::Slow as usize].latest().map(|(_, command)| command)
     }
 
-    /// Adds an entry to the first shard's logs, or queues it for delivery. The entry of a remote
-    /// client goes to that client's shard first.
+    /// Adds an entry to SLOWLOG, COMMANDLOG, LATENCY or ACL LOG, which shard 0 keeps, or queues it
+    /// for delivery there. An entry for another shard's client goes to that client's shard first.
     pub fn log_slow(&mut self, slow: Slow) {
         match slow {
             Slow::Command(command) if self.id == ShardId(0) && command.client_at.is_none() => {

@@ -17,7 +17,8 @@ use super::part::encode_whole;
 use super::record::{CollectionHead, SetHead};
 use super::{Position, Record};
 
-/// Minimum size of a value that is borrowed instead of copied. Copying this much takes 25 us.
+/// Minimum size of a value that the journal references in place instead of copying. Copying this
+/// much takes 25 us.
 pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
 
 /// Typical size of a record with a short key and a short value, for preallocation.
@@ -47,12 +48,13 @@ impl BatchHead {
     }
 }
 
-/// A borrowed large value, to be spliced into the encoded records.
+/// A large value that the journal references in place instead of copying, to be spliced into the
+/// encoded records.
 #[derive(Debug)]
 pub struct LentPart {
     /// Offset in the encoded records at which the value belongs.
     pub at: usize,
-    /// The borrowed value.
+    /// The large value, which its shard keeps alive until the journal has written it.
     pub value: ExportedBlob,
 }
 
@@ -63,7 +65,8 @@ pub struct RecordsMark {
     lent: usize,
 }
 
-/// A buffer of encoded records, with the large values that they borrow.
+/// A buffer of encoded journal records, with the large values that they reference instead of
+/// copying.
 #[derive(Debug, Default)]
 pub struct Records {
     bytes: Vec<u8>,
@@ -77,12 +80,14 @@ impl Records {
         self.bytes.is_empty()
     }
 
-    /// Encoded size, including borrowed values.
+    /// Encoded size of the records, including the large values that are referenced instead of
+    /// copied.
     pub fn len(&self) -> usize {
         self.bytes.len() + self.lent_bytes
     }
 
-    /// Encoded size, excluding borrowed values.
+    /// Encoded size of the records, excluding the large values that are referenced instead of
+    /// copied.
     pub fn bytes_copied(&self) -> usize {
         self.bytes.len()
     }
@@ -100,13 +105,15 @@ impl Records {
         self.bytes.extend_from_slice(value);
     }
 
-    /// Appends the record of an entry, borrowing a large value.
+    /// Appends the journal record of a key. A large value is referenced through the `lender`
+    /// registry instead of being copied.
     #[inline]
     pub fn push_entry(&mut self, entry: &StoredEntry<'_>, lender: &mut BlobExports) {
         self.push_entry_with(entry, Some(lender));
     }
 
-    /// Appends the record of an entry. Without a lender, a large value is copied.
+    /// Appends the journal record of a key. A large value is referenced through the `lender`
+    /// registry, or copied if there is none.
     #[inline]
     pub(super) fn push_entry_with(
         &mut self,
@@ -176,7 +183,8 @@ impl Records {
         Self { bytes: self.bytes.split_off(mark.bytes), lent, lent_bytes }
     }
 
-    /// Visits the encoded bytes in order, including borrowed values.
+    /// Visits the encoded bytes in order, including the large values that are referenced instead of
+    /// copied.
     pub fn pieces(&self, visit: &mut dyn FnMut(&[u8])) {
         self.pieces_of(0..self.bytes.len(), visit);
     }
@@ -194,14 +202,15 @@ impl Records {
         visit(&self.bytes[from..range.end]);
     }
 
-    /// Clears the buffer, keeping its capacity. Adds the borrowed values to `returned`.
+    /// Clears the buffer, keeping its capacity. Adds the IDs of the large values that it referenced
+    /// to `returned`, for their shard to release.
     pub fn clear(&mut self, returned: &mut Vec<ExportId>) {
         self.bytes.clear();
         returned.extend(self.lent.drain(..).map(|part| part.value.discard()));
         self.lent_bytes = 0;
     }
 
-    /// The encoded records. The buffer must not hold borrowed values.
+    /// The encoded records. The buffer must not reference large values stored outside it.
     pub fn bytes(&self) -> &[u8] {
         debug_assert!(self.lent.is_empty(), "the buffer holds borrowed values");
         &self.bytes
@@ -220,7 +229,8 @@ pub struct Mark {
     pub position: Position,
     /// End offset of the batch in the record buffer.
     end: usize,
-    /// Encoded size of the batch's records, including borrowed values.
+    /// Encoded size of the batch's records, including the large values that are referenced instead
+    /// of copied.
     len: usize,
 }
 
@@ -231,7 +241,8 @@ pub struct Batches {
     marks: Vec<Mark>,
     /// Total bytes of the completed batches.
     ended_bytes: usize,
-    /// Borrowed values that are no longer read, to be released by their shard.
+    /// IDs of large values that the journal has finished writing, and that their shard may now
+    /// release.
     pub returned: Vec<ExportId>,
 }
 
@@ -298,7 +309,8 @@ impl Batches {
         BatchHead::BYTES + self.marks[number].len
     }
 
-    /// Iterates over the position and records of each batch. No values may be borrowed.
+    /// Iterates over the journal position and records of each batch. The batches must not reference
+    /// large values stored outside the buffer.
     pub fn iter(&self) -> impl Iterator<Item = (Position, &[u8])> {
         let starts = std::iter::once(0).chain(self.marks.iter().map(|mark| mark.end));
         let bytes = self.records.bytes();

@@ -1,8 +1,8 @@
 //! Writes large collections to a snapshot in several chunks.
 //!
 //! A change that arrives meanwhile is translated into its effect on the chunks already written. For
-//! a list, these hold a prefix of the elements. For other types they hold whatever a scan has
-//! visited, and a change may be recorded twice.
+//! a list, those chunks hold a prefix of the elements. For other types they hold the items that a
+//! scan has visited, and a change may be recorded twice.
 
 #![forbid(unsafe_code)]
 
@@ -39,7 +39,8 @@ impl Progress {
     }
 }
 
-/// Appends about `count` more items of a collection, and returns the new progress.
+/// Appends about `count` more items of a large collection to a snapshot, and returns the new
+/// progress.
 pub(crate) fn encode_chunk(
     (db, slot, key): (DbId, SlotId, &[u8]),
     collection: &StoredCollection<'_>,
@@ -112,7 +113,8 @@ pub(crate) fn encode_chunk(
     next
 }
 
-/// Appends the effect of a change on the chunks already written, and returns the new progress.
+/// For a collection that a snapshot is writing in chunks, appends the part of a concurrent change
+/// that affects the chunks already written. Returns the new progress.
 pub(crate) fn encode_change(
     record: &Record<'_>,
     progress: Progress,
@@ -146,8 +148,8 @@ pub(crate) fn encode_change(
     }
 }
 
-/// Appends the effect of a change on a list whose first `known` elements are already written.
-/// Returns the new count.
+/// For a list whose first `known` elements a snapshot has already written, appends the part of a
+/// concurrent change that affects those elements. Returns their new count.
 fn change_elements(
     record: &Record<'_>,
     (part, items): (Part, &[u8]),

@@ -46,7 +46,9 @@ impl FollowedKeys {
         self.is_invalidated |= self.has(slot, db, key);
     }
 
-    /// Handles a record that is not an incremental change of a collection.
+    /// Notifies a snapshot of a journal record that is not an incremental change of a collection.
+    /// If it replaces or removes a key that the snapshot is writing in steps, the snapshot must
+    /// write its collections again.
     pub(super) fn changed(&mut self, record: &Record<'_>) {
         match record {
             // The snapshot writes a key's expiry last.
@@ -79,8 +81,8 @@ impl FollowedKeys {
         }
     }
 
-    /// Makes the snapshot write the collections again if a multi-shard operation locks their slot,
-    /// because the operation may change them on another shard.
+    /// Makes the snapshot restart the large collections that it is writing in steps, if a
+    /// multi-shard operation locks their hash slot. The operation may change them on another shard.
     pub(super) fn held(&mut self, slots: &LockRequest) {
         self.is_invalidated |= match slots {
             LockRequest::All => true,

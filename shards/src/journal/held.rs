@@ -17,16 +17,18 @@ use crate::lock_table::{LockRequest, OpId};
 
 use super::Records;
 
-/// The slots that multi-shard operations hold, and the records of each operation.
+/// The hash slots that multi-shard operations have locked, and the journal records that each
+/// operation has produced.
 #[derive(Debug, Default)]
 pub(super) struct HeldSlots {
     /// Slab of operations. `free` lists the vacant indexes.
     operations: Vec<Option<HeldOperation>>,
     free: Vec<u16>,
     numbers: HashMap<OpId, u16, rapidhash::fast::RandomState>,
-    /// For each slot, 1 + the index of its holder, or 0. Allocated on first use.
+    /// For each hash slot, 1 + the index of the operation that has locked it, or 0. Allocated on
+    /// first use.
     of_slot: Vec<u16>,
-    /// Index of the operation that holds all slots.
+    /// Index of the multi-shard operation that has locked all hash slots, if any.
     of_all: Option<u16>,
 }
 
@@ -37,7 +39,7 @@ struct HeldOperation {
 }
 
 impl HeldSlots {
-    /// The records of the operation that holds a slot, if one does.
+    /// The journal records of the multi-shard operation that has locked `slot`, if one has.
     #[inline]
     pub(super) fn records_of(&mut self, slot: SlotId) -> Option<&mut Records> {
         if self.numbers.is_empty() {
@@ -47,13 +49,14 @@ impl HeldSlots {
         self.operations[usize::from(number)].as_mut().map(|held| &mut held.records)
     }
 
-    /// Whether an operation holds the slot, so that its changes have no journal position yet.
+    /// Whether a multi-shard operation has locked the slot, so that changes in it have no journal
+    /// position yet.
     pub(super) fn is_held(&self, slot: SlotId) -> bool {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
 
-    /// Whether an operation has locked this slot explicitly. A lock of all slots does not count,
-    /// because it covers only the shard's own.
+    /// Whether an operation has locked this hash slot explicitly. A lock of all slots does not
+    /// count, because it covers only the slots that this shard owns.
     pub(super) fn is_named(&self, slot: SlotId) -> bool {
         self.of_slot.get(usize::from(slot.get())).is_some_and(|holder| *holder != 0)
     }
@@ -85,7 +88,8 @@ impl HeldSlots {
         self.numbers.insert(op, number);
     }
 
-    /// Attributes changes in another shard's slot to `op`, while it borrows keys of that slot.
+    /// Attributes changes in `slot`, which another shard owns, to the operation `op` while it has
+    /// moved keys of that slot here.
     pub(super) fn admit(&mut self, op: OpId, slot: SlotId) {
         if let Some(number) = self.numbers.get(&op) {
             self.of_slot.resize(usize::from(SLOTS), 0);
@@ -93,7 +97,8 @@ impl HeldSlots {
         }
     }
 
-    /// Undoes `admit` before the borrowed keys return to their shard.
+    /// Stops attributing changes in another shard's hash slot to an operation (see `admit`), before
+    /// the keys borrowed from that slot return to their shard.
     pub(super) fn dismiss(&mut self, slot: SlotId) {
         if let Some(holder) = self.of_slot.get_mut(usize::from(slot.get())) {
             *holder = 0;
@@ -115,7 +120,8 @@ impl HeldSlots {
         held.map(|held| std::mem::take(&mut held.records)).unwrap_or_default()
     }
 
-    /// Releases an operation's slots, and returns its records since the last `take`.
+    /// Forgets the slots that the operation `op` has locked, and returns its journal records since
+    /// the last `take`.
     pub(super) fn release(&mut self, op: OpId) -> Records {
         let Some(number) = self.numbers.remove(&op) else { return Records::default() };
         let Some(held) = self.operations[usize::from(number)].take() else {

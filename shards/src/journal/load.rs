@@ -87,7 +87,7 @@ impl Loader {
         self.fit = Fit::Nearest;
     }
 
-    /// Skips the journal records that the loaded snapshot covers from now on.
+    /// From now on, skips the journal records that the loaded snapshot already covers.
     pub fn after_snapshot(&mut self, known: Arc<Positions>) {
         self.known = known;
     }
@@ -167,8 +167,8 @@ impl Loader {
         Ok(Some(key))
     }
 
-    /// Prefetches the index lines and entries of the next records, so that their cache misses
-    /// overlap.
+    /// Prefetches the hash index cache lines and the entries for the next records' keys, so that
+    /// their CPU cache misses overlap.
     fn prefetch(&self, store: &Store, ahead: &mut [(Record<'_>, Option<Key<'_>>)]) {
         let keys = |(record, key): &mut (Record<'_>, Option<Key<'_>>)| {
             Some((record.key()?.0, key.as_mut()?.at))
@@ -181,7 +181,8 @@ impl Loader {
         }
     }
 
-    /// Whether a change at position `at` is newer than the snapshot chunk that covers `place`.
+    /// Whether a change at journal position `at` is newer than the snapshot chunk that covers the
+    /// scan cursor `place`, and so must be applied.
     fn is_newer(&self, at: Option<Position>, place: ScanCursor) -> bool {
         at.is_none_or(|at| at > self.known.of(place))
     }
@@ -277,7 +278,8 @@ impl Loader {
         Ok(())
     }
 
-    /// Removes and returns the entries of a slot whose snapshot state is older than `at`.
+    /// Removes and returns the entries of a hash slot that the snapshot captured before journal
+    /// position `at`.
     fn take_slot(
         &self,
         store: &mut Store,

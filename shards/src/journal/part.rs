@@ -21,7 +21,8 @@ use crate::time::{Now, UnixMs};
 use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, Record};
 
-/// Record size at which a whole collection continues in a new record.
+/// Size at which the journal record of a whole collection is ended, and the remaining items
+/// continue in a new record.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The kind of an incremental change to a collection. Each variant describes the encoding of its
@@ -89,7 +90,8 @@ impl Part {
         Self::ALL.into_iter().find(|part| *part as u8 == number)
     }
 
-    /// The change kind that encodes a whole collection of this type. `None` for strings.
+    /// The kind of incremental change whose item encoding also serves to store a whole collection
+    /// of this type. `None` for strings.
     pub(super) fn of_whole(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Hash => Some(Self::FieldsSet),
@@ -143,9 +145,9 @@ pub(crate) struct PartLog<'a> {
     pub(crate) db: DbId,
     pub(crate) slot: SlotId,
     pub(crate) key: &'a [u8],
-    /// Number of fields, members or elements changed.
+    /// Counter of the changed fields, members or elements.
     pub(crate) changes: &'a mut u64,
-    /// Kind of the previous change.
+    /// The kind of the previously recorded change to the collection, if any.
     pub(crate) last: Option<Part>,
 }
 

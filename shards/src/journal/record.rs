@@ -23,7 +23,8 @@ use crate::store::{Kind, Section};
 /// Size of a record header.
 pub(super) const RECORD_HEAD_BYTES: usize = 8;
 
-/// The slots affected by a database-wide change: those of the shard that made it.
+/// The hash slots that a database-wide change such as FLUSHDB affects: those of the shard that made
+/// it.
 pub type SlotRange = RangeInclusive<SlotId>;
 
 /// One change to the keyspace, as stored in the journal and in snapshots.
@@ -55,7 +56,7 @@ pub enum Record<'a> {
         /// The encoded user or library; empty if the definition was removed.
         body: &'a [u8],
     },
-    /// All users and libraries were removed, at the start of a full resync.
+    /// All ACL users and function libraries were removed, at the start of a full resync.
     CatalogCleared,
     /// A key was set to a string, replacing any previous value and expiry.
     Set {
@@ -217,7 +218,7 @@ pub(super) const WRITTEN: u8 = kind::WRITTEN;
 pub(super) const RENAMED: u8 = kind::RENAMED;
 
 const TYPE_STRING: u8 = 0;
-/// Stored type bytes of collections.
+/// The type byte under which each collection type is stored in journal records.
 const TYPES: [(u8, Kind); 8] = [
     (1, Kind::Hash),
     (2, Kind::List),

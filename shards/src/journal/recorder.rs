@@ -1,9 +1,10 @@
 //! Records a shard's changes for the journal.
 //!
-//! The recorder holds the current turn's batch, the finished batches not yet sent, and the large
-//! values that it lends to the journal instead of copying. Changes of multi-shard operations are
-//! kept apart (`held`), to form one batch with the other shards' changes. It never blocks, and
-//! batch positions come from the node's counter (`dataplane::storage`).
+//! The recorder holds the batch of the current event loop iteration, the finished batches not yet
+//! sent, and the large values that the journal references instead of copying. Changes of
+//! multi-shard operations are kept apart (`held`), to form one batch with the other shards'
+//! changes. The recorder never blocks, and batch positions come from the node's counter
+//! (`dataplane::storage`).
 
 #![forbid(unsafe_code)]
 
@@ -20,7 +21,7 @@ use super::held::HeldSlots;
 use super::record::SetHead;
 use super::{Batches, Position, Record, Records, RecordsMark};
 
-/// Memory that a recorder without a journal keeps between batches.
+/// Maximum buffer capacity that a recorder keeps between batches, on a node without a journal.
 const KEPT_BYTES: usize = 256 << 10;
 
 /// Collects one shard's changes into journal batches.
@@ -31,7 +32,8 @@ pub struct Recorder {
     /// The multi-shard operation currently executing on this shard.
     running: Option<OpId>,
     lender: BlobExports,
-    /// Whether large values are lent instead of copied. This needs a journal, which returns them.
+    /// Whether records reference large values in place instead of copying them. This needs a
+    /// journal, which releases the values after writing them.
     lends: bool,
     changes: Changes,
     /// Large collections that a snapshot is writing in chunks.
@@ -41,9 +43,9 @@ pub struct Recorder {
 
 /// While this guard exists, RENAME journals the whole value instead of a [`Record::Renamed`].
 ///
-/// A rename record can only be loaded if the snapshot captured both keys before the rename, or both
-/// after it. A guard is therefore needed whenever a snapshot of any node that loads these records
-/// may be partway through a slot.
+/// Replaying a rename record is correct only if the snapshot captured both keys before the rename,
+/// or both after it. So a guard is needed while any snapshot or resync that these records will be
+/// applied to has covered only part of a hash slot.
 #[derive(Clone, Debug, Default)]
 pub struct WholeValues(Arc<()>);
 
@@ -67,7 +69,8 @@ impl Recorder {
         Self { lends: false, ..Self::new(shard) }
     }
 
-    /// Counts `changes`, and returns the buffer for the records of `slot`.
+    /// Adds `changes` to the count of unsaved changes, and returns the buffer for the journal
+    /// records of `slot`.
     #[inline]
     fn records_of(&mut self, slot: SlotId, changes: u64) -> &mut Records {
         self.changes.add(changes);
@@ -92,7 +95,8 @@ impl Recorder {
         self.changes.add((keys as u64).saturating_sub(1));
     }
 
-    /// Counts the last two changes as one, for a move between two keys.
+    /// Counts the last two changes as one in the count of unsaved changes, for a command that moves
+    /// an element between two keys.
     pub(crate) fn count_as_one(&mut self) {
         self.changes.take_back();
     }
@@ -136,8 +140,8 @@ impl Recorder {
         records.push_entry_with(entry, self.lends.then_some(&mut self.lender));
     }
 
-    /// Diverts the changes in `slots` to the multi-shard operation `op`. They stay out of this
-    /// shard's batches until [`Recorder::release`].
+    /// Diverts the journal records of changes in `slots` to the multi-shard operation `op`. They
+    /// stay out of this shard's batches until [`Recorder::release`].
     pub fn hold(&mut self, op: OpId, slots: LockRequest) {
         if let Some(followed) = &mut self.followed {
             followed.held(&slots);
@@ -163,7 +167,8 @@ impl Recorder {
         self.followed = None;
     }
 
-    /// Whether a snapshot or resync is partway through a large collection. Only one at a time can be.
+    /// Whether a snapshot or full resync is in the middle of writing a large collection in steps.
+    /// Only one of them may do so at a time.
     pub fn is_following(&self) -> bool {
         self.followed.is_some()
     }
@@ -175,7 +180,7 @@ impl Recorder {
         }
     }
 
-    /// Drops the records of the open batch, because the journal has them already.
+    /// Drops the records of the open batch from `since` on, because the journal has them already.
     pub fn discard_open(&mut self, since: RecordsMark) {
         let mut lent = Vec::new();
         self.batches.records().split_off(since).clear(&mut lent);
@@ -202,8 +207,9 @@ impl Recorder {
         self.batches.records().mark()
     }
 
-    /// Suspends a script's changes: moves the records since `mark` to `op`, so that they stay
-    /// atomic with its later changes, and holds `slots` until [`Recorder::release`].
+    /// Keeps a yielding script's changes out of the journal: moves the records since `mark` to
+    /// `op`, so that they stay atomic with its later changes, and diverts further changes in
+    /// `slots` to `op` until [`Recorder::release`].
     pub fn hold_since(&mut self, mark: RecordsMark, op: OpId, slots: LockRequest) {
         let mut started = self.batches.records().split_off(mark);
         self.hold(op, slots);
@@ -215,15 +221,16 @@ impl Recorder {
         self.running = op;
     }
 
-    /// Records changes in another shard's `slot` under the running operation, while one of its keys
-    /// is borrowed for a command.
+    /// Records changes in `slot`, which another shard owns, as part of the running multi-shard
+    /// operation, while one of the slot's keys has been moved here for a command.
     pub(crate) fn admit(&mut self, slot: SlotId) {
         if let Some(op) = self.running {
             self.held.admit(op, slot);
         }
     }
 
-    /// Undoes [`Recorder::admit`] before the borrowed key returns to its shard.
+    /// Stops recording changes in another shard's `slot` (see [`Recorder::admit`]), before the key
+    /// borrowed from it returns to its shard.
     pub(crate) fn dismiss(&mut self, slot: SlotId) {
         self.held.dismiss(slot);
     }
@@ -233,26 +240,29 @@ impl Recorder {
         self.held.take(op)
     }
 
-    /// Releases the slots of a finished operation, once its taken records have a journal position.
-    /// Its remaining records join this shard's batch.
+    /// Stops diverting changes to the finished multi-shard operation `op`. Call this once the
+    /// records taken from it have a journal position. Its remaining records join this shard's
+    /// batch.
     pub fn release(&mut self, op: OpId) {
         let mut records = self.held.release(op);
         self.batches.records().append(&mut records);
     }
 
-    /// Whether changes in another shard's slot are recorded here; see [`Recorder::admit`].
-    /// Borrowing and returning a key are not changes.
+    /// Whether changes in another shard's hash slot are recorded here because a key of it is
+    /// borrowed; see [`Recorder::admit`]. Borrowing and returning a key are not recorded as
+    /// changes.
     pub(crate) fn is_admitted(&self, slot: SlotId) -> bool {
         self.held.is_named(slot)
     }
 
-    /// Whether an operation holds the slot, so that its changes have no journal position yet.
+    /// Whether a multi-shard operation has locked the slot, so that changes in it have no journal
+    /// position yet.
     pub fn is_held(&self, slot: SlotId) -> bool {
         self.held.is_held(slot)
     }
 
-    /// Adds an operation's records from all shards to the open batch. Must precede the release of
-    /// its slots on any shard.
+    /// Adds the journal records that a multi-shard operation has made on all shards to this shard's
+    /// current batch. Must be called before any shard releases the operation's locks.
     pub fn join(&mut self, records: &mut Records) {
         self.batches.records().append(records);
     }
@@ -268,7 +278,7 @@ impl Recorder {
         self.batches.end(position);
     }
 
-    /// Bytes of the batches not yet sent to the log thread.
+    /// Bytes of the batches not yet sent to the journal writer thread.
     pub fn waiting_bytes(&self) -> usize {
         self.batches.bytes()
     }
@@ -296,28 +306,31 @@ impl Recorder {
         std::mem::replace(&mut self.batches, blank)
     }
 
-    /// Releases the lent values that came back with an empty buffer.
+    /// Releases the large values that the journal has finished writing, which the returned empty
+    /// buffer `blank` lists.
     pub fn take_returned(&mut self, blank: &mut Batches) {
         blank.returned.drain(..).for_each(|id| self.lender.release(id));
     }
 
-    /// Whether any large value is on loan to a storage thread.
+    /// Whether a storage thread still references any large value of this shard.
     #[inline]
     pub fn is_lending(&self) -> bool {
         self.lender.outstanding() > 0
     }
 
-    /// Bytes of deleted values that the journal has not written yet.
+    /// Bytes of deleted large values that stay in memory because the journal has not written them
+    /// yet.
     pub fn abandoned_bytes(&self) -> usize {
         self.lender.abandoned_bytes()
     }
 
-    /// Releases a lent value that its borrower has finished reading.
+    /// Releases a large value that a storage thread has finished reading in place.
     pub fn take_back(&mut self, id: ExportId) {
         self.lender.release(id);
     }
 
-    /// The registry of large values lent to the storage threads.
+    /// The registry of large values that storage threads are reading in place, which keeps them
+    /// alive.
     pub fn lender(&mut self) -> &mut BlobExports {
         &mut self.lender
     }

@@ -99,7 +99,7 @@ fn unknown_kinds_types_and_flags_are_rejected() {
     }
 }
 
-/// A segment's content, written as the log thread writes it.
+/// The bytes of a journal segment, in the format that the journal writer thread produces.
 #[derive(Default)]
 struct Segment {
     bytes: Vec<u8>,
@@ -256,7 +256,7 @@ fn unfinished_batch_is_continued_or_discarded() {
     );
 }
 
-/// A suspended script takes only its own records out of the turn's batch.
+/// Checks that a script that yields moves only its own records out of the current journal batch.
 #[test]
 fn records_are_divided_at_a_mark() {
     let removed = |key: &'static [u8]| Record::Removed { db: DbId(0), slot: slot(1), key };

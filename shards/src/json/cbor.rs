@@ -14,7 +14,7 @@ const ARRAY: u8 = 4;
 const MAP: u8 = 5;
 const TAG: u8 = 6;
 const SIMPLE: u8 = 7;
-/// The tag of Redis for an array of bfloat16 numbers.
+/// The CBOR tag that Redis uses for an array of bfloat16 numbers.
 const BFLOAT_ARRAY: u64 = 0x1_0000;
 
 fn put_head(out: &mut Vec<u8>, major: u8, argument: u64) {
@@ -66,7 +66,7 @@ pub(crate) fn decode(input: &mut Bytes<'_>) -> Option<Json> {
     decode_nested(input, 0)
 }
 
-/// Returns the major type, the additional information and the argument.
+/// Decodes the head of a CBOR item into its major type, additional information and argument.
 fn take_head(input: &mut Bytes<'_>) -> Option<(u8, u8, u64)> {
     let first = input.u8()?;
     let argument = match first & 31 {

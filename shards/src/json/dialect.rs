@@ -14,12 +14,14 @@ pub(super) fn name_len(text: &str) -> usize {
     text.bytes().position(is_end).unwrap_or(text.len())
 }
 
-/// The comparison that is being copied, at one level of nesting.
+/// The state of the filter comparison that is being rewritten to RFC 9535 syntax, at one level of
+/// nesting.
 #[derive(Clone, Copy, Default)]
 struct Operand {
     /// Where the comparison begins in the output.
     start: usize,
-    /// Whether the comparison has become a call of `search` that is still open.
+    /// Whether a `=~` comparison has been rewritten to a `search(` call whose closing parenthesis
+    /// is still missing.
     is_search: bool,
 }
 

@@ -35,7 +35,8 @@ const MEMBER_BYTES: usize = size_of::<(u64, Box<str>, Json)>() + 16;
 /// The members of an object, in the order of their insertion.
 pub type Members = IndexMap<Box<str>, Json, rapidhash::fast::RandomState>;
 
-/// The position of each child on the way from the root to a value.
+/// The address of a value in a JSON document: the index of each element or member on the way from
+/// the root.
 pub type Location = Vec<u32>;
 
 /// A JSON value.

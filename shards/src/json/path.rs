@@ -9,7 +9,8 @@ use super::dialect::{name_len, to_standard};
 use super::select::{Match, Selection, position_of};
 use super::{Json, JsonError, Location};
 
-/// Maximum length of a path that selects more than one value or has escapes.
+/// Maximum length of a JSON path that needs the full query parser, because it may select several
+/// values or has escapes.
 const MAX_QUERY_BYTES: usize = 4 << 10;
 /// Maximum length of any path.
 const MAX_PATH_BYTES: usize = 1 << 20;
@@ -33,7 +34,8 @@ enum Form<'a> {
 pub struct Path<'a> {
     /// The path as the client has sent it.
     pub(crate) text: &'a str,
-    /// Whether replies have one value instead of a list of all matches.
+    /// Whether the path uses RedisJSON's legacy syntax (no leading `$`), so that replies have one
+    /// value instead of a list of all matches.
     pub(crate) is_legacy: bool,
     form: Form<'a>,
 }
@@ -100,7 +102,8 @@ impl<'a> Path<'a> {
     }
 }
 
-/// Rejects matches that repeat one value very often, because commands do work for each match.
+/// Fails if a JSON path has matched the same value too many times, because commands do work for
+/// each match.
 fn limit_repeats(matches: Vec<Match<'_>>) -> Result<Vec<Match<'_>>, JsonError> {
     const MAX_REPEATS: usize = 128;
     if matches.len() > MAX_REPEATS {

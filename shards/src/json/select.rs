@@ -5,10 +5,10 @@ use regex::Regex;
 
 use super::{Json, JsonError, Location};
 
-/// The base work budget of a query, in steps. Each byte of the document adds one step.
+/// The base work budget of a JSONPath query, in steps. Each byte of the document adds one step.
 const BASE_BUDGET: usize = 1 << 20;
-/// The budget steps charged for the memory of each match, in addition to the length of its
-/// location.
+/// Steps of a JSONPath query's work budget that each match costs for its memory, in addition to its
+/// depth in the document.
 const MATCH_COST: usize = 4;
 
 /// A value that a path selects.
@@ -24,7 +24,7 @@ pub struct Match<'j> {
 pub(super) struct Selection<'j> {
     pub(super) root: &'j Json,
     budget: usize,
-    /// The regular expressions that were compiled last.
+    /// A cache of the regular expressions that the query's filters have compiled most recently.
     pub(super) patterns: Vec<Regex>,
 }
 

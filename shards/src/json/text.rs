@@ -19,9 +19,11 @@ pub struct Style<'a> {
 
 /// Builds a value from the events of `serde_json`.
 struct Builder<'a> {
-    /// The JSON text that follows the last parsed float.
+    /// The JSON text after the last parsed float, from which the next float is parsed again for
+    /// exactness.
     rest: &'a [u8],
-    /// Integers that `serde_json` has reported since the last float.
+    /// Number of integers that `serde_json` has reported since the last float, which must be
+    /// skipped to find the next float in the text.
     integers: usize,
     bytes: usize,
 }

@@ -19,15 +19,17 @@ use super::table::BucketHandle;
 use crate::time::Nanos;
 use base::rate::{Debt, Rate, Tokens};
 
-/// The GCRA state of a token bucket. `Default` is a full bucket. Clocks stay below 2^63 ns, so
-/// adding a debt cannot overflow.
+/// The GCRA state of a token bucket: the time at which it is full again. `Default` is a full
+/// bucket. Clocks stay below 2^63 ns, so adding a refill time cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bucket {
     /// When the bucket is full again, in whole nanoseconds.
     full_at: u64,
-    /// The fraction of a nanosecond after `full_at`, in units of `1 / parts_each`.
+    /// The fractional nanosecond of the time at which the bucket is full (`full_at`), in units of
+    /// `1 / parts_each`.
     parts: u64,
-    /// The denominator of `parts`. 0 in a bucket that was never hit.
+    /// The denominator of the fractional nanosecond `parts`. 0 in a bucket that has never been
+    /// used.
     parts_each: u64,
     /// The time that the empty bucket needs to refill, in nanoseconds, rounded up.
     capacity: u64,
@@ -57,7 +59,8 @@ pub enum Verdict {
 pub struct Decision<'r> {
     /// Whether the request is admitted, or why not.
     pub verdict: Verdict,
-    /// The bucket's handle. `None` if it is full and therefore not stored.
+    /// The bucket's handle in the table. `None` if the bucket has refilled completely and is
+    /// therefore not stored.
     pub place: Option<BucketHandle>,
     pub(super) rate: &'r Rate,
     pub(super) owed: Debt,
@@ -93,7 +96,7 @@ impl Decision<'_> {
 impl Bucket {
     /// Takes `cost` tokens at `now`, or reports when they will be available.
     ///
-    /// A clock that steps back only increases the debt, so no token is issued twice.
+    /// A clock that steps back only delays the refill, so no token is issued twice.
     #[inline]
     pub fn hit<'r>(&mut self, rate: &'r Rate, now: Nanos, cost: Tokens) -> Decision<'r> {
         let decide = |verdict, owed| Decision { verdict, place: None, rate, owed };
@@ -145,7 +148,7 @@ impl Bucket {
         self.parts_each == rate.parts() && self.capacity == rate.capacity().rounded_up()
     }
 
-    /// Scales the debt to the same share of a new rate's capacity.
+    /// Converts the bucket to a new rate, keeping the same fraction of it used.
     #[cold]
     fn convert(&mut self, rate: &Rate, now: Nanos) {
         let owed = u128::from(self.owed(now).rounded_up());

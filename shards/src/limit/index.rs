@@ -14,10 +14,10 @@
 use crate::store::KeyHash;
 use crate::store::memory::slab::prefetch;
 
-/// Bits of an entry that hold the position plus one.
+/// Number of bits in an entry of the bucket index that hold the bucket's table position plus one.
 pub(super) const PLACE_BITS: u32 = 24;
 
-/// Upper bits of the mixed hash that select the segment.
+/// Number of upper hash bits that select a segment of the bucket index.
 const SEGMENT_BITS: u32 = 10;
 
 /// Initial entries of a segment: one cache line.
@@ -78,7 +78,7 @@ impl Index {
         }
     }
 
-    /// The position with this hash that satisfies `matches_name`, if any.
+    /// Finds the table position that is indexed under `hash` and satisfies `matches_name`.
     #[inline]
     pub(super) fn find(&self, hash: u64, matches_name: impl Fn(u32) -> bool) -> Option<u32> {
         let (segment, mut at) = spread(hash);
@@ -96,7 +96,7 @@ impl Index {
         }
     }
 
-    /// Adds a position that is not in the index.
+    /// Adds a bucket's table position, which must not be in the index yet.
     pub(super) fn insert(&mut self, hash: u64, place: u32) {
         let segment = &mut self.segments[spread(hash).0];
         if (segment.taken + 1) * 4 > segment.entries.len() * 3 {
@@ -106,7 +106,7 @@ impl Index {
         segment.taken += 1;
     }
 
-    /// Removes a position that is in the index.
+    /// Removes a bucket's table position, which must be in the index.
     pub(super) fn remove(&mut self, hash: u64, place: u32) {
         let (segment, mut at) = spread(hash);
         let segment = &mut self.segments[segment];

@@ -36,18 +36,20 @@ use table::Table;
 /// of entries and 16 MiB of index.
 pub const DEFAULT_BUCKETS: u32 = 1 << 20;
 
-/// Table entries that one sweep visits: about 2 us.
+/// Number of table entries examined in one step of the scan that removes refilled buckets, which
+/// takes about 2 us.
 const SWEEP_PLACES: usize = 256;
 
-/// Time between sweeps. They take about 0.2 % of a core, and visit a million entries in four
-/// seconds.
+/// Time between two steps of the scan that removes refilled buckets. At this pace, it uses about
+/// 0.2 % of a core and visits a million entries in four seconds.
 const SWEEP_PAUSE: Nanos = Nanos::MILLISECOND;
 
-/// How long a refilled bucket stays in the table. A client that returns meanwhile finds it by
-/// handle, eight times faster than by name.
+/// How long a completely refilled bucket stays in the table. A client that returns within this time
+/// finds it by its cached handle, which is eight times faster than a lookup by name.
 const FULL_KEPT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
-/// The token buckets of one shard, and its cache for managed limits.
+/// The token buckets of one shard, and its cache for the limits that the node's limit service
+/// keeps.
 #[derive(Debug)]
 pub struct Limiter {
     table: Table,
@@ -69,13 +71,13 @@ impl Limiter {
         Self { table, policies, stats, next_sweep: Nanos(0), recent: None, managed, rejections }
     }
 
-    /// Applies new policies. See [`Bucket`] for the effect on existing debts.
+    /// Applies new policies. A [`Bucket`] whose rate changes keeps the same fraction used.
     pub fn set_policies(&mut self, policies: Arc<Policies>) {
         self.table.shares.set_limits(policies.plain_limits());
         self.policies = policies;
     }
 
-    /// The rate of the limit that a bucket belongs to by its name, if there is one.
+    /// The rate of the configured limit that a bucket name belongs to, if any.
     pub fn rate_of(&self, name: BucketName<'_>) -> Option<Rate> {
         self.policies.rate_of(name.bytes()).copied()
     }
@@ -132,8 +134,8 @@ impl Limiter {
         decision
     }
 
-    /// Takes tokens from a bucket by handle. Returns `None` if the bucket was full and has been
-    /// removed; use [`Self::hit`] then.
+    /// Takes tokens from a bucket by handle. Returns `None` if the bucket had refilled completely
+    /// and has been removed; use [`Self::hit`] then.
     #[inline]
     pub fn hit_at<'r>(
         &mut self,
@@ -207,8 +209,8 @@ impl Limiter {
         counter.add(1);
     }
 
-    /// Removes some buckets that have been full for a while and returns unused grants, if a sweep
-    /// is due.
+    /// If a sweep is due, removes some buckets that refilled a while ago, and returns unused tokens
+    /// that the shard took in advance.
     #[inline]
     pub fn tick(&mut self, now: Nanos) {
         if self.next_tick().is_some_and(|due| now >= due) {

@@ -17,7 +17,7 @@ pub struct Policies {
     rates: Box<[(Box<[u8]>, Rate)]>,
     /// The limits, in the order of the configuration.
     rules: Vec<LimitRule>,
-    /// Positions of the managed rules, by name.
+    /// Index in `rules` of each limit whose buckets the node's limit service keeps, by limit name.
     managed: BTreeMap<Box<[u8]>, usize>,
     has_cluster_limits: bool,
 }

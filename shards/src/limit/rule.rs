@@ -98,7 +98,7 @@ pub struct LimitRule {
     /// Whether tokens are returned if a later limit rejects the request.
     pub is_all_or_nothing: bool,
     /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
-    /// excess becomes debt.
+    /// balance then goes negative, and must refill first.
     pub has_overdraft: bool,
     /// Whether responses report the cost (`chargeAfter`). A request with zero cost then requires at
     /// least one token in the bucket.
@@ -126,7 +126,7 @@ impl LimitRule {
             && self.algorithm != Algorithm::Concurrency
     }
 
-    /// Whether an admitted request may have to return its tokens.
+    /// Whether an admitted request's tokens may be returned later, so that they are only reserved.
     pub fn reserves(&self) -> bool {
         self.is_all_or_nothing || self.algorithm == Algorithm::Concurrency
     }

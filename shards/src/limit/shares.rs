@@ -1,14 +1,16 @@
 //! Keeps one limit with very many keys from locking out the clients of other limits.
 //!
-//! A single limit may fill the table. Beyond its capacity the table has a reserve, which is divided
-//! equally among the named limits and, as one more party, the buckets that only CL.THROTTLE defines.
-//! While the table is full, a party gets new buckets only if it holds fewer than its share.
+//! A single limit may fill the bucket table. Beyond its capacity the table has a reserve, which is
+//! divided equally among the configured limits, with one more share for all buckets that only
+//! CL.THROTTLE defines. While the table is full, a limit gets new buckets only if it holds fewer
+//! than its share.
 
 use std::collections::BTreeMap;
 
 use super::policy::limit_name;
 
-/// Bucket counts per limit, for dividing the table's reserve fairly.
+/// The number of buckets that each rate limit holds. Once the bucket table is full, each limit may
+/// still use an equal share of a reserve.
 #[derive(Debug)]
 pub(super) struct Shares {
     reserve: u32,
@@ -42,7 +44,7 @@ impl Shares {
         *self.limits.get(limit_name(bucket)).unwrap_or(&self.unnamed) < self.share
     }
 
-    /// Counts a new bucket, and returns whether it belongs to a named limit.
+    /// Counts a new bucket, and returns whether it belongs to a configured limit.
     pub(super) fn add(&mut self, bucket: &[u8]) -> bool {
         let limit = self.limits.get_mut(limit_name(bucket));
         let is_of_limit = limit.is_some();
@@ -50,7 +52,8 @@ impl Shares {
         is_of_limit
     }
 
-    /// Uncounts a removed bucket. `is_of_limit` is the result that [`Self::add`] returned for it.
+    /// Stops counting a removed bucket. `is_of_limit` is the result that [`Self::add`] returned for
+    /// it.
     pub(super) fn remove(&mut self, bucket: &[u8], is_of_limit: bool) {
         let limit = self.limits.get_mut(limit_name(bucket)).filter(|_| is_of_limit);
         *limit.unwrap_or(&mut self.unnamed) -= 1;

@@ -7,7 +7,7 @@ use super::MAX_BUCKET_NAME_BYTES;
 use crate::time::Nanos;
 
 const SLOTS: usize = 1_024;
-/// Rejections per second that are recorded exactly.
+/// Number of rejections per second that are all recorded. Beyond this rate, only a sample is.
 const EXACT_PER_SECOND: u32 = 1_000;
 /// Beyond `EXACT_PER_SECOND`, one in this many rejections is recorded. A prime, so that periodic
 /// traffic is sampled evenly.
@@ -33,7 +33,7 @@ pub(super) struct RejectionSketch {
     skipped: u32,
     to_skip: u32,
     second_ends: Nanos,
-    /// Samples in the current second.
+    /// Number of rejections that have been recorded in the current second.
     recorded: u32,
 }
 

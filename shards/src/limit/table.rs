@@ -18,7 +18,8 @@ use crate::store::memory::slab::prefetch;
 use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 
-/// Maximum buckets per shard, limited by the position bits of the index.
+/// Maximum number of rate limit buckets per shard, limited by the bits that the hash index has for
+/// a table position.
 pub const MAX_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
 
 /// The longest name that is stored in its entry: `per-client:` and any IPv4 address fit.
@@ -27,13 +28,15 @@ const INLINE: usize = 26;
 /// Marks an entry without a bucket.
 const FREE: u16 = u16::MAX;
 
-/// Set in an entry's length if the bucket belonged to a named limit when it was inserted.
+/// Flag in an entry's length field: the bucket belonged to a configured limit when it was inserted.
 const OF_LIMIT: u16 = 1 << 14;
 
-/// Entries searched for a reclaimable bucket when the table is full: about 2 us.
+/// Number of entries searched for a completely refilled bucket to remove when the table is full,
+/// which takes about 2 us.
 const SEARCH: usize = 256;
 
-/// Entries searched on each insertion once the table is seven eighths full.
+/// Number of entries searched for completely refilled buckets to remove on each insertion, once the
+/// table is seven eighths full.
 const SEARCH_EARLY: usize = 8;
 
 /// A bucket name of valid length, with its hash.
@@ -44,7 +47,7 @@ pub struct BucketName<'a> {
 }
 
 impl<'a> BucketName<'a> {
-    /// A bucket's name, hashed as a key of this node; `None` when it has more than
+    /// Wraps a bucket name with its key hash `at`; `None` if the name has more than
     /// [`MAX_BUCKET_NAME_BYTES`] bytes.
     pub fn new(bytes: &'a [u8], at: KeyHash) -> Option<Self> {
         (bytes.len() <= MAX_BUCKET_NAME_BYTES).then_some(Self { bytes, at })
@@ -69,9 +72,11 @@ pub struct BucketHandle {
 struct BucketEntry {
     bucket: Bucket,
     generation: u32,
-    /// The length of the name and [`OF_LIMIT`], or [`FREE`].
+    /// The length of the bucket's name, combined with the flag [`OF_LIMIT`]; [`FREE`] in an unused
+    /// entry.
     len: u16,
-    /// The bucket's name if it is short, or else the index that [`Self::link`] reads.
+    /// The bucket's name, if it has at most `INLINE` bytes. Otherwise holds a `u32`: the index of
+    /// the name in `LongNames` or, in an unused entry, the link to the next free entry.
     inline: [u8; INLINE],
 }
 
@@ -84,7 +89,8 @@ impl BucketEntry {
         usize::from(self.len & !OF_LIMIT)
     }
 
-    /// The position of a long name in [`LongNames`]. In a free entry, the next free one plus one.
+    /// The index of the entry's long name in [`LongNames`]. In a free entry, the index of the next
+    /// free entry plus one.
     fn link(&self) -> u32 {
         let [a, b, c, d, ..] = self.inline;
         u32::from_ne_bytes([a, b, c, d])
@@ -131,8 +137,9 @@ impl LongNames {
     }
 }
 
-/// Whether two names are equal. Reads no byte beyond them: memcmp loads 32 bytes at a time and
-/// waits for the next cache line, which took a quarter of CL.THROTTLE with 100,000 buckets.
+/// Whether two names are equal, without reading past their ends. memcmp loads 32 bytes at a time
+/// and stalls on the next cache line, which took a quarter of CL.THROTTLE's time with 100,000
+/// buckets.
 #[inline]
 fn are_same(a: &[u8], b: &[u8]) -> bool {
     let (a_words, b_words) = (a.as_chunks::<8>().0, b.as_chunks::<8>().0);
@@ -156,7 +163,7 @@ pub(super) struct Table {
     /// empty.
     free: u32,
     live: usize,
-    /// The clock hand: the next entry that the sweep visits.
+    /// Index of the next entry that the circular scan for refilled buckets visits.
     hand: usize,
     long_names: LongNames,
     pub(super) shares: Shares,
@@ -257,14 +264,14 @@ impl Table {
         Some(BucketHandle { place, generation })
     }
 
-    /// Visits up to `places` entries, and removes the full buckets among them.
+    /// Visits up to `places` entries, and removes the buckets that have refilled completely.
     pub(super) fn sweep(&mut self, now: Nanos, places: usize) {
         for _ in 0..places.min(self.places.len()) {
             self.sweep_next(now);
         }
     }
 
-    /// Reclaims the entries of full buckets when room is scarce.
+    /// Reclaims the entries of completely refilled buckets when the table is nearly full.
     fn make_room(&mut self, now: Nanos) {
         let capacity = self.capacity as usize;
         if self.live < capacity - capacity / 8 {
@@ -280,7 +287,8 @@ impl Table {
         }
     }
 
-    /// Removes the bucket under the clock hand if it is full, and advances the hand.
+    /// Removes the next bucket of the circular scan if it has refilled completely, and advances the
+    /// scan.
     fn sweep_next(&mut self, now: Nanos) {
         if self.hand >= self.places.len() {
             self.hand = 0;

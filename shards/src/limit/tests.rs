@@ -21,8 +21,8 @@ fn summary(decision: &Decision<'_>) -> (Verdict, Tokens, Nanos) {
 }
 
 proptest! {
-    /// Decisions equal those of an unbounded table, for clients that retry at the first allowed
-    /// nanosecond.
+    /// Checks that removing refilled buckets changes no decision compared with an unbounded table,
+    /// for clients that retry at the first allowed nanosecond.
     #[test]
     fn dropping_full_buckets_changes_no_decision(
         capacity in 1..12u32,
@@ -72,7 +72,7 @@ proptest! {
         }
     }
 
-    /// A hit gets `TableFull` only if every stored bucket has a debt.
+    /// A request gets `TableFull` only if no stored bucket has refilled completely.
     #[test]
     fn the_table_is_full_only_if_no_bucket_has_refilled(
         capacity in 1..9u32, steps in prop::collection::vec((0..30u8, 0..40u64), 1..200),

@@ -52,8 +52,8 @@ impl Operation {
         self.shards.iter().all(|(.., part)| *part == Part::Released)
     }
 
-    /// Picks a part that can proceed. Shards are locked one by one, and then run and release
-    /// independently.
+    /// Picks one of the operation's shards on which it can proceed. Shards are locked one by one,
+    /// and then run and release independently.
     fn next(&self, random: usize) -> Option<usize> {
         let parts = || self.shards.iter().map(|(.., part)| *part).enumerate();
         if parts().any(|(_, part)| part == Part::Requested) {
@@ -70,7 +70,8 @@ struct Node {
     locks: Vec<LockTable>,
     partition: Partition,
     operations: Vec<Operation>,
-    /// Begin (`true`) and end of each operation at each slot.
+    /// For each slot, the operations in the order in which they began (`true`) and ended (`false`)
+    /// using it.
     histories: HashMap<SlotId, Vec<(usize, bool)>>,
     random: u64,
 }

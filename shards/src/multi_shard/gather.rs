@@ -17,7 +17,8 @@ use super::split::Parts;
 use super::staged::Next;
 use super::sub_command::{SubCommand, SubReply, Visitor, Work, refused};
 
-/// The state of a command whose keys are gathered on one shard.
+/// The state of a multi-key command whose keys are temporarily moved to one shard, so that it can
+/// run there.
 #[derive(Debug)]
 pub(super) struct Gather {
     spec: &'static CommandSpec,
@@ -75,7 +76,7 @@ impl Gather {
         Next::Reply(self.reply.take().unwrap_or_default())
     }
 
-    /// Runs the command once the keys have been taken.
+    /// Runs the command once its keys have been moved here from their shards.
     fn run(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
         let mut failed = false;
         let mut remote_keys = Vec::new();
@@ -99,7 +100,7 @@ impl Gather {
         Next::Parts(vec![self.part(self.home, work)])
     }
 
-    /// Returns the keys after the command has run.
+    /// Sends the keys back to their owning shards after the command has run.
     fn bring_back(&mut self, replies: Vec<SubReply>) -> Next {
         let Some(SubReply::Gather(reply, remote_keys)) = replies.into_iter().next() else {
             return Next::Reply(Reply::default());

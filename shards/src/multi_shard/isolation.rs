@@ -1,5 +1,5 @@
-//! Makes an operation appear instantaneous on all its shards, through a frozen clock, pinned slots
-//! and a single `maxmemory` decision.
+//! Makes a multi-shard operation appear instantaneous on all its shards: it sees one clock time and
+//! one `maxmemory` decision, and its slots are exempt from expiry and eviction.
 //!
 //! Each lock advances the operation's clock to the time of its grant. After the last lock the clock
 //! is frozen, so no key expires between two commands of the operation.
@@ -10,10 +10,10 @@ use crate::command::Shard;
 use crate::lock_table::{LockRequest, OpId};
 use crate::time::Now;
 
-/// Maximum number of keys evicted before an operation pins its slots.
+/// Maximum number of keys evicted before a multi-shard operation excludes its slots from eviction.
 const MAX_EVICTIONS: usize = 64;
 
-/// The state that all tasks of one operation share.
+/// The clock and the `maxmemory` decision that a multi-shard operation uses on all of its shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Isolation {
     /// Whether the operation is atomic. False for pipelines, whose requests are independent, and
@@ -26,7 +26,8 @@ pub(super) struct Isolation {
 }
 
 impl Isolation {
-    /// Pins the slots of a lock that has just been granted.
+    /// Excludes the slots of a newly granted lock from expiry and eviction, for the rest of the
+    /// operation.
     pub(super) fn enter(&mut self, shard: &mut Shard, op: OpId, slots: &LockRequest, now: Now) {
         if !self.is_atomic {
             return;

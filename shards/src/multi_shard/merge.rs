@@ -30,7 +30,7 @@ pub(super) fn sum(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     reply
 }
 
-/// The first error, or the first reply.
+/// Merges the shards' replies into the first error among them, or else the first reply.
 pub(super) fn all(mut replies: Vec<Reply>) -> Reply {
     first_error(&mut replies).or_else(|| replies.into_iter().next()).unwrap_or_default()
 }
@@ -123,7 +123,7 @@ pub(super) fn random_key(replies: Vec<Reply>, protocol: Protocol, random: u64) -
     null
 }
 
-/// The text of a bulk, or of a verbatim string.
+/// The payload of an encoded bulk string or verbatim string reply.
 fn text(reply: &Reply) -> &[u8] {
     let Some((_, start)) = head(&reply.bytes) else { return b"" };
     let text = &reply.bytes[start..reply.bytes.len().saturating_sub(2).max(start)];

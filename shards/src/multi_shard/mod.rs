@@ -57,8 +57,8 @@ use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 
-/// One shard's step in an operation: lock, run commands in order, release. The shard sends one
-/// reply, unless the task only releases.
+/// One shard's step in a multi-shard operation: acquire a lock, run commands in order, and release
+/// the lock. The shard sends one reply, unless the task only releases.
 #[derive(Debug)]
 pub struct ShardTask {
     /// The operation that the task belongs to.
@@ -71,15 +71,16 @@ pub struct ShardTask {
     pub commands: Vec<SubCommand>,
     /// Whether to release the lock afterwards.
     pub release: bool,
-    /// Whether incremental commands run to completion, because other shards are locked meanwhile.
+    /// Whether commands that normally yield between steps, such as KEYS, must run to completion at
+    /// once, because the operation holds locks on other shards meanwhile.
     pub uninterrupted: bool,
     /// Whether the coordinator expects a reply to the task.
     pub wants_reply: bool,
     /// Whether the task's journal records are returned with its reply, to form one batch with those
     /// of the other shards.
     pub grouped: bool,
-    /// Whether the lock waits for the reservations of blocked clients. Allowed only for an
-    /// operation's first lock.
+    /// Whether the lock request waits behind clients that are blocked on keys in its slots, as in
+    /// BLPOP, and are about to be served. Allowed only for an operation's first lock.
     pub yields_to_waiters: bool,
     /// The lock that the task has asked for, once it has been submitted.
     held: Option<LockRequest>,
@@ -106,7 +107,7 @@ impl<R> TaskReply<R> {
 }
 
 impl TaskReply {
-    /// The reply to a task whose lock is held by a long-running script.
+    /// The reply to a task that did not run, because a long-running script has locked its slots.
     pub fn busy() -> Self {
         Self { replies: vec![SubReply::Busy], changes: Records::default(), wall_us: 0 }
     }
@@ -132,7 +133,7 @@ pub struct Outcome {
     pub reply: Reply,
     /// Whether the client's connection must be closed.
     pub closes: bool,
-    /// Whether a watched key had changed.
+    /// Whether a WATCHed key had changed, which aborted the transaction.
     pub broken: bool,
     /// The operation's pipeline, if it had one, for reuse of its buffers.
     pub pipeline: Option<Box<Pipeline>>,
@@ -144,15 +145,15 @@ enum Kind {
     Exec,
 }
 
-/// A task reply that is still outstanding, with the command that each of its parts belongs to.
+/// A shard's task reply that has not arrived yet, and the commands that its sub-replies belong to.
 #[derive(Debug)]
 struct PendingAnswer {
     shard: ShardId,
     items: Vec<usize>,
 }
 
-/// Sub-commands that are sent together, grouped by shard. Each has its command's index and its
-/// index within that command.
+/// The sub-commands of one round trip, grouped by destination shard. Each comes with the index of
+/// its command in the operation, and its own index among that command's sub-commands.
 type Stage = Vec<(ShardId, Vec<(usize, usize, SubCommand)>)>;
 
 /// The coordinator of one command, transaction or pipeline that spans shards.
@@ -164,7 +165,7 @@ pub struct MultiShardOp {
     /// The locks to take, in ascending shard order.
     locks: Vec<(ShardId, LockRequest)>,
     granted: usize,
-    /// Shards that have been sent their release.
+    /// Shards that have already been told to release the operation's lock.
     released: Vec<ShardId>,
     /// Shards on which the client's watches must be checked.
     watched: Vec<ShardId>,
@@ -186,7 +187,8 @@ pub struct MultiShardOp {
     random: u64,
     /// Number of sub-commands sent.
     parts: usize,
-    /// Whether the operation's changes form one journal batch, collected in `changes`.
+    /// Whether the operation's changes on all shards are collected in `changes`, to be journaled
+    /// atomically as one batch.
     grouped: bool,
     changes: Records,
     isolation: Isolation,
@@ -203,11 +205,12 @@ pub struct ScriptContext<'a> {
     pub no_writes: Option<&'static str>,
     /// Bytes that a script may allocate.
     pub max_memory: usize,
-    /// The slots that the node serves. No slot moves away while an operation runs.
+    /// The hash slots that this node serves. None of them migrates to another node while an
+    /// operation runs.
     pub served: crate::stripes::StripeSet,
     /// When the operation began.
     pub started: Nanos,
-    /// The client, if its commands are checked or observed.
+    /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub caller: Option<&'a Caller>,
 }
 
@@ -222,7 +225,7 @@ pub struct OpStart<'a> {
     pub databases: u8,
     /// A random number, for RANDOMKEY.
     pub random: u64,
-    /// The cluster port to whose slots the operation is restricted.
+    /// The client's per-shard cluster port, if any. The operation covers only that port's slots.
     pub port: Option<ClusterPort>,
     /// Whether changes are journaled.
     pub journaled: bool,
@@ -338,8 +341,8 @@ impl MultiShardOp {
         (operation, step)
     }
 
-    /// Begins a dump on all shards at one point in time. The reply is the number of hashes with fields
-    /// that expire.
+    /// Starts an operation that begins a point-in-time RDB dump on all shards. Its reply is the
+    /// number of hashes that have fields with a TTL.
     pub fn from_dump(
         start: OpStart<'_>,
         session: &Session,
@@ -497,8 +500,8 @@ impl MultiShardOp {
         }
     }
 
-    /// Requests the next lock. If the operation has only one stage, its sub-commands are sent with
-    /// the last lock request.
+    /// Requests the lock on the next shard. If the operation needs only one round of sub-commands,
+    /// they are sent along with the last lock request.
     fn lock_next(&mut self) -> Tasks {
         let (shard, set) = self.locks[self.granted].clone();
         let last = self.granted + 1 == self.locks.len();
@@ -534,7 +537,8 @@ impl MultiShardOp {
             .collect()
     }
 
-    /// Starts commands up to and including the first one with several stages.
+    /// Starts the next commands, up to and including the first one that needs several round trips
+    /// to the shards.
     fn begin_stage(&mut self) -> Stage {
         let mut stage = Vec::new();
         while self.started < self.items.len() {
@@ -685,7 +689,8 @@ impl MultiShardOp {
     }
 }
 
-/// All topics that a client may be subscribed to at some point of a transaction.
+/// All channels and patterns that a client may be subscribed to at some point during the
+/// transaction `queue`; `None` if the transaction changes no subscription.
 fn topics_during(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)]) -> Option<Topics> {
     let of_pubsub = |spec: &CommandSpec| spec.request_policy == RequestPolicy::Subscribe;
     if !queue.iter().any(|(spec, _)| of_pubsub(spec)) {

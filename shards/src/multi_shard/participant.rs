@@ -38,19 +38,22 @@ pub enum Granted {
 }
 
 impl Participant {
-    /// Whether nothing is locked or reserved. This is the only check on the single-key fast path.
+    /// Whether no slot is locked, or reserved for a blocked client. This is the only check on the
+    /// single-key fast path.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.locks.is_idle() && self.reservations.is_empty()
     }
 
-    /// Whether the slot is locked or reserved, so that commands have to wait.
+    /// Whether the slot is locked, or reserved for a blocked client, so that commands on it have to
+    /// wait.
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
         self.locks.is_locked(slot) || self.is_reserved(slot)
     }
 
-    /// Whether an operation other than `holder` has locked the slot. Reservations do not count.
+    /// Whether an operation other than `holder` has locked the slot. Reservations for blocked
+    /// clients do not count.
     pub fn is_locked_by_other(&self, slot: SlotId, holder: Option<OpId>) -> bool {
         self.locks.is_locked(slot) && !holder.is_some_and(|op| self.locks.is_granted_to(op, slot))
     }
@@ -60,12 +63,13 @@ impl Participant {
         self.reservations.contains(slot)
     }
 
-    /// Whether `op` holds all slots of the shard.
+    /// Whether `op` holds the locks of all slots of the shard.
     pub fn holds_all(&self, op: OpId) -> bool {
         self.locks.is_all_locked() && self.locks.is_granted_to(op, SlotId::FIRST)
     }
 
-    /// Reserves slots for a blocked client, until [`Participant::end_reservation`].
+    /// Reserves slots for a blocked client (as in BLPOP), so that new lock requests wait until it
+    /// has been served and [`Participant::end_reservation`] is called.
     pub fn reserve(&mut self, slots: SlotSet) -> ReservationId {
         self.reservations.add(slots)
     }
@@ -85,7 +89,8 @@ impl Participant {
         slots.is_some_and(|slots| self.locks.request(op, slots))
     }
 
-    /// The number of granted locks and reservations, and the number of waiting requests.
+    /// Returns the number of granted locks plus reservations for blocked clients, and the number of
+    /// waiting lock requests.
     pub fn counts(&self) -> (usize, usize) {
         (self.locks.granted() + self.reservations.len(), self.locks.waiting())
     }
@@ -119,13 +124,13 @@ impl Participant {
     }
 
     /// Locks the slots of a running script that has yielded, ahead of all waiters. Returns `false`
-    /// while the lock under which it started is still held.
+    /// if the grant has to wait for the release of the lock under which the script started.
     pub fn seize(&mut self, op: OpId, slots: LockRequest) -> bool {
         self.locks.seize(op, slots)
     }
 
-    /// Removes one waiting task that needs a slot matching `wants`. Also returns the resulting
-    /// grants.
+    /// Removes and returns one waiting task that needs a slot matching `wants`, together with the
+    /// work whose locks are granted as a result.
     pub fn refuse(&mut self, wants: impl Fn(SlotId) -> bool) -> Option<(ShardTask, Vec<Granted>)> {
         let op = *self.waiting.keys().find(|op| self.locks.asks_for(**op, &wants))?;
         let task = self.waiting.remove(&op)?;
@@ -162,10 +167,12 @@ pub struct RunningTask {
     pub wants_reply: bool,
     /// The replies so far.
     replies: Vec<SubReply>,
-    /// The finished task's journal records, if they join those of other shards.
+    /// The finished task's journal records, if they are to be journaled in one batch with those of
+    /// the operation's other shards.
     changes: Records,
     grouped: bool,
-    /// The newly granted lock, until the first step has pinned its slots.
+    /// The newly granted lock, until the task's first step has excluded its slots from expiry and
+    /// eviction.
     held: Option<LockRequest>,
     isolation: Isolation,
     client: ClientInfo,

@@ -1,8 +1,9 @@
-//! Runs a connection's pipelined requests for several shards as one operation.
+//! Runs a connection's pipelined requests for several shards as one locked operation.
 //!
-//! Otherwise, writes would go to one shard after the other, since no client may see a later write
-//! without an earlier one. Under locks none is visible until all are done, so each shard runs its
-//! share at once. Each request is still admitted, counted and answered individually.
+//! No client may see a later write of a pipeline without an earlier one, so without locks the
+//! shards would have to run the writes one after the other. Under locks no write is visible until
+//! all are done, so the shards run their requests in parallel. Each request is still admitted,
+//! counted and answered individually.
 
 #![forbid(unsafe_code)]
 
@@ -27,14 +28,14 @@ const CHUNK: usize = 32;
 #[derive(Debug, Default)]
 pub struct Pipeline {
     homes: Vec<(ShardId, RequestList)>,
-    /// Per request: its index into `homes`, and whether its reply is suppressed.
+    /// Per request: the index of its shard in `homes`, and whether its reply is suppressed.
     order: Vec<(u16, bool)>,
     /// The slots of all keys.
     slots: Vec<SlotId>,
     first: Option<&'static CommandSpec>,
     writes: bool,
     has_buckets: bool,
-    /// Expected number of requests per shard.
+    /// Expected number of requests per shard, for preallocating buffers.
     for_each_home: usize,
     /// The replies in request order, once all shards have replied.
     merged: Option<Reply>,
@@ -59,8 +60,8 @@ impl Pipeline {
         (self.first, self.writes, self.has_buckets, self.merged) = (None, false, false, None);
     }
 
-    /// Adds a request whose keys all belong to `home`. `first` is the hash of its first key, if
-    /// known. `silent` suppresses its reply (CLIENT REPLY).
+    /// Adds a request whose keys all belong to the shard `home`. `first` is the hash of its first
+    /// key, if known. `silent` suppresses its reply (CLIENT REPLY).
     pub fn push(
         &mut self,
         home: ShardId,
@@ -160,7 +161,7 @@ struct Replies {
     /// Holds the encoded replies and their end offsets.
     list: RequestList,
     blobs: std::iter::Peekable<std::vec::IntoIter<(usize, crate::store::Blob)>>,
-    /// Number of replies taken. `start` is the offset of the next.
+    /// Number of replies consumed so far.
     taken: usize,
     start: usize,
 }

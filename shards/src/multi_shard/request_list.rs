@@ -1,8 +1,8 @@
 //! A list of requests for one shard, stored contiguously.
 //!
-//! A pipeline of any length needs only a few allocations per shard, and they return with the
-//! replies for reuse. `B` is the type of large arguments, which are not copied: local blobs, or
-//! their form in transit.
+//! A pipeline of any length needs only a few allocations per shard, and the buffers return with the
+//! replies for reuse. `B` is the type that holds large arguments without copying them: `Blob`
+//! within a shard, and its `Send` form between shards.
 
 #![forbid(unsafe_code)]
 
@@ -23,7 +23,7 @@ const MAX_POOLED_BYTES: usize = 64 << 10;
 pub struct RequestList<B = Blob> {
     bytes: Vec<u8>,
     spans: Vec<Span>,
-    /// Large arguments, each with its index within its request.
+    /// The large arguments of all requests, each with its argument index within its request.
     blobs: Vec<(u32, B)>,
     requests: Vec<Head>,
     /// The concatenated replies. `ends` has the end offset of each.
@@ -63,7 +63,7 @@ impl<B> RequestList<B> {
         self.requests.len()
     }
 
-    /// Converts the large arguments.
+    /// Converts each large argument with `convert`, for passing the list between threads.
     pub(super) fn with_blobs<C>(self, mut convert: impl FnMut(B) -> C) -> RequestList<C> {
         let Self { bytes, spans, blobs, requests, replies, ends } = self;
         let blobs = blobs.into_iter().map(|(n, blob)| (n, convert(blob))).collect();

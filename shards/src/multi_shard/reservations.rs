@@ -1,15 +1,16 @@
-//! Slots reserved for a blocked client whose keys belong to several shards.
+//! Slots reserved for a blocked client (as in BLPOP) whose keys belong to several shards.
 //!
-//! Such a client takes its element with an operation, which needs a few round trips. Requests that
-//! arrive meanwhile wait here, outside of the lock table. Only requests that hold no lock anywhere are
-//! deferred, so the client's operation never waits for one of them.
+//! Such a client pops its element with a multi-shard operation, which needs a few round trips. Lock
+//! requests that arrive meanwhile wait here, outside of the lock table. Only requests that hold no
+//! lock anywhere are deferred, so the client's operation never waits for one of them.
 
 #![forbid(unsafe_code)]
 
 use crate::ids::SlotId;
 use crate::lock_table::{LockRequest, OpId, SlotSet};
 
-/// Identifies a reservation on one shard. Later reservations have higher numbers.
+/// Identifies a blocked client's reservation of slots on one shard. Later reservations have higher
+/// numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReservationId(u64);
 
@@ -17,8 +18,8 @@ pub struct ReservationId(u64);
 struct Deferred {
     op: OpId,
     slots: LockRequest,
-    /// The latest reservation that the request waits for. Later ones are ignored, so that the
-    /// request cannot starve.
+    /// The newest slot reservation that the deferred lock request waits for. It does not wait for
+    /// later ones, so that it cannot starve.
     behind: ReservationId,
 }
 
@@ -57,7 +58,8 @@ impl Reservations {
         self.deferred.extract_if(.., is_free).map(|request| (request.op, request.slots)).collect()
     }
 
-    /// Defers a request that overlaps a reservation. Any other request is returned.
+    /// Defers a lock request that overlaps the slots reserved for a blocked client. Returns the
+    /// request if it does not overlap.
     pub(super) fn defer(&mut self, op: OpId, slots: LockRequest) -> Option<LockRequest> {
         if !overlaps(&self.active, &slots, self.last) {
             return Some(slots);
@@ -66,7 +68,7 @@ impl Reservations {
         None
     }
 
-    /// Forgets a deferred request.
+    /// Removes the deferred lock request of `op`.
     pub(super) fn withdraw(&mut self, op: OpId) {
         self.deferred.retain(|request| request.op != op);
     }

@@ -28,7 +28,7 @@ pub(super) struct Scan {
     spec: &'static CommandSpec,
     args: OwnedArgs,
     cursor: u64,
-    /// Keys still needed to reach COUNT.
+    /// Number of keys that are still needed to reach SCAN's COUNT.
     wanted: i64,
     found: Vec<Reply>,
 }
@@ -63,7 +63,8 @@ impl Scan {
         vec![(self.home(), SubCommand::new(self.db, Work::Command(self.spec, args)))]
     }
 
-    /// Processes a shard's page, and either continues on the next shard or replies.
+    /// Processes one shard's SCAN reply, and either continues on the next shard or builds the
+    /// client's reply.
     pub(super) fn resume(&mut self, replies: Vec<SubReply>) -> Next {
         let Some(SubReply::Reply(mut reply)) = replies.into_iter().next() else {
             return Next::Reply(Reply::default());

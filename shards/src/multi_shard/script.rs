@@ -25,7 +25,7 @@ pub(super) struct ScriptOp {
     splitter: Splitter<'static>,
     /// The slots that this node serves.
     served: StripeSet,
-    /// The call in progress.
+    /// The command that the script has called and is waiting for.
     call: Option<OpCommand>,
     /// Whether the script has ended.
     done: bool,
@@ -37,8 +37,8 @@ impl ScriptOp {
         Self { run: Some(run), splitter, served, call: None, done: false }
     }
 
-    /// An empty local sub-command, which resumes the script in the next event loop iteration if
-    /// `turn` is set, or else immediately.
+    /// Builds a no-op sub-command for this shard, whose completion resumes the script: in the next
+    /// event loop iteration if `turn` is set, or else immediately.
     fn pause(&self, turn: bool) -> Parts {
         let here = self.splitter.subscriber.shard;
         vec![(here, SubCommand::new(self.splitter.db, Work::Pause(turn)))]
@@ -73,7 +73,8 @@ impl ScriptOp {
         self.run.as_mut().map_or(Protocol::Resp2, ScriptRun::protocol)
     }
 
-    /// Sets the reply protocol of `parts` to the script's, which may differ from the client's.
+    /// Sets the RESP version of the sub-commands `parts` to the script's, which may differ from the
+    /// client's.
     fn speaking(&mut self, mut parts: Parts) -> Parts {
         let protocol = self.protocol();
         parts.iter_mut().for_each(|(_, part)| part.protocol = protocol);
@@ -95,7 +96,8 @@ impl ScriptOp {
         reply
     }
 
-    /// Runs the script until a call needs a shard. Returns `None` when it has ended.
+    /// Runs the script until it calls a command that must be sent to a shard, and returns the
+    /// sub-commands. Returns `None` when the script has ended.
     fn go_on(&mut self) -> Option<Parts> {
         while !self.done {
             match self.run.as_mut()?.advance() {

@@ -20,7 +20,7 @@ use super::split::Parts;
 use super::staged::Next;
 use super::sub_command::{SubCommand, SubReply, Work};
 
-/// The value of one pattern for each element.
+/// The value of one SORT pattern (BY or GET) for each sorted element.
 type Column = Vec<Option<Vec<u8>>>;
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,8 @@ pub(super) struct Sort {
     args: OwnedArgs,
     stage: Stage,
     elements: Vec<Vec<u8>>,
-    /// For each element of the fetch in progress: its sub-command, and its index in that reply.
+    /// For each element whose pattern value is being fetched: the index of its sub-command, and of
+    /// its value in that reply.
     sources: Vec<(usize, usize)>,
     /// The results of the GET patterns so far.
     columns: Vec<Column>,

@@ -35,11 +35,12 @@ pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 pub(super) enum OpCommand {
     /// The command runs on the client's shard.
     Local(&'static CommandSpec, OwnedArgs),
-    /// The command runs on the client's shard after these sub-commands have completed.
+    /// The command runs on the client's shard, after these sub-commands have updated its
+    /// subscriptions on other shards.
     Announced(&'static CommandSpec, OwnedArgs, Parts),
     /// All sub-commands are sent at once, and their replies are merged.
     Split(&'static CommandSpec, Parts, Merge),
-    /// A pipeline, with its first command and the database of all its requests.
+    /// A pipeline of requests, with its first command and the database of all its requests.
     Pipeline(&'static CommandSpec, DbId, Box<Pipeline>),
     /// The command runs in stages that depend on earlier replies.
     Staged(&'static CommandSpec, Box<StagedCommand>),
@@ -50,18 +51,18 @@ pub(super) enum OpCommand {
 /// How the replies of sub-commands are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Merge {
-    /// There is only one reply.
+    /// There is only one sub-command, whose reply is the result.
     One,
     /// The integer replies are summed.
     Sum,
     /// The result is the first error, or else the first reply.
     All,
-    /// The arrays are concatenated.
+    /// Each reply is an array, and the result is their concatenation.
     Values,
     /// Each reply is an array of values. Holds, for each key in order, the index of the reply with
     /// its value.
     Keys(Vec<u16>),
-    /// Replies of all shards, merged by the command's response policy.
+    /// The command runs on all shards, and their replies are merged by this response policy.
     Gather(ResponsePolicy),
 }
 
@@ -71,11 +72,11 @@ pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// The cluster port to whose slots the operation is restricted.
+    /// The client's per-shard cluster port, if any. The operation covers only that port's slots.
     pub(super) port: Option<ClusterPort>,
     /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,
-    /// The topics that the client may be subscribed to when the command runs.
+    /// The channels and patterns that the client may be subscribed to when the command runs.
     pub(super) topics: Option<&'a Topics>,
     /// The script cache and default limits. `None` if the operation cannot run scripts.
     pub(super) scripts: Option<(ScriptContext<'a>, Limits)>,
@@ -122,7 +123,8 @@ impl<'a> Splitter<'a> {
         self.partition.home(slot_of(key))
     }
 
-    /// Whether a command may use token buckets that are placed differently from keys.
+    /// Whether a command may need shards that own no keys, for example for their rate limit
+    /// buckets.
     pub(super) fn needs_shards_without_keys(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         match &self.scripts {
             Some((context, _)) => {
@@ -283,13 +285,15 @@ impl<'a> Splitter<'a> {
         self.notify_homes(is_subscribe(spec), topic, names)
     }
 
-    /// All names of kind `topic` that the client may be subscribed to.
+    /// The names of all channels or patterns of the kind `topic` that the client may be subscribed
+    /// to.
     fn names(&self, topic: Topic) -> Vec<&'a [u8]> {
         let topics = self.topics.into_iter();
         topics.flat_map(|topics| &topics.0[topic as usize]).map(|name| &**name).collect()
     }
 
-    /// One subscription update for each other shard that is concerned.
+    /// Builds a subscribe (`listens`) or unsubscribe sub-command for each other shard that must
+    /// know about one of `names`.
     fn notify_homes(&self, listens: bool, topic: Topic, names: Vec<&[u8]>) -> Parts {
         let others = (0..self.partition.shards()).map(ShardId);
         let others = others.filter(|shard| *shard != self.subscriber.shard);
@@ -344,8 +348,8 @@ impl<'a> Splitter<'a> {
         Some(OpCommand::Staged(spec, Box::new(staged)))
     }
 
-    /// Plans a command whose keys are gathered on one shard. Returns `None` without keys, so that
-    /// the handler reports the error.
+    /// Plans a command whose keys are temporarily moved to one shard to run it. Returns `None`
+    /// without keys, so that the handler reports the error.
     fn together(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
         let mut keys: Vec<&[u8]> = spec.keys.of(args).map(|n| args.at(n)).collect();
         let home = self.home(keys.first()?);
@@ -406,7 +410,8 @@ impl OpCommand {
         }
     }
 
-    /// Whether the command has at most one stage, so that later commands can be sent with it.
+    /// Whether the command needs at most one round of sub-commands, so that later commands can be
+    /// sent with it.
     pub(super) fn is_simple(&self) -> bool {
         !matches!(self, Self::Staged(..))
     }

@@ -43,7 +43,8 @@ impl KeyLocation {
     }
 }
 
-/// The next action of a staged command: more sub-commands, or its reply.
+/// The next action of a command that needs several rounds of sub-commands: another round, or its
+/// reply.
 pub(super) enum Next {
     Parts(Parts),
     Reply(Reply),
@@ -62,7 +63,7 @@ pub(super) enum MoveStage {
     Restoring,
 }
 
-/// The state of a command that runs in stages.
+/// The state of a multi-shard command that needs several rounds of sub-commands.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the whole command is boxed")]
 pub(super) enum StagedCommand {
@@ -105,8 +106,8 @@ impl StagedCommand {
         Self::Move { from, to, kind: MoveKind::Copy { replace }, stage: MoveStage::Looking }
     }
 
-    /// Starts a staged SCAN. Returns `None` for an invalid cursor, so that the SCAN handler reports
-    /// the error.
+    /// Starts a SCAN across shards. Returns `None` for an invalid cursor, so that the SCAN handler
+    /// reports the error.
     pub(super) fn scan(
         partition: Partition,
         db: DbId,

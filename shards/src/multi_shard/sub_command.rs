@@ -14,7 +14,7 @@ use crate::session::{ServerMode, Session};
 use crate::store::{Copied, EntryCopy, Lift, MovedEntry, OutOfMemory};
 use crate::time::Now;
 
-/// The session state that a participant needs to act for a client.
+/// The session state that another shard needs to run commands for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientInfo {
     /// The client's ID.
@@ -37,7 +37,7 @@ impl ClientInfo {
     }
 }
 
-/// One unit of work for one shard.
+/// The part of a multi-shard operation's command that runs on one shard.
 #[derive(Debug)]
 pub struct SubCommand {
     /// The database that is selected.
@@ -67,15 +67,16 @@ pub enum Work {
     },
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
-    /// Reads a key's entry. The key remains until `Remove`. Handing over a large value leaves the
-    /// key empty, but the lock hides this from other clients.
+    /// Reads a key's entry for a RENAME or COPY to another shard. The key stays until a `Remove`.
+    /// If a large value is moved out, the key is empty meanwhile, but the slot's lock hides that
+    /// from other clients.
     Take {
         /// The key whose entry is read.
         key: Box<[u8]>,
         /// Whether a large value is moved instead of copied.
         hand_over: bool,
     },
-    /// Undoes a `Take`, without allocating.
+    /// Puts back an entry that `Take` has moved out of its key, without allocating.
     Restore {
         /// The key that gets its entry back.
         key: Box<[u8]>,
@@ -93,7 +94,8 @@ pub enum Work {
         /// The keyspace event to emit, if any.
         event: Option<&'static str>,
     },
-    /// Stores an entry that was modified on another shard, which has already journaled the change.
+    /// Stores an entry that was moved to another shard for a command and modified there. That shard
+    /// has already journaled the change.
     Return {
         /// The key of the modified entry.
         key: Box<[u8]>,
@@ -103,9 +105,11 @@ pub enum Work {
     /// Checks that none of the client's watched keys on this shard has changed, and removes the
     /// client's watches.
     WatchesUnbroken,
-    /// Begins a dump for the client, and counts the hashes with fields that expire.
+    /// Begins a point-in-time RDB dump for the client, limited to the cluster port's slots if one
+    /// is given. Replies with the number of hashes whose fields expire.
     BeginDump(Option<ClusterPort>),
-    /// Does nothing. The operation continues in the next turn (`true`) or immediately.
+    /// Does nothing. The operation continues in the next event loop iteration (`true`) or
+    /// immediately.
     Pause(bool),
     /// Adds or removes subscriptions.
     Subscribe {
@@ -139,7 +143,8 @@ pub enum SubReply {
     /// The result of `Pipeline`: the concatenated replies, and the request list with their end
     /// offsets.
     Pipeline(Reply, RequestList),
-    /// The reply of a gathered command, and the moved keys, each with whether it has changed.
+    /// The reply of a command that ran with keys moved here from other shards, and those keys, each
+    /// with whether it has changed.
     Gather(Reply, Vec<(bool, Visitor)>),
     /// The result of a check, or the completion of work without a reply.
     Flag(bool),
@@ -148,7 +153,7 @@ pub enum SubReply {
     Taken(Result<Option<Box<MovedEntry>>, OutOfMemory>),
     /// The result of `Put` and `Return`. If an allocation failed, the error returns the entry.
     Put(Result<(), Box<MovedEntry>>),
-    /// Nothing ran, because a busy script holds the slots.
+    /// Nothing ran, because a long-running script has locked the slots.
     Busy,
 }
 
@@ -161,7 +166,7 @@ pub enum Started {
     Incremental(IncrementalOp, Reply),
     /// A long value is copied in steps.
     Copying(Box<EntryCopy>),
-    /// The sub-command completes in the next turn.
+    /// The sub-command completes in the next event loop iteration.
     Pausing,
 }
 
@@ -171,8 +176,8 @@ impl SubCommand {
         Self { db, protocol: Protocol::default(), work }
     }
 
-    /// Executes the sub-command. `uninterrupted` runs incremental commands to completion, because
-    /// other shards are locked.
+    /// Executes the sub-command. With `uninterrupted`, commands that normally yield between steps
+    /// run to completion, because other shards are locked.
     pub fn run(
         self,
         shard: &mut Shard,
@@ -267,7 +272,8 @@ fn run_gathered(
     node: &mut dyn NodeApi,
     now: Now,
 ) -> SubReply {
-    /// A fake client ID that watches the `n`th moved key. Real IDs count up from 1.
+    /// A fake client ID whose WATCH detects whether a command changes the `n`th key moved here from
+    /// another shard. It cannot collide with real IDs, which count up from 1.
     fn watcher(n: usize) -> ClientId {
         ClientId(u64::MAX - n as u64)
     }

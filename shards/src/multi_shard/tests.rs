@@ -47,7 +47,8 @@ fn multi_key_commands_have_a_request_policy() {
     }
 }
 
-/// Exactly these commands may yield between steps.
+/// Checks the list of commands that may yield to the event loop between steps, such as KEYS and
+/// WAIT.
 #[test]
 fn long_commands_are_those_that_walk_over_keys_or_wait() {
     let long = COMMANDS.iter().filter(|spec| spec.flags.has(Flags::INCREMENTAL));

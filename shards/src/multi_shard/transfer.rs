@@ -1,7 +1,7 @@
 //! `Send` forms of tasks, their results and client replies, for passing them between shards.
 //!
-//! Blobs are reference-counted per thread. Those in arguments and moved entries are handed over,
-//! and those in replies are lent.
+//! Large values (blobs) have non-atomic reference counts. Those in arguments and moved entries
+//! change owner, and those in replies are borrowed by the receiving shard.
 
 #![forbid(unsafe_code)]
 
@@ -91,32 +91,33 @@ pub enum SendTaskReply {
     Closing(SendReply),
     /// A pipeline's replies and its request list.
     Pipeline(SendReply, RequestList<SendBlob>),
-    /// A gathered command's reply and the moved keys.
+    /// The reply of a command that ran with keys moved from other shards, and those keys, each with
+    /// whether it has changed.
     Gather(SendReply, Vec<(bool, PackedVisitor)>),
-    /// The result of a check.
+    /// The result of a check, or the completion of work without a reply.
     Flag(bool),
     /// An entry taken from a key.
     Taken(Result<Option<Box<SendEntry>>, OutOfMemory>),
     /// The result of storing an entry.
     Put(Result<(), Box<SendEntry>>),
-    /// A busy script holds the slots.
+    /// Nothing ran, because a long-running script has locked the slots.
     Busy,
 }
 
 /// Packs values for sending to another shard.
 pub struct ToThread<'a> {
-    /// Detaches blobs from the sender's store.
+    /// The sending store's allocator of large values, from which they are detached.
     pub blobs: &'a BlobSource,
-    /// Keeps lent blobs alive.
+    /// Keeps large values alive while other shards borrow them.
     pub exports: &'a mut BlobExports,
 }
 
 /// Unpacks values received from another shard.
 #[derive(Clone, Copy)]
 pub struct FromThread<'a> {
-    /// Adopts blobs into the receiver's store.
+    /// The receiving store's allocator of large values, which takes them over.
     pub blobs: &'a BlobSource,
-    /// Receives borrowed blobs when they are dropped.
+    /// Queues borrowed large values for return to their shard when they are dropped.
     pub releases: &'a Rc<ReleaseQueue>,
 }
 
@@ -186,7 +187,8 @@ impl ToThread<'_> {
         (key, entry.map(|entry| self.entry(*entry)))
     }
 
-    /// Packs a reply. Its large values stay on this shard and are lent.
+    /// Packs a reply for another thread. Its large values stay on this shard, and the receiver
+    /// borrows them.
     pub fn reply(&mut self, reply: Reply) -> SendReply {
         let lend = |(at, blob)| (at, self.exports.export(blob));
         let blobs = reply.blobs.into_iter().map(lend).collect();

@@ -5,7 +5,8 @@
 
 #![forbid(unsafe_code)]
 
-/// The largest power of ten in 64 bits, which has the top bit set.
+/// The largest power of ten that fits in 64 bits. Its top bit is set, as the fast division in
+/// `by_chunk` requires.
 const CHUNK: u64 = 10_000_000_000_000_000_000;
 /// Decimal digits per [`CHUNK`].
 const CHUNK_DIGITS: usize = 19;

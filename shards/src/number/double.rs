@@ -45,7 +45,7 @@ pub fn parse_double(text: &[u8]) -> Option<f64> {
     fits.then_some(value + 0.0) // -0 becomes 0
 }
 
-/// Writes a number that is not NaN.
+/// Formats a score like Valkey. `value` must not be NaN.
 pub fn double(value: f64) -> DoubleText {
     let mut text = DoubleText { bytes: [0; MAX_LEN], len: 0 };
     if value.is_infinite() {

@@ -28,7 +28,8 @@ pub struct X87Float {
 }
 
 impl X87Float {
-    /// Rounds `big * 2^exponent` (and a little more if `more`) to nearest, ties to even.
+    /// Rounds `big * 2^exponent` to nearest, ties to even. `more` is the sticky bit: the exact
+    /// value is slightly larger.
     fn round(negative: bool, big: &BigUint, exponent: i64, more: bool) -> Option<Self> {
         let drop = (big.bits() - MANTISSA).max(MIN_EXPONENT - exponent).max(0);
         let mut mantissa = u128::from(big.window(drop));
@@ -108,7 +109,8 @@ impl X87Float {
         Self::round(negative, &BigUint::of(quotient), scale - shift, rest || more)?.not_zero()
     }
 
-    /// Rejects a non-zero input that underflowed to zero, as Redis does.
+    /// Returns `None` if the number is zero. Used to reject a non-zero input that has underflowed,
+    /// as Redis does.
     fn not_zero(self) -> Option<Self> {
         (self.mantissa != 0).then_some(self)
     }
@@ -131,7 +133,7 @@ impl X87Float {
     }
 }
 
-/// Whether a text is an infinity to `strtold`.
+/// Whether `strtold` would parse `text` as an infinity.
 pub fn is_infinity(text: &[u8]) -> bool {
     let unsigned = match text {
         [b'-' | b'+', rest @ ..] => rest,
@@ -213,7 +215,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Sums as a redis-server 7.0 on x86-64 prints them.
+    /// Checks that sums are printed as redis-server 7.0 on x86-64 prints them.
     #[test]
     fn sums_as_long_doubles() {
         for (a, b, expect) in [

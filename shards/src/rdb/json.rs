@@ -11,7 +11,8 @@ use super::{Reader, Value, kind, put_length, put_string, seal_payload};
 use crate::journal::Bytes;
 use crate::json::{Json, cbor};
 
-/// The name `ReJSON-RL` in nine characters of six bits. The module ID adds a version of ten bits.
+/// The module name `ReJSON-RL`, encoded as nine 6-bit characters. The RDB module ID adds a 10-bit
+/// version.
 pub(super) const MODULE_NAME: u64 = {
     let (digits, mut name, mut n) = ([17, 30, 9, 18, 14, 13, 62, 17, 11], 0, 0);
     while n < digits.len() {

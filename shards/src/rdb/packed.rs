@@ -173,8 +173,8 @@ impl ListpackWriter {
     }
 }
 
-/// Size of the length that follows a listpack item of `len` bytes. Each byte holds seven bits, and
-/// the greatest value of two or more bytes already takes one more.
+/// Size of the backlen field after a listpack entry of `len` bytes. Each byte holds seven bits. As
+/// in Redis, the largest value that would fit in two or more bytes is given one byte more.
 fn back_length_bytes(len: usize) -> usize {
     (1..5).find(|units| len + usize::from(*units > 1) < 1 << (7 * units)).unwrap_or(5)
 }

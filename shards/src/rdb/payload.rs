@@ -29,7 +29,8 @@ pub enum PayloadError {
     Format,
 }
 
-/// Appends the version and the checksum to a type and its value.
+/// Completes a DUMP payload: appends the RDB version and the checksum to `payload`, which holds the
+/// type byte and the value.
 pub fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
     let needs_valkey = payload.first() == Some(&kind::HASH_EXPIRING);
     payload.extend(if needs_valkey { VALKEY as u16 } else { VERSION }.to_le_bytes());

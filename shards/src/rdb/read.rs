@@ -158,7 +158,9 @@ impl<R: Read> Reader<R> {
         Ok(())
     }
 
-    /// Reads a listpack or similar string, if its items fit the budget even when all are tiny.
+    /// Reads a string that holds a listpack or a similar container. If it was highly compressed,
+    /// fails unless its decoded items would fit the memory budget even if all were as small as
+    /// possible.
     pub(super) fn packed_string(&mut self) -> Outcome<Vec<u8>> {
         let (start, bytes) = (self.at, self.string()?);
         let is_dense = bytes.len() as u64 > 4 * (self.at - start);

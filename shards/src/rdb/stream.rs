@@ -22,8 +22,9 @@ use super::{kind, put_length, put_string};
 const DELETED: i64 = 1;
 /// Entry flag: the entry has the same fields as the node's master entry, and stores only values.
 const SAME_FIELDS: i64 = 2;
-/// A node's entries may be at most this many times as large as the node before decompression.
-/// Entries repeat the master fields, so a small crafted node could otherwise fill the memory.
+/// Maximum ratio between the decoded size of a stream node's entries and the node's size in the RDB
+/// file. Each entry repeats the field names of the node's first entry, so a small crafted node
+/// could otherwise fill the memory.
 const MAX_EXPANSION: usize = 1024;
 
 fn raw_id(bytes: [u8; 16]) -> StreamId {

@@ -71,7 +71,8 @@ fn compressed_strings() {
     }
 }
 
-/// The file was saved by Redis 8.8.0. Its stream has a released entry and an idempotent producer.
+/// Reads a file saved by Redis 8.8.0, whose stream has an entry released by XNACK and an idempotent
+/// producer.
 #[test]
 fn reads_version_14_and_skips_its_new_types() {
     let mut entries = read(include_bytes!("redis-8.8.rdb")).unwrap();

@@ -14,7 +14,8 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_sketch, put_stream
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
 
-/// The header and checksum around entries that have been encoded elsewhere.
+/// Writes the header and the final checksum of an RDB file around entries that have been encoded
+/// elsewhere.
 pub struct Envelope(Digest);
 
 impl Envelope {
@@ -41,7 +42,8 @@ impl Envelope {
 /// Writes entries as an RDB file, and chooses its version at the end.
 pub struct Writer<W: Write + Seek> {
     out: BufWriter<W>,
-    /// The checksum for each of the two headers, because the version is known only at the end.
+    /// A running checksum for each of the two possible file headers, because the RDB version is
+    /// known only at the end.
     sums: [Digest; 2],
     db: Option<u32>,
     fields_expire: bool,

@@ -1,4 +1,5 @@
-//! The checkpoint, from which a node recovers its log position after a restart.
+//! The replication checkpoint file, from which a node recovers its position in the replication log
+//! after a restart.
 
 use super::log::{History, LogPosition, MAX_EPOCHS, Offset};
 use crate::journal::{Bytes, Position};
@@ -20,28 +21,33 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// The offset of a journal position; `None` before the anchor.
+    /// The replication offset that corresponds to a journal position; `None` if the position
+    /// precedes this anchor.
     pub fn offset_at(self, position: Position) -> Option<Offset> {
         Some(self.offset + position.0.checked_sub(self.position.0)?)
     }
 
-    /// The journal position of an offset; `None` before the anchor.
+    /// The journal position that corresponds to a replication offset; `None` if the offset precedes
+    /// this anchor.
     pub fn position_of(self, offset: Offset) -> Option<Position> {
         Some(Position(self.position.0 + offset.checked_sub(self.offset)?))
     }
 }
 
-/// The content of the file `replication`. It must be on disk before the batches that follow it.
+/// The content of the file `replication`, from which a node recovers its log position after a
+/// restart. It must be on disk before the journal batches that follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The ID of the replica map that the node last followed.
     pub map_id: u64,
-    /// The anchor and history of the node's copy; `None` while it has no complete one.
+    /// The mapping from journal positions to replication offsets, and the epoch history of the log;
+    /// `None` while the node has no complete copy of the keys.
     pub copy: Option<(Anchor, History)>,
 }
 
 impl Checkpoint {
-    /// Fits the checkpoint to a journal that ends at `end`, and may have lost its tail.
+    /// Adjusts the checkpoint after a restart to a journal that ends at `end`, since a crash may
+    /// have lost the journal's last batches.
     pub fn recover(&mut self, end: Position) {
         self.copy = self.copy.take().and_then(|(anchor, mut history)| {
             history.end = anchor.offset_at(end)?;

@@ -28,7 +28,7 @@ pub struct NodeIdentity {
     pub id: MemberId,
     /// A random number that identifies this process's copy of the keys.
     pub incarnation: Incarnation,
-    /// The hash seed of the stores.
+    /// The seed with which this node hashes keys.
     pub seed: u64,
     /// The number of databases.
     pub databases: u8,
@@ -39,7 +39,7 @@ pub struct NodeIdentity {
 pub struct ClusterView {
     pub(super) map: Arc<ReplicaMap>,
     pub(super) spec: ClusterSpec,
-    /// The node's replica set. Spares follow the first one.
+    /// The node's replica set. A spare node, which belongs to none, follows the first replica set.
     pub(super) set: ReplicaSet,
     /// The index of this node's replica set in the map.
     pub(super) index: usize,
@@ -61,7 +61,7 @@ impl ClusterView {
         Self { spec: map.spec, set: map.sets[index].clone(), index, map, nodes, has_leader }
     }
 
-    /// Whether `node` belongs to another replica set.
+    /// Whether `node` belongs to a replica set other than this node's.
     pub(super) fn is_taken(&self, node: MemberId) -> bool {
         self.map.set_of(node).is_some_and(|set| set != self.index)
     }
@@ -71,28 +71,30 @@ impl ClusterView {
     }
 }
 
-/// The source of changes to a node's stores.
+/// What may change a node's keys: its own clients, or only replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreMode {
-    /// Clients, expiry and eviction change the stores. The caller passes each batch to the
-    /// replicator.
+    /// Clients, expiry and eviction change the keys. The caller passes each resulting journal batch
+    /// to the replicator.
     Primary,
-    /// Only the replicator's actions change the stores.
+    /// Only replication changes the keys, through the replicator's actions.
     Replica,
 }
 
 /// The node's local state, which the caller passes to each [`super::Replicator::tick`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalState {
-    /// The mode that all shards have reached; `None` while they change it.
+    /// The mode (primary or replica) that all shards have switched to; `None` while they are
+    /// switching.
     pub mode: Option<StoreMode>,
-    /// The last batch that the node confirms: on disk with `durability: always`, otherwise in
-    /// memory. The caller holds this offset back to apply backpressure to the primary.
+    /// The offset of the last journal batch that the node acknowledges to the primary: on disk with
+    /// `durability: always`, otherwise in memory. The caller holds this offset back to apply
+    /// backpressure to the primary.
     pub confirmed: Option<Offset>,
-    /// The last batch that would survive a restart. A node without a journal reports the end of its
-    /// log.
+    /// The offset of the last journal batch that would survive a restart. A node without a journal
+    /// reports the end of its log.
     pub durable: Option<Offset>,
-    /// Whether the journal or the shards are too far behind for more of a full resync.
+    /// Whether the journal or the shards are too far behind to accept more data of a full resync.
     pub is_congested: bool,
     /// The node's health. The replicator adds the result of its clock check.
     pub health: Health,
@@ -100,10 +102,10 @@ pub struct LocalState {
     pub domain: FailureDomain,
     /// The node's memory use and limit.
     pub capacity: Capacity,
-    /// The slot plan that all shards have switched to; `None` while they are switching to a new
-    /// one.
+    /// The plan of which slots to serve, hold and discard that all shards have switched to; `None`
+    /// while they are switching to a new one.
     pub slots: Option<SlotPlan>,
-    /// Whether the stores have no key in the slots that the current slot plan discards.
+    /// Whether the shards have deleted all keys of the hash slots that the node has given up.
     pub is_clean: bool,
     /// Whether reads on this replica have recently waited for a commit.
     pub has_waiting_reads: bool,
@@ -111,30 +113,34 @@ pub struct LocalState {
     pub successor: Option<Successor>,
 }
 
-/// An effect that the caller of the [`super::Replicator`] must perform. The caller publishes the
-/// [`super::Gate`] first, then runs the actions in order.
+/// An effect that the caller of the [`super::Replicator`] must perform. The caller first passes the
+/// current conditions for client replies ([`super::Gate`]) to the shards, then runs the actions in
+/// order.
 #[derive(Debug)]
 pub enum Action {
     /// Send a message, or drop it if there is no link.
     Send(MemberId, Message),
-    /// Propose a change of the map to Raft.
+    /// Propose a change of the replica map to Raft.
     Propose(MapChange),
-    /// Apply records of slots that move to this primary, as its own writes.
+    /// Apply the journal records of slots that are migrating to this primary, as its own writes.
     Import(Vec<u8>),
-    /// Deliver messages that were published on another node.
+    /// Deliver Pub/Sub messages that were published on another node.
     Publish(Arc<Vec<u8>>),
-    /// Journal each batch as one batch, and apply it to the stores.
+    /// Apply the primary's batches of changes to the stores, and journal them with the same batch
+    /// boundaries.
     Apply(Block),
     /// Journal and apply records of a full resync, in batches of any size.
     Load(Vec<u8>),
-    /// Store a checkpoint which records that the node has no complete copy.
+    /// Store a checkpoint which records that the node has no complete copy of the keys.
     Invalidate,
-    /// Store a checkpoint that ties the journal's current end to this offset.
+    /// Store a checkpoint that maps the journal's current end to this replication offset, with this
+    /// epoch history.
     Anchor(Offset, History),
-    /// Store a checkpoint with the same anchor and this history.
+    /// Store a checkpoint with this epoch history, keeping its mapping from journal positions to
+    /// offsets.
     SaveHistory(History),
-    /// Start scanning these slots for the full resync or slot move with this ID; `None` stops the
-    /// scan.
+    /// Start scanning the keys of these hash slots, for the full resync or slot migration with this
+    /// ID; `None` stops the scan.
     Walk(Option<(u64, StripeSet)>),
 }
 
@@ -143,7 +149,7 @@ pub enum Action {
 pub(super) struct Context {
     pub(super) me: MemberId,
     pub(super) incarnation: Incarnation,
-    /// The hash seed of the stores.
+    /// The seed with which this node hashes keys.
     pub(super) seed: u64,
     pub(super) databases: u8,
     pub(super) view: ClusterView,
@@ -154,8 +160,8 @@ pub(super) struct Context {
     pub(super) local: LocalState,
     pub(super) peers: Peers,
     pub(super) now: Nanos,
-    /// When this node last granted a lease to a primary. A new process assumes that it granted one
-    /// just before it started.
+    /// When this node last granted a leader lease to a primary. A new process assumes that it
+    /// granted one just before it started.
     pub(super) last_grant: Nanos,
     /// The replica set version that this node's last Raft proposal was meant to replace.
     pub(super) proposed_version: u64,
@@ -177,7 +183,8 @@ impl Context {
         self.actions.extend(others.map(|node| Action::Send(*node, message())));
     }
 
-    /// The end of the log, unless the log is incomplete or left over from another replica set.
+    /// The position of the end of the replication log; `None` if the node's copy of the keys is
+    /// incomplete, or left over from another replica set.
     pub(super) fn position(&self) -> Option<LogPosition> {
         self.log.position().filter(|position| set_id(position.epoch) == self.view.set.id())
     }
@@ -213,8 +220,8 @@ impl Context {
             .push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
     }
 
-    /// The replica set for the next epoch, with a new primary. The old primary leaves the in-sync
-    /// set unless too few would remain.
+    /// Builds the replica set for the next epoch, with a new primary. The old primary stops
+    /// counting as in sync, unless too few in-sync members would remain.
     pub(super) fn next_epoch(&self, primary: MemberId, incarnation: Incarnation) -> ReplicaSet {
         let mut next = self.view.set.clone();
         next.in_sync.insert(primary, incarnation);
@@ -227,7 +234,7 @@ impl Context {
         ReplicaSet { epoch: next.epoch + 1, primary, is_handover: false, ..next }
     }
 
-    /// Appends a block that the stores do not have yet.
+    /// Appends replicated batches to the log, and has the caller apply them to the stores.
     pub(super) fn apply(&mut self, block: Block) {
         if self.log.append(block.clone()) {
             self.actions.push(Action::SaveHistory(self.log.history().clone()));
@@ -235,7 +242,7 @@ impl Context {
         self.actions.push(Action::Apply(block));
     }
 
-    /// Marks the log as complete: the stores hold everything up to its end.
+    /// Marks the node's copy of the keys as complete: it reflects the whole replication log.
     pub(super) fn complete_log(&mut self) {
         self.log.is_complete = true;
         self.actions.push(Action::Anchor(self.log.end(), self.log.history().clone()));
@@ -246,8 +253,8 @@ impl Context {
         self.actions.push(Action::Load(IncomingResync::flush_records(self.databases)));
     }
 
-    /// Discards a log that the stores no longer match. The new incarnation takes this node out of
-    /// the in-sync set.
+    /// Discards a replication log that the node's keys no longer match. The node's copy of the keys
+    /// gets a new ID (incarnation), so it no longer counts as in sync.
     pub(super) fn invalidate_log(&mut self) {
         self.log = Log::new(None);
         self.incarnation = self.incarnation.wrapping_add(1);

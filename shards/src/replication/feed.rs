@@ -13,25 +13,26 @@ use crate::time::Nanos;
 
 /// Maximum unconfirmed bytes in flight to one follower.
 pub(super) const WINDOW_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 8 << 20 };
-/// Maximum bytes of resync chunks queued for the flow control window. Beyond this, the shards pause
-/// their scans.
+/// Maximum bytes of full resync chunks that may wait for room in the flow control window. Beyond
+/// this, the shards pause their key scans.
 const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;
-/// How long a replica may be silent before it leaves the in-sync set. Shorter than the failover
-/// timeout, so that the primary usually wins when only the link between the two is broken.
+/// How long a replica may be silent before the primary stops counting it as in sync. Shorter than
+/// the failover timeout, so that if only the link between the two is broken, the primary usually
+/// drops the replica before the replica takes over.
 const SILENCE_TIMEOUT: Nanos = millis(900);
-/// Time without progress after which a replica is stuck.
+/// Time without progress after which the primary considers a replica stuck.
 const PROGRESS_TIMEOUT: Nanos = millis(3_000);
-/// Extra progress timeout per outstanding byte, which assumes 16 MB/s. Needed because a large value
-/// is confirmed only as a whole.
+/// Time added to a replica's progress timeout per unconfirmed byte, which assumes 16 MB/s. Needed
+/// because a large value is confirmed only as a whole.
 const NANOS_PER_BYTE: u64 = 60;
-/// Time without progress after which a full resync is stuck. Its key scan may wait for a long
-/// script.
+/// Time without progress after which a full resync counts as stuck. It is long because the key scan
+/// may have to wait for a long-running script.
 const RESYNC_TIMEOUT: Nanos = millis(30_000);
 
 #[derive(Debug)]
 struct OutgoingResync {
     id: u64,
-    /// Queued resync chunks, each with the offset of the last batch before it.
+    /// Queued full resync chunks, each with the replication offset at which its keys were read.
     queue: VecDeque<(Offset, ResyncChunk)>,
     queued_bytes: u64,
     sent_bytes: u64,
@@ -47,11 +48,12 @@ pub(super) struct Feed {
     /// The last batch of the primary's log that the follower has confirmed.
     pub(super) confirmed: Option<Offset>,
     progress_at: Nanos,
-    /// The last batch sent; `None` while nothing is being sent.
+    /// The offset of the last batch sent to the follower; `None` while nothing is being sent.
     sent: Option<Offset>,
     resync: Option<OutgoingResync>,
-    /// Set while the primary waits for a follower that is not in sync yet: the log's end when the
-    /// wait began. Earlier replies did not wait, so the follower must get this far before it is added.
+    /// While a follower is becoming in sync: the offset of the log's end when client replies began
+    /// to wait for its acknowledgements. Earlier replies did not wait for it, so it must reach this
+    /// offset before it counts as in sync.
     pub(super) joining_at: Option<Offset>,
     pub(super) read_lease: GrantedLease,
 }
@@ -103,8 +105,8 @@ impl Feed {
         (self.sent, self.resync, self.is_fresh) = (None, None, false);
     }
 
-    /// Excludes a pause of the primary's process from the follower's timeouts. The lease is not
-    /// extended.
+    /// Extends the follower's timeouts by the time `pause` for which the primary's own process was
+    /// stalled. The primary's lease is not extended.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.last_contact = self.last_contact.after(pause).min(now);
         self.progress_at = self.progress_at.after(pause).min(now);
@@ -134,7 +136,8 @@ impl Feed {
         self.ack.health.can_replicate() && !self.is_silent(cx.now) && !self.is_stuck(cx)
     }
 
-    /// Whether waiting for the follower would delay clients only briefly.
+    /// Whether the follower is so close to the log's end that waiting for its acknowledgements
+    /// would delay clients only briefly.
     pub(super) fn has_caught_up(&self, cx: &Context, epoch_start: Offset) -> bool {
         let is_near = |offset: Offset| {
             offset >= epoch_start
@@ -183,7 +186,7 @@ impl Feed {
         })
     }
 
-    /// Queues a chunk that was taken after the batch `after`.
+    /// Queues a full resync chunk that was read from the stores after the batch at offset `after`.
     pub(super) fn add_chunk(&mut self, after: Offset, chunk: ResyncChunk) {
         if let Some(resync) = &mut self.resync {
             resync.queued_bytes += chunk.memory();

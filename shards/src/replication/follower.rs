@@ -18,7 +18,7 @@ pub(super) struct Follower {
     /// The primary of the current epoch with its latest heartbeat, once it has sent one.
     primary: Option<(MemberId, Heartbeat)>,
     silent_since: Nanos,
-    /// The heartbeat that the last lease was granted for.
+    /// The send time of the heartbeat for which this node last granted the primary a lease.
     granted: Option<Nanos>,
     last_ack: Option<Ack>,
     resync: Option<IncomingResync>,
@@ -92,7 +92,8 @@ impl Follower {
         }
     }
 
-    /// Excludes a pause of this process from the time for which the primary has been silent.
+    /// Subtracts the time `pause`, for which this process was stalled, from how long the primary
+    /// has been silent.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.silent_since = self.silent_since.after(pause).min(now);
     }
@@ -178,7 +179,8 @@ impl Follower {
     }
 }
 
-/// Sends a new primary the batches that it lacks, if this log continues its own.
+/// Sends a new primary the batches after its position `after`, if its log is a prefix of this
+/// node's.
 fn send_tail(cx: &mut Context, to: MemberId, after: LogPosition) {
     if !cx.log.is_complete || !cx.log.contains(after) {
         return;
@@ -190,10 +192,11 @@ fn send_tail(cx: &mut Context, to: MemberId, after: LogPosition) {
     }
 }
 
-/// The replica set with this node as its primary, if no in-sync process is left and this node's log
-/// is the longest.
+/// Elects a primary after all in-sync members of the replica set have restarted. Returns the
+/// replica set with this node as its primary, if this node's log is the longest.
 ///
-/// Every in-sync node must report, because any of them may be the only one that kept its tail.
+/// Every in-sync node must have reported its position, because any of them may be the only one that
+/// kept the latest batches.
 fn elect_after_total_loss(cx: &Context) -> Option<ReplicaSet> {
     let set = &cx.view.set;
     let rank = |node: MemberId, position| (position, node == set.primary, std::cmp::Reverse(node));

@@ -8,15 +8,18 @@ use crate::replica_map::Epoch;
 
 /// Maximum memory of the replication backlog. A replica that is further behind needs a full resync.
 pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
-/// Memory overhead of a block, in addition to its batches.
+/// Memory overhead of one block of consecutive batches in the backlog.
 const BLOCK_OVERHEAD: u64 = 128;
-/// Maximum number of epochs that a history remembers. They must fit into a checkpoint.
+/// Maximum number of epochs (terms of a primary) that a replication log's history remembers, so
+/// that it fits into the checkpoint file.
 pub(super) const MAX_EPOCHS: usize = 24;
 
-/// The number of a batch in the stream of a replica set. It is the same on all members.
+/// The sequence number of a batch of changes in a replica set's replication stream. It is the same
+/// on all members.
 pub type Offset = u64;
 
-/// The last batch of a log. Two logs with the same position have the same content.
+/// The epoch and offset of a replication log's last batch. Two logs with the same position have the
+/// same content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     /// The epoch in which the log's last batch was written.
@@ -25,7 +28,8 @@ pub struct LogPosition {
     pub offset: Offset,
 }
 
-/// Consecutive batches of one epoch, each encoded as in the journal: length, then records.
+/// Consecutive batches of changes written under one primary (epoch). Each is encoded as in the
+/// journal: its length, then its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub(super) epoch: Epoch,
@@ -88,14 +92,15 @@ impl History {
     }
 }
 
-/// A node's log. The batches themselves are in its stores and journal, apart from the backlog.
+/// A node's replication log. It keeps only the backlog of recent batches; older ones are in the
+/// stores and the journal.
 #[derive(Debug)]
 pub(super) struct Log {
     history: History,
-    /// Whether the stores hold everything up to the end. False during a full resync.
+    /// Whether the node's keys reflect the whole log. False during a full resync.
     pub(super) is_complete: bool,
-    /// The most recent blocks, kept for partial resyncs, each with the value of `appended_bytes`
-    /// before it.
+    /// The most recent blocks of batches, kept for partial resyncs, each with the total bytes that
+    /// had been appended to the log before it.
     backlog: VecDeque<(u64, Block)>,
     appended_bytes: u64,
 }
@@ -111,7 +116,8 @@ impl Log {
         }
     }
 
-    /// An incomplete log that continues after `start`.
+    /// Creates an empty log that continues after the position `start`, for a node whose copy of the
+    /// keys is not complete yet.
     pub(super) fn starting_at(start: LogPosition) -> Self {
         Self { is_complete: false, ..Self::new(Some(History::starting_at(start))) }
     }
@@ -124,7 +130,7 @@ impl Log {
         self.history.end
     }
 
-    /// The position of the last batch, whether or not the log is complete.
+    /// The position of the log's last batch, even if a full resync is still in progress.
     pub(super) fn tail(&self) -> LogPosition {
         let epoch = self.history.starts.last().map_or(0, |start| start.epoch);
         LogPosition { epoch, offset: self.end() }
@@ -144,7 +150,8 @@ impl Log {
         offset + 1 >= self.backlog.front().map_or(self.end() + 1, |(_, block)| block.first)
     }
 
-    /// The part of a received block that continues this log; `previous` precedes it at its sender.
+    /// The batches of a received block that this log lacks, if the block continues it. `previous`
+    /// is the position before the block in the sender's log.
     pub(super) fn continuation(&self, previous: LogPosition, block: &Block) -> Option<Block> {
         let tail = self.tail();
         let overlaps =
@@ -152,7 +159,7 @@ impl Log {
         (previous == tail || overlaps).then(|| block.after(tail.offset))
     }
 
-    /// Appends the next block; `true` if it begins an epoch.
+    /// Appends the next block of batches to the log. Returns `true` if it begins a new epoch.
     pub(super) fn append(&mut self, block: Block) -> bool {
         debug_assert_eq!(block.first, self.end() + 1, "a log has no gaps");
         let begins_epoch = block.epoch != self.tail().epoch;

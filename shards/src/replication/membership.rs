@@ -1,4 +1,5 @@
-//! The primary's choice of members: spares fill the set and replace absent nodes.
+//! The primary's choice of its replica set's members: spare nodes fill vacancies and replace absent
+//! members.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,8 @@ use crate::time::Nanos;
 /// How long a member may be absent before a spare replaces it. Long enough that a restart does not
 /// cause a full resync.
 const REPLACE_AFTER: Nanos = millis(30_000);
-/// How long a new primary waits for the status of all spares before it chooses among those it has.
+/// How long a new primary waits for the status of all spare nodes before it chooses replicas among
+/// those that have reported.
 const DISCOVERY: Nanos = millis(1_000);
 
 #[derive(Debug)]
@@ -32,7 +34,7 @@ impl Membership {
         now.since(self.since) >= DISCOVERY
     }
 
-    /// The members that the set should have.
+    /// The members that the replica set should have.
     pub(super) fn wanted(&mut self, cx: &Context) -> BTreeSet<MemberId> {
         let (set, nodes) = (&cx.view.set, &cx.view.nodes);
         let status = |node: MemberId| cx.peers.status(node, cx.now);

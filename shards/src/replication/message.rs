@@ -15,7 +15,8 @@ pub enum Health {
     /// The node has no known problem.
     #[default]
     Good,
-    /// The node's wall clock is far from the majority's: a good replica, but a bad primary.
+    /// The node's wall clock is far from the majority's, so it is fit to be a replica but not a
+    /// primary.
     ClockSkewed,
     /// The node's disk or memory accepts no more changes.
     Faulted,
@@ -39,7 +40,7 @@ pub struct FailureDomain {
 }
 
 impl FailureDomain {
-    /// The domain of a node in this availability zone and on this host.
+    /// The failure domain of a node in this availability zone and on this host.
     pub fn new(zone: &[u8], host: &str) -> Self {
         Self { zone: crc32c::crc32c(zone).into(), host: crc32c::crc32c(host.as_bytes()).into() }
     }
@@ -67,7 +68,7 @@ impl Capacity {
     }
 }
 
-/// A message with the highest epoch that its sender knows.
+/// A replication message, with the highest epoch that its sender knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(super) epoch: Epoch,
@@ -83,12 +84,12 @@ pub enum Body {
     Heartbeat(Heartbeat),
     /// A follower's acknowledgement, sent to the primary.
     Ack(Ack),
-    /// A new primary asks for the batches after its own position.
+    /// A new primary's request for the batches after its own log position.
     Fetch(LogPosition),
-    /// Batches, with the position that precedes them.
+    /// Batches of changes from the replication log, with the log position that precedes them.
     Batches(LogPosition, Block),
-    /// Starts a full resync: the follower drops its keys. Chunks and batches follow in a single
-    /// order.
+    /// Starts a full resync: the follower drops its keys. Chunks of keys and batches of changes
+    /// follow in one ordered stream.
     Resync(ResyncStart),
     /// A chunk of keys in a full resync.
     Chunk(ResyncChunk),
@@ -103,14 +104,14 @@ pub enum Body {
     Lease(LeaseGrant),
 }
 
-/// The stages of a slot move, in order.
+/// The stages of a hash slot migration between two primaries, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum MoveStage {
-    /// Keys and their changes are being sent.
+    /// The moving slots' keys and their changes are being sent to the target.
     Copying,
     /// All keys have been sent. Changes still follow.
     Copied,
-    /// The slot move's record stream is complete.
+    /// All keys and changes of the migrating slots have been sent, and no more will follow.
     Sealed,
 }
 
@@ -132,7 +133,7 @@ pub struct MoveAck {
     pub(super) id: u64,
     /// Bytes of the record stream that the target has received, for flow control.
     pub(super) received: u64,
-    /// The stage up to which the target and its in-sync replicas have everything.
+    /// The stage of the slot move up to which the target and its in-sync replicas have all records.
     pub(super) stage: MoveStage,
     /// Whether the target has run out of memory.
     pub(super) is_full: bool,
@@ -141,7 +142,7 @@ pub struct MoveAck {
 /// A node's periodic report, used for elections, member selection and the clock check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Version of the replica set that the node knows.
+    /// The version of the replica set's configuration that the node knows.
     pub(super) version: u64,
     pub(super) incarnation: Incarnation,
     pub(super) position: Option<LogPosition>,
@@ -153,9 +154,11 @@ pub struct Status {
     pub(super) capacity: Capacity,
     /// Whether the node is in contact with a Raft leader. Older releases do not send this.
     pub(super) has_leader: bool,
-    /// The node's [`RECORD_LEVEL`]. Older releases do not send this, and have level 0.
+    /// The version of the journal record format that the node can read ([`RECORD_LEVEL`]). Older
+    /// releases do not send this, and count as 0.
     pub(super) record_level: u64,
-    /// The last batch of `position` that is on the node's disk. Older releases do not send this.
+    /// The offset of the last batch of the node's log that is on its disk. Older releases do not
+    /// send this.
     pub(super) durable: Option<Offset>,
 }
 
@@ -255,7 +258,8 @@ pub(super) struct ResyncProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResyncStart {
     pub(super) id: u64,
-    /// The primary's hash seed, which decides which chunk a key belongs to.
+    /// The seed with which the primary hashes keys. The follower needs it to tell which chunk of
+    /// the resync a key belongs to.
     pub(super) seed: u64,
     /// The log position at which the resync starts. The primary streams the batches after it.
     pub(super) position: LogPosition,
@@ -268,27 +272,29 @@ pub struct ResyncChunk {
     pub resync: u64,
     /// Index of the primary's shard that produced the chunk.
     pub shard: u16,
-    /// The range of keys that is complete with this chunk. `None` if the chunk continues.
+    /// The scan cursor range whose keys are complete with this chunk. `None` if more parts of the
+    /// chunk follow.
     pub range: Option<(ScanCursor, ScanCursor)>,
     /// The chunk's keys, as journal records.
     pub records: Vec<u8>,
 }
 
 impl ResyncChunk {
-    /// The chunk's share of the flow control window.
+    /// The bytes that the chunk counts against the flow control window.
     pub(super) fn memory(&self) -> u64 {
         self.records.len() as u64 + 64
     }
 
-    /// The width of the chunk's cursor range, out of [`ScanCursor::END`].
+    /// The size of the range of scan cursors that the chunk covers, for progress reports. All
+    /// chunks of a resync add up to [`ScanCursor::END`].
     pub(super) fn width(&self) -> u64 {
         self.range.map_or(0, |(from, to)| to.0.saturating_sub(from.0))
     }
 }
 
 impl Message {
-    /// Whether the message can be large. A link keeps bulk messages in order, and lets all others
-    /// overtake them.
+    /// Whether the message can be large. The connection between two nodes keeps such messages in
+    /// order, and lets small ones overtake them.
     pub fn is_bulk(&self) -> bool {
         use Body::{Batches, Chunk, MoveData, Publish, Resync};
         matches!(self.body, Batches(..) | Resync(_) | Chunk(_) | MoveData(_) | Publish(_))
@@ -300,6 +306,6 @@ impl Message {
     }
 }
 
-/// The kinds of journal records that this release reads. Level 1 has stored settings, JSON, the
-/// metadata of memcached items, and the idempotent producers of streams.
+/// The version of the journal record format that this release reads. Version 1 adds stored
+/// settings, JSON, the metadata of memcached items, and the idempotent producers of streams.
 pub(super) const RECORD_LEVEL: u64 = 1;

@@ -13,7 +13,9 @@ pub(super) const STATUS_INTERVAL: Nanos = millis(250);
 const STATUS_TIMEOUT: Nanos = millis(1_000);
 /// Maximum distance of a wall clock from the median of all nodes. Beyond it, the clock is skewed.
 const MAX_CLOCK_SKEW_MS: i64 = 2_000;
-/// Clock samples kept per node: more than a link buffers while this node is paused.
+/// Number of clock offset samples kept per peer. It exceeds the number of status messages that a
+/// connection can buffer while this process is stalled, so that delayed samples cannot displace all
+/// accurate ones.
 const CLOCK_SAMPLES: usize = 20;
 
 #[derive(Debug)]

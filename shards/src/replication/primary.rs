@@ -17,9 +17,11 @@ use crate::time::Nanos;
 
 /// How long a new primary waits for progress while it fetches a longer log from another replica.
 const FETCH_TIMEOUT: Nanos = millis(500);
-/// Timeout of a handover. After it, the replicas fail over by themselves.
+/// Timeout of the primary's planned handover to a successor. After it, the replicas fail over by
+/// themselves.
 const HANDOVER_TIMEOUT: Nanos = millis(3_000);
-/// How often the members are reconsidered. The in-sync set is checked more often.
+/// How often the primary reconsiders its replica set's members. Which of them are in sync is
+/// checked more often.
 const MEMBERSHIP_INTERVAL: Nanos = millis(20);
 
 /// The conditions under which the primary may send a reply to a client.
@@ -37,8 +39,8 @@ pub struct Gate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The primary waits for older leases to expire, and fetches batches that only other replicas
-    /// have.
+    /// The new primary waits for the leases of earlier primaries to expire, and fetches the batches
+    /// of changes that only other replicas have.
     Recovering { leases_expire: Nanos, fetch_until: Nanos },
     /// The primary is serving. Holds the offset at which its epoch begins.
     Active(Offset),
@@ -50,10 +52,13 @@ enum Phase {
 pub(super) struct Primary {
     pub(super) epoch: Epoch,
     phase: Phase,
-    /// Whether the stores must be emptied before the epoch begins.
+    /// Whether the node holds keys that do not belong to this replica set, and must delete them
+    /// before it serves as the primary.
     has_stale_copy: bool,
     pub(super) feeds: BTreeMap<MemberId, Feed>,
-    /// Replicas that a proposal may still add, as long as the set has `proposed_version`.
+    /// Replicas, each with the ID of its copy of the keys, that a pending Raft proposal may still
+    /// mark as in sync. Cleared when the replica set's version changes, since the proposal can then
+    /// no longer commit.
     proposed: BTreeSet<(MemberId, Incarnation)>,
     proposed_version: u64,
     membership: Membership,
@@ -65,8 +70,8 @@ pub(super) struct Primary {
 }
 
 impl Primary {
-    /// Creates the primary's state. With `starts_empty` the set has no keys, whatever this node's
-    /// stores still hold.
+    /// Creates the primary's state. With `starts_empty` the replica set begins without keys,
+    /// whatever this node's stores still hold.
     pub(super) fn new(cx: &mut Context, starts_empty: bool) -> Self {
         let is_of_other_set = cx.log.is_complete && cx.position().is_none();
         let has_stale_copy = starts_empty || is_of_other_set;
@@ -126,7 +131,7 @@ impl Primary {
         self.awaited(cx).all(|feed| feed.and_then(|feed| feed.confirmed) >= Some(offset))
     }
 
-    /// Whether a handover has taken too long.
+    /// Whether the primary's handover to a successor has timed out.
     pub(super) fn has_resigned(&self, now: Nanos) -> bool {
         matches!(self.phase, Phase::HandingOver { deadline, .. } if now >= deadline)
     }
@@ -237,11 +242,11 @@ impl Primary {
         }
     }
 
-    /// Begins the epoch once no older primary can reply and no replica has further batches to
-    /// fetch.
+    /// Starts serving as the primary once no earlier primary can still reply to clients, and no
+    /// replica has further batches to fetch.
     ///
-    /// This log already has all acknowledged batches. Fetching unacknowledged ones saves the
-    /// replicas that hold them a full resync.
+    /// This node's log already has all acknowledged batches. It fetches the unacknowledged ones so
+    /// that the replicas that hold them need no full resync.
     fn recover(&mut self, cx: &mut Context, leases_expire: Nanos, fetch_until: Nanos) {
         if self.has_stale_copy && cx.local.mode == Some(StoreMode::Replica) {
             self.has_stale_copy = false;
@@ -268,8 +273,8 @@ impl Primary {
         }
     }
 
-    /// Streams batches to the replicas. Full resyncs run one at a time, and only in an active
-    /// epoch.
+    /// Streams batches of changes to the replicas. Full resyncs run one at a time, and only once
+    /// this primary is serving.
     fn feed_followers(&mut self, cx: &mut Context, epoch_start: Option<Offset>) {
         let mut walk = self.feeds.values().find_map(Feed::resync_id);
         // A full resync destroys a copy, so this node's disk must hold what that copy may have held.
@@ -296,15 +301,16 @@ impl Primary {
         }
     }
 
-    /// The replication stream to a replica that the map lists, if the node still acknowledges under
-    /// this incarnation.
+    /// The replication stream to a replica that the replica map lists, if the node still has the
+    /// copy of the keys that `incarnation` identifies.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
         let feed = self.feeds.get(&node);
         let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
         Mutant::TrustsRestartedNode.replace(listed, feed)
     }
 
-    /// The replicas that the map lists as in sync, each with the state of its replication stream.
+    /// The replicas that the replica map lists as in sync, each with the state of its replication
+    /// stream.
     pub(super) fn in_sync<'a>(
         &'a self,
         cx: &'a Context,
@@ -355,7 +361,8 @@ impl Primary {
         }
     }
 
-    /// Proposes new members and a new in-sync set when the followers' state requires it.
+    /// Proposes a change of the replica set's members, or of which are in sync, when the followers'
+    /// state requires it.
     fn update_set(&mut self, cx: &mut Context, epoch_start: Offset) {
         if cx.now >= self.next_membership_check {
             self.next_membership_check = cx.now.after(MEMBERSHIP_INTERVAL);
@@ -414,7 +421,8 @@ impl Primary {
         self.successors(cx).next().is_some()
     }
 
-    /// Whether the set has all wanted members in sync and enough copies without this node.
+    /// Whether this primary can leave its replica set: all intended members are in sync, and enough
+    /// of them remain without this node.
     fn is_replaced(&self, cx: &Context) -> bool {
         let set = &cx.view.set;
         let is_complete = self.wanted_members.iter().all(|node| set.in_sync.contains_key(node));
@@ -424,7 +432,8 @@ impl Primary {
             && self.successors(cx).count() >= cx.view.spec.min_in_sync()
     }
 
-    /// Whether this primary cannot serve without a change of the set, and only a replica reaches Raft.
+    /// Whether this primary cannot serve without a change of its replica set, but only a replica
+    /// can reach Raft to propose one.
     fn is_stranded(&self, cx: &Context) -> bool {
         let reaches_raft = |(node, feed): (MemberId, &Feed)| {
             feed.ack.health == Health::Good

@@ -1,4 +1,5 @@
-//! One node's state machine: it takes the role that the replica map and the messages give it.
+//! One node's replication state machine: it takes the role that the replica map and its peers'
+//! messages give it.
 
 use std::sync::Arc;
 
@@ -17,8 +18,8 @@ use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
 
-/// A gap between ticks that indicates a pause of this node, which must not count as silence of
-/// others.
+/// Minimum gap between ticks that counts as a pause of this process. Such a pause must not count as
+/// silence of other nodes.
 const PAUSE: Nanos = super::millis(200);
 
 /// A node's role in its replica set.
@@ -43,7 +44,7 @@ pub struct Counters {
     pub partial_resyncs: u64,
     /// Slot moves that this node has finished as their source.
     pub moves: u64,
-    /// Moves from this node that were cancelled.
+    /// Slot moves from this node that were cancelled.
     pub cancelled_moves: u64,
 }
 
@@ -52,13 +53,13 @@ pub struct Counters {
 pub struct ReplicaState {
     /// The replica's node.
     pub node: MemberId,
-    /// Whether the map lists this copy as in sync.
+    /// Whether the replica map lists the replica as in sync.
     pub is_in_sync: bool,
     /// Whether the replica acknowledges heartbeats.
     pub is_connected: bool,
     /// The last batch that the replica has confirmed.
     pub confirmed: Option<Offset>,
-    /// The last confirmed batch that the replica has reported to be on its disk.
+    /// The offset of the last confirmed batch that the replica has reported to be on its disk.
     pub durable: Option<Offset>,
 }
 
@@ -67,24 +68,24 @@ pub struct ReplicaState {
 pub struct Progress {
     /// The node's role.
     pub role: Role,
-    /// The highest known epoch, as a count of the set's primaries.
+    /// The highest known epoch, which counts the primaries that the replica set has had.
     pub epoch: u64,
-    /// Whether the map lists this node's copy as in sync.
+    /// Whether the replica map lists this node as in sync.
     pub is_in_sync: bool,
-    /// The end of this node's log; `None` without a complete copy.
+    /// The end of this node's replication log; `None` without a complete copy of the keys.
     pub offset: Option<Offset>,
     /// Batches that this node lacked at the primary's last heartbeat.
     pub lag: u64,
     /// Progress of this node's full resync in percent, if one is running.
     pub resync_percent: Option<u8>,
-    /// Memory of the backlog.
+    /// Memory used by the replication backlog, in bytes.
     pub backlog_bytes: u64,
     /// How far this node's wall clock is ahead of the majority's; `None` while the skew is within
     /// the limit.
     pub clock_skew_ms: Option<i64>,
     /// Event counters since replication started.
     pub counters: Counters,
-    /// The slots that this primary is sending, or cannot send.
+    /// The slot move that this primary is sending, or is unable to begin.
     pub moving: Option<MoveProgress>,
 }
 
@@ -105,7 +106,8 @@ pub struct Replicator {
     state: State,
     mover: Mover,
     spare: Spare,
-    /// The last epoch that this process was the primary of. It never serves that epoch again.
+    /// The last epoch in which this process was the primary. After stepping down, it never serves
+    /// in that epoch again.
     led_epoch: Epoch,
     next_status: Nanos,
     last_tick: Nanos,
@@ -248,13 +250,15 @@ impl Replicator {
         self.cx.broadcast(&Body::Publish(Arc::new(messages)));
     }
 
-    /// Reports that a shard could not apply an [`Action::Import`]. Call this before a later plan is
-    /// reported as reached.
+    /// Reports that a shard could not store the migrating keys of an [`Action::Import`]; `is_full`
+    /// if it lacked memory. Call this before reporting that the shards have applied a later change
+    /// of their hash slots.
     pub fn import_failed(&mut self, is_full: bool) {
         self.mover.import_failed(is_full);
     }
 
-    /// The slot plan for the shards; `None` if the cache has never been sharded.
+    /// The hash slots that the shards should serve, pause commands for, and delete the keys of;
+    /// `None` if the cache has never had several primaries.
     pub fn wanted_slots(&self) -> Option<SlotPlan> {
         self.cx.view.map.slots.as_ref()?;
         let is_primary = self.wanted_mode() == StoreMode::Primary;
@@ -277,8 +281,8 @@ impl Replicator {
         }
     }
 
-    /// Reports that the stores no longer match the log, for example because a batch could not be
-    /// applied.
+    /// Reports that the node's keys no longer match its replication log, for example because a
+    /// batch could not be applied.
     pub fn invalidate(&mut self) {
         self.cx.invalidate_log();
         if let State::Follower(follower) = &mut self.state {
@@ -337,7 +341,7 @@ impl Replicator {
         std::mem::take(&mut self.cx.actions)
     }
 
-    /// The mode that the caller must switch the shards to.
+    /// Whether the caller must run the shards as a primary or as a replica.
     pub fn wanted_mode(&self) -> StoreMode {
         match &self.state {
             State::Follower(_) => StoreMode::Replica,
@@ -374,7 +378,8 @@ impl Replicator {
         node.map(|node| (node, self.cx.epoch))
     }
 
-    /// Whether a node that is [`Health::Leaving`] can stop without making others wait.
+    /// Whether a node that is [`Health::Leaving`] can stop now without making other nodes wait for
+    /// a timeout.
     pub fn can_leave(&self) -> bool {
         let (cx, set) = (&self.cx, &self.cx.view.set);
         match &self.state {
@@ -427,7 +432,7 @@ impl Replicator {
         self.cx.databases = databases;
     }
 
-    /// The other members of the set, if this node is the primary.
+    /// The other members of the replica set, if this node is the primary.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaState> {
         let (cx, set) = (&self.cx, &self.cx.view.set);
         set.members.iter().filter(|node| **node != cx.me).filter_map(move |&node| {

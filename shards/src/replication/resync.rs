@@ -1,7 +1,8 @@
 //! The receiving side of a full resync.
 //!
-//! The primary sends chunks and batches in the order in which they arose. A change of a key whose
-//! chunk is still to come is dropped, because that chunk will contain it. Nothing is spooled.
+//! The primary sends chunks of keys and batches of changes in the order in which they arose. A
+//! change of a key whose chunk is still to come is dropped, because that chunk will contain it. No
+//! changes are buffered for later.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +16,8 @@ use crate::store::{Hasher, ScanCursor};
 #[derive(Debug, Default)]
 struct ShardProgress {
     loaded: Option<(ScanCursor, ScanCursor)>,
-    /// The parts received so far of a multi-part chunk. They are buffered, since a SWAPDB between
-    /// them would move half a key.
+    /// The parts received so far of a chunk that arrives in several messages. They are applied
+    /// together, because a SWAPDB between two parts would otherwise split a key across databases.
     unfinished: Vec<u8>,
 }
 
@@ -43,7 +44,7 @@ impl IncomingResync {
         records
     }
 
-    /// The records to load for a chunk.
+    /// Accepts a chunk of the full resync, and returns the journal records that can be loaded now.
     pub(super) fn chunk(&mut self, chunk: ResyncChunk) -> Vec<u8> {
         self.loaded_width = self.loaded_width.saturating_add(chunk.width());
         let shard = self.shards.entry(chunk.shard).or_default();
@@ -57,7 +58,8 @@ impl IncomingResync {
         std::mem::take(&mut shard.unfinished)
     }
 
-    /// The records of a block that concern loaded keys or whole databases.
+    /// Filters replicated batches during a full resync. Returns the records for keys that are
+    /// already loaded, and those for whole databases.
     pub(super) fn changes(&self, block: &Block) -> Vec<u8> {
         let mut kept = Vec::new();
         for mut records in block.batches() {
@@ -79,7 +81,8 @@ impl IncomingResync {
         ranges.any(|(from, to)| (from..to).contains(&at))
     }
 
-    /// The width of the cursor ranges that the received chunks cover, out of [`ScanCursor::END`].
+    /// The progress of the full resync: the total size of the scan cursor ranges received so far,
+    /// out of [`ScanCursor::END`].
     pub(super) fn loaded_width(&self) -> u64 {
         self.loaded_width
     }

@@ -11,7 +11,7 @@ use crate::replica_map::ReplicaMap;
 use crate::session::{ServerMode, Session};
 use crate::stripes::StripeSet;
 
-/// A node whose address has been learned.
+/// A node of the cluster whose address for Redis clients is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownNode {
     /// The node's announced address.
@@ -39,7 +39,8 @@ pub(crate) struct PortKind {
 }
 
 impl Endpoint {
-    /// The ports that a client sees as nodes: the Redis port, or one for each shard.
+    /// The ports that a cluster client sees as separate nodes: the Redis port, or one for each
+    /// shard.
     pub(crate) fn ports(&self, kind: PortKind) -> &[u16] {
         let per_shard = if kind.is_tls { &self.shard_tls_ports } else { &self.shard_ports };
         if (kind.is_per_shard || self.port == 0) && !per_shard.is_empty() {
@@ -54,7 +55,7 @@ impl Endpoint {
     }
 }
 
-/// Which of a node's ports serves a slot.
+/// The index, among a node's `ports` Redis Cluster ports, of the port that serves `slot`.
 pub(crate) fn port_index(ports: usize, slot: SlotId) -> usize {
     let home = Partition::new(ports as u16).map_or(ShardId(0), |partition| partition.home(slot));
     home.0.into()
@@ -82,10 +83,10 @@ impl ClusterTopology {
         (!own.shard_ports.is_empty()).then(|| own.moved(slot, self.port_kind(session)))
     }
 
-    /// The error for a slot that this node does not serve.
+    /// The redirection error for a slot that this node does not serve.
     ///
-    /// A slot that is sealed for a move is redirected to the target, which holds the command until the
-    /// outcome is known.
+    /// A slot whose migration has sent all its records is redirected to the target, which delays
+    /// the command until the outcome is known.
     pub(crate) fn redirection(&self, slot: SlotId, session: &Session) -> String {
         let owner = self.map.slots.as_ref().map_or(0, |slots| slots.owner(slot));
         let moving = self.map.moving().map(|it| it.transfer).filter(|it| it.stripes.contains(slot));
@@ -110,7 +111,7 @@ impl ClusterTopology {
     }
 }
 
-/// One shard's slot routing state in a cache that is sharded, or has been.
+/// One shard's slot routing state in a cache that has, or has had, several primaries.
 ///
 /// A command is *admitted* by the shard of its client, and *executed* by the shard that owns its
 /// keys. A slot is admitted only while all shards of the node execute it.
@@ -120,7 +121,8 @@ pub struct SlotRouting {
     pub topology: Arc<ClusterTopology>,
     /// The slots for which this shard accepts new commands from its clients.
     pub admitted: StripeSet,
-    /// The slots whose new commands wait for the outcome of a slot move.
+    /// The hash slots whose new commands wait until it is known whether their migration has
+    /// succeeded.
     pub held: StripeSet,
     /// The slots for which this shard executes commands that were already accepted.
     pub executed: StripeSet,

@@ -1,5 +1,5 @@
-//! The spare role: drops the copy of a set that the node has left, starts a missing replica set, or
-//! takes over one whose nodes have all been removed.
+//! The role of a node outside any replica set: drops the keys of a replica set that it has left,
+//! starts a missing replica set, or takes over one whose nodes have all been removed.
 
 use super::context::{Action, Context, PROPOSAL_RETRY, StoreMode};
 use super::log::LogPosition;
@@ -9,19 +9,23 @@ use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, MapChange, ReplicaSet, epoch_number, set_id};
 use crate::time::Nanos;
 
-/// How long a copy must be obsolete and unchanged before it is dropped. Longer than a status stays
-/// valid, so that a primary that has just made this node its replica has reported the newer set.
+/// How long a spare node's keys must stay obsolete and unchanged before they are dropped. It
+/// exceeds the lifetime of a status message, so that if a primary has just made this node its
+/// replica, the node learns of it first.
 const DROP_DELAY: Nanos = millis(1_500);
 
-/// Identifies the contents of the stores.
+/// Identifies the state of the node's keys: the random ID of its copy, and its position in the
+/// replication log.
 type CopyId = (Incarnation, Option<LogPosition>);
 
 #[derive(Debug)]
 pub(super) struct Spare {
     next_proposal: Nanos,
-    /// The epoch under which this process has proposed to take over a set without nodes.
+    /// The epoch under which this process has proposed to take over a replica set that has no nodes
+    /// left.
     takeover: Option<Epoch>,
-    /// The obsolete copy that is about to be dropped, and since when it is obsolete.
+    /// The obsolete copy of the keys that is about to be dropped, and the time since which it is
+    /// obsolete.
     obsolete: Option<(CopyId, Nanos)>,
     /// The identity of the stores' contents just after the last obsolete copy was dropped.
     emptied: Option<CopyId>,
@@ -37,7 +41,8 @@ impl Spare {
         }
     }
 
-    /// Whether this node becomes the primary of `set` as a spare, so that the set has no keys.
+    /// Whether this node was a spare when it became the primary of `set`, so that the replica set
+    /// starts without keys.
     pub(super) fn starts_empty(&self, set: &ReplicaSet) -> bool {
         set.id() != 0 && epoch_number(set.epoch) == 1 || self.takeover == Some(set.epoch)
     }
@@ -82,9 +87,10 @@ impl Spare {
     }
 }
 
-/// Whether this node is in no set, and the running primaries confirm that its map is current.
+/// Whether this node is in no replica set, and the running primaries confirm that its replica map
+/// is current.
 ///
-/// The map alone proves nothing: after a restart, Raft replays maps that are long outdated.
+/// The node's own map is not enough: after a restart, Raft replays maps that are long outdated.
 fn is_confirmed_spare(cx: &Context) -> bool {
     let (map, own_epoch) = (&cx.view.map, cx.log.tail().epoch);
     let is_current = |set: &ReplicaSet| {

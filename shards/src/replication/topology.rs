@@ -48,7 +48,8 @@ pub struct ReplicaInfo {
     pub state: ReplicaState,
 }
 
-/// The replica set as its primary sees it. Offsets are a fraction of a second old.
+/// The replica set as its primary sees it. The replication offsets in it may be a fraction of a
+/// second old.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
     /// The announced address of the primary.
@@ -57,7 +58,7 @@ pub struct Topology {
     pub progress: Progress,
     /// The acknowledgement mode (`spec.cluster.acknowledge`).
     pub acknowledge: Acknowledge,
-    /// The other members of the set.
+    /// The other members of the replica set.
     pub replicas: Vec<ReplicaInfo>,
     /// All other nodes that are reachable. Each of them acts as a Sentinel.
     pub sentinels: Vec<Endpoint>,
@@ -91,9 +92,9 @@ impl Topology {
 /// The progress of the in-sync replicas.
 #[derive(Debug, Default)]
 pub struct ConfirmedPositions {
-    /// The batches that the replicas have confirmed, for WAIT.
+    /// The journal positions up to which the replicas have confirmed changes, for WAIT.
     pub received: ReplicaPositions,
-    /// The batches that the replicas have on their disks, for WAITAOF.
+    /// The journal positions up to which the replicas have changes on disk, for WAITAOF.
     pub durable: ReplicaPositions,
 }
 
@@ -126,9 +127,10 @@ pub struct ShardReplication {
     pub confirmed: Arc<ConfirmedPositions>,
     /// Set once a shard has accepted a change that older releases cannot read.
     pub has_new_records: Arc<AtomicBool>,
-    /// Number of times that the shard has ended a batch.
+    /// Number of journal batches that the shard has closed. WAIT uses it to tell when its client's
+    /// writes have a journal position.
     pub batch_ends: u64,
-    /// The node's journal position when the shard last ended a batch.
+    /// The node's journal position when the shard last closed a journal batch.
     pub end: Position,
     /// Encoded PUBLISH messages for the subscribers on the replicas' direct ports.
     pub published: Vec<u8>,

@@ -250,7 +250,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The simulation sends every message through the codec, so this covers only bad input.
+        /// Checks that arbitrary bytes either fail to decode or round-trip. Valid messages are
+        /// covered by the simulation, which sends all of them through the codec.
         #[test]
         fn arbitrary_words_decode_to_an_error_or_round_trip(
             kind in 0..13u64,

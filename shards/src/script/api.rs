@@ -19,7 +19,7 @@ use crate::command::lookup;
 use crate::number;
 use crate::reply::Protocol;
 
-/// Number of Lua instructions between two pauses of a script: about 50 us.
+/// Number of Lua instructions after which a script yields to the event loop: about 50 us.
 const INSTRUCTIONS: c_int = 10_000;
 
 /// Pushes `bytes` as a Lua string.
@@ -78,8 +78,8 @@ unsafe fn raise(lua: *mut lua_State, text: &str) -> c_int {
     }
 }
 
-/// Copies the arguments of a call into the state shared with the host; `false` when one is neither
-/// string nor number.
+/// Copies the Lua arguments of `redis.call` or `redis.pcall` into the buffer from which the shard
+/// executes the command. Returns `false` if one is neither a string nor a number.
 unsafe fn take_arguments(lua: *mut lua_State) -> bool {
     // SAFETY: copying into the exchange cannot raise an error.
     unsafe {
@@ -198,7 +198,7 @@ unsafe extern "C-unwind" fn sha1hex(lua: *mut lua_State) -> c_int {
 
 /// Longest line that a script may write into the log.
 const LOG_BYTES: usize = 1_024;
-/// Maximum number of log lines that a script may write between two pauses.
+/// Maximum number of log lines that a script may write in one time slice.
 const LOG_LINES: usize = 100;
 
 unsafe extern "C-unwind" fn log(lua: *mut lua_State) -> c_int {
@@ -389,8 +389,8 @@ unsafe extern "C-unwind" fn converting(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Calls a Rust function that returns an error message or nil before its results, and raises the
-/// error.
+/// Calls a Lua function written in Rust, which returns an error message or nil before its results.
+/// Raises the error, or returns the results.
 unsafe extern "C-unwind" fn call_checked(lua: *mut lua_State) -> c_int {
     // SAFETY: as above; the function is its first upvalue.
     unsafe {
@@ -408,8 +408,8 @@ unsafe extern "C-unwind" fn call_checked(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Calls a Lua builtin that writes to its first argument bypassing metamethods, unless that
-/// argument is a read-only table.
+/// Calls a Lua builtin that writes to its first argument without metamethods. Raises an error
+/// instead if that argument is a read-only table.
 unsafe extern "C-unwind" fn call_guarded(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -501,7 +501,7 @@ unsafe extern "C-unwind" fn unpack(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Adds the C helper functions of the prelude to `natives`.
+/// Adds the C helper functions that the sandbox setup script (`prelude.lua`) uses to `natives`.
 pub(super) fn add_helpers(lua: &Lua, natives: &Table) -> mlua::Result<()> {
     let all: [(&str, mlua::lua_CFunction); 6] = [
         ("checked", checked),
@@ -543,7 +543,8 @@ unsafe fn push_list(lua: *mut lua_State, from: usize, to: usize) {
     }
 }
 
-/// Runs its argument as a script and leaves the reply in the state shared with the host.
+/// Runs its Lua argument as a script, and encodes the result into the reply buffer that the shard
+/// reads.
 pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -581,7 +582,8 @@ pub(super) unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// `pcall` for a function with two results that has to pause like a script.
+/// Calls a Lua function like `pcall`, expecting two results. The function yields periodically, as a
+/// script does.
 pub(super) unsafe extern "C-unwind" fn interruptible(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {

@@ -34,7 +34,8 @@ impl From<String> for Failed {
     }
 }
 
-/// Converts a result to the prelude's convention: an error message, or nil and the results.
+/// Converts a result to the return values that `prelude.lua` expects: an error message, or nil
+/// followed by the results.
 pub(super) fn finish(
     lua: &Lua,
     done: Result<impl IntoLuaMulti, Failed>,

@@ -14,7 +14,7 @@ use crate::ids::DbId;
 pub struct Caller {
     /// The client's connection on this shard.
     pub connection: u64,
-    /// The client's user, unless it may run everything.
+    /// The client's ACL user; `None` if it may run everything.
     pub user: Option<Arc<User>>,
     /// The number of databases that the client sees.
     pub databases: u8,
@@ -27,9 +27,10 @@ pub struct Caller {
 /// An action of a script that its shard must report to tracking, MONITOR or the ACL log.
 #[derive(Debug)]
 pub(crate) enum ScriptEvent {
-    /// The script of this connection has read a key.
+    /// A script that runs for this connection has read this key.
     Read(u64, Box<[u8]>),
-    /// A script has called this quoted command.
+    /// A script has called a command in this database. Holds the arguments quoted as MONITOR shows
+    /// them.
     Called(DbId, Vec<u8>),
     /// The script of this connection was denied a command.
     Denied(u64, LogEntry),

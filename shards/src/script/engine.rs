@@ -39,11 +39,12 @@ pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Maximum number of interpreter pauses within which a library's top-level code must finish: about
-/// half a second. Counting pauses instead of time gives the same result on every shard.
+/// Maximum number of time slices within which a function library's top-level code must finish:
+/// about half a second. Slices are counted in Lua instructions, so every shard reaches the same
+/// verdict.
 const MAX_LOAD_PAUSES: u32 = 10_000;
 
-/// The reason why a script has yielded to its host.
+/// The reason why a script's coroutine has yielded to the shard that runs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// The script calls a command and waits for the reply.
@@ -56,7 +57,7 @@ pub(super) enum Event {
     Idle,
 }
 
-/// The next task of the coroutine.
+/// The next task for the coroutine that runs a Lua state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     Load,
@@ -65,7 +66,8 @@ enum Request {
     End,
 }
 
-/// State shared by a script and its host.
+/// State shared by a running Lua script and the Rust code that drives it: its arguments, its
+/// current command and its reply.
 pub(super) struct Exchange {
     yielder: *const Yielder<(), Event>,
     request: Request,
@@ -98,7 +100,7 @@ pub(super) struct Exchange {
     /// The 48-bit state of `math.random`.
     pub(super) random: u64,
     pub(super) registered: Registered,
-    /// Whether the script's user may run the command, as the host's response to [`Event::Check`].
+    /// The answer to [`Event::Check`]: whether the script's ACL user may run the command.
     pub(super) is_allowed: bool,
     /// The functions of the library that was just loaded.
     registrations: Vec<Registration>,
@@ -117,7 +119,7 @@ impl Exchange {
 }
 
 thread_local! {
-    /// The exchange of the script that runs on this thread, if one does.
+    /// The state shared with the script that is running on this thread, or null.
     static CURRENT: Cell<*mut Exchange> = const { Cell::new(ptr::null_mut()) };
 }
 

@@ -1,7 +1,8 @@
 //! Checks that the build has replaced Lua's string hash (`string_hash.h`).
 
-/// Keys with equal hashes are iterated in an order that depends only on their insertion. With Lua's own
-/// hash, all three sets of keys would give the same order, because it skips their last but one byte.
+/// Checks that Lua's string hash covers every byte. It builds three tables whose keys differ only
+/// in a byte that the stock hash skips. With that hash all keys would collide, and all three tables
+/// would iterate in the same order.
 #[test]
 fn all_bytes_of_a_string_are_hashed() {
     let order = |first: u8| -> String {

@@ -15,7 +15,8 @@ const MIN_KEPT: usize = 4;
 /// Idle time after which Lua states beyond [`MIN_KEPT`] are freed.
 const IDLE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-/// A stack of idle Lua states. The most recently used one is reused first, so a surplus ages.
+/// A stack of idle Lua states. The most recently used one is reused first, so surplus states stay
+/// idle and time out.
 #[derive(Debug, Default)]
 pub(super) struct IdleStates {
     /// Each state with the time since which it is idle, oldest first.
@@ -38,8 +39,8 @@ impl IdleStates {
         self.states.clear();
     }
 
-    /// Frees at most one state that has timed out, to keep the event loop iteration short. Returns
-    /// the time of the next call, unless an earlier result is still in the future.
+    /// Frees at most one idle Lua state that has timed out, to keep the event loop iteration short.
+    /// Returns when to call this again, unless a previously returned time is still in the future.
     #[inline]
     pub(super) fn expire(&mut self, now: Nanos) -> Option<Nanos> {
         self.now = now;

@@ -40,7 +40,7 @@ pub(crate) struct Library {
     pub(crate) functions: Vec<Function>,
 }
 
-/// The libraries of a node, as one shard has compiled them.
+/// One shard's compiled copy of the node's function libraries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Libraries {
     by_name: BTreeMap<Box<[u8]>, Arc<Library>>,
@@ -69,7 +69,7 @@ impl Libraries {
         }
     }
 
-    /// Adds a library whose name and functions are not taken.
+    /// Adds a library. Its name and the names of its functions must not be in use.
     pub(crate) fn insert(&mut self, library: Library) {
         for Function { script, .. } in &library.functions {
             self.functions.insert(script.text.to_ascii_lowercase(), script.clone());

@@ -11,7 +11,7 @@ use std::ops::Range;
 const CAPTURES_MAX: usize = 32;
 /// Maximum recursion depth. Lua 5.1 has no limit and can overflow the stack.
 const DEPTH_MAX: usize = 200;
-/// Number of matching steps between two calls of the pause hook: about 100 us.
+/// Number of pattern matching steps after which the script yields: about 100 us.
 const STEPS: u32 = 20_000;
 
 /// An error message for the script's author.

@@ -68,7 +68,8 @@ struct Known {
     used: u64,
 }
 
-/// State shared by a shard's scripts: idle Lua states, running scripts and pending reports.
+/// State shared by a shard's scripts: idle Lua states, running scripts, and errors and events that
+/// the shard has yet to collect.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     idle: RefCell<IdleStates>,
@@ -274,7 +275,7 @@ impl Scripts {
         ScriptRun::new(&self.pool, script, args, limits, now)
     }
 
-    /// Takes the events of scripts that have a [`Caller`].
+    /// Takes the scripts' pending events for client tracking, MONITOR and the ACL log.
     pub(crate) fn take_events(&self) -> Vec<ScriptEvent> {
         self.pool.events.take()
     }
@@ -289,8 +290,8 @@ impl Scripts {
         self.pool.running.borrow().iter().find(|control| control.function.is_some()).cloned()
     }
 
-    /// Takes the errors of finished scripts that no command has counted: rejected calls, and the
-    /// scripts' own error replies.
+    /// Takes the errors of finished scripts that are not yet counted in `INFO errorstats`: those of
+    /// rejected commands, and the scripts' own error replies.
     pub(crate) fn take_errors(&self) -> Vec<Vec<u8>> {
         self.pool.errors.take()
     }

@@ -149,7 +149,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Pushes the next value.
+    /// Decodes the next MessagePack value and pushes it onto the Lua stack.
     fn value(&mut self, stack: &mut Builder) -> Result<(), Failed> {
         let [code] = self.bytes()?;
         let len = match code {

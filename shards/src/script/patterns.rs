@@ -1,7 +1,7 @@
 //! `string.find`, `match`, `gmatch` and `gsub` on the interruptible [`super::matcher`].
 //!
-//! The prelude implements `gsub` with a function or table, because only Lua code propagates their
-//! errors unchanged.
+//! `prelude.lua` implements `gsub` with a function or table as the replacement, because only Lua
+//! code propagates their errors unchanged.
 
 #![forbid(unsafe_code)]
 
@@ -76,7 +76,7 @@ fn search(lua: &Lua, arguments: &Arguments<'_>, finds: bool) -> Done {
     Ok(MultiValue::from_vec(vec![Value::Nil]))
 }
 
-/// Bytes that a plain search compares between two pauses.
+/// Bytes that a plain (non-pattern) `string.find` compares before the script yields.
 const PLAIN_BYTES: usize = 1 << 20;
 
 fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
@@ -194,8 +194,8 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     Ok(MultiValue::from_vec(vec![new, Value::Integer(count)]))
 }
 
-/// Builds the pattern functions of `string`, and the step function with which the prelude iterates
-/// over matches.
+/// Builds the pattern functions of `string`, and the step function with which `prelude.lua`
+/// iterates over matches.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<(Table, mlua::Function)> {
     let table = lua.create_table()?;
     type Run = fn(&Lua, &Arguments<'_>) -> Done;

@@ -51,7 +51,7 @@ pub struct RunControl {
     pub function: Option<(OwnedArgs, Nanos)>,
 }
 
-/// A request from a running script to its host.
+/// A request from a running script to the code that drives it.
 #[derive(Clone, Copy, Debug)]
 pub enum ScriptRequest {
     /// Execute [`ScriptRun::command`], and write the reply to the buffer that it returns.
@@ -72,7 +72,7 @@ impl PartialEq for ScriptRequest {
     }
 }
 
-/// A call of a script that has not started.
+/// The invocation of a script that has not started running yet.
 #[derive(Debug)]
 struct Call {
     /// The script's `KEYS`, followed by its `ARGV`.
@@ -83,8 +83,8 @@ struct Call {
 /// One execution of a script, driven by [`ScriptRun::advance`].
 #[derive(Debug)]
 pub struct ScriptRun {
-    /// The script's call, kept until the first `advance` so that a script holds no Lua state while
-    /// it waits for locks.
+    /// The script's invocation, kept until the first `advance` so that a script holds no Lua state
+    /// while it waits for locks.
     unstarted: Option<Call>,
     /// The reply of a script for which no Lua state could be created.
     start_error: Option<CommandError>,
@@ -99,9 +99,10 @@ pub struct ScriptRun {
     pub db: DbId,
     /// Whether the script has called a command and has not been resumed since.
     has_called: bool,
-    /// Whether this run counts command errors, because the executing shard does not.
+    /// Whether the errors of the script's commands are counted for `INFO errorstats` here, because
+    /// the shards that execute them do not count them.
     pub(crate) counts_errors: bool,
-    /// The client, if its commands are checked or observed.
+    /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
 }
 
@@ -227,7 +228,8 @@ impl ScriptRun {
         }
     }
 
-    /// Runs the script until its next request. A forbidden command gets its error reply here.
+    /// Runs the script until it calls a command, yields or ends. A forbidden command gets its error
+    /// reply here.
     pub fn advance(&mut self) -> ScriptRequest {
         if let Some(call) = self.unstarted.take() {
             self.start_error = self.start(call).err();

@@ -98,8 +98,8 @@ mod tests {
         }
     }
 
-    /// The first two inputs are from FIPS 180-4; the others end at the padding boundaries of a
-    /// block.
+    /// Checks known digests: two inputs from FIPS 180-4, and others that end at the padding
+    /// boundaries of a block.
     #[test]
     fn digests() {
         check(b"abc", "a9993e364706816aba3e25717850c26c9cd0d89d");

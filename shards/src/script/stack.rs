@@ -3,8 +3,9 @@
 //! mlua's handles cost a reference and a protected call for each value, which tripled the time of
 //! these libraries. Here one protected call surrounds the whole conversion.
 //!
-//! Unsafe because this is Lua's C interface. When Lua runs out of memory it jumps back to that call,
-//! so callers keep their buffers outside of the closure that they pass.
+//! Unsafe because this is Lua's C interface. When Lua runs out of memory it does a `longjmp` back
+//! to that call, which skips destructors, so callers keep their buffers outside of the closure that
+//! they pass.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -16,10 +17,10 @@ use mlua::{Lua, Value, ffi, lua_State};
 use super::api::{bytes_at, push_bytes};
 use super::arguments::Failed;
 
-/// Stack slots for one more level of tables: the table, a key and a value.
+/// Lua stack slots needed for each level of table nesting: the table, a key and a value.
 const LEVEL_SLOTS: c_int = 3;
 
-/// A value on the stack.
+/// A value on the Lua stack.
 #[derive(Clone, Copy)]
 pub(super) enum Item<'a> {
     Nil,
@@ -88,7 +89,7 @@ pub(super) struct TableRef<'a> {
 }
 
 impl TableRef<'_> {
-    /// Visits keys and values until `visit` breaks.
+    /// Visits the table's keys and values until `visit` breaks.
     pub(super) fn for_each(
         self,
         mut visit: impl FnMut(Item<'_>, Item<'_>) -> Result<ControlFlow<()>, Failed>,
@@ -132,7 +133,8 @@ impl TableRef<'_> {
     }
 }
 
-/// Makes room for one more level of tables, and returns the top of the stack.
+/// Reserves Lua stack slots for one more level of table nesting, and returns the index of the top
+/// of the stack.
 fn reserve_level(state: *mut lua_State) -> Result<c_int, Failed> {
     // SAFETY: all states in this module come from `exec_raw`, and are used only within it.
     match unsafe { (ffi::lua_checkstack(state, LEVEL_SLOTS), ffi::lua_gettop(state)) } {
@@ -153,7 +155,7 @@ pub(super) fn read(
     result
 }
 
-/// Returns the one value that `fill` pushes.
+/// Runs `fill`, which must push exactly one value onto the Lua stack, and returns that value.
 pub(super) fn build(
     lua: &Lua,
     fill: impl FnOnce(&mut Builder) -> Result<(), Failed>,
@@ -169,7 +171,7 @@ pub(super) fn build(
     result.map(|()| value)
 }
 
-/// Creates values on the stack. A misuse panics.
+/// Creates values on the Lua stack. Panics on misuse.
 pub(super) struct Builder {
     state: *mut lua_State,
     len: c_int,

@@ -36,7 +36,8 @@ pub(super) struct Registered {
 /// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
-    /// The Lua function that runs its argument as a script.
+    /// The Lua function through which scripts are run: it takes a compiled script, calls it, and
+    /// encodes its result.
     runner: Function,
     /// The global environment that scripts see.
     environment: Table,
@@ -44,8 +45,8 @@ pub(super) struct State {
     json: Rc<Cell<json::Options>>,
     /// Evaluates a library, and returns its callbacks and registrations (`prelude.lua`).
     library_loader: Function,
-    /// The Lua function that calls its argument so that it can pause like a script, and returns the
-    /// results of `pcall`.
+    /// A Lua function like `pcall`, under which the called function yields periodically like a
+    /// script.
     interruptible: Function,
     /// The callbacks of each evaluated library, by name.
     libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
@@ -92,7 +93,8 @@ impl State {
         Ok((state, registered))
     }
 
-    /// Evaluates the code of a library. Returns its callbacks by name, and its registrations.
+    /// Evaluates the code of a function library. Returns its callbacks by name, and its
+    /// `register_function` calls.
     pub(super) fn load_library(
         &mut self,
         source: &Script,
@@ -154,8 +156,8 @@ impl State {
         Ok(function)
     }
 
-    /// Runs a script, which reads its arguments from the state shared with the host and leaves its
-    /// reply there.
+    /// Runs a script, which reads its arguments from the current `Exchange` and leaves its reply
+    /// there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
         self.json.set(json::Options::default());
@@ -230,7 +232,7 @@ fn seed(arguments: &Arguments<'_>) -> Result<(), Failed> {
     Ok(())
 }
 
-/// Builds the table of Rust functions that is passed to the prelude.
+/// Builds the table of Rust functions that is passed to the sandbox setup script, `prelude.lua`.
 fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let (patterns, match_from) = patterns::functions(lua)?;

@@ -41,7 +41,8 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
-    /// Whether the script mentions or has called a command that needs the shards without keys.
+    /// Whether the script mentions or has called CL.THROTTLE or INFO. These commands also involve
+    /// the shards that own no keys.
     pub(super) needs_other_shards: AtomicBool,
 }
 
@@ -82,8 +83,8 @@ impl Script {
         })
     }
 
-    /// Whether a call may use CL.THROTTLE or INFO. Unless the analysis has found only literal command
-    /// names, the name may also come from an argument.
+    /// Whether this invocation of the script may call CL.THROTTLE or INFO. Unless static analysis
+    /// has found only literal command names, the name may also come from an argument.
     pub(crate) fn may_use_other_shards(&self, args: &Args<'_>) -> bool {
         self.library.as_deref().unwrap_or(self).needs_other_shards.load(Ordering::Relaxed)
             || self.reach == Reach::Anything && args.from(3).any(names_throttle)

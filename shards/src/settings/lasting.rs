@@ -1,7 +1,8 @@
-//! Settings that persist across restarts: from flags, from a document, and from CONFIG REWRITE.
+//! Settings that persist across restarts: from flags, from a configuration document (the Keyspace
+//! or a Redis configuration file), and from CONFIG REWRITE.
 //!
 //! A flag always wins. A value of CONFIG REWRITE is stored together with the document's value at
-//! that time, so it is the later change for as long as the document still has that value.
+//! that time, and overrides the document until that value changes there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,7 @@ const ALIASES: [(&str, &str); 8] = [
     ("zset-max-ziplist-value", "zset-max-listpack-value"),
 ];
 
-/// Why a document cannot contain a setting.
+/// Why a configuration document cannot contain a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// CONFIG has no parameter of this name.
@@ -53,12 +54,12 @@ pub enum SettingError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSetting {
     value: Vec<u8>,
-    /// The document's value at the time of CONFIG REWRITE.
+    /// The parameter's value in the configuration document at the time of CONFIG REWRITE.
     replaces: Option<Vec<u8>>,
 }
 
 impl StoredSetting {
-    /// The stored form; see docs/internals/storage-format.md.
+    /// Encodes the setting for storage; see docs/internals/storage-format.md.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         [&self.value].into_iter().chain(&self.replaces).for_each(|it| put_string(&mut body, it));
@@ -81,15 +82,18 @@ pub struct Sources {
     pub flags: Values,
     /// The upper bound of `maxclients` that the limit of open files imposes.
     pub client_limit: Option<u32>,
-    /// Parameters whose values an upgrade has carried over. Loading the stored settings skips them.
+    /// Parameters whose values were taken over from the previous process in an upgrade. Loading the
+    /// stored settings skips them.
     pub carried: BTreeSet<&'static str>,
-    /// Values from the Keyspace, or from the file of `corelane redis-server`.
+    /// Values from the configuration document: the Keyspace resource, or the configuration file of
+    /// `corelane redis-server`.
     document: Values,
     stored: BTreeMap<&'static str, StoredSetting>,
 }
 
 impl Sources {
-    /// The values of the Keyspace, or of the file of `corelane redis-server`.
+    /// The values from the Keyspace resource, or from the configuration file of
+    /// `corelane redis-server`.
     pub fn document(&self) -> &Values {
         &self.document
     }
@@ -99,7 +103,8 @@ impl Sources {
         &self.stored
     }
 
-    /// The parameters whose stored value a later change of the document has replaced.
+    /// The parameters whose value from CONFIG REWRITE has been superseded by a later change of the
+    /// configuration document.
     pub(crate) fn outdated(&self) -> impl Iterator<Item = &'static str> {
         self.stored.keys().copied().filter(|name| self.current_stored(name).is_none())
     }
@@ -109,7 +114,7 @@ impl Sources {
         (stored.replaces.as_ref() == self.document.get(name)).then_some(&stored.value)
     }
 
-    /// The value that a restart would give the parameter.
+    /// The value that the parameter `name` would have after a restart.
     fn lasting(&self, name: &str) -> Vec<u8> {
         self.value_or_default(name, self.flags.get(name).or(self.current_stored(name)))
     }
@@ -165,13 +170,13 @@ pub fn add_value(values: &mut Values, name: &str, value: &[u8]) -> Result<(), Se
 }
 
 impl Settings {
-    /// The number of databases that flags and the document ask for.
+    /// The number of databases that the flags and the configuration document ask for.
     pub fn configured_databases(&self) -> u8 {
         let count = crate::number::unsigned(&self.sources.lasting("databases"));
         count.and_then(|count| count.try_into().ok()).unwrap_or(self.databases)
     }
 
-    /// Gives all parameters the values of flags and `document`, at the start of a node.
+    /// Sets all parameters from the flags and the configuration `document`, at the start of a node.
     pub fn apply_sources(&mut self, document: Values) {
         self.sources.document = document;
         self.databases = self.configured_databases();
@@ -179,8 +184,8 @@ impl Settings {
         [defaults, document, flags].iter().flat_map(Values::keys).for_each(|it| self.restore(it));
     }
 
-    /// Applies the values in which `document` differs from the previous document, except
-    /// `databases`.
+    /// Applies the values in which the configuration `document` differs from the previous one,
+    /// except `databases` and the parameters that a flag sets.
     pub fn change_document(&mut self, document: Values) {
         let old = std::mem::replace(&mut self.sources.document, document);
         for name in names() {
@@ -191,7 +196,8 @@ impl Settings {
         }
     }
 
-    /// Applies a stored value that was loaded or replicated; `None` if it was removed.
+    /// Applies a CONFIG REWRITE value that was loaded from disk or replicated; `None` if it was
+    /// removed.
     pub(crate) fn change_stored(&mut self, name: &'static str, stored: Option<StoredSetting>) {
         let before = self.sources.lasting(name);
         match stored {
@@ -203,7 +209,8 @@ impl Settings {
         }
     }
 
-    /// Stores the current value of each parameter that a restart would otherwise change.
+    /// Records, for CONFIG REWRITE, the current value of each parameter that would have another
+    /// value after a restart.
     pub(crate) fn store_current(&mut self) {
         for name in names() {
             let (value, sources) = (get(self, name), &mut self.sources);

@@ -91,7 +91,8 @@ macro_rules! packing {
     };
 }
 
-/// Defines one name of the parameter for the time after which a running script causes BUSY errors.
+/// Defines the parameter for the time after which a running script causes BUSY errors, under one of
+/// its aliases.
 macro_rules! busy {
     ($name:literal, $summary:literal) => {
         settable(
@@ -138,7 +139,7 @@ macro_rules! large_len {
 
 const LOG_RANGE: Rejection = "argument must be between -1 and 9223372036854775807 inclusive";
 
-/// Defines one name of the parameter for the SLOWLOG threshold.
+/// Defines the parameter for the SLOWLOG threshold, under one of its aliases.
 macro_rules! slower_than {
     ($name:literal, $summary:literal) => {
         settable(
@@ -153,7 +154,7 @@ macro_rules! slower_than {
     };
 }
 
-/// Defines one name of the parameter for the SLOWLOG capacity.
+/// Defines the parameter for the SLOWLOG capacity, under one of its aliases.
 macro_rules! slowlog_len {
     ($name:literal, $summary:literal) => {
         settable(

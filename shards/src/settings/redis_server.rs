@@ -13,13 +13,14 @@ use crate::persistence::Persistence;
 pub struct RedisServer {
     /// Whether clients of other machines are rejected while the default user has no password.
     pub protected_mode: bool,
-    /// The `appendonly` directive. The node also has a journal if it only has save points.
+    /// The `appendonly` directive. Even without it, the node keeps a journal if `save` points are
+    /// configured.
     pub appendonly: bool,
     /// The path of the configuration file, or empty.
     pub config_file: String,
     /// The file of ACL LOAD and ACL SAVE.
     pub acl_file: Option<PathBuf>,
-    /// The users of the `user` directives or of `acl_file`, at the start.
+    /// The ACL users that the `user` directives or `acl_file` defined at startup.
     pub users: Arc<ConfiguredUsers>,
     /// Directives such as `dir` that CONFIG GET reports and CONFIG SET cannot change.
     pub reported: Arc<BTreeMap<String, String>>,
@@ -30,7 +31,7 @@ pub struct RedisServer {
 /// The state of the RDB file that SAVE and BGSAVE write.
 #[derive(Debug, Default)]
 pub struct DumpFile {
-    /// Requests for the file, and the outcome of the last one.
+    /// The requests to save the RDB file, and the outcome of the last save.
     pub saves: Persistence,
     /// Whether the node shuts down after the next save (SHUTDOWN SAVE).
     pub shuts_down: AtomicBool,
@@ -39,7 +40,8 @@ pub struct DumpFile {
     pub saves_at_exit: AtomicBool,
 }
 
-/// Compares identities, because the state changes independently of the settings.
+/// Two values are equal only if they are the same object, because their state changes independently
+/// of the settings that are being compared.
 impl PartialEq for DumpFile {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

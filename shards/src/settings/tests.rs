@@ -70,8 +70,8 @@ fn set_values_read_back() {
     }
 }
 
-/// A node that was once exposed keeps its password, because remote clients may still be connected
-/// or reach other ports.
+/// Checks that the password cannot be removed from a node that was once reachable from other
+/// machines, because remote clients may still be connected, or reach other ports.
 #[test]
 fn a_once_exposed_node_keeps_its_password() {
     let mut settings = Settings::default();

@@ -1,7 +1,7 @@
 //! Scalable Bloom filters (Almeida and others, 2007).
 //!
-//! A full filter gets another layer with half the error rate, so all rates add up to at most the
-//! requested one.
+//! A full filter gets another sub-filter (layer) with half the error rate, so all rates add up to
+//! at most the requested one.
 
 use std::f64::consts::LN_2;
 
@@ -11,12 +11,12 @@ use crate::store::MAX_SKETCH_BYTES;
 
 const HEADER_BYTES: usize = 12;
 const LAYER_HEADER_BYTES: usize = 24;
-/// Maximum number of layers of a filter. A lookup visits all of them.
+/// Maximum number of sub-filters (layers) of a scalable Bloom filter. A lookup visits all of them.
 const MAX_LAYERS: usize = 128;
 /// Maximum number of hash functions: enough for the smallest error rate that an `f64` holds.
 const MAX_HASHES: u32 = 1_100;
 
-/// Bytes to write, with their offsets.
+/// Byte strings to write into a Bloom filter's buffer, each with its offset.
 pub type Writes = Vec<(usize, Vec<u8>)>;
 
 /// Why a filter cannot be created or grow.
@@ -35,9 +35,10 @@ pub enum BloomError {
 pub struct Options {
     /// The greatest probability of a false positive.
     pub error_rate: f64,
-    /// Capacity of the first layer, in items.
+    /// Capacity of the first sub-filter, in items.
     pub capacity: u64,
-    /// The growth of the capacity from layer to layer; 0 if the filter does not scale.
+    /// The factor by which each sub-filter's capacity exceeds the previous one's; 0 if the filter
+    /// does not scale.
     pub expansion: u32,
 }
 
@@ -105,7 +106,7 @@ impl<'a> Layer<'a> {
         self.offset + LAYER_HEADER_BYTES + self.bits.len()
     }
 
-    /// The index and mask of each of an item's bits.
+    /// The byte index and bit mask of each bit that an item sets in this sub-filter.
     fn positions(&self, mut probes: Probes) -> impl Iterator<Item = (usize, u8)> + use<> {
         let range = self.bits.len() as u64 * 8;
         (0..self.hashes)
@@ -119,7 +120,8 @@ impl<'a> Layer<'a> {
 pub struct Filter<'a> {
     buffer: &'a [u8],
     error_rate: f64,
-    /// The growth factor of layers; see [`Options::expansion`].
+    /// The factor by which each sub-filter's capacity exceeds the previous one's; see
+    /// [`Options::expansion`].
     pub expansion: u32,
     last: Layer<'a>,
 }
@@ -144,7 +146,7 @@ impl<'a> Filter<'a> {
             .any(|layer| layer.positions(item).all(|(index, mask)| layer.bits[index] & mask != 0))
     }
 
-    /// The capacity, the number of layers, and the number of items.
+    /// The filter's total capacity, its number of sub-filters, and its number of items.
     pub fn totals(&self) -> [u64; 3] {
         layers(self.buffer).fold([0; 3], |[capacity, count, items], layer| {
             [capacity + layer.capacity, count + 1, items + layer.items]
@@ -171,7 +173,8 @@ impl<'a> Filter<'a> {
         }
     }
 
-    /// Appends the byte writes that add an item to the last layer, which must not be full.
+    /// Appends to `writes` the byte changes that add an item to the newest sub-filter, which must
+    /// not be full.
     pub fn insert(&self, item: Probes, writes: &mut Vec<(usize, [u8; 1])>) {
         let Layer { offset, items, bits, .. } = self.last;
         for (index, mask) in self.last.positions(item) {

@@ -5,7 +5,7 @@ use crate::journal::Bytes;
 
 /// Size of the header before the counters: width, depth and total count.
 pub const HEADER_BYTES: usize = 16;
-/// The offset of the total count.
+/// The byte offset of the total count in a Count-Min sketch's buffer.
 pub const COUNT_OFFSET: usize = 8;
 /// Maximum number of rows of a sketch. Each update visits all of them.
 pub const MAX_DEPTH: u32 = 1_100;

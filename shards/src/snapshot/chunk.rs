@@ -22,12 +22,14 @@ pub enum ChunkKind {
 pub struct ChunkHead {
     /// Length of the records.
     pub len: u64,
-    /// The last journal position that the records reflect. In the end chunk: the journal position
-    /// after the last data chunk was taken.
+    /// The last journal position that the chunk's records reflect. In the snapshot's final chunk
+    /// (`ChunkKind::End`): the journal's end after the last data chunk was taken.
     pub position: Position,
-    /// Start of the cursor range that the chunk covers. In the end chunk: the number of chunks.
+    /// Start of the range of scan cursors that the chunk covers. In the snapshot's final chunk
+    /// (`ChunkKind::End`): the number of chunks.
     pub from: ScanCursor,
-    /// Exclusive end of the cursor range. In the end chunk: the number of entries.
+    /// Exclusive end of the range of scan cursors that the chunk covers. In the snapshot's final
+    /// chunk (`ChunkKind::End`): the number of keys.
     pub to: ScanCursor,
     /// Number of entries in the chunk.
     pub entries: u32,
@@ -64,8 +66,8 @@ impl ChunkHead {
         bytes.try_into().expect("4 * 8 + 4 + 2 + 2 + 4 + 4 bytes")
     }
 
-    /// Derives the file's salt from a chunk header. The result is correct only if the header is
-    /// intact.
+    /// Derives the file's salt (the seed of its checksums) from a chunk header. The result is
+    /// correct only if the header is intact.
     pub fn salt(bytes: &[u8; CHUNK_HEAD_BYTES]) -> Option<Salt> {
         let (head, sum) = bytes.split_last_chunk()?;
         Some(Salt::behind(head, u32::from_le_bytes(*sum)))

@@ -16,20 +16,24 @@ use crate::store::{Kind, ScanCursor, Store};
 
 use super::walk::STEP_BYTES;
 
-/// Number of items in the first step, before their average size is known.
+/// Number of a large collection's items that a snapshot writes in its first step, before their
+/// average size is known.
 const FIRST_ITEMS: usize = 16;
-/// Maximum items per step: about 30 us.
+/// Maximum items of a large collection that a snapshot writes per step: about 30 us.
 const MAX_ITEMS: usize = 512;
-/// Maximum number of attempts after which everything is written in one step, to guarantee progress.
+/// Number of attempts to write large collections incrementally, after which a snapshot writes them
+/// in one step to guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// Progress of writing the large collections at one scan cursor.
+/// A snapshot's progress in writing, over several steps, the large collections whose keys share one
+/// scan cursor.
 #[derive(Clone, Debug)]
 pub(super) struct LargeCollectionWriter {
     at: ScanCursor,
     slot: SlotId,
     keys: Vec<LargeKey>,
-    /// Keys that already have records in this chunk, including those of abandoned attempts.
+    /// Keys that already have records in this snapshot chunk, including keys whose writing was
+    /// restarted.
     written: Vec<(DbId, Box<[u8]>)>,
     attempts: u32,
     items: usize,
@@ -50,7 +54,8 @@ impl LargeKey {
 }
 
 impl LargeCollectionWriter {
-    /// Starts at the cursor `at`, which has at least one large collection.
+    /// Creates a writer for the large collections whose keys have the scan cursor `at`. There must
+    /// be at least one.
     pub(super) fn new(at: ScanCursor, slot: SlotId) -> Self {
         let (keys, written) = (Vec::new(), Vec::new());
         Self { at, slot, keys, written, attempts: 0, items: FIRST_ITEMS }
@@ -108,7 +113,8 @@ impl LargeCollectionWriter {
         ScanCursor(self.at.0 + 1)
     }
 
-    /// Appends the changes made since the last step.
+    /// Appends the journal records of changes that clients have made to the collections since the
+    /// snapshot's last step.
     fn add_changes(&mut self, mut changes: &[u8], out: &mut Vec<u8>) {
         while let Ok(Some(record)) = Record::next(&mut changes) {
             let Some((db, _, name)) = record.key() else { continue };

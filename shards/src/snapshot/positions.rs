@@ -54,7 +54,8 @@ impl Positions {
         Ok(Self::of_sorted(&heads))
     }
 
-    /// Builds the map from the surviving chunks of a damaged snapshot. Gaps get position 0.
+    /// Builds the map from the surviving chunks of a damaged snapshot. Missing cursor ranges get
+    /// journal position 0, so that all journal records for them are replayed.
     pub fn patched(mut heads: Vec<ChunkHead>) -> Self {
         heads.sort_unstable_by_key(|head| head.from);
         let mut whole: Vec<ChunkHead> = Vec::with_capacity(heads.len());

@@ -172,7 +172,8 @@ impl Node {
         (0..shards).map(ShardId).map(load).collect()
     }
 
-    /// Recovers with another hash seed, as salvage does when the original is lost.
+    /// Recovers the store with another hash seed, as the repair of damaged files does when the
+    /// original seed is lost.
     fn restart_without_seed(&self) -> Store {
         let mut store = seeded(SEED + 1);
         let mut loader = Loader::new(Partition::SINGLE.slots(ShardId(0)));

@@ -1,8 +1,8 @@
-//! Walks a shard's slots for a snapshot, producing one bounded chunk per step.
+//! Scans a shard's hash slots for a snapshot, producing one bounded chunk per step.
 //!
 //! A chunk covers whole slots, or part of a slot with very many keys. It always spans all
-//! databases, so that FLUSHDB and SWAPDB can be replayed against a single journal position per
-//! cursor range.
+//! databases, so that each range of scan cursors has a single journal position, against which
+//! FLUSHDB and SWAPDB can be replayed.
 
 #![forbid(unsafe_code)]
 
@@ -15,13 +15,13 @@ use crate::store::{ScanCursor, Store};
 use super::large::LargeCollectionWriter;
 use super::{Chunk, ChunkKind};
 
-/// Target bytes copied per step: about 20 us.
+/// Target bytes copied per snapshot step: about 20 us.
 pub(super) const STEP_BYTES: usize = 64 << 10;
-/// Maximum bytes copied per step, unless a single entry is larger: about 50 us.
+/// Maximum bytes copied per snapshot step, unless a single entry is larger: about 50 us.
 const MAX_STEP_BYTES: usize = 128 << 10;
-/// Maximum entries per step: about 30 us, or twice that with the largest inline values.
+/// Maximum entries per snapshot step: about 30 us, or twice that with the largest inline values.
 const STEP_ENTRIES: usize = 256;
-/// Maximum slots examined per step.
+/// Maximum slots examined per snapshot step.
 const STEP_SLOTS: usize = 256;
 
 /// An incremental snapshot of one shard's slots.
@@ -29,7 +29,7 @@ const STEP_SLOTS: usize = 256;
 pub struct Walk {
     next: ScanCursor,
     last: SlotId,
-    /// While a slot is split: the number of parts taken, and the total.
+    /// While a slot with many keys is written in parts: the number of parts done, and the total.
     parts: Option<(u64, u64)>,
     /// Entry limit of the next step, adapted to the average entry size.
     entries: usize,
@@ -38,14 +38,14 @@ pub struct Walk {
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are being written in several steps.
     large: Option<LargeCollectionWriter>,
-    /// A guard that makes RENAME journal whole values while the snapshot has covered only part of a
-    /// slot.
+    /// While the snapshot has covered only part of a slot: a guard that makes RENAME write the
+    /// whole value to the journal.
     within_slot: Option<WholeValues>,
     has_catalog: bool,
 }
 
 impl Walk {
-    /// Creates a walk over `slots`.
+    /// Starts an incremental snapshot of `slots`.
     pub fn new(slots: RangeInclusive<SlotId>) -> Self {
         let next = ScanCursor::within(*slots.start(), 0, 1);
         Self {
@@ -60,7 +60,8 @@ impl Walk {
         }
     }
 
-    /// Includes the catalog in the first chunk of slot 0, for a copy of the whole node.
+    /// Includes the node's ACL users, function libraries and stored settings in the first chunk of
+    /// slot 0, for a copy of the whole node.
     pub fn with_catalog(self) -> Self {
         Self { has_catalog: true, ..self }
     }
@@ -133,8 +134,9 @@ impl Walk {
         Ok(())
     }
 
-    /// Shortens the range `from..to` to fit the byte budget. Switches to `self.large` if the first
-    /// entry is a large collection.
+    /// Shortens the scan cursor range `from..to` to fit one snapshot step's byte budget, and
+    /// returns its new end. If the first entry is a large collection, starts writing that in steps
+    /// instead.
     fn within_budget(&mut self, store: &Store, from: ScanCursor, to: ScanCursor) -> ScanCursor {
         let (mut total, mut large) = (0, false);
         self.weights.clear();
@@ -162,7 +164,8 @@ impl Walk {
         to
     }
 
-    /// Takes one step through large collections, whose chunk spans several steps.
+    /// Writes the next part of the large collections at the cursor, whose chunk spans several
+    /// steps.
     fn step_large(
         &mut self,
         store: &Store,
@@ -182,8 +185,9 @@ impl Walk {
         Ok(())
     }
 
-    /// Chooses the end of the next step: whole slots within the entry limit, or part of one slot.
-    /// Stops before a held slot.
+    /// Chooses the end of the next snapshot step: whole slots within the entry limit, or part of
+    /// one slot. Stops before a slot that an operation has locked; if that is the first slot,
+    /// returns it as the error.
     fn end_of_step(&mut self, store: &Store, recorder: &Recorder) -> Result<ScanCursor, SlotId> {
         let first = self.next.slot().expect("the walk is not done");
         if recorder.is_held(first) {

@@ -31,19 +31,20 @@ impl KeyCounts {
 
 /// The keys and values of one logical database on one shard.
 pub(super) struct Database {
-    /// Maps slots to the indexes of `partitions`.
+    /// Maps each hash slot to its index in `partitions`.
     layout: Partition,
-    /// The keys of each partition; `None` for the partitions of other shards. Empty if the store's
-    /// slots never move.
+    /// The keys of each partition, a range of hash slots that can move between shards as a unit;
+    /// `None` for the partitions of other shards. Empty if the store's slots never move.
     partitions: Vec<Option<Box<Db>>>,
-    /// All keys if the database has no partitions. Otherwise only the keys that a command has
-    /// borrowed from other shards.
+    /// All keys if the database has no partitions. Otherwise only keys that have been moved here
+    /// from other shards for the duration of one command.
     other: Db,
     totals: Rc<KeyCounts>,
 }
 
 impl Database {
-    /// Creates a database without partitions.
+    /// Creates a database whose slots never move between shards, and that therefore has no
+    /// partitions.
     pub(super) fn new(memory: &Rc<Memory>) -> Self {
         let totals = Rc::<KeyCounts>::default();
         let other = Db::new(Index::new(0..SLOTS, memory.clone()), memory.clone(), totals.clone());
@@ -68,7 +69,7 @@ impl Database {
         Self { layout, partitions, other: db(Index::unordered(memory.clone())), totals }
     }
 
-    /// Creates an empty database with the same partitions.
+    /// Creates an empty database that is divided into the same slot ranges.
     pub(super) fn emptied(&self) -> Self {
         match self.partitions.is_empty() {
             true => Self::new(&self.other.memory),
@@ -78,7 +79,7 @@ impl Database {
         }
     }
 
-    /// The partition that holds the keys of `slot`.
+    /// The part of the database that holds the keys of `slot`.
     #[inline]
     pub(super) fn part(&self, slot: SlotId) -> &Db {
         match self.partitions.get(usize::from(self.layout.home(slot).0)) {
@@ -87,7 +88,7 @@ impl Database {
         }
     }
 
-    /// Mutable access to the partition that holds the keys of `slot`.
+    /// Mutable access to the part of the database that holds the keys of `slot`.
     #[inline]
     pub(super) fn part_mut(&mut self, slot: SlotId) -> &mut Db {
         match self.partitions.get_mut(usize::from(self.layout.home(slot).0)) {
@@ -96,7 +97,8 @@ impl Database {
         }
     }
 
-    /// Adds an empty partition for each partition that exists only in `other`.
+    /// Adds an empty partition (a movable range of hash slots) for each one that exists only in
+    /// `other`.
     pub(super) fn add_partitions_of(&mut self, other: &Self) {
         for (number, partition) in other.emptied().partitions.into_iter().enumerate() {
             partition
@@ -139,7 +141,8 @@ impl Database {
         parts.find(|slot| *slot < SLOTS).unwrap_or_else(|| next(&self.other))
     }
 
-    /// The slot of the key at `rank`, in an order that is stable while no key changes.
+    /// The hash slot of the key at the zero-based position `rank`, in an order that is stable while
+    /// no key changes.
     pub(super) fn slot_at_rank(&self, mut rank: usize) -> Option<SlotId> {
         for part in self.parts() {
             match rank.checked_sub(part.len()) {
@@ -150,7 +153,8 @@ impl Database {
         None
     }
 
-    /// Replaces the partitions that lie within `slots` with empty ones, and returns the old ones.
+    /// Replaces the partitions (movable ranges of hash slots) that lie within `slots` with empty
+    /// ones, and returns the old ones.
     pub(super) fn replace_with_empty(&mut self, slots: &Range<u16>) -> Vec<Db> {
         let memory = self.other.memory.clone();
         let taken = self.take(slots, &memory);
@@ -161,7 +165,8 @@ impl Database {
         taken.into_iter().map(|partition| *partition).collect()
     }
 
-    /// Removes the partitions that lie within `slots`, and charges them to `memory`.
+    /// Removes and returns the partitions (movable ranges of hash slots) that lie within `slots`,
+    /// and charges their memory to `memory`.
     #[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
     pub(super) fn take(&mut self, slots: &Range<u16>, memory: &Rc<Memory>) -> Vec<Box<Db>> {
         let totals = Rc::default();
@@ -172,7 +177,8 @@ impl Database {
         taken
     }
 
-    /// Adds a partition that another store has handed over.
+    /// Adds a partition, the keys of a range of hash slots, that another shard's store has handed
+    /// over.
     pub(super) fn insert(&mut self, mut partition: Box<Db>) {
         let first = SlotId::new(partition.index.slots().start).expect("a partition has slots");
         partition.rebind(&self.other.memory, &self.totals);

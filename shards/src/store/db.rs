@@ -1,5 +1,5 @@
-//! A range of slots of one logical database: the index, the slab that holds index and entries, and
-//! the large values.
+//! The keys of one logical database in a range of slots: the key index, the slab that holds index
+//! and entries, and the large values.
 //!
 //! It knows nothing of other databases, watches or timers.
 
@@ -40,8 +40,8 @@ pub(super) struct Db {
     pub(super) memory: Rc<Memory>,
     len: usize,
     expires: usize,
-    /// The key counters of the whole logical database, to which this partition's `len` and
-    /// `expires` contribute.
+    /// The key counters of the whole logical database, to which the keys of this slot range
+    /// contribute.
     totals: Rc<KeyCounts>,
     /// Whether any hash field has ever had an expiry.
     pub(super) parts_expire: bool,
@@ -49,7 +49,7 @@ pub(super) struct Db {
     pub(super) expired_parts: Vec<u8>,
     /// Whether a key was created since the last keyspace notification.
     pub(super) created: bool,
-    /// Field names shared by small hashes.
+    /// Interned lists of field names, which small hashes with the same fields share.
     pub(super) names: FieldNames,
     /// Scratch buffer for assembling values.
     pub(super) scratch: Vec<u8>,
@@ -156,7 +156,7 @@ impl Db {
         }
     }
 
-    /// Finds a key's entry, trying its prefetch hint first.
+    /// Finds a key's entry, first trying the location that was found when the key was prefetched.
     #[inline]
     pub(super) fn locate(&self, key: Key<'_>) -> Option<SlabPtr> {
         let hinted = key.hint.place(self.generation, self.memory.moves());
@@ -256,7 +256,8 @@ impl Db {
         }
     }
 
-    /// Stores a value outside its entry. Returns the value if memory is exhausted.
+    /// Sets a key to a large value that is stored outside its entry. Returns the value if memory is
+    /// exhausted.
     pub(super) fn put_held(
         &mut self,
         key: Key<'_>,
@@ -270,8 +271,8 @@ impl Db {
             .map_err(|OutOfMemory| self.large_values.take(number))
     }
 
-    /// Stores a value of any type. Returns the expiry if it was newly set. An external value may be
-    /// the one that the entry already refers to.
+    /// Sets a key to a value of any type. Returns the expiry if it was newly set. A value stored
+    /// outside the entry may be the one that the entry already refers to.
     #[inline]
     pub(super) fn put(
         &mut self,
@@ -289,7 +290,8 @@ impl Db {
         self.put_replacing(key, (kind, marked), value, (expiry, ItemMeta::default()), now)
     }
 
-    /// Stores a small collection inline. A hash omits its field names if they are shared.
+    /// Stores a small collection inside its key's entry. A hash omits its field names if they are
+    /// interned.
     pub(super) fn put_packed(
         &mut self,
         hasher: &Hasher,
@@ -308,8 +310,8 @@ impl Db {
         outcome
     }
 
-    /// Copies a small collection to `out`, expanding shared field names. Returns the copy's mark
-    /// bit.
+    /// Copies a small collection from its entry to `out`, expanding a hash's interned field names.
+    /// Returns the encoding flag (`marked`) that an entry with the copied bytes must have.
     pub(super) fn copy_packed(&self, entry: Entry<'_>, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         match (entry.header.kind(), entry.header.modified()) {
             (Kind::Hash, true) => {
@@ -372,7 +374,7 @@ impl Db {
         Ok(if expiry == Expiry::Keep { None } else { at })
     }
 
-    /// Converts a value that is too large for an entry into a blob.
+    /// Moves a value that is too large for an entry into a separate allocation (a blob).
     fn storable<'v>(&self, key: Key<'_>, value: NewValue<'v>) -> Result<NewValue<'v>, OutOfMemory> {
         match value {
             NewValue::Bytes(bytes) if bytes.len() > inline_room(key.bytes.len()) => {
@@ -385,7 +387,7 @@ impl Db {
     }
 
     /// Fast path of SET: overwrites an inline value of the same type and size class in place.
-    /// Returns `false` unless the entry is plain (see `Header::plain`).
+    /// Returns `false` unless the entry has no expiry, a short key and an inline value.
     #[inline]
     pub(super) fn overwrite(
         &mut self,
@@ -417,8 +419,9 @@ impl Db {
         true
     }
 
-    /// Returns an allocation for rewriting an existing key, reusing the old one if its size class
-    /// matches. Frees the old external value, unless the new entry `keeps` it.
+    /// Returns an allocation for rewriting an existing key's entry, reusing the old one if its size
+    /// class matches. If the old entry referred to a large value, frees that value unless `keeps`
+    /// says that the new entry refers to it too.
     fn remake_entry(
         &mut self,
         key: Key<'_>,
@@ -573,7 +576,7 @@ impl Db {
         }
     }
 
-    /// Visits the entries of one cache line of a slot's index; see [`Index::walk`].
+    /// Visits the entries that hash to one cache line of a slot's key index; see [`Index::walk`].
     pub(super) fn walk(
         &self,
         slot: SlotId,
@@ -606,7 +609,7 @@ impl Db {
         }
     }
 
-    /// Releases one step of unused slab memory, and returns the bytes released.
+    /// Returns a bounded amount of unused slab memory to the system, and reports how many bytes.
     pub(super) fn release_step(&mut self) -> usize {
         self.slab.release_step()
     }
@@ -626,10 +629,10 @@ pub(super) enum Due {
     Key,
 }
 
-/// An entry visited by an index walk.
+/// An entry visited by a scan of the key index.
 pub(super) struct ScannedEntry<'a> {
     db: &'a Db,
-    /// Slot and tag of the key.
+    /// The key's slot and the hash bits that the index stores.
     pub(super) at: KeyHash,
     pub(super) ptr: SlabPtr,
     pub(super) entry: Entry<'a>,

@@ -67,7 +67,7 @@ impl LastUse {
     }
 }
 
-/// The first word of an entry.
+/// The first 64 bits of a key's entry, with its type, lengths, flags and last use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Header(u64);
 
@@ -86,7 +86,8 @@ impl Header {
             == kind.bits() << KIND_SHIFT
     }
 
-    /// Encodes the header of a plain entry whose value is replaced by one of the same type.
+    /// Encodes the header of an entry whose inline value is replaced by one of the same type. The
+    /// entry must have a short key and no expiry.
     pub(super) fn rewritten(self, value_len: usize, marked: bool, used: LastUse) -> [u8; 8] {
         let mark = if marked { MODIFIED } else { 0 };
         let header =
@@ -131,7 +132,8 @@ impl Header {
         Self(self.0 & !(USE_MASK << USE_SHIFT) | u64::from(at.0) << USE_SHIFT)
     }
 
-    /// The LFU counter. It is stored relative to `NEW_KEY`, so that a new key has zero bits.
+    /// The key's LFU counter. The header stores it relative to the initial value `NEW_KEY`, so that
+    /// the field is all zeros for a new key.
     pub(super) fn uses(self) -> u8 {
         ((self.0 >> USES_SHIFT) as u8).wrapping_add(NEW_KEY)
     }
@@ -167,7 +169,8 @@ pub(super) struct NewEntry<'a> {
     /// Index of the blob that holds the key, if the key is too long to be inline.
     pub(super) key_blob: Option<u32>,
     pub(super) kind: Kind,
-    /// A flag whose meaning depends on the type: see [`super::EntryInfo`].
+    /// The type-specific flag that affects OBJECT ENCODING, such as whether APPEND has modified a
+    /// string; see [`super::EntryInfo`].
     pub(super) marked: bool,
     pub(super) value: NewEntryValue<'a>,
     pub(super) expiry: Option<UnixMs>,
@@ -177,11 +180,11 @@ pub(super) struct NewEntry<'a> {
     pub(super) uses: u8,
 }
 
-/// The value of a new entry: inline or external.
+/// The value of a new entry: stored inside the entry, or separately.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NewEntryValue<'a> {
     Inline(&'a [u8]),
-    /// An index into the database's large values.
+    /// A value stored outside the entry, by its index in the database's table of large values.
     External(u32),
 }
 
@@ -303,7 +306,8 @@ impl<'a> Entry<'a> {
         self.header.expires().then(|| UnixMs(number(&self.bytes[at..at + 8])))
     }
 
-    /// The inline key, or the index of the blob that holds it.
+    /// The key if it is stored inside the entry; otherwise `Err` with its index in the table of
+    /// large values.
     pub(super) fn key(&self) -> Result<&'a [u8], u32> {
         match self.key_blob {
             Some(number) => Err(number),
@@ -311,7 +315,8 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The inline value, or the index of the external one.
+    /// The value if it is stored inside the entry; otherwise `Err` with its index in the table of
+    /// large values.
     pub(super) fn value(&self) -> Result<&'a [u8], u32> {
         let inline_key = if self.key_blob.is_some() { 0 } else { self.key_len };
         let value =
@@ -339,8 +344,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Compares the key of the entry at `ptr`. Returns `None` for wide keys, which the caller must
-/// compare.
+/// Whether the entry at `ptr` has this key. Returns `None` if the stored key is longer than 255
+/// bytes, in which case the caller must compare.
 #[inline]
 pub(super) fn has_key(slab: &Slab, ptr: SlabPtr, key: &[u8]) -> Option<bool> {
     let header = Header::read(slab, ptr);

@@ -1,6 +1,7 @@
-//! Passes ranges of slots from one store to another, without copying keys or values.
+//! Passes ranges of hash slots from one shard's store to another's, without copying keys or values.
 //!
-//! Unsafe because a partition refers to its memory counters through `Rc`, and changes its thread.
+//! Unsafe because the keys of a range refer to their memory counters through `Rc`, and yet move to
+//! another thread.
 
 #![allow(unsafe_code)]
 
@@ -19,7 +20,7 @@ use super::db::Db;
 use super::expiry::evict::EvictionPool;
 use super::{Object, ScanCursor, Store};
 
-/// The partitions of each database, in transit between two stores.
+/// The keys of a range of hash slots, by database, in transit between two shards' stores.
 #[expect(clippy::vec_box, reason = "a partition travels as the box that it is kept in")]
 struct Partitions(Vec<Vec<Box<Db>>>);
 
@@ -34,7 +35,8 @@ const _: () = {
     travels::<MovedSlots>();
 };
 
-/// The keys of a range of slots with their expiry timers, watches and leases, owned by no store.
+/// The keys of a range of slots, with their expiry timers, watches and CL.FETCH leases, in transit
+/// between two stores.
 pub struct MovedSlots {
     partitions: Partitions,
     expiries: Vec<(DbId, SlotId, UnixMs)>,
@@ -49,8 +51,8 @@ impl fmt::Debug for MovedSlots {
 }
 
 impl Store {
-    /// Divides an empty store into one partition for each shard of `layout`. The store keeps only
-    /// the partition of `shard`.
+    /// Divides an empty store into partitions, one for the hash slots of each shard of `layout`, so
+    /// that they can later move between shards. The store keeps only the partition of `shard`.
     pub fn divide(&mut self, layout: Partition, shard: ShardId) {
         assert!(self.dbs.iter().all(|db| db.len() == 0), "the store is empty");
         let empty = || Database::partitioned(&self.memory, layout, |number| number == shard.0);
@@ -68,8 +70,8 @@ impl Store {
         self.own_slots = slots;
     }
 
-    /// Detaches the keys of `slots` for another store. The range must consist of whole partitions.
-    /// No command or dump may be using them.
+    /// Detaches the keys of `slots` for another shard's store. The range must consist of whole
+    /// partitions, as created by `divide`. No command or dump may be using the keys.
     pub fn hand_over(&mut self, slots: &SlotRange) -> MovedSlots {
         debug_assert!(self.dumps.is_empty() && self.pins.is_empty(), "the slots are unused");
         let numbers = slots.start().get()..slots.end().get() + 1;

@@ -43,8 +43,8 @@ impl Store {
         if self.hidden.contains(slot) { 0 } else { self.keys_in_slot(db, slot) }
     }
 
-    /// Picks a random index line among the slots that this node serves. Slots are weighted by their
-    /// number of keys.
+    /// Picks a random cache line of the key index among the slots that this node serves. Slots are
+    /// weighted by their number of keys.
     pub(super) fn random_visible_line(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
         let line = self.random_line(db)?;
         if !self.hidden.contains(line.0) {

@@ -1,7 +1,7 @@
 //! Strings as memcached items: their client flags, CAS token and meta-protocol state.
 //!
-//! An entry stores these after its value, and only if they are set. Every other write to a key
-//! replaces the entry without its CAS token, and every other write to its value also without flags.
+//! An entry stores these after its value, and only if they are set. A Redis write that keeps the
+//! value, such as EXPIRE, drops the CAS token. One that changes the value drops the flags too.
 #![forbid(unsafe_code)]
 
 use super::db::Db;
@@ -33,7 +33,8 @@ impl ItemMeta {
         self.flags == 0 && self.cas == 0
     }
 
-    /// The metadata after a Redis write that keeps the value.
+    /// The metadata with only its client flags, as after a Redis write that keeps the value, such
+    /// as EXPIRE.
     pub(super) fn without_cas(self) -> Self {
         Self { flags: self.flags, ..Self::default() }
     }

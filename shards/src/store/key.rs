@@ -1,6 +1,7 @@
 //! Key hashing, and hints to the location of a key's entry.
 //!
-//! The slot selects a leaf of the index, and a seeded hash spreads keys over its lines.
+//! The slot selects a small hash table of the key index, and a seeded hash spreads keys over its
+//! cache lines.
 
 #![forbid(unsafe_code)]
 
@@ -32,7 +33,7 @@ impl KeyHash {
     /// Number of bits that [`KeyHash::short`] uses.
     pub const SHORT_BITS: u32 = TAG_BITS + 14;
 
-    /// Packs the slot and tag into one word, for hash tables outside the store.
+    /// Packs the slot and the hash bits into one `u64`, for hash tables outside the store.
     pub fn short(self) -> u64 {
         u64::from(self.slot.get()) << TAG_BITS | u64::from(self.tag().0)
     }
@@ -42,9 +43,11 @@ impl KeyHash {
 /// entry has moved or been removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryHint {
-    /// The database generation and the slab pointer, or 0 for no hint.
+    /// The ID of the database's contents (which changes with FLUSHDB), packed with the entry's slab
+    /// pointer; 0 for no hint.
     place: u64,
-    /// The store's move counter when the hint was created.
+    /// The store's count of moved or removed entries when the hint was created. The hint is valid
+    /// only while that count is unchanged.
     moves: u64,
 }
 
@@ -67,7 +70,8 @@ impl EntryHint {
 pub(super) struct DbGeneration(pub(super) u32);
 
 impl DbGeneration {
-    /// Number of distinct generations.
+    /// Number of distinct IDs for a database's contents. Each flush takes a new ID, and they wrap
+    /// around at this number.
     pub(super) const NUMBERS: u32 = 1 << (u64::BITS - SLAB_PTR_BITS);
 }
 

@@ -116,7 +116,7 @@ impl From<OutOfMemory> for Refused {
     }
 }
 
-/// A SCAN cursor: a slot and a hash tag within it, below 2^40. 0 is both start and end.
+/// A SCAN cursor: a slot and a key hash within it, below 2^40. 0 is both start and end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScanCursor(pub u64);
 
@@ -180,9 +180,11 @@ pub struct Store {
     pub catalog: Catalog,
     /// The keys that clients WATCH.
     pub watches: WatchTable,
-    /// The leases of CL.FETCH, which a write to their key ends.
+    /// The leases that CL.FETCH grants to the one client that may refresh a key. A write to the key
+    /// ends its lease.
     pub refreshes: Refreshes,
-    /// Slots that expiry and eviction must leave alone.
+    /// Hash slots whose keys must not expire or be evicted, because a script or transaction is
+    /// using them.
     pub pins: PinnedSlots,
     defrag: DefragState,
     dumps: Vec<persist::dump::Dump>,
@@ -274,19 +276,21 @@ impl Store {
         self.dbs.iter_mut().flat_map(Database::parts_mut)
     }
 
-    /// Prefetches the index head of a key's slot. Call as soon as the key is parsed.
+    /// Prefetches the header that locates the hash table of a key's slot. Call as soon as the key
+    /// is parsed.
     #[inline]
     pub fn prefetch_head(&self, db: DbId, at: KeyHash) {
         self.db(db, at.slot).prefetch_head(at);
     }
 
-    /// First prefetch phase of a batch: fetches a key's index line.
+    /// First prefetch phase for a batch of commands: fetches the cache line of the index in which
+    /// the key's lookup starts.
     pub fn prefetch_line(&self, db: DbId, at: KeyHash) {
         self.db(db, at.slot).prefetch_line(at);
     }
 
-    /// Second prefetch phase: fetches the entry that the index line points to, and returns a hint
-    /// to it.
+    /// Second prefetch phase for a batch of commands: fetches the key's likely entry, and returns a
+    /// hint to its location.
     pub fn prefetch_entry(&self, db: DbId, at: KeyHash) -> EntryHint {
         self.db(db, at.slot).prefetch_entry(at)
     }
@@ -410,7 +414,8 @@ impl Store {
         Ok(len)
     }
 
-    /// Restores the flag that APPEND or SETRANGE have modified a string, when a record is loaded.
+    /// Sets the flag that APPEND or SETRANGE has modified a string, which OBJECT ENCODING shows,
+    /// when the string is loaded from a journal record.
     pub(crate) fn mark_modified(&mut self, db: DbId, key: Key<'_>) {
         self.db_mut(db, key.at.slot).mark_modified(key);
         // Replaying an empty write sets the same flag.
@@ -593,7 +598,8 @@ impl Store {
         BlobBuilder::mapped(CHUNK_BYTES, self.memory.clone())
     }
 
-    /// Returns a handle that creates blob builders without borrowing the store.
+    /// Returns a handle with which large values can be allocated, and charged to this store,
+    /// without borrowing it.
     pub fn blobs(&self) -> BlobSource {
         BlobSource(self.memory.clone())
     }
@@ -605,7 +611,8 @@ impl Store {
         self.memory.living()
     }
 
-    /// Bytes of index heads and interned field names, which remain after all keys are deleted.
+    /// Bytes of the key index's per-slot headers and of interned field names, which remain after
+    /// all keys are deleted.
     pub(crate) fn memory_of_index(&self) -> usize {
         self.dbs
             .iter()
@@ -640,7 +647,7 @@ impl Store {
     }
 }
 
-/// Creates blob builders whose memory is charged to one store.
+/// Allocates large values (blobs) whose memory is charged to one store.
 #[derive(Clone)]
 pub struct BlobSource(Rc<Memory>);
 

@@ -1,4 +1,4 @@
-//! Partial updates of an entry: a byte range of its value, its expiry, or its mark bit.
+//! Partial updates of an entry: a byte range of its value, its expiry, or its modified flag.
 
 #![forbid(unsafe_code)]
 
@@ -77,21 +77,22 @@ impl Db {
         Ok(len)
     }
 
-    /// Takes a key's external value, leaving an empty blob in its place.
+    /// Takes a key's large value that is stored outside its entry, leaving an empty value in its
+    /// place.
     pub(super) fn take_held(&mut self, key: Key<'_>) -> Option<HeldValue> {
         let number = self.number_of(key)?;
         let nothing = HeldValue::Blob(Blob::nothing(self.memory.clone()));
         Some(self.large_values.exchange(number, nothing))
     }
 
-    /// Restores the external value that [`Db::take_held`] removed from a key.
+    /// Puts back the large value that [`Db::take_held`] removed from a key.
     pub(super) fn put_back_held(&mut self, key: Key<'_>, value: HeldValue) {
         if let Some(number) = self.number_of(key) {
             self.large_values.exchange(number, value);
         }
     }
 
-    /// The index of a key's external value, if it has one.
+    /// The index of a key's value in the table of large values, if it is stored there.
     fn number_of(&self, key: Key<'_>) -> Option<u32> {
         Entry::read(&self.slab, self.find(key)?.ptr).value().err()
     }

@@ -1,5 +1,5 @@
-//! Counts, samples and removes the keys of a slot range, for a cluster port whose shard also owns
-//! other slots.
+//! Counts, samples and removes the keys of a slot range. Used for a shard's Redis Cluster port
+//! while one shard stores the keys of several such ports.
 
 #![forbid(unsafe_code)]
 
@@ -10,7 +10,7 @@ use crate::stripes::StripeSet;
 use crate::time::Now;
 
 impl Store {
-    /// [`Store::visible_len`] for `slots`.
+    /// Number of keys of a database in `slots`, excluding the slots that this node does not serve.
     pub(crate) fn visible_len_in(&self, db: DbId, slots: &SlotRange) -> usize {
         (StripeSet::ALL - self.hidden).slots(slots).map(|slot| self.keys_in_slot(db, slot)).sum()
     }
@@ -33,7 +33,7 @@ impl Store {
             .or_else(|| self.live_key(db, slots, 0, now))
     }
 
-    /// The live key of `slots` that follows `skip` others.
+    /// The unexpired key at the zero-based position `skip` among the keys in `slots`.
     fn live_key(&self, db: DbId, slots: &SlotRange, skip: usize, now: Now) -> Option<OwnedValue> {
         let mut range = ScanRange {
             from: ScanCursor::of_slot(*slots.start()),
@@ -56,7 +56,8 @@ impl Store {
         }
     }
 
-    /// [`Store::flush`] for `slots`, which consist of whole partitions.
+    /// Removes all keys of a database in `slots`, which must consist of whole partitions (the slot
+    /// ranges that move between shards).
     pub(crate) fn flush_slots(&mut self, db: DbId, slots: &SlotRange) {
         self.save_slots_for_dumps(db, slots);
         let (database, hasher) = (&mut self.dbs[usize::from(db.0)], &self.hasher);

@@ -86,8 +86,8 @@ pub struct EntryInfo {
     pub idle_seconds: u64,
     /// The LFU counter, after decay.
     pub uses: u8,
-    /// The entry's mark bit, which affects `OBJECT ENCODING`. For a string: whether APPEND or
-    /// SETRANGE modified it. For a small set: whether it ever held a non-integer.
+    /// A flag that affects `OBJECT ENCODING`. For a string: whether APPEND or SETRANGE modified it.
+    /// For a small set: whether it ever held a non-integer.
     pub modified: bool,
     /// Memory used by the key and value, including overhead.
     pub bytes: usize,

@@ -1,7 +1,7 @@
 //! Moves and copies values between keys for RENAME, COPY and MOVE, also across shards.
 //!
-//! After an external value is taken, its entry refers to an empty placeholder until the value is
-//! put back or the key is removed. The caller must keep other clients out of the slot meanwhile.
+//! After a large value is taken out of its key, the key holds an empty placeholder until the value
+//! is put back or the key is removed. The caller must keep the key's hash slot locked meanwhile.
 
 #![forbid(unsafe_code)]
 
@@ -17,8 +17,8 @@ use super::types::object::Object;
 use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
 use crate::store::{Blob, BlobBuilder};
 
-/// Minimum size of a value that is journaled as a rename record, instead of in full, when it is
-/// renamed within its slot.
+/// Minimum size of a value for which a RENAME within one hash slot is journaled as a rename record,
+/// instead of by writing the whole value again.
 const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
 
 /// A value with its metadata, in transit to another key.
@@ -30,13 +30,14 @@ pub struct MovedEntry {
     pub expiry: Option<UnixMs>,
     /// The value's type.
     pub kind: Kind,
-    /// The entry's mark bit, which affects OBJECT ENCODING.
+    /// The type-specific flag from the entry's header, which affects OBJECT ENCODING.
     pub marked: bool,
     /// The memcached metadata of a string.
     pub item: MovedItem,
 }
 
-/// Memcached metadata in transit. The CAS token survives only the return of a borrowed key.
+/// The memcached metadata of a value that moves between keys. The CAS token is kept only if the
+/// value returns to its original key.
 #[derive(Clone, Copy, Debug)]
 pub struct MovedItem {
     meta: ItemMeta,
@@ -102,7 +103,8 @@ pub(crate) enum Lift {
 }
 
 impl Store {
-    /// Moves or copies a value out, for another key of this store. Large strings are shared.
+    /// Moves or copies a value out of its key, to be stored under another key of the same store. A
+    /// large string is shared instead of copied.
     fn lift_here(
         &mut self,
         db: DbId,

@@ -1,7 +1,7 @@
-//! Turns conditional directives into ordered rules.
+//! Turns conditional directives into an ordered list of rules in which the first match wins.
 //!
-//! Each branch yields rules for all requests of its matcher. Therefore the rules of the narrower
-//! branch only have to come first, and no matcher needs a negation.
+//! The rules of each branch cover all requests that reach it. Listing the rules of the conditional
+//! branch before those of the other is therefore enough, and no matcher needs a negation.
 
 use super::model::{Action, Handler, Matcher, PathChange, Rule};
 use super::path_set::PathSet;
@@ -110,8 +110,8 @@ impl Condition {
         }
     }
 
-    /// Whether this condition cannot be expressed as a matcher, and is converted by merging the
-    /// rules of both branches.
+    /// Whether this condition tests the client address or a file's existence. No route matcher can
+    /// express those, so the rules of both branches must be merged instead.
     pub(super) fn compares_branches(&self) -> bool {
         match self {
             Self::Constant(_) | Self::Request(_) => false,
@@ -196,8 +196,8 @@ impl Condition {
 }
 
 /// Builds the rules for a conditional directive. If the condition is unsupported, the directive is
-/// omitted, unless it rejects or redirects requests: then it may be an access rule, so all requests
-/// are denied.
+/// omitted. But if it rejects or redirects requests, it may be an access rule, so all requests are
+/// denied instead.
 pub(super) fn branch(
     (report, directive): (&Report, &Directive),
     condition: Result<Condition, Unsupported>,
@@ -241,7 +241,8 @@ fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rule
     Ok(rules)
 }
 
-/// Combines each rule for existing files with each rule for missing ones that it overlaps.
+/// Merges the two branches of a test for a file's existence, by combining each rule for existing
+/// files with each overlapping rule for missing ones.
 fn by_file(existing: &[Rule], missing: &[Rule], or_directory: bool) -> Rules {
     let mut rules: Vec<Rule> = Vec::new();
     for other in missing {
@@ -261,7 +262,8 @@ fn by_file(existing: &[Rule], missing: &[Rule], or_directory: bool) -> Rules {
     Ok(rules)
 }
 
-/// Serves the files of `action`, and lets `missing` handle the requests without a file.
+/// Combines the file server `action` with the action `missing`, which handles the requests whose
+/// file does not exist.
 pub(super) fn or_else(mut action: Action, missing: &Action) -> Result<Action, Unsupported> {
     let Handler::Files(files) = &mut action.handler else {
         return unsupported("a test for a file must lead to that file");

@@ -20,7 +20,7 @@ struct Route<'a> {
     rules: &'a [Rule],
 }
 
-/// The `targetRefs` of each policy: the rules that the policy applies to.
+/// The `targetRefs` of each generated policy: the route rules that the policy applies to.
 #[derive(Default)]
 struct Policies<'a> {
     access: Vec<(AccessList, Vec<String>)>,

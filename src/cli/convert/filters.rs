@@ -1,4 +1,4 @@
-//! Writes the filters of an action, each as one line of YAML.
+//! Writes the HTTPRoute filters of a converted rule, each as one line of YAML.
 
 use super::model::{Action, Files, Handler, HeaderChange, Page, PathChange, Piece, Text};
 use super::path_set::escape;
@@ -149,8 +149,8 @@ fn header_template(value: &Text) -> String {
     }
 }
 
-/// Converts header changes into a modifier for the constant values, and the templates that set and
-/// that add headers.
+/// Converts header changes into three YAML fragments: a header modifier for the constant values,
+/// the templates that set headers, and the templates that add headers.
 fn header_changes(changes: &[HeaderChange]) -> (String, String, String) {
     let [mut set, mut add, mut remove, mut set_templates, mut add_templates] =
         [const { Vec::new() }; 5];

@@ -18,7 +18,7 @@ const FRAMING: [&str; 11] = [
     "upgrade",
 ];
 
-/// Headers that Corelane sets, each with the variable that has its value.
+/// Headers that Corelane sets by default, each with the template variable that holds its value.
 const DEFAULTS: [(&str, &str); 4] = [
     ("x-forwarded-for", "client.address"),
     ("x-forwarded-host", "header:host"),

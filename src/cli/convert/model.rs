@@ -29,7 +29,8 @@ pub(super) struct Site {
     pub(super) certificate: Option<(String, String)>,
     /// The site's hostname, or `None` for the port's default site.
     pub(super) host: Option<String>,
-    /// Whether the site gets its certificate from `--acme`, which needs its name in a route.
+    /// Whether the site gets its certificate through `--acme`, which requires a route to name the
+    /// site's host.
     pub(super) is_automatic: bool,
     /// The site's rules in match order. The last rule matches all requests.
     pub(super) rules: Vec<Rule>,
@@ -95,7 +96,7 @@ pub(super) enum Handler {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Backend {
-    /// Weighted URLs, as `--proxy` takes them.
+    /// The URLs of the backend's servers, in the form that `--proxy` takes, each with its weight.
     pub(super) servers: Vec<(String, u32)>,
     /// The key of consistent hashing.
     pub(super) hash_key: Option<String>,
@@ -109,7 +110,7 @@ pub(super) struct Files {
     pub(super) index: Vec<String>,
     /// The path to serve instead of a missing file.
     pub(super) fallback: Option<String>,
-    /// The backend for missing files.
+    /// The backend that gets the requests whose file is missing.
     pub(super) next: Option<Backend>,
 }
 

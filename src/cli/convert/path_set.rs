@@ -15,7 +15,8 @@ use super::report::{Unsupported, unsupported};
 
 type Dfa = dense::DFA<Vec<u32>>;
 
-/// The limit of a regular expression in a route, less some room for padding.
+/// Maximum length of a converted path regex. It is somewhat below the limit for routes, because the
+/// converter may lengthen a regex to raise its precedence.
 const MAX_PATTERN_BYTES: usize = 900;
 
 /// The paths that a regular expression matches completely.
@@ -129,8 +130,8 @@ impl PathSet {
     }
 }
 
-/// Whether some path is in every set marked `true` and in no set marked `false`. Searches the
-/// product automaton.
+/// Whether some path is in every set marked `true` and in no set marked `false`. Decided exactly,
+/// by searching the product of the sets' DFAs.
 fn has_path<const N: usize>(sets: [(&PathSet, bool); N]) -> bool {
     let dfas = sets.map(|(set, _)| &*set.dfa);
     let step = |states: [StateID; N], byte: u8| -> [StateID; N] {

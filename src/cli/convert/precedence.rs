@@ -1,4 +1,4 @@
-//! Makes the precedence of routes follow the order of a list of rules.
+//! Makes HTTPRoute match precedence reproduce the order of a first-match list of rules.
 //!
 //! A route tries exact paths, then regular expressions from the longest to the shortest, then
 //! prefixes. A path keeps its simple form where that gives the same order. Otherwise it becomes a
@@ -42,8 +42,9 @@ pub(super) fn simplified(all: Vec<Rule>) -> Vec<Rule> {
     rules
 }
 
-/// Extends a rejecting rule to path aliases such as `//admin` and `/a%2Fadmin`, as nginx and Caddy
-/// do. For status 403, an AccessPolicy already covers the aliases.
+/// Extends a rule that rejects requests to other spellings of its paths, such as `//admin` and
+/// `/a%2Fadmin`, which nginx and Caddy also reject. Not needed for status 403, where the generated
+/// AccessPolicy covers them.
 fn with_aliases(mut rule: Rule) -> Rule {
     let (handler, path) = (&mut rule.action.handler, &mut rule.matcher.path);
     if handler.is_rejection() && *handler != Handler::status(403) && *path != PathSet::all() {

@@ -7,7 +7,8 @@ use super::filters::{list, map, quoted};
 use super::model::Backend;
 use super::report::{Directive, Report};
 
-/// The backends that get a Service. Each Service is named after its index in this list.
+/// The backends for which a Service is generated. Each Service is named after its index in this
+/// list.
 #[derive(Default)]
 pub(super) struct Services(Vec<Backend>);
 
@@ -22,7 +23,8 @@ fn endpoint(url: &str) -> Option<(&str, &str)> {
 }
 
 impl Backend {
-    /// Whether the servers can be the endpoints of one Service, which cannot have weights.
+    /// Whether the backend's servers can be the endpoints of one Service, whose endpoints cannot
+    /// have weights.
     fn is_uniform(&self) -> bool {
         self.servers
             .iter()

@@ -15,20 +15,21 @@ use crate::cli::client::Server;
 
 /// Polling interval for new output.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Number of polls without new output between two fetches of the run's status.
+/// While a job run writes no output, its status is fetched once per this many polls, so that the
+/// user can be told why it is silent.
 const POLLS_BEFORE_REASON: u32 = 10;
 
-/// How long to wait for an unreachable node. Running jobs may delay its shutdown, and loading keys
-/// its restart.
+/// How long to keep retrying a node that is unreachable. A restart can take this long, since
+/// running jobs delay the shutdown and loading keys delays the startup.
 const AWAY: Duration = Duration::from_secs(120);
 
-/// Which output of a run to show.
+/// Selects which output of a job run to show.
 struct FollowOptions<'a> {
     /// The job name, if the user asked for the job's latest run.
     job: Option<&'a str>,
     /// The first attempt to show; by default the latest.
     attempt: Option<u32>,
-    /// Whether only one selected attempt is shown.
+    /// Whether only the selected attempt of the run is shown, and no later ones.
     is_alone: bool,
     /// Whether to keep waiting for new output.
     follow: bool,
@@ -73,8 +74,8 @@ pub(crate) fn run_to_end(job_request: &JobRequest, server: &Server) -> Result<()
     Failure::all(failures)
 }
 
-/// Starts runs, and returns each with the number of its first new attempt. Earlier output of a
-/// repeated run is not shown again.
+/// Starts job runs, and returns each run's ID with the number of its first new attempt, so that the
+/// output of a retried run's earlier attempts is not shown again.
 fn start(job_request: &JobRequest, server: &Server) -> Result<(Client, Vec<(u64, u32)>), String> {
     let client = server.client()?;
     let before = match job_request {
@@ -260,7 +261,8 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
     }
 }
 
-/// Retries a request while a node restarts or another one takes over.
+/// Sends a request with `ask`. With `is_patient`, retries it while a node restarts or another one
+/// takes over.
 fn with_retries<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
     let mut since = None;
     loop {
@@ -279,8 +281,9 @@ fn with_retries<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Res
     }
 }
 
-/// Repeats a failed read of output while its attempt is running, since the worker may be reconnecting.
-/// One more read follows the attempt's end, which the returning worker may just have reported.
+/// Retries a failed read of a job run's output while the attempt is running, since its worker may
+/// be reconnecting. Reads once more after the attempt has ended, because the end may have been
+/// reported by a worker that has only just reconnected.
 fn retry_while_running<T>(
     error: &str,
     read: impl Fn() -> Result<T, String>,

@@ -18,7 +18,8 @@ type Node = (String, u16);
 
 /// Commands that run together or not at all: a single one, or a transaction.
 pub(super) struct Unit {
-    /// The slot of the unit's keys. A unit without keys runs on every primary.
+    /// The hash slot of the commands' keys; `None` if they have no keys, in which case they run on
+    /// every primary.
     slot: Option<SlotId>,
     commands: Vec<Cmd>,
 }
@@ -67,7 +68,8 @@ impl Destination {
         Ok(this)
     }
 
-    /// Reads the slots if the server is part of a cluster, which it may also become later.
+    /// Fetches the slot ranges if the server is part of a cluster. A standalone server may become
+    /// part of one later.
     pub(super) fn detect_cluster(&mut self) -> Result<(), String> {
         if !self.is_cluster() && self.seed.is_in_cluster()? {
             self.read_slots()?;
@@ -190,7 +192,8 @@ fn exchange<'a>(
     Ok(units.map(|unit| replies.by_ref().take(unit.commands.len()).collect()).collect())
 }
 
-/// The last reply of a unit, or its first error with the command's name and first argument.
+/// The last reply of a command or transaction, or its first error with the failed command's name
+/// and first argument.
 fn last_reply(server: &Server, unit: &Unit, replies: Vec<Value>) -> Result<Value, String> {
     replies.into_iter().zip(&unit.commands).try_fold(Value::Nil, |_, (reply, command)| {
         server.check(reply).map_err(|error| {

@@ -19,12 +19,14 @@ use crate::restore::words::{Words, is_any, number, text, words};
 /// Offset added to expiry times to postpone them during an import: about 1,600 years, within the
 /// range that Redis allows for hash fields.
 const OFFSET_MS: u64 = 50_000_000_000_000;
-/// Maximum expiry time or TTL that is postponed. Larger values are after the year 2096.
+/// Largest expiry time or TTL, in milliseconds, that an import postpones by adding a large offset.
+/// Larger values lie after the year 2096, and need no postponing.
 const MAX_HELD_MS: u64 = 4_000_000_000_000;
 /// Maximum fields in one HPEXPIRETIME.
 const COMMAND_FIELDS: usize = 1_000;
 
-/// Returns the real expiry time if a PEXPIRETIME reply includes the import's offset.
+/// Returns the real expiry time, if the PEXPIRETIME `reply` is one that the import has postponed by
+/// adding its offset.
 fn real_time(reply: &Value) -> Option<u64> {
     let Value::Int(at) = reply else { return None };
     // A relative TTL has had the current time added.
@@ -58,13 +60,14 @@ fn expiry_argument(command: &Words) -> Option<(usize, u64)> {
 pub(super) struct ExpiryHold {
     has_keys: bool,
     has_fields: bool,
-    /// Hashes of the keys whose expiry this import has postponed. Other keys on the target may be
-    /// postponed by another import, or may really expire that late.
+    /// Hashes of the keys whose expiry this import has postponed. Only these are restored: other
+    /// keys on the target with such a late expiry may belong to another import, or may really
+    /// expire that late.
     keys: HashSet<u64>,
 }
 
 impl ExpiryHold {
-    /// Adds the offset to the expiry time of `command`, if it has one.
+    /// Postpones the expiry time of `command`, if it has one, by adding the import's offset.
     pub(super) fn apply(&mut self, command: &mut Words) {
         if let [name, from, to, ..] = &command[..]
             && is_any(name, &["RENAME", "RENAMENX", "COPY"])
@@ -146,7 +149,7 @@ fn slots_versions(address: &Address) -> Result<Vec<u64>, String> {
     Server::connect_all(address)?.iter_mut().map(Server::slots_version).collect()
 }
 
-/// Runs commands whose first argument is their key.
+/// Runs commands on the import's target, routing each by its first argument, which must be its key.
 fn run(
     destination: &mut Destination,
     commands: impl Iterator<Item = Words>,

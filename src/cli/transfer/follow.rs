@@ -66,15 +66,16 @@ fn link_error(address: &Address, error: PsyncError) -> String {
 /// The server that the import replicates from.
 struct Source<'a> {
     address: &'a Address,
-    /// The connection for INFO, which the replication link cannot carry.
+    /// A second connection to the source, for INFO, which cannot be sent on the replication link.
     server: Server,
     link: Link,
     is_stopping: Arc<AtomicBool>,
 }
 
 impl Source<'_> {
-    /// Copies the RDB file of `len` bytes. Returns the database in which the command stream starts:
-    /// a replica forwards its primary's stream without a new SELECT.
+    /// Copies the keys from the source's RDB file of `len` bytes to the target. Returns the
+    /// database that is selected at the start of the following command stream, which has no initial
+    /// SELECT if the source is itself a replica.
     fn copy_keys(
         &mut self,
         len: u64,
@@ -146,7 +147,8 @@ impl Source<'_> {
         }
     }
 
-    /// Reconnects once if the source has closed this connection, which carries no state.
+    /// Fetches `INFO replication` from the source. Reconnects once if the source has closed this
+    /// connection, which carries no state.
     fn replication_info(&mut self) -> Result<Info, String> {
         let start = Instant::now();
         match self.server.info("replication") {
@@ -159,8 +161,8 @@ impl Source<'_> {
     }
 }
 
-/// Prints progress. Unlike `println!` it survives a closed terminal or pipe, after which the expiry
-/// times still have to be restored.
+/// Prints a progress line. Unlike `println!`, does not panic if the terminal or pipe has closed,
+/// because the import must still restore the expiry times that it has postponed.
 pub(super) fn report(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }

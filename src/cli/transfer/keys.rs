@@ -31,7 +31,7 @@ pub(super) struct Keys {
     hashers: [RandomState; 2],
     /// Whether the server supports hash field TTLs.
     fields_expire: bool,
-    /// Whether the server's strings can have memcached metadata.
+    /// Whether the server's strings can have memcached flags and CAS tokens.
     has_items: bool,
 }
 
@@ -69,7 +69,8 @@ impl Keys {
         self.databases.len() > 1
     }
 
-    /// The number of newly scanned keys and their entries; `None` at the end.
+    /// Reads the next batch. Returns the number of newly scanned keys and their entries, or `None`
+    /// at the end.
     pub(super) fn next_batch(&mut self) -> Result<Option<(u64, Vec<Entry>)>, String> {
         let Some(db) = self.databases.last().copied() else { return Ok(None) };
         self.server.select(db)?;

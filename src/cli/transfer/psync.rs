@@ -8,7 +8,7 @@ use super::address::Address;
 use super::connection::{SILENCE_TIMEOUT, connect_tcp};
 use crate::restore::words::Words;
 
-/// Length of the mark that ends a diskless transfer.
+/// Length of the random delimiter that ends the RDB data in Redis' diskless replication.
 const EOF_MARK_BYTES: usize = 40;
 /// Maximum line length, which exceeds any line of the replication protocol.
 const MAX_LINE_BYTES: u64 = 4_096;
@@ -43,11 +43,13 @@ impl From<io::Error> for PsyncError {
     }
 }
 
-/// The RDB file of a full synchronisation. Reading it sends newlines, as a loading replica does.
+/// A reader of the RDB file of a full synchronisation. While it is read, it sends newlines as
+/// keepalives to the source, as a loading replica does.
 struct SnapshotReader<'a> {
     input: &'a mut BufReader<TcpStream>,
     last_newline: Instant,
-    /// Number of `read` calls. Most are too small to justify reading the clock.
+    /// Number of `read` calls so far. The clock is checked only on some of them, because most reads
+    /// are tiny.
     reads: u32,
 }
 

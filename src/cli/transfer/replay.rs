@@ -28,7 +28,7 @@ pub(super) struct Replay<'a> {
     db: u32,
     units: Vec<Unit>,
     /// Indexes of the queued commands or transactions that change an expiry time. Their keys exist
-    /// on the source.
+    /// on the source, so a reply of 0 reveals a key that is missing on the destination.
     expiry_changes: Vec<usize>,
     /// Number of expiry changes whose key was missing on the destination.
     pub(super) missing_keys: u64,
@@ -48,8 +48,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Queues one command or transaction. A cluster gets a transaction over several slots as single
-    /// commands.
+    /// Queues one command or transaction. For a cluster, a transaction that spans several slots is
+    /// split into single commands.
     pub(super) fn add(&mut self, commands: Vec<Words>) -> Result<(), String> {
         let mut commands: Vec<Words> = commands.into_iter().flat_map(client_commands).collect();
         commands.iter_mut().for_each(|command| self.hold.apply(command));

@@ -90,8 +90,8 @@ pub(super) fn read_node(
         .try_for_each(|chunks| read_rdb(chunks, ("export", 0), left_out, &mut filter).map(drop))
 }
 
-/// Starts an export on each primary so that every slot is covered exactly once. Running exports
-/// suspend further slot migrations.
+/// Starts a point-in-time export on each primary, and retries until the exports together cover
+/// every hash slot exactly once. No slot migration starts while they run.
 fn begin_on_all_primaries(
     address: &Address,
     seed: &mut Server,

@@ -149,8 +149,8 @@ impl Target {
         Ok(loaded)
     }
 
-    /// Writes a batch of keys. With `hold`, their expiry times are postponed and expired keys are
-    /// written too.
+    /// Writes a batch of keys. With `hold` (`--follow`), their expiry times are postponed until the
+    /// import ends, and expired keys are written too.
     pub(super) fn write(
         &mut self,
         entries: &[Entry],

@@ -1,4 +1,4 @@
-//! The flags with which a cluster forms by itself, as in a Kubernetes StatefulSet.
+//! The flags with which a cluster forms automatically, as in a Kubernetes StatefulSet.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -25,7 +25,7 @@ const LOG_TARGET: &str = "corelane::node::mesh";
 /// connection is idle.
 const GATEWAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Passes the newest snapshot from the control plane to the control thread.
+/// Passes the newest snapshot of the service mesh from the control plane to the control thread.
 #[derive(Default)]
 pub(crate) struct MeshInbox {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
@@ -92,7 +92,8 @@ impl MeshInbox {
         }
     }
 
-    /// Forwards each exported server name to the ready instances, without terminating TLS.
+    /// Makes the mesh gateway forward each exported TLS server name to its ready instances, without
+    /// terminating TLS.
     fn serve_gateway(&self, snapshot: &Snapshot) -> Result<(), String> {
         let Some((_, proxy)) = &self.gateway else { return Ok(()) };
         let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -127,12 +128,13 @@ pub(crate) struct NodeMesh {
     tls: Option<MeshTls>,
     /// The snapshot that the mesh gateway and the routes serve.
     served: Option<Arc<Snapshot>>,
-    /// The mesh backends of the last generation's inputs; `None` if their TLS settings are
-    /// outdated.
+    /// The mesh backends from which the current proxy configuration was built; `None` if their TLS
+    /// settings are outdated.
     backends: Option<Vec<MeshBackend>>,
 }
 
-/// Builds the mesh inputs for passthrough listeners on `ports`, before any instance is known.
+/// Builds the mesh settings of a proxy with TLS passthrough listeners on `ports`, before any
+/// instance is known.
 pub(crate) fn passthrough_inputs(ports: &[u16]) -> MeshInputs {
     let roles = ports.iter().map(|port| (*port, ListenerRole::TlsPassthrough)).collect();
     MeshInputs { roles, ..MeshInputs::default() }
@@ -143,7 +145,7 @@ impl NodeMesh {
         Self { inbox, tls: None, served: None, backends: Some(Vec::new()) }
     }
 
-    /// Builds the mesh inputs for a new configuration.
+    /// Builds the mesh settings (backends and their TLS) for a new proxy configuration.
     pub(crate) fn inputs(
         &mut self,
         config: &CompiledConfig,
@@ -159,7 +161,8 @@ impl NodeMesh {
         inputs
     }
 
-    /// Returns the mesh backends that routes use. Changes to other services need no new generation.
+    /// Returns the mesh backends that routes use. Changes to other services need no new proxy
+    /// configuration.
     fn routed_backends(&self, config: &CompiledConfig) -> Vec<MeshBackend> {
         let mut backends = self.served.as_ref().map(|it| it.view.backends()).unwrap_or_default();
         if backends.is_empty() {
@@ -178,7 +181,7 @@ impl NodeMesh {
 }
 
 impl Reload {
-    /// Serves the newest snapshot of the mesh.
+    /// Applies the newest snapshot of the service mesh to the routes and the mesh gateway.
     pub(crate) fn follow_mesh(&mut self) {
         let Some(snapshot) = self.mesh.inbox.latest() else { return };
         if self.mesh.served.as_ref().is_some_and(|served| Arc::ptr_eq(served, &snapshot)) {

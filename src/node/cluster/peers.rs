@@ -30,14 +30,16 @@ const ASK_ATTEMPTS: usize = 6;
 pub(crate) struct ClusterBridge {
     pub(crate) links: PeerLinks,
     pub(crate) limits: Arc<crate::node::cluster::limits::NodeLimits>,
-    /// The inbox for mesh snapshots, and the control thread that serves them.
+    /// The mailbox for new snapshots of the service mesh, and the queue that tells the control
+    /// thread to apply them.
     pub(crate) mesh: (Arc<MeshInbox>, Orders),
     pub(crate) replication: Arc<Replication>,
     pub(crate) stats: Arc<crate::node::observe::stats::NodeStatsSource>,
     /// The first configuration revision to apply. Older revisions are history that Raft replays at
     /// startup.
     pub(crate) first_revision: u64,
-    /// A flag that stays set until a node with `--initial-peers` has reached `first_revision`.
+    /// Whether a node started with `--initial-peers` is still waiting for its cluster. Cleared when
+    /// the configuration reaches `first_revision`.
     pub(crate) is_forming: Arc<AtomicBool>,
     pub(crate) redis_port: Option<controlplane::api::RedisPort>,
     pub(crate) shards: (Arc<[Arc<ShardHandle>]>, Vec<Waker>),

@@ -9,7 +9,8 @@ use crate::node::options::Listen;
 use crate::node::serve::random_hex;
 use crate::node::startup::sockets::{PortRegistry, address_of};
 
-/// The first shard's default address. The other shards use the following ports.
+/// The default address of the first shard's Redis Cluster port. The other shards use the following
+/// ports.
 pub(crate) const DEFAULT: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7000);
 
@@ -75,7 +76,7 @@ impl Cluster {
     }
 }
 
-/// One Redis Cluster node with random IDs per shard. Either address list may be empty.
+/// Creates one Redis Cluster node per shard, with random IDs. Either address list may be empty.
 pub(crate) fn nodes(
     plain: &[SocketAddr],
     tls_addresses: &[SocketAddr],

@@ -112,9 +112,11 @@ pub(crate) fn drop_stale_checkpoint(
         .map_err(|error| format!("cannot remove {}: {error}", path.display()))
 }
 
-/// The revision that the cluster must have reached before this node may serve keys, if it must wait.
+/// The configuration revision that this node must have received from the cluster before it may
+/// serve keys; `None` if it need not wait.
 ///
-/// A node that may belong to a replica set must not serve its own copy, which can be stale.
+/// Until then the node cannot know whether it belongs to a replica set, in which case its own copy
+/// of the keys may be stale.
 pub(crate) fn awaited_revision(
     options: &ServeOptions,
     directory: Option<&Path>,

@@ -19,7 +19,7 @@ const LOG_TARGET: &str = "corelane::node::scheduler";
 
 /// Maximum concurrent command jobs.
 const COMMANDS: u32 = 256;
-/// Maximum concurrent command jobs with `--worker-dry-run`.
+/// Maximum number of concurrent command jobs under `--worker-dry-run`.
 const COMMANDS_DRY: u32 = 100 * COMMANDS;
 /// Maximum concurrent HTTP jobs.
 const REQUESTS: u32 = 1_024;
@@ -50,7 +50,7 @@ pub(crate) fn check_memory_limit(maxmemory: u64) {
     }
 }
 
-/// The listeners to which jobs send requests for host names.
+/// This node's proxy listeners, through which HTTP jobs send their requests for host names.
 pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
     OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
 }

@@ -1,4 +1,5 @@
-//! Gives the AuthPolicies of a configuration their credentials, and the keys of their issuers.
+//! Loads the credentials of a configuration's AuthPolicies, and the public keys of their token
+//! issuers.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Decides where the node's configuration comes from and where applied changes are stored.
+//! Decides where the node's configuration comes from, and where changes by `corelane apply` are
+//! stored.
 
 use std::path::PathBuf;
 
@@ -80,7 +81,8 @@ pub(in crate::node) fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     flags.into_iter().filter_map(|(flag, is_given)| is_given.then_some(flag)).collect()
 }
 
-/// The store for applied configuration, or the reason why the configuration is read-only.
+/// Returns where `corelane apply` stores the configuration, or the reason why the configuration is
+/// read-only.
 pub(crate) fn home(
     options: &ServeOptions,
     directory: Option<PathBuf>,

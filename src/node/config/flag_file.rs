@@ -22,7 +22,7 @@ pub(crate) struct WatchedFiles<C> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     InUse,
-    /// Loading the file failed once, and the error has not been reported yet.
+    /// Loading the file has failed once. The error is reported only if the next poll confirms it.
     Doubtful,
     Refused {
         polls: u64,
@@ -39,7 +39,8 @@ impl<C: PartialEq> WatchedFiles<C> {
         Self { seen, outcome: Outcome::InUse }
     }
 
-    /// Calls `take` if the contents `now` are new. Returns the outcome if it should be logged.
+    /// Handles one poll: calls `take` to load the file contents `now`, if they have changed.
+    /// Returns the outcome if it should be logged.
     pub(crate) fn look(
         &mut self,
         now: Result<C, String>,
@@ -68,7 +69,8 @@ impl<C: PartialEq> WatchedFiles<C> {
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
     }
 
-    /// Makes the next poll call `take` again, because the last contents could not be activated.
+    /// Makes the next poll load the files again, because their last contents could not be
+    /// activated.
     pub(crate) fn try_again(&mut self) {
         self.outcome = Outcome::Doubtful;
     }

@@ -16,8 +16,8 @@ use crate::node::upgrade::SharedSocket;
 /// The default listener's address without `--http`.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
-/// Maximum distinct listener addresses in a process's lifetime. Listener numbers are never reused,
-/// and each change scans all of them.
+/// Maximum number of distinct listener addresses over a process's lifetime. Closed listeners keep
+/// their table entries, and each configuration change scans all entries.
 const MAX_LISTENERS: usize = 1_024;
 
 /// The error for routes without a Gateway when `--http` is off.
@@ -256,7 +256,8 @@ impl Listeners {
         self.0.iter().any(|listener| listener.is_default && !listener.is_tls)
     }
 
-    /// The plaintext listener for job requests to host names: the default one, or else a Gateway's.
+    /// The address of the plaintext HTTP listener through which HTTP jobs send their requests, so
+    /// that routes apply: that of `--http`, or else a Gateway's.
     pub(crate) fn for_names(&self) -> Option<SocketAddr> {
         let is_http = |one: &&Listener| one.protocol == Protocol::Http && !one.is_tls;
         let open = self.0.iter().filter(|one| one.socket().is_some()).filter(is_http);
@@ -268,7 +269,7 @@ impl Listeners {
         self.0.iter().filter(|one| one.socket().is_some()).map(|one| one.address)
     }
 
-    /// The open sockets, for an upgrade.
+    /// The open listening sockets, to pass to the new process in an upgrade.
     pub(crate) fn shared(&self) -> Vec<SharedSocket> {
         let share =
             |one: &Listener| Some(SharedSocket { label: one.what(), fd: one.socket()?.clone() });
@@ -299,7 +300,8 @@ impl Listeners {
         self.each("listening on")
     }
 
-    /// Returns a log line for each open listener that is not in `others`, with `what` as the verb.
+    /// Returns a log line for each open listener that is not in `others`. `what` is the verb of the
+    /// line, which says what has happened to the listener.
     pub(crate) fn beyond(&self, others: &Self, what: &str) -> Vec<String> {
         let theirs = others.each(what);
         self.each(what).into_iter().filter(|own| !theirs.contains(own)).collect()
@@ -333,8 +335,9 @@ impl Listeners {
         Ok(served.listening(sockets).securing(self.uses_tls()))
     }
 
-    /// The port of `config` whose routes a listener serves; `None` for the default one. With
-    /// `has_acme`, `--https` also shares the routes that a Gateway has on the port of `--http`.
+    /// The port number in `config` whose routes `listener` serves; `None` for the routes without a
+    /// Gateway. With `has_acme`, the `--https` listener serves the routes of a Gateway on the
+    /// `--http` port, if there is one.
     fn configured_port(
         &self,
         listener: &Listener,

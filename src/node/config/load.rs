@@ -18,7 +18,7 @@ use crate::node::options::ServeOptions;
 
 const LOG_TARGET: &str = "corelane::config";
 
-/// Maximum number of errors to print. More would drown the rest of the log.
+/// Maximum number of configuration errors to print, so that they do not flood the log.
 const MAX_DISPLAYED: usize = 100;
 
 /// Loads a node's configuration from its files and flags, at startup and on reload.

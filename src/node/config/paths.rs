@@ -1,4 +1,4 @@
-//! Builds the path policy of a configuration from the node's flags.
+//! Builds the policy of which file paths a configuration may name, from the node's flags.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! Reloads the configuration and holds the state that carries over between generations. Errors are
-//! logged with their source location, and the previous configuration stays active.
+//! Reloads the configuration, and holds the state that carries over from one version of it to the
+//! next. Errors are logged with their source location, and the previous configuration stays active.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +36,7 @@ use crate::node::startup::sockets::PortRegistry;
 
 const LOG_TARGET: &str = "corelane::reload";
 
-/// How long to wait for the shards to release old generations.
+/// How long to wait for the shards to release old versions of the configuration.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for the shards.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -96,7 +96,7 @@ impl ConfigStats {
         *faults = now;
     }
 
-    /// Records that a new generation is active.
+    /// Records that version `generation` of the configuration is now active.
     pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
         self.generation.store(generation, Ordering::Relaxed);
         let loaded = LoadedDocuments { generation, source };
@@ -104,7 +104,8 @@ impl ConfigStats {
     }
 }
 
-/// The control thread's state for building and publishing configuration generations.
+/// The control thread's state for building new versions of the configuration and publishing them to
+/// the shards.
 pub(crate) struct Reload {
     pub(crate) options: ServeOptions,
     pub(crate) compiler: Arc<Compiler>,
@@ -116,12 +117,12 @@ pub(crate) struct Reload {
     pub(crate) listeners: Listeners,
     pub(crate) names: Names,
     pub(crate) mesh: crate::node::cluster::mesh::NodeMesh,
-    /// The active generation's inputs other than the documents, such as DNS results.
+    /// The active configuration's inputs other than the documents, such as DNS results.
     pub(crate) inputs: ActiveInputs,
     pub(crate) taken: PortRegistry,
     /// Number of documents in the active configuration.
     pub(crate) documents: usize,
-    /// The Keyspace that was last applied.
+    /// The Keyspace document (the cache's settings) that was last applied.
     pub(crate) keyspace: Keyspace,
     pub(crate) certificates: CertificateStore,
     pub(crate) upstream_certificates: UpstreamCertificates,
@@ -144,7 +145,8 @@ struct Read {
     certificates: Vec<ListenerCertificate>,
     backend_tls: Vec<BackendTls>,
     jobs: Jobs,
-    /// The revision of the applied state; 0 for files.
+    /// The revision of a configuration that was applied through the admin API; 0 for one from
+    /// files.
     revision: u64,
     summary: Summary,
     source: DocumentSource,
@@ -171,8 +173,8 @@ impl Reload {
         }
     }
 
-    /// Serves a configuration from Kubernetes. `complete` receives this reloader and the new
-    /// listeners, and adds the endpoints.
+    /// Publishes a configuration from Kubernetes. The callback `complete` adds the backends'
+    /// endpoints to its inputs, given this reloader and the new listeners.
     pub(crate) fn serve_loaded(
         &mut self,
         mut loaded: Loaded,
@@ -233,8 +235,8 @@ impl Reload {
         self.check(loaded, OnFault::Refuse, None)
     }
 
-    /// Validates `loaded` against this node and binds its ports. `applied` is its source state,
-    /// unless it came from files.
+    /// Validates `loaded` against this node and binds its ports. `applied` is the admin API state
+    /// that it came from, unless it came from files.
     fn check(
         &mut self,
         loaded: Loaded,
@@ -332,7 +334,8 @@ impl Reload {
         Ok(read.summary.to_string())
     }
 
-    /// Publishes a generation, waiting while too many are live, and wakes the shards.
+    /// Publishes a new version of the configuration and wakes the shards. Waits while they still
+    /// use too many old versions.
     fn serve_next(&self, next: ActiveConfig) -> Result<(), String> {
         let mut next = Some(next);
         let end = Instant::now() + TIMEOUT;
@@ -370,7 +373,8 @@ impl Reload {
         served.inspect_err(|reason| tracing::debug!(target: LOG_TARGET, "--acme: {reason}")).is_ok()
     }
 
-    /// Updates the names that `--acme` orders, and its challenges and redirects on plain HTTP.
+    /// Updates the host names for which `--acme` orders certificates, and its challenges and
+    /// redirects on plain HTTP.
     fn follow_acme_names(&mut self) -> Result<(), String> {
         let served = self.served.subscribe();
         let config = served.get().config();
@@ -405,7 +409,7 @@ impl Reload {
         }
     }
 
-    /// Republishes the active configuration with new inputs.
+    /// Republishes the active configuration with new runtime inputs, such as resolved addresses.
     pub(crate) fn serve_with(
         &mut self,
         config: CompiledConfig,
@@ -427,7 +431,7 @@ impl Reload {
         }
     }
 
-    /// Frees the generations that no shard references any more.
+    /// Frees the old versions of the configuration that no shard references any more.
     pub(crate) fn collect(&self) {
         let live = self.served.live();
         if live > 1 {
@@ -438,8 +442,8 @@ impl Reload {
         }
     }
 
-    /// Switches to `next` and logs the differences. Removed sockets close when the shards release
-    /// the previous generation.
+    /// Switches to the listeners `next` and logs the differences. Removed sockets close when the
+    /// shards release the previous configuration.
     fn change_listeners(&mut self, next: Listeners) {
         for opened in next.beyond(&self.listeners, "listening on") {
             tracing::info!(target: LOG_TARGET, "{opened}");

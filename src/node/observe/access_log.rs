@@ -86,7 +86,7 @@ impl Drop for LogThread {
     }
 }
 
-/// Whether the access log has standard output to itself.
+/// Whether the access log is written to standard output, which then carries nothing else.
 pub(crate) fn is_stdout(path: Option<&Path>) -> bool {
     path == Some(Path::new(STDOUT))
 }

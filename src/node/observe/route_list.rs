@@ -11,7 +11,7 @@ use controlplane::stats::BackendHealth;
 use dataplane::proxy::{ActiveConfig, EndpointView};
 use routing::config::{BackendId, Protocol, RouteRow, RuleId};
 
-/// Lists the routes of a generation.
+/// Lists the routes of the active configuration.
 pub(crate) fn of(served: &ActiveConfig) -> RouteList {
     let config = served.config();
     RouteList {

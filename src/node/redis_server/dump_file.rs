@@ -26,13 +26,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after a failed save in which no save point applies, as in Redis.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Length of the mark that surrounds the file in the reply to SYNC.
+/// Length of the random delimiter before and after the RDB file in the reply to SYNC.
 const MARK_BYTES: usize = 40;
 
 struct DumpWriter {
     path: PathBuf,
     state: Arc<DumpFile>,
-    /// The node's own snapshots, which a save also takes.
+    /// The state of the data directory's snapshots, if it has any. Each save of the RDB file also
+    /// takes a snapshot.
     snapshots: Option<Arc<Persistence>>,
     shards: Arc<[Arc<ShardHandle>]>,
     first_waker: Waker,

@@ -25,7 +25,7 @@ use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{NodeStorage, now};
 use crate::restore::words::is;
 
-/// The keys for a node without a journal, until its shards run.
+/// Keys loaded from Redis' files for a node without a journal, kept in a file until its shards run.
 pub(crate) struct PendingKeys(File, LoadRouter);
 
 impl PendingKeys {
@@ -89,7 +89,7 @@ pub(crate) fn prepare(
     }
 }
 
-/// Whether a data directory has a snapshot, or a node has served from it.
+/// Whether a data directory has been used before: it has a snapshot or a journal segment.
 fn is_used(directory: &Path) -> bool {
     let mut segments = fs::read_dir(directory.join(JOURNAL)).into_iter().flatten().flatten();
     has_keys(directory) || segments.any(|file| file.path().extension().is_none())

@@ -45,7 +45,7 @@ pub(crate) struct RedisServerSetup {
     availability_zone: Vec<u8>,
     /// Parameters from the configuration file.
     document: Values,
-    /// Parameters from the command line.
+    /// CONFIG parameters from the command line.
     flags: Values,
     shared: RedisServer,
 }

@@ -16,8 +16,8 @@ use crate::restore::encode::key_commands;
 use crate::restore::rewrite::client_commands;
 use crate::restore::words::Words;
 
-/// A clock reading before all expiry times, used during replay. No key may expire while a later
-/// command could still extend its TTL.
+/// A clock reading before all expiry times, used while replaying an append-only file, so that no
+/// key expires before a later command in the file can extend its TTL.
 const EPOCH: Now = Now { mono: Nanos(0), wall_us: 0 };
 
 pub(super) struct OfflineShard {
@@ -109,7 +109,7 @@ impl OfflineShard {
     }
 }
 
-/// The node of an [`OfflineShard`], which has no clients and no settings to change.
+/// A stand-in for the node of an [`OfflineShard`], which has no clients and no settings to change.
 struct NoNode(NodeInfo);
 
 impl NodeApi for NoNode {

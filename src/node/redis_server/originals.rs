@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::node::startup::data_dir;
 
-/// The path of a companion file of `dump`, in the parent of the data directories.
+/// The path of a file with metadata about the RDB file `dump`: `corelane-data/NAME.extension`, in
+/// the directory of `dump`.
 fn companion(dump: &Path, extension: &str) -> PathBuf {
     let name = dump.file_name().unwrap_or_default();
     dump.with_file_name(data_dir::DEFAULT).join(name).with_added_extension(extension)
@@ -21,14 +22,14 @@ fn fingerprint(dump: &Path) -> io::Result<String> {
     Ok(format!("{len}-{:016x}", u64::from_le_bytes(checksum)))
 }
 
-/// Records that the current dump file needs no backup copy. A failure only leads to a needless
-/// copy.
+/// Records that this server has loaded or written the RDB file `dump`, so that no backup is made
+/// before it is overwritten. Errors are ignored, since they only cause a needless backup.
 pub(super) fn mark_known(dump: &Path) {
     let _ = fingerprint(dump).and_then(|print| fs::write(companion(dump, "known"), print));
 }
 
-/// Preserves the dump file under a second name, unless the file is missing or already known to this
-/// server. Returns the new path.
+/// Keeps a backup of the RDB file `dump` under a second name, unless it is missing or this server
+/// has loaded or written it. Returns the backup's path.
 pub(super) fn keep(dump: &Path) -> io::Result<Option<PathBuf>> {
     let print = match fingerprint(dump) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

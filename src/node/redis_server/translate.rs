@@ -17,7 +17,7 @@ use super::process::Detachment;
 use super::{DataFiles, RedisServerSetup, known};
 use crate::node::startup::{data_dir, storage};
 
-/// Flags of `corelane serve` that are also directives.
+/// Flags of `corelane serve` that `corelane redis-server` also accepts as directives.
 const OWN_FLAGS: &str = "shards key-shards connection-shards driver cpus drain-timeout \
     memcached memcached-max-item-size";
 /// Flags of `corelane serve` without a value, which as directives take `yes` or `no`.
@@ -41,7 +41,7 @@ const REPORTED: [(&str, &str); 10] = [
     ("unixsocketperm", "0"),
 ];
 
-/// The result of the translation.
+/// Redis directives, translated into the flags and settings of `corelane serve`.
 #[derive(Debug)]
 pub(crate) struct Translation {
     /// The arguments of `corelane serve`.
@@ -52,7 +52,7 @@ pub(crate) struct Translation {
     pub(crate) ignored: BTreeSet<String>,
 }
 
-/// The parameters of CONFIG among the directives.
+/// The directives that are CONFIG parameters, by their source.
 #[derive(Default)]
 struct Parameters {
     /// The parameter values from the configuration files.

@@ -1,4 +1,5 @@
-//! The startup banner. With `--log-format json` the banner goes to the log, without the commands.
+//! The startup banner. With `--log-format json` the banner goes to the log, without its example
+//! commands.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};

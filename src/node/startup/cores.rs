@@ -13,8 +13,8 @@ const LOG_TARGET: &str = "corelane::cores";
 /// message batches for each pair of shards.
 const MAX_SHARDS_PER_CORE: usize = 8;
 
-/// Core count up to which one shard is the default, leaving a core to local clients. Measured on
-/// two cores, one shard serves 1.5 times the GETs of two.
+/// Core count up to which a node defaults to one shard, leaving a core for clients on the same
+/// machine. In such a benchmark on two cores, one shard served 1.5 times as many GETs as two.
 const FEW_CORES: usize = 2;
 
 /// The CPU placement of a shard's thread.

@@ -34,7 +34,8 @@ pub(crate) fn path(options: &ServeOptions) -> Option<PathBuf> {
     Some(Path::new(DEFAULT).join(name))
 }
 
-/// Sibling default directories that contain keys. Empty unless `directory` is a default one.
+/// The default data directories of other ports that contain keys. Empty unless `directory` is
+/// itself a default one.
 pub(crate) fn siblings_with_keys(directory: &Path) -> Vec<PathBuf> {
     let dir = Path::new(DEFAULT);
     if directory.parent() != Some(dir) {
@@ -116,8 +117,8 @@ pub(crate) fn explained(directory: &Path, file: &Path, error: &io::Error) -> Str
     }
 }
 
-/// The directory to `chown`: the data directory, or the default parent if that hides it. `None` if
-/// neither exists.
+/// The directory that a permission error message tells the user to `chown`: the data directory if
+/// it is visible, or else its parent `corelane-data`. `None` if neither can be found.
 fn owned(directory: &Path) -> Option<&Path> {
     let dir = Path::new(DEFAULT);
     let is_default = directory.parent() == Some(dir);

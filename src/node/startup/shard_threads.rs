@@ -48,7 +48,8 @@ pub(crate) struct ShardSetup {
     pub(crate) resp_tls: Option<TcpListener>,
     /// The Unix socket for Redis clients.
     pub(crate) resp_socket: Option<UnixListener>,
-    /// Further listeners of the first shard.
+    /// Additional listeners of the first shard: the other addresses of `bind`, and the memcached
+    /// port.
     pub(crate) further: Vec<(TcpListener, Listener)>,
     /// The listener for Envoy's rate limit service protocol.
     pub(crate) rls: Option<TcpListener>,
@@ -59,10 +60,10 @@ pub(crate) struct ShardSetup {
     pub(crate) certificates: Publisher<TlsConfigs>,
     /// The cross-shard channels of each shard.
     pub(crate) peers: Vec<ShardPeers>,
-    /// The rate-limit port of each shard, once the limit service runs.
+    /// Each shard's channel to the node's rate limit service, once that service runs.
     pub(crate) limits: Vec<LimitPort>,
-    /// The replication port of each shard, once it is known whether the node must wait for its
-    /// cluster.
+    /// Each shard's channel to the replication thread. Empty until replication has been set up
+    /// during startup.
     pub(crate) replication: Vec<ReplicationPort>,
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct ShardThreads {
     threads: Vec<JoinHandle<Result<(), String>>>,
     pub(crate) handles: Arc<[Arc<ShardHandle>]>,
     pub(crate) wakers: Vec<Waker>,
-    /// The first shard's driver, and why it was chosen.
+    /// The first shard's I/O driver (io_uring or epoll), and why it was chosen.
     pub(crate) driver: DriverChoice,
     pub(crate) settings: Publisher<Settings>,
     /// Statistics of each shard's channels to the other shards. Empty with one shard.
@@ -237,7 +238,8 @@ pub(crate) fn preference(flag: DriverFlag) -> DriverPreference {
     }
 }
 
-/// The driver preference of later shards: epoll if the first shard uses it, otherwise `preferred`.
+/// The I/O driver preference for the remaining shards: epoll if the first shard uses it, otherwise
+/// `preferred`.
 fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
     match first.kind {
         DriverKind::Epoll => DriverPreference::Only(DriverKind::Epoll),

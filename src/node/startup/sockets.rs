@@ -85,7 +85,7 @@ pub(crate) struct Addresses {
     pub(crate) no_cluster: Option<String>,
     /// A banner line for each proxy listener.
     pub(crate) http: Vec<String>,
-    /// Banner lines that summarize the configuration and how to change it.
+    /// Lines of the startup banner that summarize the configuration and say how to change it.
     pub(crate) configured: Vec<String>,
     /// An example command that reaches a configured route.
     pub(crate) request: Option<String>,
@@ -246,7 +246,7 @@ pub(crate) struct PortRegistry {
     bound: Vec<(String, SocketAddr)>,
     /// Sockets of the previous process that are not in use yet.
     inherited: Vec<SharedSocket>,
-    /// Whether `::` excludes IPv4, as in Redis.
+    /// Whether a socket bound to `::` accepts only IPv6, as in Redis.
     is_v6_only: bool,
 }
 
@@ -276,7 +276,8 @@ impl PortRegistry {
         at.map(|at| self.listen(flag, at).map_err(|reason| format!("{flag}: {reason}"))).transpose()
     }
 
-    /// Takes the inherited socket bound to `at`, or the one labelled `label` if any port will do.
+    /// Takes a listening socket inherited from the old process of an upgrade: the one bound to `at`
+    /// or, if `at` has port 0, the one that the flag `label` had opened.
     fn inherit(&mut self, label: &str, at: SocketAddr) -> Option<TcpListener> {
         let index = self.inherited.iter().position(|socket| {
             let address = rustix::net::getsockname(&socket.fd).ok();

@@ -46,7 +46,7 @@ type Wakers = Arc<[OnceLock<Waker>]>;
 
 /// The node's persistent state and the shards' connections to it.
 pub(crate) struct NodeStorage {
-    /// The data directory, if there is one: jobs and the configuration are kept there, too.
+    /// The data directory, if there is one. It holds jobs and the configuration as well as keys.
     pub(crate) path: Option<PathBuf>,
     /// The effective durability of writes.
     pub(crate) durability: Durability,
@@ -54,15 +54,16 @@ pub(crate) struct NodeStorage {
     pub(crate) seed: u64,
     /// The stored keys, or `None` if keys are not persisted.
     pub(crate) keys: Option<StoredKeys>,
-    /// Each shard's storage ports. Empty if keys are not persisted.
+    /// Each shard's channels to the journal and snapshot threads. Empty if keys are not persisted.
     pub(crate) shards: Vec<ShardStorage>,
-    /// Each shard's port for receiving the previous process's keys in an upgrade; empty if no keys
-    /// are inherited.
+    /// Each shard's channel for receiving the previous process's keys in an upgrade; empty if no
+    /// keys are inherited.
     pub(crate) imports: Vec<LoadPort>,
     key_shards: u16,
     /// Reports whether the journal accepts writes.
     pub(crate) journal: Arc<JournalView>,
-    /// Holds the lock on a data directory that stores no keys.
+    /// The locked data directory of a node that does not persist its keys. Kept only to hold the
+    /// lock.
     pub(crate) without_keys: Option<DataDirectory>,
 }
 
@@ -98,7 +99,7 @@ impl JournalView {
         Self { stored, journal: OnceLock::new() }
     }
 
-    /// Why the journal refuses writes, once the keys are loaded.
+    /// Why the journal rejects writes; `None` if it accepts them, or if the keys are still loading.
     pub(crate) fn failure(&self) -> Option<&'static str> {
         self.journal.get().and_then(|_| self.fault())
     }
@@ -123,8 +124,8 @@ pub(crate) struct StorageOptions {
     pub(crate) durability: Durability,
     /// Whether the user chose the durability, so that a missing directory is an error.
     pub(crate) is_explicit: bool,
-    /// Whether the configuration was applied through the admin API, or has `--acme`. It then needs the directory
-    /// even if keys are not persisted.
+    /// Whether the node has a configuration from the admin API, or uses `--acme`. It then needs the
+    /// data directory even if keys are not persisted.
     pub(crate) has_configuration: bool,
 }
 
@@ -254,7 +255,7 @@ impl StoredKeys {
         &self.directory
     }
 
-    /// Creates the loader and each shard's storage ports.
+    /// Creates the loader of the stored keys, and each shard's channels to the storage threads.
     fn new(
         directory: DataDirectory,
         durability: Durability,

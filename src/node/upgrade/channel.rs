@@ -21,7 +21,8 @@ const MAX_MESSAGE_BYTES: usize = 128 << 10;
 /// A listening socket that is passed to the new process in an upgrade.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedSocket {
-    /// The flag that opened the socket. Identifies the socket if the flag has port 0.
+    /// The command-line flag that opened the socket. If the flag has port 0, the new process finds
+    /// the socket by this label instead of by address.
     pub(crate) label: String,
     pub(crate) fd: Arc<OwnedFd>,
 }
@@ -52,7 +53,8 @@ pub(super) struct Offer {
     pub(super) has_journal: bool,
     /// The hash seed of the keys, on which SCAN cursors depend.
     pub(super) seed: u64,
-    /// Whether routes may lead to instances of the mesh.
+    /// Whether the node's routes may lead to service mesh instances, which the new process must
+    /// then learn before it serves.
     pub(super) has_mesh: bool,
     /// The settings changed with CONFIG SET.
     #[serde(default)]
@@ -68,15 +70,15 @@ pub(super) struct Offer {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub(super) enum Message {
-    /// Carries a listening socket.
+    /// Passes a listening socket to the new process.
     Listener {
         label: String,
     },
-    /// Carries a memory file with the keys of one shard.
+    /// Passes a memfd with the keys of one shard to the new process.
     Keys,
-    /// Carries a memory file with the quota usage recorded during the upgrade.
+    /// Passes a memfd with the quota usage recorded during the upgrade to the new process.
     Quotas,
-    /// Carries a memory file with the public keys of token issuers.
+    /// Passes a memfd with the public keys of token issuers to the new process.
     IssuerKeys,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),

@@ -180,8 +180,8 @@ impl RunningNode {
         Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run()
     }
 
-    /// Creates one memory file per shard for exporting keys, unless the journal or other nodes have
-    /// the keys.
+    /// Creates one memfd per shard for passing its keys to the new process, unless the journal or
+    /// other nodes have the keys.
     fn create_key_files(&self) -> std::io::Result<Vec<Arc<File>>> {
         if !self.exports_keys() {
             return Ok(Vec::new());
@@ -225,7 +225,8 @@ impl RunningNode {
         sockets
     }
 
-    /// Hands the listeners and the role of the service's main process over to `successor`.
+    /// Hands the listeners over to the new process `successor`, and makes it the main process for
+    /// the service manager.
     fn retire(&self, successor: u32) {
         set_phase(&self.shards, UpgradePhase::Retire);
         self.mesh.set_upgrade_phase(UpgradePhase::Retire);

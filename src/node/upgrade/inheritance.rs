@@ -28,7 +28,7 @@ use crate::node::signals::Orders;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::NodeStorage;
 
-/// How long the new process waits for the instances of the mesh.
+/// How long the new process of an upgrade waits to learn the service mesh's instances.
 const MESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of characters of an error that fit into one message.
 const MAX_REASON_CHARS: usize = 8_000;
@@ -39,7 +39,7 @@ const MAX_REASON_CHARS: usize = 8_000;
 pub(crate) struct Inheritance {
     predecessor: Option<(Channel, Offer)>,
     pub(crate) sockets: Vec<SharedSocket>,
-    /// Memory files with the inherited keys, on a node without a journal.
+    /// The memfds with the keys from the previous process, on a node without a journal.
     keys: Vec<File>,
     quotas: Option<Arc<File>>,
     issuer_keys: Option<File>,
@@ -99,8 +99,8 @@ impl Inheritance {
         }
     }
 
-    /// The durability to start with. Switching the journal on or off would lose the keys, so that
-    /// takes a restart.
+    /// The durability for the new process of an upgrade: `configured`, unless that would switch the
+    /// journal on or off. Such a change would lose the keys, so it needs a restart.
     pub(crate) fn durability(&self, configured: Durability) -> Durability {
         match (self.offer().map(|offer| offer.has_journal), configured) {
             (Some(false), _) => Durability::None,
@@ -114,8 +114,9 @@ impl Inheritance {
         Some(Arc::new(socket.fd.try_clone().ok()?.into()))
     }
 
-    /// Keeps the shards from accepting connections, so that a failed start affects no client.
-    /// Returns the argument for [`Self::load_keys`] if keys were passed in memory.
+    /// In the new process of an upgrade, keeps the shards from accepting connections yet, so that a
+    /// failed start affects no client. If keys were passed in memory, returns the router for
+    /// [`Self::load_keys`].
     pub(crate) fn stand_by(
         &self,
         shards: &[Arc<ShardHandle>],
@@ -135,7 +136,8 @@ impl Inheritance {
             .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
     }
 
-    /// Lets the shards accept connections, once the instances of mesh routes are known.
+    /// Lets the shards accept connections, once the service mesh instances that routes lead to are
+    /// known.
     pub(crate) fn take_over(
         &self,
         shards: &ShardThreads,
@@ -196,8 +198,9 @@ impl Inheritance {
     }
 }
 
-/// Returns standard input as the upgrade channel, if its peer is the process in
-/// `CORELANE_UPGRADE_FROM`. Job commands inherit the variable, but not the channel.
+/// Returns standard input as the channel to the old process of an upgrade, if its peer is the
+/// process in `CORELANE_UPGRADE_FROM`. The peer is checked because commands run by jobs inherit
+/// that variable, but not the channel.
 fn channel_to_parent() -> Option<Channel> {
     let parent: i32 = std::env::var(PARENT_VARIABLE).ok()?.parse().ok()?;
     let fd = io::stdin().as_fd().try_clone_to_owned().ok()?;

@@ -18,7 +18,7 @@ struct IssuerKeys {
     key_set: String,
 }
 
-/// Writes the keys of all issuers into a memory file.
+/// Writes the public keys of all token issuers into a memfd, for the new process.
 pub(super) fn export(config: &ActiveConfig) -> io::Result<File> {
     let entries = config.key_stores().into_iter().filter_map(|(issuer, store)| {
         let (key_set, jwks_uri) = (store.export()?, issuer.jwks_uri.clone());
@@ -29,7 +29,8 @@ pub(super) fn export(config: &ActiveConfig) -> io::Result<File> {
     Ok(file)
 }
 
-/// Gives the exported keys to the issuers whose own fetch has not succeeded yet.
+/// Gives the public keys from the old process to the token issuers whose own key fetch has not
+/// succeeded yet.
 pub(super) fn import(file: &File, config: &ActiveConfig) -> io::Result<()> {
     let mut json = vec![0; file.metadata()?.len() as usize];
     file.read_exact_at(&mut json, 0)?;

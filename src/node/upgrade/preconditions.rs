@@ -44,8 +44,9 @@ impl RunningNode {
         self.journal.is_none() && self.replication.status().is_none()
     }
 
-    /// Waits until each shard has been seen without a running script. SCRIPT KILL could not reach a
-    /// node that has released its cache. Returns `false` after the timeout, or at a shutdown.
+    /// Waits until each shard has been seen without a running Lua script. Once an upgrade has
+    /// closed the Redis connections, SCRIPT KILL could no longer stop one. Returns `false` after
+    /// the timeout, or at a shutdown.
     pub(super) fn wait_for_scripts(&self, timeout: Option<Duration>) -> bool {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         for shard in self.shards.handles.iter().zip(&self.shards.wakers) {

@@ -1,5 +1,6 @@
 //! How an upgrade is requested: by SIGUSR2, or on an abstract Unix socket that is named after the
-//! process. The socket needs no admin port and no token, and releases without upgrades lack it.
+//! process. The socket needs no admin port and no token. Releases that cannot upgrade in place do
+//! not open it.
 
 use std::io::{self, Read, Write};
 use std::os::linux::net::SocketAddrExt;

@@ -1,4 +1,5 @@
-//! Carries the values of CONFIG SET over to the new process, so that an upgrade drops no password.
+//! Carries the values of CONFIG SET over to the new process of an upgrade, so that, for example, a
+//! password set at runtime is not lost.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +8,8 @@ use shards::settings::{PARAMETERS, Settings, parameter};
 /// Values of CONFIG parameters by name.
 pub(super) type Values = BTreeMap<String, Vec<u8>>;
 
-/// The CONFIG parameter that is not carried over: the new process inherits only the sockets that
-/// flags specify.
+/// The CONFIG parameter whose CONFIG SET value an upgrade does not carry over, because the new
+/// process inherits only the sockets that flags specify.
 const NOT_CARRIED: &str = "bind";
 
 /// The values in `new` that differ from those in `old`.
@@ -20,9 +21,9 @@ pub(super) fn changes(old: &Settings, new: &Settings) -> Values {
     changed.map(|it| (it.name.to_owned(), (it.get)(new))).collect()
 }
 
-/// Applies the `changes` of CONFIG SET to the settings from flags and files. `replaced` has the
-/// values that they replaced in the old process: a configured value that differs from `replaced` is
-/// newer, and wins.
+/// Applies the old process's CONFIG SET `changes` to the new process's `settings`. `replaced` has
+/// the configured values that each change overrode. If a configured value has been edited since, it
+/// wins over the change.
 pub(super) fn apply(changes: &Values, replaced: &Values, settings: &mut Settings) {
     let configured = settings.clone();
     for (name, value) in changes {

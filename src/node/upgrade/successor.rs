@@ -20,7 +20,7 @@ use super::{StartError, program};
 /// Timeout of the check in which the new binary reads the flags and the configuration.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of the new process's whole start, including loading the keys. A rollback has no timeout,
-/// since nothing follows it.
+/// since there is no further fallback.
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of a failed check's standard error that the error message quotes.
@@ -31,7 +31,7 @@ pub(super) struct Launch<'a> {
     pub(super) offer: Offer,
     pub(super) sockets: &'a [SharedSocket],
     pub(super) files: &'a MemoryFiles,
-    /// Whether the node is shutting down.
+    /// Returns whether the node has begun to shut down, which aborts the upgrade.
     pub(super) is_interrupted: &'a dyn Fn() -> bool,
 }
 

@@ -67,7 +67,8 @@ fn ipv6_has_the_same_port(driver: &str) {
     assert_eq!(Client::connect(there).call("PING").text(), "PONG");
 }
 
-/// Pipelined changes work even though the first shard sees the new settings only afterwards.
+/// Checks that pipelined `CONFIG SET bind` commands all take effect, although the shard that owns
+/// the listeners sees the new settings only after the whole pipeline.
 fn changes_follow_each_other_at_once(driver: &str) {
     let node = Node::start(driver);
     let mut client = node.client();

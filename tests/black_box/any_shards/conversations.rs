@@ -1,4 +1,5 @@
-//! Conversation tests: the node must give the same replies as a reference server.
+//! Conversation tests (recorded requests and replies): the node must give the same replies as a
+//! reference server.
 //!
 //! The replies in `conversations/*.resp` and `conversations_cluster/*.resp` were recorded from the
 //! server named in each file's first line. `conversations_extensions/*.resp` covers commands that
@@ -16,12 +17,13 @@ use support::peer::{Kind, Peer, version_of};
 use support::peer_cluster::PeerCluster;
 use support::{Client, Node, Options, root};
 
-/// Conversations with a standalone server.
+/// The directory of requests and replies recorded from a standalone server.
 const STANDALONE: &str = "tests/conversations";
-/// Conversations with a cluster node that owns all slots.
+/// The directory of requests and replies recorded from a cluster node that owns all slots.
 const CLUSTER: &str = "tests/conversations_cluster";
 
-/// Conversations with commands that Redis and Valkey lack.
+/// The directory of requests and expected replies that cannot be recorded from the reference
+/// server, mostly for commands that it lacks.
 const OWN: &str = "tests/conversations_extensions";
 
 fn files(dir: &str) -> Vec<PathBuf> {
@@ -73,8 +75,8 @@ on_each_driver!(
     same_replies_as_specified,
 );
 
-/// Checks the files against the reference server, so that a hand-edited reply cannot pass as
-/// recorded.
+/// Replays the files of recorded requests and replies against Valkey, so that a hand-edited reply
+/// cannot pass as recorded.
 #[test]
 fn recorded_replies_match_valkey() {
     let peer = Peer::start(Kind::Valkey);
@@ -109,12 +111,12 @@ fn every_file_names_its_source_and_round_trips() {
     }
 }
 
-/// Persistence commands. Conversations run without persistence, so `durability` and `transfer` test
-/// these commands.
+/// Persistence commands, which no recorded conversation covers because those run without
+/// persistence. The `durability` and `transfer` tests cover them.
 const ABOUT_FILES: [&str; 7] =
     ["bgrewriteaof", "bgsave", "cl.export", "lastsave", "replconf", "save", "sync"];
 
-/// Every command in COMMAND LIST must appear in a conversation.
+/// Every command in COMMAND LIST must appear in a file of recorded requests and replies.
 #[test]
 fn every_command_has_a_conversation() {
     let read = |path: &PathBuf| fs::read_to_string(path).expect("read");

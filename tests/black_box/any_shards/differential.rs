@@ -23,7 +23,8 @@ struct Allowed {
     command: String,
     theirs: String,
     ours: String,
-    /// Whether both servers hold the same data afterwards, so that the script can continue.
+    /// Whether both servers still hold the same data after this difference, so that the random
+    /// command sequence can continue.
     continues: bool,
 }
 
@@ -154,8 +155,8 @@ fn reply_to_arity(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(b"ERR wrong number"))
 }
 
-/// Plays one script on both servers, using the templates `shapes` if there are any. Returns a
-/// report of the first difference.
+/// Sends one random command sequence to both servers, built from the templates `shapes` if there
+/// are any. Returns a report of the first difference.
 fn difference(
     node: &Node,
     peer: &Peer,

@@ -123,9 +123,8 @@ fn answered_before(long: &mut Client, words: &str, other: &mut Client) -> u32 {
     answered
 }
 
-/// KEYS over 300,000 keys yields to other clients. Without yielding, only requests in the turns
-/// just before and after it would be answered. FLUSHALL returns at once and frees memory
-/// incrementally.
+/// Checks that KEYS over 300,000 keys lets other clients be served while it runs, and that FLUSHALL
+/// returns at once and frees memory incrementally.
 fn long_commands_yield(driver: &str) {
     const KEYS: usize = 300_000;
     const BETWEEN: u32 = 5;

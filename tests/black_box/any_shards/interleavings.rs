@@ -10,9 +10,9 @@ use support::Node;
 use support::resp::{self, Value};
 use support::rng::Rng;
 
-/// Number of scripts per driver.
+/// Number of random command sequences per I/O driver.
 const SCRIPTS: u64 = 400;
-/// Enough keys to make KEYS yield.
+/// Number of keys that makes KEYS span several event loop iterations.
 const KEYS: usize = 700;
 /// Size of an argument that is large enough to be buffered separately.
 const LONG: usize = 40_000;
@@ -24,7 +24,7 @@ fn request(args: &[&str]) -> Request {
     (resp::request(args), 1)
 }
 
-/// Returns the requests that reset the keyspace at the start of a script.
+/// Returns the requests that reset the keyspace at the start of a command sequence.
 fn preface() -> Vec<Request> {
     let mut fill = vec!["MSET".to_string()];
     for n in 0..KEYS {
@@ -33,7 +33,8 @@ fn preface() -> Vec<Request> {
     vec![request(&["FLUSHALL"]), (resp::request(&fill), 1)]
 }
 
-/// Builds an MSET of many small arguments that exceeds the input limit of a waiting client.
+/// Builds an MSET with so many small arguments that it exceeds the input that the node buffers for
+/// a client whose earlier command is still running.
 fn wide(rng: &mut Rng) -> Request {
     let mut args = vec!["MSET".to_string()];
     for n in 0..2_000 + rng.below(2_000) {
@@ -83,7 +84,7 @@ fn choose(rng: &mut Rng, script: &mut Vec<Request>) {
     }
 }
 
-/// Plays a script, waiting for the replies to each request before sending the next.
+/// Sends a command sequence, waiting for the replies to each request before sending the next.
 fn one_by_one(node: &Node, script: &[Request]) -> Vec<Value> {
     let mut client = node.client();
     let mut replies = Vec::new();
@@ -94,7 +95,7 @@ fn one_by_one(node: &Node, script: &[Request]) -> Vec<Value> {
     replies
 }
 
-/// Sends a script in random fragments, half-closes, and returns all reply bytes.
+/// Sends a command sequence in random fragments, half-closes, and returns all reply bytes.
 fn cut(node: &Node, script: &[Request], rng: &mut Rng) -> Vec<u8> {
     let all = script.iter().map(|(bytes, _)| &bytes[..]).collect::<Vec<_>>().concat();
     let mut reader = node.client();

@@ -9,7 +9,7 @@ use support::{Client, Node, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Keys that belong to different shards.
+/// Space-separated key names that belong to different shards.
 const KEYS: &str = "jobs urgent later";
 
 fn waiting_clients(client: &mut Client, expected: &str) {

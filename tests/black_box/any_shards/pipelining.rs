@@ -118,8 +118,8 @@ fn half_closed_clients_get_their_replies(driver: &str) {
     assert_eq!(rest, b"");
 }
 
-/// A half-closed client's blocking command gets no reply. Libraries close this way and report a
-/// lost connection.
+/// A half-closed client's blocking command gets no reply. Client libraries close their connections
+/// this way, and then report a lost connection.
 fn half_closed_clients_wait_for_no_key(driver: &str) {
     let node = Node::start(driver);
     for wait in ["BLPOP none 0", "BLPOP none other third 0", "BLMOVE none other LEFT LEFT 0"] {

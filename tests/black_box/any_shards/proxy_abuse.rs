@@ -10,8 +10,8 @@ use support::http_client::{HttpClient, content, difference};
 use support::http_load::request;
 use support::http_node::{clear_stage, counter, errors, stage};
 
-/// Returns oversized or malformed requests as `(description, bytes, status)`. Status 0 accepts
-/// several errors.
+/// Returns oversized or malformed HTTP requests as `(description, bytes, expected status)`. Status
+/// 0 means that several error statuses are acceptable.
 fn heads_and_chunks() -> Vec<(&'static str, Vec<u8>, u16)> {
     let head = |fields: String| format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n").into_bytes();
     let chunked = |chunks: String| {

@@ -191,7 +191,8 @@ fn idle_connections_are_borrowed(driver: &str) {
     eventually("loans arrive in time", Duration::from_secs(10), || borrows_in_time(driver));
 }
 
-/// Whether, on a fresh node, more backend connections are borrowed in time than too late.
+/// Sends sequential requests through a fresh two-shard node. Returns whether a shard more often
+/// borrowed the other shard's idle backend connection than it gave up waiting and opened a new one.
 fn borrows_in_time(driver: &str) -> bool {
     let behind = Upstream::start();
     let node = proxy_on(driver, 2, &[behind.addr]);

@@ -74,7 +74,7 @@ fn in_flight_requests_finish(driver: &str) {
 }
 
 /// Requests that the kernel received before the signal are executed, even if reading them takes
-/// many turns without any output.
+/// many event loop iterations without any output.
 fn received_requests_get_replies(driver: &str) {
     // About 200 ms of work in 90 KB of requests, none of which involves another shard.
     const REQUEST: &[u8] = b"CONFIG GET *\r\n";

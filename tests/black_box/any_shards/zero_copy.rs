@@ -20,8 +20,8 @@ fn bytes_by(node: &Node, direction: &str, path: &str) -> u64 {
     counter(node, &name, &[&format!("path=\"{path}\"")])
 }
 
-/// Repeats `transfer` until `bytes` have been spliced. How much of one transfer is spliced depends
-/// on how the sender and the node are scheduled.
+/// Repeats `transfer` until the node has forwarded `bytes` bytes with `splice`. How much of one
+/// transfer is spliced depends on how the sender and the node are scheduled.
 #[track_caller]
 fn until_spliced(node: &Node, bytes: usize, mut transfer: impl FnMut()) {
     let before = bytes_by(node, "sent", "splice");
@@ -115,8 +115,8 @@ fn http_bodies_splice(driver: &str) {
     upstream.expect_no_complaints();
 }
 
-/// Urgent data does not stall a relay, although splice stops at TCP's urgent byte, which an
-/// ordinary receive skips.
+/// Checks that TCP urgent data does not stall a proxied connection, although `splice` stops at the
+/// urgent byte that `recv` would skip.
 fn urgent_data_does_not_stall_a_splice(driver: &str) {
     let server = Server::start(|stream| drop(io::copy(&mut &stream, &mut io::sink())));
     let at = free_address();

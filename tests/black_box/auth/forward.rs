@@ -16,7 +16,7 @@ use super::{
     start,
 };
 
-/// A service that decides by the request's cookie.
+/// Starts a forward authentication service that decides by the request's cookie.
 fn service() -> Mock {
     Mock::start(|head| match http::header(head, "cookie").unwrap_or_default() {
         "alice" => {

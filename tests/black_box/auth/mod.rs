@@ -1,4 +1,5 @@
-//! Tests of authentication and plans, with tokens, password files and services of other projects.
+//! Tests of authentication and of per-consumer rate limits, with tokens, password files and
+//! services from third-party tools.
 
 mod explain;
 mod forward;
@@ -21,7 +22,7 @@ use support::{Node, Options, eventually, http, root, tcp_server, tools};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// An HTTP server for requests without a body, which keeps their heads.
+/// A mock HTTP server for requests without a body, which records their request lines and headers.
 struct Mock {
     server: tcp_server::Server,
     heads: Arc<Mutex<Vec<String>>>,
@@ -72,7 +73,8 @@ struct Issuer {
 }
 
 impl Issuer {
-    /// Starts an issuer with PyJWT. `named` has the claims of further tokens.
+    /// Starts a token issuer whose keys and tokens PyJWT generates. `named` has the claims of
+    /// additional tokens, by name.
     fn start(named: &Value) -> Self {
         Self::with(|url| {
             let mut command = Command::new(tools::python());
@@ -109,7 +111,7 @@ impl Issuer {
         self.server.heads().iter().filter(|head| head.starts_with("GET /keys")).count()
     }
 
-    /// The field `jwt` of an AuthPolicy, with discovery.
+    /// The YAML field `jwt` of an AuthPolicy for this issuer, with OpenID Connect discovery.
     fn method(&self) -> String {
         format!("jwt: {{issuer: '{}', audiences: [shop]}}", self.server.url())
     }
@@ -127,7 +129,8 @@ fn response(status: u16, headers: &str, body: &str) -> String {
     format!("HTTP/1.1 {status} X\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len())
 }
 
-/// The route `shop`, which tells its backend the consumer and the claim `plan`.
+/// The YAML of the route `shop`, which passes the authenticated consumer's name and the claim
+/// `plan` to its backend.
 fn route(backend: &Mock) -> String {
     let headers =
         "[{name: X-Consumer, value: '${client.consumer}'}, {name: X-Plan, value: '${claim:plan}'}]";

@@ -1,4 +1,4 @@
-//! Limits that depend on the caller, the method and the response.
+//! Rate limits that depend on the caller, the method and the response.
 
 use serde_json::json;
 use support::commands::{must, refused};
@@ -52,7 +52,8 @@ fn limits_apply_by_claim_consumer_and_network() {
     assert!(must(node.admin, &["limit", "get", "paid", "7"]).contains("0 of 7 left"));
 }
 
-/// A backend that reports the number in the path as its cost, in the way that the path names.
+/// Starts a backend that reports a request's rate limit cost. The path gives the cost, and whether
+/// to report it in a header, a trailer or the body.
 fn model() -> Mock {
     Mock::start(|head| {
         assert_eq!(http::header(head, "accept-encoding"), Some("identity"), "{head}");

@@ -10,7 +10,8 @@ use crate::control::limits::post;
 
 const BATCH: usize = 500;
 
-/// Sends one batch of requests for a bucket on each client, and returns the number admitted.
+/// Sends one batch of rate limit requests for a bucket on each client, and returns the number
+/// admitted.
 fn offer(clients: &mut [Client], bucket: &str) -> usize {
     let batch = resp::request(&["CL.THROTTLE", bucket, "0", "1", "1"]).repeat(BATCH);
     clients.iter_mut().for_each(|client| client.send(&batch));
@@ -18,8 +19,8 @@ fn offer(clients: &mut [Client], bucket: &str) -> usize {
     replies.filter(|reply| reply.items()[0].int() == 0).count()
 }
 
-/// Offers enough requests to make the shards busy, unless the machine is slow. Returns the number
-/// admitted.
+/// Sends enough rate limit requests to make the shards take tokens in advance, unless the machine
+/// is slow. Returns the number admitted.
 fn offer_load(clients: &mut [Client], bucket: &str) -> usize {
     (0..10).map(|_| offer(clients, bucket)).sum()
 }

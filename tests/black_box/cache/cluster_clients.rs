@@ -47,8 +47,8 @@ fn ioredis(driver: &str) {
     }
 }
 
-/// Asserts that redirections happened only with several shards. The scripts contact wrong nodes on
-/// purpose.
+/// Asserts that the node has sent MOVED redirections if and only if it has several shards. The
+/// client scripts contact wrong shards on purpose.
 #[track_caller]
 fn redirected_if_it_must(node: &Node, shards: u16) {
     let moved = node.metric("corelane_redirected_total");

@@ -140,7 +140,7 @@ fn keyspace(nodes: &[SocketAddr]) -> Vec<(usize, String, String)> {
     all
 }
 
-/// Plays one script on both clusters. Returns a report of the first difference.
+/// Sends one random command sequence to both clusters. Returns a report of the first difference.
 fn difference(
     ours: &[SocketAddr],
     theirs: &[SocketAddr],

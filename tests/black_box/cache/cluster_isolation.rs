@@ -25,8 +25,8 @@ fn tag(shard: u16, n: usize) -> String {
     tags.by_ref().filter(|tag| home(slot_of(tag.as_bytes()))).nth(n).expect("endless")
 }
 
-/// Builds a cross-shard transaction that runs `before` and `after` in separate stages, with a
-/// cross-shard RENAMENX between them.
+/// Builds a cross-shard transaction in which a cross-shard RENAMENX separates the commands `before`
+/// from `after`, so that they run in different round trips between the shards.
 fn in_stages(before: &[&[&str]], after: &[&[&str]], round: u64) -> Vec<u8> {
     let (here, there) = (format!("{{{}}}moving", tag(1, 0)), format!("{{{}}}moving", tag(2, 0)));
     let (from, to) = if round.is_multiple_of(2) { (here, there) } else { (there, here) };
@@ -77,8 +77,8 @@ fn together(work: Vec<Box<dyn FnMut(u64) + Send + '_>>) {
     });
 }
 
-/// A multi-stage transaction transfers between two accounts in one slot. Neither MGET nor another
-/// transaction sees a wrong sum.
+/// Transfers between two accounts in one hash slot, in transactions that need several round trips
+/// between shards. Checks that neither MGET nor another transaction sees a wrong sum.
 fn transfers_are_atomic(driver: &str) {
     let node = start(driver);
     let (a, b) = (format!("{{{}}}a", tag(0, 0)), format!("{{{}}}b", tag(0, 0)));

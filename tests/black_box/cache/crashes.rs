@@ -22,7 +22,7 @@ use support::{Client, Value};
 /// Default number of crashes per test.
 const CRASHES: usize = 4;
 const CLIENTS: usize = 4;
-/// Maximum number of rounds, summed over all clients, before a crash.
+/// Maximum number of rounds of writes, summed over all clients, before a crash.
 const MAX_ROUNDS: usize = 250;
 /// Maximum age of the writes that `everysec` may lose.
 const SECOND: Duration = Duration::from_secs(1);
@@ -36,7 +36,8 @@ fn key(home: i64, client: usize, what: &str) -> String {
     format!("{}:{client}:{what}", HOMES[(home % 2) as usize])
 }
 
-/// Returns the commands of round `n`. Even-numbered clients wrap them in a transaction.
+/// Returns the write commands that test client number `client` sends in its round `n`.
+/// Even-numbered clients wrap them in a transaction.
 fn round(client: usize, n: i64) -> Vec<Vec<String>> {
     let (from, to) = (n + 1, n);
     let (one, two) = (key(0, client, "number"), key(1, client, "number"));
@@ -60,10 +61,10 @@ fn round(client: usize, n: i64) -> Vec<Vec<String>> {
 /// The progress of one client.
 #[derive(Default)]
 struct Progress {
-    /// The last acknowledged round. `requested` is the last round started.
+    /// The last round of writes that the node has acknowledged.
     acknowledged: i64,
     requested: i64,
-    /// The round at which the client started.
+    /// The number of the round of writes at which the client started.
     began: i64,
     /// Recently acknowledged rounds and their times.
     lately: VecDeque<(Instant, i64)>,
@@ -76,7 +77,7 @@ impl Progress {
     }
 }
 
-/// Plays the rounds after `from` until the node dies.
+/// Sends the client's rounds of writes after round `from`, until the node dies.
 fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progress {
     let mut progress =
         Progress { acknowledged: from, requested: from, began: from, ..Progress::default() };
@@ -99,7 +100,8 @@ fn play(node: SocketAddr, client: usize, from: i64, rounds: &AtomicU64) -> Progr
     }
 }
 
-/// Checks a client's keys after a restart, completes an interrupted round, and returns its number.
+/// Checks a client's keys after a restart, completes an interrupted round of writes, and returns
+/// that round's number.
 fn look(node: &mut Client, client: usize) -> i64 {
     let numbers = [0, 1].map(|home| node.command(&["GET", &key(home, client, "number")]));
     assert_eq!(numbers[0], numbers[1], "half an MSET of client {client}");
@@ -131,8 +133,8 @@ enum Crash<'a> {
     PowerCut(&'a mut Disk),
 }
 
-/// Crashes a node repeatedly. `times` enables the time-based check of `everysec`, which needs an
-/// idle machine.
+/// Crashes a node repeatedly under load, and checks its keys after each restart. `times` also
+/// checks that `everysec` loses at most a second of writes, which needs an idle machine.
 fn crash(driver: &str, durability: &str, how: &mut Crash<'_>, crashes: usize, times: bool) {
     let dir = match how {
         Crash::Kill => fresh_dir(),

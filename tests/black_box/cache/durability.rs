@@ -215,8 +215,8 @@ impl Disk {
     }
 }
 
-/// Unfreezes the file system on drop, or when the test process dies. A node that is blocked on its
-/// disk cannot even be killed.
+/// A guard that unfreezes the file system on drop, or when the test process dies. Otherwise a node
+/// blocked on the frozen disk could not even be killed.
 struct StoppedDisk(Child);
 
 impl Drop for StoppedDisk {

@@ -1,4 +1,5 @@
-//! The commands of Redis 8 that wait or depend on stored state, and the users of an import.
+//! Tests of the Redis 8 commands that block or depend on stored state, and of how an import treats
+//! ACL users.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `--key-shards auto`: the number of key shards changes while clients work.
+//! `--key-shards auto`: the number of shards that own keys changes while clients work.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use support::{Client, Node, Options, eventually, on_each_driver, resp};
 const SOON: Duration = Duration::from_secs(30);
 const WRITERS: usize = 3;
 const ACCOUNTS: &str = "a b c d";
-/// A script that builds the name of its key.
+/// A script that computes its key name at run time instead of declaring it.
 const INCREMENT: &str = "EVAL return(redis.call('INCR','co'..'unt')) 0";
 
 on_each_driver!(acknowledged_writes_survive_changes_snapshots_and_crashes);
@@ -35,7 +35,8 @@ fn set_key_shards(node: &Node, count: u16) {
     await_key_shards(node, count);
 }
 
-/// Appends the numbers from `first` on to lists and transfers money, until `stop`. Returns the next number.
+/// Appends the numbers from `first` on to lists, and transfers amounts between accounts, until
+/// `stop` is set. Returns the next number.
 fn write_until(node: &Node, writer: usize, first: i64, stop: &AtomicBool) -> i64 {
     let (mut client, accounts) = (node.client(), ACCOUNTS.split(' ').collect::<Vec<_>>());
     let mut number = first;
@@ -216,8 +217,8 @@ fn cluster_ports_serve_while_an_export_freezes_the_key_shards() {
     assert_eq!(client.call("DBSIZE").int(), 2, "only the keys of this port");
 }
 
-/// Checks the commands that cover all keys of a cluster port. The first port has 8 keys with the
-/// tag `b`, and the second has `a` and `{a}x`.
+/// Checks commands such as DBSIZE and KEYS that cover all keys of one shard's Redis Cluster port.
+/// Expects 8 keys with the hash tag `b` on the first port, and `a` and `{a}x` on the second.
 fn check_commands_for_all_keys_of_a_port(node: &Node) {
     let [mut first, mut second] = [0, 1].map(|port| node.cluster_client(port));
     assert_eq!([first.call("DBSIZE").int(), second.call("DBSIZE").int()], [8, 2]);

@@ -147,10 +147,11 @@ fn increment_both(client: &mut Client) {
 fn single_commands_are_not_starved(driver: &str) {
     const HOLDERS: usize = 6;
     const PIPELINED: usize = 32;
-    /// Maximum pipelines per lock holder, so that even a starved command eventually gets its reply.
+    /// Maximum number of pipelines of cross-shard transactions that each competing client sends.
+    /// The limit ensures that the test ends even if a single command is starved.
     const EACH: usize = 1_000;
-    /// Maximum number of transactions that may run during two consecutive commands. One per holder
-    /// is typical.
+    /// Maximum number of cross-shard transactions that may complete while two consecutive single
+    /// commands wait for the same key. About one per competing client is typical.
     const MAX_TRANSACTIONS: i64 = 10 * HOLDERS as i64;
     let node = start(driver, 2);
     let mut script = Vec::new();
@@ -291,7 +292,7 @@ fn pipelined_writes_are_batched(driver: &str) {
     }
 }
 
-/// Replies that exceed one cross-shard batch are sent separately, and keep their order.
+/// Replies that exceed one message batch between shards are sent separately, and keep their order.
 fn large_replies_cross_shards(driver: &str) {
     const KEYS: usize = 64;
     for shards in [2, 3] {

@@ -28,8 +28,8 @@ fn start(driver: &str) -> Node {
     Node::start_with(Options::driver(driver).arg("--shards").arg(SHARDS.to_string()))
 }
 
-/// Stalls the second shard, and returns the standalone connections that the first shard still
-/// serves.
+/// Suspends the second shard's thread. Returns the guard that keeps it suspended, and those
+/// connections to the standalone port that the first shard serves.
 fn served_by_the_first(node: &Node) -> (Stall, Vec<Client>) {
     let mut clients: Vec<Client> = (0..6).map(|_| node.client()).collect();
     for client in &mut clients {

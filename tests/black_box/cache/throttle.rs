@@ -14,7 +14,7 @@ const DEPTH: usize = 16;
 
 const BURST: u64 = 300;
 const RATE: u64 = 700;
-/// Total requests to admit: the burst plus 1.5 s of refill.
+/// Number of admitted requests after which the test ends: the burst plus 1.5 s of refill.
 const ADMITTED: u64 = 1_350;
 /// A generous timeout for admitting `ADMITTED` requests.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,7 +129,7 @@ fn a_cluster_client_is_redirected_to_the_buckets_shard(driver: &str) {
     assert_eq!(client.call("EXEC").items().len(), 1);
 }
 
-/// A transaction takes tokens from buckets on several shards atomically.
+/// A transaction takes tokens from rate limit buckets on several shards atomically.
 fn a_transaction_over_shards_takes_all_at_once(driver: &str) {
     let node = start(driver, 3);
     let mut client = node.client();

@@ -32,14 +32,15 @@ pub(crate) fn status(node: &Node) -> Value {
     serde_json::from_str(&must(node.admin, &["status", "-o", "json"])).expect("JSON")
 }
 
-/// Returns the numbers of the nodes that have one of `roles`.
+/// Returns the IDs of the nodes that have one of `roles`.
 pub(crate) fn in_role(status: &Value, roles: &[&str]) -> Vec<String> {
     let nodes = status["nodes"].as_array().expect("nodes").iter();
     let wanted = nodes.filter(|node| roles.contains(&node["role"].as_str().expect("a role")));
     wanted.map(|node| node["name"].as_str().expect("a name").to_owned()).collect()
 }
 
-/// Waits until three nodes vote and all serve the newest revision.
+/// Waits until the cluster has three Raft voters, and all of its `members` nodes serve the newest
+/// configuration revision.
 #[track_caller]
 pub(crate) fn settled(node: &Node, members: usize) {
     eventually("three vote, and all serve the newest revision", SOON, || {
@@ -54,8 +55,8 @@ pub(crate) fn settled(node: &Node, members: usize) {
     });
 }
 
-/// Forms a three-node cluster whose last node is not a voter. That node starts after the voters are
-/// chosen, since the first two nodes that catch up become voters.
+/// Joins three nodes to `first`, and returns them. The last one joins only after three Raft voters
+/// have been chosen, so it is not a voter.
 pub(crate) fn join_three(dir: &Folder, first: &Node, token: &str) -> [Node; 3] {
     let join = |name| start(dir, name, &["--join", token]);
     let [second, third] = ["b", "c"].map(join);
@@ -163,7 +164,7 @@ fn a_member_is_promoted_when_a_voter_is_removed() {
     drop(others);
 }
 
-/// A member that is started with `--proxy` stays out of its cluster, and logs why.
+/// A cluster member that is restarted with `--proxy` does not rejoin its cluster, and logs why.
 #[test]
 fn a_member_logs_that_flags_exclude_it_from_the_cluster() {
     let dir = Folder::new();

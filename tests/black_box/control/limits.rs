@@ -1,5 +1,5 @@
-//! Managed rate limits on real nodes: across a cluster, through every interface, and across
-//! restarts.
+//! Rate limits of the node's limit service on real nodes: across a cluster, through every
+//! interface, and across restarts.
 
 use std::time::Duration;
 
@@ -76,7 +76,8 @@ pub(crate) fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> 
     nodes
 }
 
-/// Empties 20 buckets of the limit `strict`, and waits until their state is replicated.
+/// Uses up the tokens of 20 buckets of the rate limit named `strict`, and waits until their state
+/// is replicated.
 fn use_up(node: &Node, dir: &Folder, burst: u32) -> Vec<String> {
     let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
     for bucket in &buckets {

@@ -142,7 +142,8 @@ fn a_survivor_recovers_from_a_lost_majority() {
     assert!(!leave("d", &[]).0 && !leave("nothing", &[]).0);
 }
 
-/// `cluster leave` on a standalone node preserves the only copy of its configuration.
+/// Checks that `cluster leave` on a node that is in no cluster does not delete its configuration,
+/// of which there is no other copy.
 #[test]
 fn leaving_no_cluster_loses_nothing() {
     let dir = Folder::new();
@@ -383,8 +384,8 @@ fn a_rolling_restart_fails_no_request_or_change() {
     }
 }
 
-/// A node stores a change before shutting down, even if no other node remains to replicate it
-/// again.
+/// Checks that a node persists a configuration change before it shuts down, even if no other node
+/// is left from which it could get the change again.
 #[test]
 fn a_change_just_before_shutdown_is_stored() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));

@@ -1,4 +1,5 @@
-//! The sync probe and `status --strict` while a machine of a cluster is replaced.
+//! Tests the probe for an in-sync cache and `status --strict`, while a machine of a cluster is
+//! replaced.
 
 use rustix::process::Signal;
 use support::commands::{apply_soon, run_with};

@@ -66,7 +66,8 @@ impl Drop for Program {
     }
 }
 
-/// During a CA rotation, a renewing workload first trusts both CAs, and the cluster waits for that.
+/// Checks that during a CA rotation, `certificate issue --renew` first makes the workload trust
+/// both CAs, and that the cluster keeps trusting the old CA meanwhile.
 #[test]
 fn a_renewed_certificate_follows_a_ca_rotation() {
     let dir = Folder::new();

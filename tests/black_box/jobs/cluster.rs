@@ -50,7 +50,7 @@ fn json(node: &Node, args: &[&str]) -> Vec<Value> {
     serde_json::from_str(&output.out).unwrap_or_default()
 }
 
-/// Returns the numbers of the workers that are ready.
+/// Returns the IDs of the workers that are ready.
 pub(super) fn workers(node: &Node) -> Vec<u64> {
     let workers = json(node, &["workers"]).into_iter().filter(|worker| worker["state"] == "Ready");
     workers.filter_map(|worker| worker["node"].as_u64()).collect()
@@ -62,7 +62,8 @@ pub(super) fn states(node: &Node, job: &str) -> Vec<String> {
     runs.map(|run| run["state"].as_str().expect("a state").to_owned()).collect()
 }
 
-/// Starts the first run of a job. During an election a request can fail and still start a run.
+/// Starts the first run of a job. Checks for an existing run before each retry, because during an
+/// election a request can fail and yet start a run.
 #[track_caller]
 fn start_first_run(node: &Node, job: &str) {
     eventually("the job has a run", SOON, || {
@@ -74,7 +75,7 @@ fn start_first_run(node: &Node, job: &str) {
     });
 }
 
-/// Returns the node of a job's latest run.
+/// Returns the ID of the node that executes a job's latest run.
 pub(super) fn place(node: &Node, job: &str) -> u64 {
     known("the node of a run", || json(node, &["runs", job]).first()?["node"].as_u64())
 }
@@ -90,7 +91,8 @@ fn known<T>(what: &str, ask: impl Fn() -> Option<T>) -> T {
     response.expect(what)
 }
 
-/// Returns the index of the scheduler, which is the only node whose metrics count jobs.
+/// Returns the index of the node that runs the scheduler, which is the only one whose metrics count
+/// jobs.
 pub(super) fn scheduler(nodes: &[Node]) -> usize {
     known("a scheduler", || nodes.iter().position(|node| node.metric("corelane_jobs") > 0.0))
 }

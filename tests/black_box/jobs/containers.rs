@@ -58,7 +58,8 @@ fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers()
     eventually("the reaper removes the container", SOON, || count("rm --force corelane-") == 2);
 }
 
-/// Starts a node and a worker whose engine runs the command as process 1 of its own namespaces.
+/// Starts a node and a worker whose container engine runs the command as PID 1 in new Linux
+/// namespaces.
 fn start_with_namespaces(dir: &Folder) -> (Node, LightWorker) {
     let node = start(dir, "a", &[]);
     let engine = root().join("tests/black_box/jobs/namespace_engine.sh").display().to_string();

@@ -20,7 +20,7 @@ struct Webhook {
     is_up: AtomicBool,
     refused: AtomicUsize,
     accepted: Mutex<Vec<Value>>,
-    /// The arrival time and the head of each request.
+    /// The arrival time and the header lines of each request.
     heads: Mutex<Vec<(Instant, Vec<String>)>>,
 }
 
@@ -118,7 +118,8 @@ fn a_success_is_posted_with_secret_headers_and_obeys_retry_after() {
     assert!(heads[1].1.contains(&"X-Token: hunter2-x".into()), "{heads:?}");
 }
 
-/// Returns the index of the scheduler, after adding a job so that its metrics identify it.
+/// Returns the index of the node that runs the job scheduler. Adds a job first, because that node
+/// is recognized by its job metrics.
 fn scheduler_with_jobs(nodes: &[support::Node]) -> usize {
     apply_soon(nodes[0].admin, &command("idle", "", "true"));
     scheduler(nodes)

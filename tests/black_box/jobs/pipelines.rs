@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/jobs/pipelines.md`, the backup with a real Podman.
+//! Runs the examples of `docs/jobs/pipelines.md`. The backup example uses a real Podman.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +16,8 @@ use crate::node::manual::{blocks, page};
 
 const IMAGE: &str = "localhost/busybox";
 
-/// An example of the manual, with `dir` in place of `/srv`, and without its schedule.
+/// Returns example number `index` of the manual page, with `dir` in place of `/srv`, and without
+/// its schedule.
 fn example(index: usize, dir: &Folder) -> String {
     let documents = blocks(&page("docs/jobs/pipelines.md"), "yaml").remove(index);
     let lines = documents.lines().filter(|line| !line.starts_with("  schedule:"));

@@ -36,7 +36,7 @@ impl Site {
         site
     }
 
-    /// Writes the job documents, replacing `DIR` with the site's directory.
+    /// Writes the job documents, replacing `DIR` with the test's directory.
     fn write(&self, documents: &str) {
         let text = documents.replace("DIR", &self.0.display().to_string());
         fs::write(self.0.join("jobs.yaml"), text).expect("write");
@@ -370,14 +370,14 @@ fn resume_reports_that_a_suspended_job_stays_suspended() {
     }
 }
 
-/// Returns the ID that marks the processes of this site's jobs.
+/// Returns the ID that marks the processes of the jobs of this test's node.
 fn identity(site: &Site) -> String {
     let log = fs::read(site.0.join("data/jobs/log")).expect("the log");
     let first = log.split(|byte| *byte == b'\n').next().expect("a line");
     String::from_utf8_lossy(first).rsplit(' ').next().expect("a word").to_owned()
 }
 
-/// Counts the running processes that this site's jobs have started.
+/// Counts the running processes that the jobs of this test's node have started.
 fn processes_of(site: &Site) -> usize {
     let mark = format!("CORELANE_PROCESS_TREE={}-", identity(site));
     let is_ours = |process: &fs::DirEntry| {
@@ -605,7 +605,7 @@ fn direct_requests_bypass_the_routes() {
     assert_eq!(upstream.requests(), 1);
 }
 
-/// Counts the cgroups (v1 or v2) of this site's jobs.
+/// Counts the cgroups (v1 or v2) of the jobs of this test's node.
 fn control_groups(site: &Site) -> usize {
     fn count(dir: &Path, mark: &str) -> usize {
         let inner = fs::read_dir(dir).into_iter().flatten().flatten();

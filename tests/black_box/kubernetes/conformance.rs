@@ -18,8 +18,9 @@ use super::{
 const CASES: &str = include_str!("conformance.txt");
 /// The first port of the test cases, each of which gets ten consecutive ports.
 const FIRST_PORT: u16 = 10_000;
-/// Number of requests of a `split` step. `TOLERANCE`, the allowed deviation of a backend's count,
-/// is six standard deviations.
+/// Number of requests with which a weighted traffic split is checked. With this many, the allowed
+/// deviation (`TOLERANCE`) is six standard deviations of a backend's share, so the check does not
+/// fail by chance.
 const SAMPLES: usize = 800;
 const TOLERANCE: usize = 80;
 
@@ -194,7 +195,8 @@ impl Runner<'_> {
         }
     }
 
-    /// The outcome of a request, and the values of the headers that `expected` names.
+    /// Sends a request, and returns its outcome and the values of the headers that `expected`
+    /// names.
     fn request(
         &mut self,
         protocol: &str,

@@ -165,7 +165,8 @@ fn applies_policies(api: &ApiServer) {
     assert_eq!(outcome(&get(proxy(), "cart.test/", &[])), "b");
 }
 
-/// Lists the replicas on both machines as the endpoints of the release's Service.
+/// Publishes the gateway replicas on both simulated machines as the endpoints of the Helm release's
+/// Service.
 fn list_replicas(api: &ApiServer, is_first_terminating: bool) {
     let endpoints = json!([
         {"addresses": [machines::address(0)], "conditions": {"terminating": is_first_terminating}},
@@ -176,7 +177,8 @@ fn list_replicas(api: &ApiServer, is_first_terminating: bool) {
     api.apply("EndpointSlice", &format!("{SYSTEM}/corelane"), &slice);
 }
 
-/// Ends the replica `first`, which runs on the first machine.
+/// Checks that the gateway's replicas share a quota, and that it survives stopping the replica
+/// `first`, which runs on the first machine.
 fn shares_quotas_and_hands_them_over(api: &ApiServer, first: Process) {
     add_route(api, "quota", "backendRefs: [{name: cart, port: 80}]");
     let limit =

@@ -20,7 +20,7 @@ const SERVER: usize = 1;
 const CLIENT: usize = 2;
 const SIDECAR_ADMIN_PORT: u16 = 15_020;
 
-/// The program of the server's pod. It listens only on the pod's address.
+/// The application in the server pod. It listens only on the pod's address.
 struct Program<'a>(&'a Machines, Option<Upstream>);
 
 impl<'a> Program<'a> {
@@ -30,7 +30,8 @@ impl<'a> Program<'a> {
     }
 }
 
-/// Stops the backend on its own machine, because it stops by connecting to itself.
+/// Stops the backend from within its own network namespace, because stopping it involves connecting
+/// to its port.
 impl Drop for Program<'_> {
     fn drop(&mut self) {
         let backend = self.1.take();

@@ -1,5 +1,5 @@
-//! Unmodified programs on separate simulated machines, with transparent interception and a packet
-//! capture.
+//! Unmodified applications on separate simulated machines, with transparent interception and a
+//! packet capture.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -42,7 +42,7 @@ struct Site {
 }
 
 impl Site {
-    /// A command with a `resolv.conf` of the test, whose name server does not exist.
+    /// Builds a command that uses the test's `resolv.conf`, whose name server does not exist.
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         let script = "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"";
@@ -51,7 +51,7 @@ impl Site {
         command
     }
 
-    /// The output of a command, if it succeeds.
+    /// Runs a command on a simulated machine, and returns its output if it succeeds.
     fn run(&self, machine: usize, words: &[&str]) -> Option<String> {
         let output = self.machines.on(machine, || tools::run(&mut self.command(words), LIMIT));
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())

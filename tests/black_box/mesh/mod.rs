@@ -17,7 +17,7 @@ use support::{Node, eventually};
 
 use crate::control::control_plane::start;
 
-/// A node whose trust domain is `NAME.test`.
+/// Starts a one-node cluster whose trust domain is `NAME.test`.
 fn cluster(dir: &Folder, name: &str, flags: &[&str]) -> Node {
     start(dir, name, &[&["--trust-domain", &format!("{name}.test")], flags].concat())
 }
@@ -35,7 +35,7 @@ fn program() -> Upstream {
     Upstream::with(([127, 0, 0, 1], 0).into(), response)
 }
 
-/// An HTTP program with its sidecar, which serves port 80.
+/// Starts an HTTP backend with its sidecar, as an instance of `service` on port 80.
 #[track_caller]
 fn instance(node: &Node, service: &str, flags: &str) -> (Upstream, Sidecar) {
     let program = program();

@@ -37,8 +37,8 @@ fn io_uring_forbidden() {
     falls_back(Options { forbid_uring: true, ..Options::default() }, &["forbid", "seccomp"]);
 }
 
-/// The memlock limit applies only to non-root users. With a limit of 0, Linux 6.14 refuses a ring
-/// and Linux 7.3 does not. The node must work either way.
+/// Checks that the node works for a non-root user with `RLIMIT_MEMLOCK` set to 0, whether or not
+/// the kernel then allows io_uring (Linux 6.14 does not, and 7.3 does).
 #[test]
 fn no_locked_memory() {
     let options =

@@ -25,18 +25,19 @@ pub(crate) fn blocks(page: &str, language: &str) -> Vec<String> {
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned()).collect()
 }
 
-/// Shell code that replaces `& sleep 1` with a wait until the node is ready. A node serves keys
-/// before it prints `ready`, so its output goes through a file to keep the order.
+/// Shell code that replaces `& sleep 1` in the manual's examples with a wait until the node is
+/// ready. The node's output goes through a file, so that it appears before that of the later
+/// commands.
 const NODE: &str = "> node.out & \
     until grep -qsx ready node.out && [ \"$(redis-cli exists x)\" = 0 ]; do sleep 0.1; done; \
     cat node.out; rm node.out";
 
-/// Waits until a subscriber has printed the confirmation of its subscription.
+/// Shell code that waits until a subscriber has printed the confirmation of its subscription.
 const SUBSCRIBER: &str =
     "> subscriber.out & until grep -qsx 1 subscriber.out; do sleep 0.1; done; cat subscriber.out";
 
-/// Replaces an example's fixed sleeps with waits, and delays its backend to check that the example
-/// waits for it.
+/// Adapts an example of the manual for testing: replaces its fixed sleeps with waits, and delays
+/// the start of its backend to check that the example tolerates that.
 fn patient(example: &str) -> String {
     // Simulate the slowest backend that an example must tolerate.
     let server = "python3 -m http.server";

@@ -32,7 +32,7 @@ use support::{Client, Node, Options, eventually, root, tools};
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// Commits of the releases whose data directories are archived.
+/// The Git commits of the earlier releases whose data directories are archived as test fixtures.
 const RELEASES: [&str; 1] = ["65b804b"];
 
 /// The commands that produced the archived keys: some before the snapshot, some after it. Keys with
@@ -92,7 +92,8 @@ const WRITES: &[&str] = &[
     "RPUSH last x",
 ];
 
-/// Commands and the replies that every later release must give for the archived keys.
+/// Commands, and the replies that every later release must give for the keys in the archived data
+/// directories.
 const ANSWERS: &[(&str, &str)] = &[
     ("MGET string overwritten persisted number", r#"["one!" "new" "x" "42"]"#),
     ("EXISTS removed expired numbers", ":0"),
@@ -147,7 +148,8 @@ fn expect_keys(node: &Node) {
     }
 }
 
-/// The archived documents, including a route that needs no backend.
+/// The configuration documents in the archived data directories, including a route that needs no
+/// backend.
 const DOCUMENTS: &str = "\
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -177,7 +179,8 @@ metadata: {name: default}
 spec: {maxmemory: 123mb}
 ";
 
-/// Returns the archived jobs. All except `missed` are started manually.
+/// Returns the job documents of the archived data directories. All jobs except `missed` are started
+/// manually.
 fn jobs() -> String {
     let job = |name: &str, more: &str, script: &str| {
         format!(
@@ -368,8 +371,8 @@ fn a_cluster_of_three(release: &str) {
 /// An archive's file name, its data directories, and the function that writes them.
 type Archive = (&'static str, &'static [&'static str], fn(&Folder));
 
-/// Writes the archives of a release, using that release's binary. The module documentation has the
-/// steps.
+/// Writes the archived data directories of a release, using that release's binary. The module
+/// documentation has the steps.
 #[test]
 #[ignore = "by hand, once for each release"]
 fn write_files() {

@@ -1,5 +1,5 @@
-//! Records and files that were added to format version 1 open in this release: streams, the rename
-//! of a large value, and quotas.
+//! Tests that this release reads the records and files that were added to format version 1:
+//! streams, the rename of a large value, and quotas.
 //!
 //! The archive was written once, by `./test quick released_additions::write_files --ignored`.
 
@@ -13,12 +13,13 @@ use support::{Client, Value, eventually, tools};
 
 use super::released::{end, folder_of, start, unpack};
 
-/// The first commit that writes the archived record types.
+/// The Git commit that wrote the archived data directory: the first one with these record types.
 const RELEASE: &str = "4139c94b";
 const ARCHIVE: &str = "additions.tar.gz";
 const LARGE_BYTES: usize = 1 << 20;
 
-/// A quota with the maximum period, 11 years, so that the archived usage counts until 2038.
+/// A RateLimitPolicy with the maximum period, 11 years, so that the usage in the archived data
+/// directory still counts until 2038.
 const QUOTA: &str = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: quota}\n\
     spec:\n  limits: [{name: quota, algorithm: slidingLog, rate: 10, period: 99999h}]\n";
 

@@ -1,4 +1,5 @@
-//! The records of users, libraries, Bloom filters and Count-Min sketches open in this release.
+//! Tests that this release reads an earlier release's records of ACL users, function libraries,
+//! Bloom filters and Count-Min sketches.
 //!
 //! The archive was written once, by `./test quick released_catalog::write_files --ignored`.
 
@@ -11,7 +12,7 @@ use support::{Client, Value, resp, tools};
 
 use super::released::{end, folder_of, start, unpack};
 
-/// The first commit that writes the archived record types.
+/// The Git commit that wrote the archived data directory: the first one with these record types.
 const RELEASE: &str = "3e083b7d";
 const ARCHIVE: &str = "catalog.tar.gz";
 

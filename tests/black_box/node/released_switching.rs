@@ -1,14 +1,15 @@
-//! Memcached items, JSON documents, stored settings and idempotent producers of an earlier release
-//! open in this one.
+//! Tests that this release reads an earlier release's memcached items, JSON documents, stored
+//! settings and idempotent producers.
 //!
-//! The archive has each key twice: `in-snapshot:*` was written before a SAVE, and `in-journal:*` after it.
+//! The archive has each key twice: `in-snapshot:*` was written before a SAVE, and `in-journal:*`
+//! after it.
 
 use support::Client;
 use support::peer::free_address;
 
 use super::released::{start, unpack};
 
-/// The first commit that writes the archived record types.
+/// The Git commit that wrote the archived data directory: the first one with these record types.
 const RELEASE: &str = "d2753f4a";
 const DOCUMENT: &str = r#"{"n":2.5,"a":[0,3,null],"s":"xy","new":true}"#;
 

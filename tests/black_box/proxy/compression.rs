@@ -16,7 +16,8 @@ fn json(len: usize) -> Vec<u8> {
     items.take(len).collect()
 }
 
-/// Responds to `/FRAMING/LENGTH` with JSON. `X-Status` and `X-Header` change the head.
+/// A backend handler that responds to `/FRAMING/LENGTH` with JSON. The request headers `X-Status`
+/// and `X-Header` set the response's status and add a header.
 fn backend(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     let (framing, len) = request.target[1..].split_once('/').expect("two segments");
     let (len, status) =

@@ -22,7 +22,7 @@ fn read(name: &str) -> File {
     support::proxy_script::parse(&text, support::proxy_script::sockets::long())
 }
 
-/// Plays all cases of a file on one driver.
+/// Plays all cases of a conversation file against a node with the given I/O driver.
 #[track_caller]
 fn hold(name: &str, driver: &str) {
     let file = read(name);

@@ -47,7 +47,8 @@ fn stalled_uploads_cost_little(driver: &str) {
     clear_stage(upstream, &node, files);
 }
 
-/// Memory that may remain after a burst: up to 16 MiB of buffers plus allocator fragmentation.
+/// Bytes of memory that the node may retain after a traffic burst has ended: up to 16 MiB of
+/// buffers plus allocator fragmentation.
 const NO_BURST: u64 = 20 << 20;
 
 /// Waits until the node's memory is at most `max`. A low-priority thread releases burst memory at
@@ -69,12 +70,13 @@ fn all_but(node: &Node, stay: u64, limit: Duration) {
     });
 }
 
-/// Allowance for the driver's buffers, which stay resident after the first burst, and for
-/// fragmentation. Up to 13.7 MB has been observed.
+/// Memory allowance for the I/O driver's buffers, which stay resident after the first traffic
+/// burst, and for fragmentation. Up to 13.7 MB has been observed.
 const DRIVERS: u64 = 16 << 20;
 
-/// Data that a backend does not read is buffered only up to each client's flow control credit, and
-/// freed when the client leaves. Three rounds would reveal a leak of 20 KB per client.
+/// Checks that for a backend that does not read, the proxy buffers only a bounded amount per
+/// client, and frees it when the client leaves. The test's three rounds would reveal a leak of 20
+/// KB per client.
 fn a_backend_that_does_not_read_costs_bounded_memory(driver: &str) {
     let upstream = Upstream::with_small_buffers();
     let node = proxy(driver, &[upstream.addr]);
@@ -105,8 +107,9 @@ fn a_backend_that_does_not_read_costs_bounded_memory(driver: &str) {
 /// Number of clients that upload to the paused backend.
 const CLIENTS: u64 = 200;
 
-/// Uploads to a paused backend until every client is backpressured, and returns the memory that the
-/// node held. The clients then reset, since after a clean close they might still want a response.
+/// Uploads to a backend that does not read until backpressure stops every client, and returns the
+/// memory that the node then holds. The clients finally reset their connections, because after a
+/// clean close the node would keep waiting to send them a response.
 fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usize) -> u64 {
     let pauses = || counter(node, "corelane_http_pauses_total", &["side=\"client\""]);
     let paused = pauses();

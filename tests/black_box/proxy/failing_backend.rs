@@ -37,7 +37,8 @@ fn a_backend_that_is_down_and_comes_back() {
     assert_eq!(node.output().matches(&expected_line).count(), 1, "{}", node.output());
 }
 
-/// Each of the three connection attempts goes to an endpoint that has not failed this request yet.
+/// Checks that a request succeeds when two of three endpoints refuse connections, because each of
+/// its three connection attempts goes to a different endpoint.
 #[test]
 fn the_only_working_endpoint_is_found() {
     let server = Upstream::start();

@@ -102,8 +102,8 @@ fn an_invalid_configuration_is_rejected_entirely(driver: &str) {
     assert_eq!(counter(&node, "corelane_config_generation", &[]), 2);
 }
 
-/// One of two backends dies under load and returns. Only responses in progress may fail, and it
-/// gets traffic again.
+/// Kills one of two backends under load and restarts it. Only responses in progress may fail, and
+/// the restarted backend must get traffic again.
 fn a_server_is_killed(driver: &str) {
     for shards in [1, 2] {
         let mut one = http_peers::node("one", 0, Duration::from_secs(5));

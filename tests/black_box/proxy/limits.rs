@@ -29,7 +29,7 @@ type Admitted = (u64, u64);
 const BURST: u64 = 300;
 /// Tokens per second. The rate is low so that clients exceed it even on a busy machine.
 const RATE: u64 = 10;
-/// Total requests to admit: the burst plus two seconds of refill.
+/// Number of admitted requests after which the test ends: the burst plus two seconds of refill.
 const ADMITTED: u64 = 320;
 /// A generous timeout for admitting `ADMITTED` requests.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,8 +120,8 @@ fn hammered(driver: &str, shards: u16, upstream: &Upstream) {
     assert_eq!(errors(&node, "limited"), refused);
 }
 
-/// Checks the limit for every interval, counting the requests that were sent and answered within
-/// it.
+/// Asserts that no time interval contains more admitted requests than the burst plus its refill.
+/// Only requests that were both sent and answered within an interval count.
 #[track_caller]
 fn every_interval_holds(admitted: &mut [Admitted]) {
     admitted.sort_unstable_by_key(|(_, came)| *came);

@@ -170,8 +170,8 @@ fn is_refused(at: SocketAddr) -> bool {
     matches!(TcpStream::connect(at), Err(error) if error.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Waits until a killed node has released a port. io_uring closes listeners after the process has
-/// exited, possibly later than the next node retries its bind.
+/// Waits until a killed node has released a port. With io_uring, the kernel closes listeners some
+/// time after the process has exited, which can outlast the next node's bind retries.
 #[track_caller]
 pub(super) fn await_closed(port: u16) {
     let at = SocketAddr::from(([127, 0, 0, 1], port));

@@ -14,10 +14,12 @@ use support::tcp_server::Server;
 use support::{Node, Options, eventually};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// Body sizes that are copied, sent from their receive buffer, and spliced.
+/// Body sizes that cover the proxy's three forwarding paths: copying, sending from the receive
+/// buffer, and splice.
 const SIZES: [usize; 4] = [100, 20_000, 100_000, 3_000_000];
 
-/// Reads a head and returns its first line, which is empty after EOF.
+/// Reads an HTTP message's start line and headers, and returns the start line, which is empty after
+/// EOF.
 fn read_head(reader: &mut impl BufRead) -> String {
     let lines = reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     lines.collect::<Vec<_>>().into_iter().next().unwrap_or_default()
@@ -35,7 +37,7 @@ fn backend(
     })
 }
 
-/// A response that announces `len` bytes and has `body`.
+/// Builds a response whose `Content-Length` is `len`, followed by `body`.
 fn response(len: usize, body: &[u8]) -> Vec<u8> {
     [format!("HTTP/1.1 200 OK\r\nContent-Length: {len:08}\r\n\r\n").as_bytes(), body].concat()
 }

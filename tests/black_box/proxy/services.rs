@@ -19,7 +19,7 @@ fn policy(spec: &str) -> String {
     )
 }
 
-/// Starts a node whose only service uses the balancer `balance`.
+/// Starts a node whose only Service uses the load balancing algorithm `balance`.
 fn node(driver: &str, servers: &[SocketAddr], balance: &str, policy: &str) -> (Node, Folder) {
     let text = manifests(servers, "", policy);
     let plain = "kind: Service\nmetadata: {name: test}";

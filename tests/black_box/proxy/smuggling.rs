@@ -203,7 +203,8 @@ fn play_request(case: &Case, node: &Node, server: &Server, one_by_one: bool) -> 
     counted(node, &before, &replies, open)
 }
 
-/// Checks that the backend received exactly the `wanted` requests, each in canonical form.
+/// Checks that the backend has received exactly the `wanted` requests, and nothing malformed. `cut`
+/// is the start line of a request that may arrive truncated.
 fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), String> {
     let mut requests = Vec::new();
     for one in seen {
@@ -273,8 +274,8 @@ fn no_request_is_smuggled(driver: &str) {
     assert!(cases.len() > 150, "{} cases", cases.len());
 }
 
-/// Plays a case as the backend's response to `/first`, and checks that the next response is
-/// unaffected.
+/// Sends a test case's bytes as the backend's response to `/first`, and checks that the next
+/// response is unaffected.
 fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> {
     drop(server.take());
     let (wanted, second) = case.wanted.rsplit_once(' ').expect("WANTED same or other");

@@ -400,8 +400,8 @@ print(server.server_port, flush=True)
 server.serve_forever()
 ";
 
-/// A Python backend that reads a plaintext line, then starts TLS and echoes that line with the
-/// first TLS data. It supports only its own ALPN protocol.
+/// A Python backend that reads one plaintext line (such as a PROXY header), then accepts TLS and
+/// echoes that line with the first TLS data. It supports only an ALPN protocol of its own.
 const TELLING_SERVER: &str = "
 import socket, ssl, sys
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -1,4 +1,4 @@
-//! The faults and changes that a soak run draws from.
+//! The faults and cluster changes from which the soak test picks at random.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ pub(super) enum Change {
     Upgrade,
     Pause,
     Partition,
-    /// Turns a spare into a replica, or a replica into a spare.
+    /// Changes the number of cache replicas, which turns a spare node into a replica or the
+    /// reverse.
     Replicas,
     EditPolicy,
     Rollback,

@@ -18,7 +18,7 @@ use crate::control::control_plane::in_role;
 
 pub(super) const MIN_NODES: usize = 3;
 pub(super) const MAX_NODES: usize = 5;
-/// The machine of the HTTP backend.
+/// Index of the simulated machine that runs the HTTP backend.
 pub(super) const BACKEND: usize = MAX_NODES;
 pub(super) const RESP: SocketAddr = local(6379);
 pub(super) const HTTP: SocketAddr = local(8080);
@@ -51,7 +51,7 @@ impl Cluster {
         cluster
     }
 
-    /// The machines that have a node.
+    /// The indexes of the simulated machines that have a node.
     pub(super) fn members(&self) -> impl Iterator<Item = usize> {
         (0..MAX_NODES).filter(|machine| self.members[*machine].is_some())
     }
@@ -68,7 +68,7 @@ impl Cluster {
         self.members[machine].as_ref().expect("a member")
     }
 
-    /// Runs `work` on the node's machine.
+    /// Runs `work` in the network namespace of the node's simulated machine.
     pub(super) fn on<T: Send>(&self, machine: usize, work: impl FnOnce(&Node) -> T + Send) -> T {
         let node = &self.member(machine).node;
         self.machines.on(machine, || work(node))
@@ -142,8 +142,8 @@ impl Cluster {
         })
     }
 
-    /// Sends a signal to the node's current process, which after an upgrade is not the one that the
-    /// test started.
+    /// Sends a signal to the node's current process. After a hot upgrade, that is no longer the
+    /// process that the test started.
     pub(super) fn signal(&self, machine: usize, signal: Signal) {
         let group = rustix::process::Pid::from_raw(self.member(machine).node.pid() as i32);
         rustix::process::kill_process_group(group.expect("an ID"), signal).expect("a signal");
@@ -185,7 +185,8 @@ impl Cluster {
         drop(member);
     }
 
-    /// Waits until three nodes vote, all serve the newest revision, and all copies are in sync.
+    /// Waits until three nodes vote, all serve the newest configuration revision, and all cache
+    /// replicas are in sync.
     pub(super) fn wait_until_settled(&self, replicas: usize) {
         let first = self.members().next().expect("a member");
         eventually("all nodes serve the newest revision", TIMEOUT, || {

@@ -21,8 +21,8 @@ use self::traffic::Traffic;
 
 /// Timeout of each wait. Some waits include an election, a failover and a resync.
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum time for a joining or returning node to take over its quota buckets. Until then, it may
-/// count usage independently.
+/// Maximum time for a joining or restarted node to receive the usage of the quota buckets that it
+/// owns. Until then, its counts may differ from those of the other nodes.
 const QUOTA_HANDOVER: Duration = Duration::from_millis(1_500);
 
 fn variable(name: &str, default: u64) -> u64 {

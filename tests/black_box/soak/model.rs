@@ -11,18 +11,20 @@ use super::TIMEOUT;
 use super::cluster::{Cluster, HTTP, RESP};
 use crate::cache::replication::try_call;
 
-/// Number of recent steps whose keys and users still exist. Older keys and users have been deleted.
+/// Number of soak test steps for which the key and the ACL user created in a step exist before they
+/// are deleted.
 const LIVE_STEPS: usize = 2;
 const SPLICED_PATH: &str = "/bytes/600000";
 
 pub(super) struct Model {
     backend: SocketAddr,
     pub(super) replicas: usize,
-    /// Number of policy edits. It decides the quota's rate and a response header.
+    /// Number of configuration edits so far. The quota's rate and the response header `X-Edits` are
+    /// derived from it.
     pub(super) edits: u64,
     steps: usize,
     quota_used: u64,
-    /// The IDs of the runs that have succeeded.
+    /// The IDs of the job runs that have succeeded.
     runs: Vec<Value>,
 }
 
@@ -57,7 +59,8 @@ impl Model {
         cluster.command_until(first, &["apply", "-f", "-"], &documents, |_| false);
     }
 
-    /// Adds a key, a user and a run, deletes an old key and user, and uses the quota.
+    /// Adds a key, an ACL user and a job run, deletes an old key and user, and takes a token of the
+    /// quota.
     pub(super) fn advance(&mut self, cluster: &Cluster, machine: usize) {
         let step = self.steps;
         let mut commands = vec![

@@ -54,8 +54,8 @@ impl Traffic {
     }
 }
 
-/// Starts the backend, and moves this thread to its machine permanently: dropping the backend
-/// connects to it, and that must not happen outside the test's network.
+/// Starts the HTTP backend, and moves this thread into the backend's network namespace for good.
+/// Dropping the backend connects to its address, which must not happen on the host's network.
 pub(super) fn backend(cluster: &Cluster) -> Upstream {
     cluster.machines.enter(BACKEND);
     Upstream::on(TcpListener::bind((address(BACKEND), 80)).expect("a port"), site)

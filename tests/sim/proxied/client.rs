@@ -19,7 +19,8 @@ use super::request_log::{DOWN, Outcome, RequestLog, content};
 use super::response::Dice;
 use super::server::tunnelled;
 
-/// Offsets of request `n` in the connection's output: its start, the end of its head, and its end.
+/// Offsets of one request in the connection's output: its start, the end of its headers, and its
+/// end.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     n: usize,
@@ -56,7 +57,7 @@ pub struct Client {
     /// Whether a response arrived before its request was complete.
     early: bool,
     tunnel: Option<usize>,
-    /// The current request, and the time since which the node has had all of it.
+    /// The number of the current request, and the time at which the node had received all of it.
     at_node: Option<(usize, Nanos)>,
     pub asks: bool,
 }
@@ -116,14 +117,15 @@ impl Client {
         timed.then(|| since.after(Nanos(ms * Nanos::MILLISECOND.0)))
     }
 
-    /// Returns whether the client half-closed in the middle of the current request. The proxy takes
-    /// a second to react to that.
+    /// Returns whether the client has half-closed its connection before sending all of the current
+    /// request. The proxy aborts such a request only after a second.
     pub fn has_broken_off(&self, log: &RequestLog) -> bool {
         let unsent = |n: &usize| log.entries[*n].all_at.is_none();
         self.finished.is_some() && self.waiting.front().is_some_and(unsent)
     }
 
-    /// Records that the node has the whole current request. Called when no bytes are in flight.
+    /// Records `now` as the time at which the node has received all of the client's current
+    /// request, if that is fully sent. Call this only when no bytes are in flight.
     pub fn rest(&mut self, log: &RequestLog, now: Nanos) {
         let first = self.waiting.front().filter(|n| log.entries[**n].all_at.is_some()).copied();
         if self.at_node.map(|(n, _)| n) != first {

@@ -62,7 +62,8 @@ fn admits(entries: &[&Entry], limit: &Limit, end: Nanos) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that, for each rejected request, other requests could have emptied a bucket.
+/// Checks that each rejected request could have met an empty bucket, given the tokens that other
+/// requests may have taken.
 fn refuses(
     log: &RequestLog,
     entries: &[&Entry],
@@ -92,7 +93,8 @@ fn refuses(
     Ok((admitted, refused))
 }
 
-/// Returns how many extra times a request may have been charged because the configuration changed.
+/// Returns the number of configuration changes that overlap the interval `at`. Each may have made
+/// the proxy charge a request's rate limits once more.
 fn changes(log: &RequestLog, at: Span) -> u64 {
     let between = log.generations.iter().filter(|g| g.from.0 <= at.to);
     between.filter(|g| g.from.0 > 0 && g.until.is_none_or(|until| until.0 >= at.from)).count()

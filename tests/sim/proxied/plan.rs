@@ -77,7 +77,7 @@ pub const EVENTS: [Event; 31] = [
     Event::Time,
 ];
 
-/// Number of backends. Each of the `SERVICES` services uses a subset.
+/// Number of backends. Each Service uses a subset of them.
 pub const SERVERS: usize = 4;
 pub const SERVICES: usize = 3;
 
@@ -87,10 +87,11 @@ pub const TIMED: usize = 1;
 pub const KEYED: usize = 2;
 pub const TWICE: usize = 3;
 pub const NOWHERE: usize = 4;
-/// Request timeout of the `TIMED` route. Only some configurations also set `BACKEND_MS`.
+/// Request timeout of the route with timeouts (`TIMED`), in milliseconds. Only some configurations
+/// also give it a backend timeout.
 pub const REQUEST_MS: u64 = 400;
 pub const BACKEND_MS: u64 = 150;
-/// Number of distinct values of the header that keys the `KEYED` route's limit.
+/// Number of distinct values of the header that is the rate limit key of the `KEYED` route.
 pub const KEYS: usize = 5;
 
 /// The configuration of a rate limit.
@@ -102,7 +103,8 @@ pub struct Limit {
     pub burst: u64,
 }
 
-/// The limit of the `KEYED` route, followed by the two limits of the `TWICE` route.
+/// The rate limits of a run: one for the route that is keyed by a header (`KEYED`), then two for
+/// the route that has two limits (`TWICE`).
 pub const LIMITS: [Limit; 3] = [
     Limit { name: "keyed", tokens: 3, period_ms: 20, burst: 4 },
     Limit { name: "first", tokens: 7, period_ms: 30, burst: 9 },
@@ -225,9 +227,10 @@ pub struct Plan {
     pub clients: usize,
     pub rules: FaultRates,
     pub events: Vec<Event>,
-    /// Probability, in percent, that a stalling peer resumes before time advances.
+    /// Probability, in percent, that a deliberately stalling client or backend resumes instead of
+    /// the simulation advancing to a timeout.
     pub urges: usize,
-    /// Total number of requests before the faults stop.
+    /// Total number of requests after which fault injection stops.
     pub requests: usize,
 }
 

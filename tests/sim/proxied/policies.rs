@@ -1,8 +1,8 @@
-//! A property of TrafficPolicies: they never lose a request that succeeds without them.
+//! Checks that a TrafficPolicy never makes a request fail that would succeed without it.
 //!
-//! Each seed draws endpoints, of which at least one is healthy, a balancer and bursts of GET
-//! requests. It plays them without a policy, and then with each combination of retries, circuit
-//! breaker and health check.
+//! Each seed generates endpoints (at least one of them healthy), a load balancing algorithm and
+//! bursts of GET requests. The test plays them without a policy, and then with each combination of
+//! retries, circuit breaker and health check.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -34,8 +34,8 @@ struct Scenario {
 }
 
 impl Scenario {
-    /// Generates a scenario with only faults that the proxy masks without a policy, by trying three
-    /// connections and resending a request once.
+    /// Generates a scenario with only those faults that the proxy hides from clients even without a
+    /// policy: it tries up to three connections, and resends a request once.
     fn draw(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let mut endpoints = vec![Endpoint::Healthy; rng.between(1, 3)];
@@ -100,8 +100,8 @@ impl Scenario {
     }
 }
 
-/// Plays the endpoints for one round. `connections` maps links to endpoints. Returns whether
-/// anything happened.
+/// Lets the simulated endpoints handle their connections once. `connections` maps each connection
+/// to its endpoint. Returns whether anything happened.
 fn serve(
     scene: &mut Scene,
     endpoints: &[Endpoint],

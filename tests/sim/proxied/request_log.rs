@@ -11,27 +11,29 @@ use shards::time::Nanos;
 
 use super::plan::{BACKEND_MS, Event, KEYED, Map, NOWHERE, REQUEST_MS, TIMED, TWICE};
 
-/// Stream ID of request bodies, for [`content`].
+/// Selects the byte pattern of request bodies in [`content`].
 pub const REQUESTED: u64 = 1;
-/// Stream ID of a tunnel's data from the client, for [`content`].
+/// Selects the byte pattern of a tunnel's data from the client in [`content`].
 pub const UP: u64 = 2;
-/// Stream ID of a tunnel's data from the backend, for [`content`].
+/// Selects the byte pattern of a tunnel's data from the backend in [`content`].
 pub const DOWN: u64 = 3;
-/// First stream ID of response bodies. The attempt number is added to it.
+/// The base value that selects the byte pattern of response bodies in `content`. The attempt number
+/// is added to it, so that each attempt's response differs.
 pub const ANSWERED: u64 = 10;
 
 /// The proxy's connect timeout (docs/reference/limits.md).
 const CONNECT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const HEAD: Nanos = Nanos(10 * Nanos::SECOND.0);
 const ANSWER: Nanos = Nanos(60 * Nanos::SECOND.0);
-/// Tolerance for timers, which may fire one wheel tick early.
+/// Tolerance for timers, which may fire one tick of the timer wheel early.
 const TICK: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 
 const fn ms(ms: u64) -> Nanos {
     Nanos(ms * Nanos::MILLISECOND.0)
 }
 
-/// Generates `len` pseudo-random bytes that are unique to a request and stream ID.
+/// Generates `len` pseudo-random bytes that are unique to request `number` and `part`, which tells
+/// its bodies and tunnel directions apart.
 pub fn content(number: usize, part: u64, len: usize) -> Vec<u8> {
     let mut rng = Rng::new(((number as u64) << 16 | part).wrapping_mul(0x2545_f491_4f6c_dd1d));
     let words = (0..len.div_ceil(8)).flat_map(|_| rng.draw().to_le_bytes());
@@ -48,7 +50,8 @@ pub struct RequestInfo {
     pub len: usize,
     /// Whether the request is malformed, so that it must not reach a backend.
     pub bad: bool,
-    /// Whether the request follows the connection's last one, so that it must not reach a backend.
+    /// Whether the request was sent after one that closes the connection, so that it must not reach
+    /// a backend.
     pub dead: bool,
     pub old: bool,
     pub upgrade: bool,
@@ -115,7 +118,7 @@ pub struct Entry {
     pub ended_at: Option<Nanos>,
 }
 
-/// A configuration and the interval in which a shard may have used it.
+/// A version of the proxy configuration, and the time interval in which a shard may have used it.
 pub struct Generation {
     pub map: Map,
     pub from: Nanos,
@@ -138,7 +141,8 @@ pub struct RequestLog {
     pub silent: BTreeMap<usize, u64>,
     /// Connections that a backend reset or closed without a complete response, by backend.
     pub broken: BTreeMap<usize, u64>,
-    /// Stray writes outside any response, by backend. The proxy may read them as the next response.
+    /// Number of times that each backend has sent stray bytes outside any response. The proxy may
+    /// read those as the next response.
     pub junk: BTreeMap<usize, u64>,
     pub interims: (u64, u64),
     pub replays: u64,

@@ -33,7 +33,7 @@ pub struct Response {
     pub switches: bool,
 }
 
-/// Draws the random events of a run's plan. Draws none after fault injection has ended.
+/// Draws the random faults that a run's plan enables. Draws none after fault injection has ended.
 pub struct Dice<'a> {
     pub rng: &'a mut Rng,
     pub plan: &'a Plan,
@@ -71,11 +71,12 @@ pub fn chunked(content: &[u8], rng: &mut Rng) -> Vec<u8> {
     out
 }
 
-/// A forged response, sent as surplus bytes after a long response. It is valid HTTP, so only the
-/// proxy can keep it from reaching a client.
+/// A forged HTTP response that a backend sends as surplus bytes after a large response. It is
+/// well-formed, so a client would accept it if the proxy failed to discard it.
 const FORGED: &[u8] = b"HTTP/1.1 200 OK\r\nX-Answer: forged\r\nContent-Length: 0\r\n\r\n";
-/// Minimum response size for appending a forged response. The simulated kernel splits even short
-/// reads, which makes their surplus look like a late arrival.
+/// Minimum size of a response to which a backend appends a forged one. The simulated kernel splits
+/// even short reads, so after a small response the forgery could arrive separately, and the proxy
+/// could not recognize it as surplus bytes.
 const FORGED_FROM_BYTES: usize = 8 << 10;
 
 impl Response {

@@ -6,7 +6,8 @@ use shards::time::Nanos;
 use super::scene::{Scene, WINDOW};
 
 impl Scene {
-    /// Opens an upgraded connection. Returns the client link and the backend link.
+    /// Opens an upgraded connection through the proxy. Returns the client's and the backend's
+    /// simulated connection.
     fn tunnel(&mut self) -> (usize, usize) {
         let client = self.connect();
         let head = "GET /a HTTP/1.1\r\nHost: x.test\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
@@ -24,7 +25,8 @@ impl Scene {
     }
 }
 
-/// Returns the next wake-up time of a shard with an idle client, after a turn that lasted `took`.
+/// Returns the next wake-up time of a shard with an idle client, after an event loop iteration that
+/// lasted `took`.
 fn wakes_after_turn(took: Nanos) -> Nanos {
     let mut scene = Scene::new();
     scene.connect();

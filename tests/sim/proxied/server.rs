@@ -13,7 +13,7 @@ use super::reader::{Kind, Message, Reader};
 use super::request_log::{RequestLog, UP, content};
 use super::response::{Action, Dice, Response, response};
 
-/// Bytes that each side of a tunnel sends.
+/// The number of bytes that each side sends through the tunnel that request `n` opens.
 pub fn tunnelled(n: usize) -> usize {
     n * 37 % 6_000
 }
@@ -42,7 +42,8 @@ pub struct Conn {
     written: usize,
     pub stalled: bool,
     pub gone: bool,
-    /// Whether the backend injects a fault before the next request.
+    /// Whether the backend will close or reset this idle connection before the next request,
+    /// possibly after sending junk.
     idle_deed: bool,
     /// Whether the backend has sent its last response, so that no request may follow.
     last: bool,

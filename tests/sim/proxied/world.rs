@@ -35,9 +35,9 @@ pub struct World<'a> {
     pub trace: &'a mut Trace,
     served: Publisher<ActiveConfig>,
     endpoints: EndpointRegistry,
-    /// The configuration generation that each shard was last seen to use.
+    /// The version of the configuration that each shard was last seen to use.
     used: Vec<usize>,
-    /// Links that are delayed, each with the step at which its delay ends.
+    /// The delayed directions of simulated connections, each with the step at which its delay ends.
     held: BTreeMap<(usize, bool), u64>,
     stalled: BTreeMap<usize, u64>,
     /// The time of the last activity of a client, backend or link.

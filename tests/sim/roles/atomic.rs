@@ -7,7 +7,7 @@ use super::super::client::{Request, Role, RoleContext};
 use super::super::resp::{self, Value};
 use super::is_refused;
 
-/// A Lua loop that lasts several turns of its shard.
+/// A Lua loop that lasts several event loop iterations of its shard.
 const SPIN: &str = "for i=1,2e5 do end";
 const ELEMENTS: i64 = 20;
 
@@ -51,8 +51,8 @@ impl Atomic {
         requests
     }
 
-    /// Builds an EVAL of `body`, in which `$` is replaced by `key`. An undeclared key makes the
-    /// script lock all shards.
+    /// Builds an EVAL of `body`, in which `$` stands for `key`. The key is randomly passed as a
+    /// declared key or as a plain argument, which makes the script lock all shards.
     fn script(
         &mut self,
         cx: &mut RoleContext<'_>,

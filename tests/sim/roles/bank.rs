@@ -1,5 +1,6 @@
 //! Checks the atomicity of EXEC, MSET, RENAME and MSETNX across shards: account balances keep their
-//! sum, twin keys stay equal, and a token exists under exactly one key.
+//! sum, two keys that are set together stay equal, and a renamed value exists under exactly one
+//! key.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ enum Pending {
     Pair,
 }
 
-/// A role that transfers between accounts and checks multi-key invariants.
+/// A client workload that transfers between accounts and checks multi-key invariants.
 pub struct Bank {
     client: usize,
     tag: u32,

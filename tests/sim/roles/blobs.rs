@@ -9,11 +9,11 @@ use super::seen;
 use crate::linearizability::Seen;
 
 const KEYS: usize = 4;
-/// Value sizes around the thresholds for inline storage, separate collection and a dedicated
-/// mapping.
+/// Value sizes around the thresholds at which a value is stored outside its key's entry, is
+/// received into its own buffer, and gets a dedicated memory mapping.
 const LENGTHS: [usize; 7] = [200, 3_000, 17_000, 32_768, 40_000, 100_000, 1_100_000];
 
-/// A role that writes large values and checks that reads return them intact.
+/// A client workload that writes large values and checks that reads return them intact.
 pub struct Blobs {
     client: usize,
     writes: usize,

@@ -22,14 +22,15 @@ enum Pending {
     Get,
 }
 
-/// A role that sets keys with a TTL and checks when they expire.
+/// A client workload that sets keys with a TTL and checks when they expire.
 pub struct Expiry {
     client: usize,
     keys: u64,
     number: u64,
     pending: Option<Pending>,
     set: Option<Set>,
-    /// Mark for finding the lowest wall clock value since the last request.
+    /// The mark with which `Checks::lowest_since` returns the lowest value that the wall clock has
+    /// had since this client's last request.
     lowest: u64,
 }
 

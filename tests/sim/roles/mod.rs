@@ -21,13 +21,13 @@ pub use bank::{Bank, preface};
 pub use queues::Queues;
 pub use script::Script;
 
-/// Number of role indices that [`choose`] accepts.
+/// Number of client workloads that [`choose`] can create.
 pub const KINDS: usize = 9;
 pub const REGISTERS: usize = 0;
 pub const BLOBS: usize = 5;
 pub const NOISE: usize = 7;
 
-/// Creates the role with index `n`. `refusing` is whether the node may reject writes.
+/// Creates the client workload with index `n`. `refusing` is whether the node may reject writes.
 pub fn choose(n: usize, client: usize, refusing: bool, rng: &mut Rng) -> Box<dyn Role> {
     match n {
         REGISTERS | 4 => Box::new(registers::Registers::new(client)),

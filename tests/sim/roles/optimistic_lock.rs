@@ -24,7 +24,7 @@ enum Phase {
     Writing,
 }
 
-/// A role that increments counters with WATCH and EXEC.
+/// A client workload that increments counters with WATCH and EXEC.
 pub struct OptimisticLock {
     tag: u32,
     pending: BTreeMap<u32, Pending>,

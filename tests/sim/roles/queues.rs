@@ -14,7 +14,7 @@ enum Pending {
     Element,
 }
 
-/// A role that pushes to lists and pops with blocking commands.
+/// A client workload that pushes to lists and pops with blocking commands.
 pub struct Queues {
     client: usize,
     tag: u32,

@@ -18,7 +18,7 @@ enum Shape {
     Scan,
 }
 
-/// A role that sends miscellaneous commands as background noise.
+/// A client workload that sends miscellaneous commands as background noise.
 pub struct RandomCommands {
     client: usize,
     tag: u32,

@@ -20,11 +20,11 @@ enum Pending {
     Gather(Vec<Noted>),
     /// MGET or EXEC: one reply element for each operation.
     Each(Vec<Noted>),
-    /// MULTI or a queued command.
+    /// MULTI or a queued command, with the status reply that it must get.
     Step(&'static [u8]),
 }
 
-/// A role that records its reads and writes for the linearizability check.
+/// A client workload that records its reads and writes for the linearizability check.
 pub struct Registers {
     client: usize,
     writes: u64,

@@ -1,4 +1,4 @@
-//! A role that sends a fixed list of requests once and records the replies.
+//! A client workload that sends a fixed list of requests once and records the replies.
 
 use std::cell::RefCell;
 use std::rc::Rc;

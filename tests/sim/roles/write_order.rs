@@ -1,5 +1,6 @@
-//! Checks write order across shards. A client pipelines writes of data keys and then a ready key.
-//! Any client that sees the ready value must also see the data.
+//! Checks write order across shards. A client pipelines writes of several data keys, followed by a
+//! write of a marker (the ready key). Any client that sees the marker's new value must also see the
+//! new data.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::linearizability::Seen;
 #[derive(Clone, Copy)]
 enum Pending {
     Write,
-    /// A read of the ready key of the given pair.
+    /// A read of the given pair's ready key, which the writer sets after the data keys.
     Ready(usize),
     /// A read of a data key, which must have at least the given value.
     Data(i64),
@@ -19,16 +20,19 @@ enum Pending {
     All,
 }
 
-/// Data keys per pair. With several, some live on a different shard than the ready key.
+/// Number of data keys that are written before each ready key. With several, some live on a
+/// different shard than the ready key.
 const PARTS: usize = 3;
 
-/// A role that writes and reads data/ready pairs.
+/// A client workload that writes data keys followed by a ready key, and checks that no reader sees
+/// the ready key without the data.
 pub struct WriteOrder {
     tag: u32,
     pending: BTreeMap<u32, Pending>,
     pair: Option<usize>,
     written: i64,
-    /// The pair whose ready key was just read, and the minimum value of its data keys.
+    /// After a read of a ready key (the marker written after a group of data keys): that group's
+    /// number, and the minimum value that its data keys must now have.
     found: Option<(usize, i64)>,
 }
 
@@ -111,7 +115,8 @@ impl Role for WriteOrder {
         Ok(())
     }
 
-    /// Switches to a new pair, because lost writes may still take effect later.
+    /// Switches to new data and ready keys, because writes without a reply may still take effect
+    /// later.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
         self.pending.remove(&tag);
         (self.pair, self.found) = (None, None);

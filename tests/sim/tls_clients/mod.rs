@@ -3,10 +3,9 @@
 //! The network fragments reads and sends at random, and some clients abort during a handshake or a
 //! record. All others must get exact responses, and no connection may leak.
 //!
-//! To repeat a seed, run
-//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim tls_seeds -- --nocapture`.
-//! The certificate's signatures have a fixed length, so the steps repeat although session keys
-//! differ.
+//! To repeat a seed, run `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim tls_seeds
+//! -- --nocapture`. A seed reproduces the same steps although TLS session keys are random, because
+//! all handshake messages, including signatures, have fixed lengths.
 
 mod client;
 mod world;
@@ -28,7 +27,7 @@ struct Run {
     replies: usize,
     /// Number of clients that aborted.
     broken: usize,
-    /// Number of full handshakes. `resumed` and `failed` count the other outcomes.
+    /// Number of full, not resumed, TLS handshakes.
     full: u64,
     resumed: u64,
     failed: u64,

@@ -17,7 +17,7 @@ use super::super::node::Node;
 use super::super::trace::Trace;
 use super::client::{Client, content};
 
-/// Maximum number of steps per phase.
+/// Maximum number of simulation steps in one phase of a run.
 const MAX_STEPS: u64 = 400_000;
 /// A wait that exceeds every idle timeout.
 const TIMEOUT: Nanos = Nanos(200 * Nanos::SECOND.0);

@@ -25,8 +25,8 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Starts etcd and the API server on the current simulated machine, which must be the first
-    /// one.
+    /// Starts etcd and the Kubernetes API server in the current network namespace, which must be
+    /// that of the first simulated machine.
     pub fn start() -> Self {
         let dir = Folder::new();
         let etcd = Process::start(Command::new(tools::kubernetes("etcd")).arg("--unsafe-no-fsync"));
@@ -163,7 +163,7 @@ impl ApiServer {
         container
     }
 
-    /// Runs a container as a process on the current machine.
+    /// Runs a container's command as a plain process, in the calling thread's network namespace.
     pub fn run(&self, container: &Container) -> Process {
         container.run(&self.program)
     }

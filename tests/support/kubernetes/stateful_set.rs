@@ -12,8 +12,8 @@ use crate::machines::Machines;
 use crate::node::binary;
 use crate::tools;
 
-/// A shell script that mounts the hosts file and the binary, which the pod's user may not reach at
-/// its own path.
+/// A shell script that bind-mounts a pod's hosts file and the binary, whose original path the pod's
+/// user may be unable to access.
 const ENTER: &str =
     r#"mount --bind "$1" /etc/hosts && mount --bind "$2" "$3" && shift 3 && exec "$@""#;
 

@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 
 use super::text::{self, Piece};
 
-/// An action or expectation on a connection.
+/// An action or expectation on a connection, in a scripted proxy test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Connects,
@@ -73,7 +73,7 @@ pub enum Step {
     Metric { name: String, by: u64 },
 }
 
-/// A Service with several backends.
+/// A Service with several backends, as declared in a scripted proxy test case.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub name: String,
@@ -98,7 +98,7 @@ pub struct Case {
     pub causes: BTreeMap<String, u64>,
 }
 
-/// A parsed proxy conversation file.
+/// A parsed file of scripted proxy test cases.
 #[derive(Debug, Default)]
 pub struct File {
     pub blocks: BTreeMap<String, String>,
@@ -135,7 +135,8 @@ impl Case {
         !self.only.iter().any(|only| only == "whole")
     }
 
-    /// Returns the backend to which the connection `who` leads, or `None` for a client connection.
+    /// Returns the name of the backend to which the test case's connection `who` leads, or `None`
+    /// if it is a client connection.
     pub fn server_of(&self, who: &str) -> Option<char> {
         who.chars().next().filter(|letter| self.servers.contains(letter))
     }
@@ -149,8 +150,8 @@ enum Place {
     Steps,
 }
 
-/// Parses a file, replacing `LONG` with `long`, a byte count that fills all buffers. Panics with
-/// the line number on a syntax error.
+/// Parses a file of scripted proxy test cases. The placeholder `LONG` is replaced by `long`, a byte
+/// count that fills all buffers. Panics with the line number on a syntax error.
 pub fn parse(text: &str, long: usize) -> File {
     let text = text.replace("LONG", &long.to_string());
     let mut file = File::default();
@@ -185,7 +186,8 @@ pub fn parse(text: &str, long: usize) -> File {
     file
 }
 
-/// Parses a header line of a case. Returns `false` if the line is a step.
+/// Parses one of the settings lines at the start of a test case. Returns `false` if the line is a
+/// step of the case instead.
 fn head(case: &mut Case, line: &str) -> bool {
     let Some((key, value)) = line.split_once(": ") else { return false };
     let letters = |text: &str| text.split(' ').filter_map(|w| w.chars().next()).collect();
@@ -211,7 +213,7 @@ fn head(case: &mut Case, line: &str) -> bool {
     true
 }
 
-/// Parses a step. Returns whether the next line may continue it.
+/// Parses one step of a test case. Returns whether the next line may continue it.
 fn step(case: &mut Case, line: &str, number: usize, joined: bool) -> bool {
     let end = line.find(|letter: char| !letter.is_ascii_alphanumeric()).unwrap_or(line.len());
     let (who, rest) = line.split_at(end);
@@ -244,7 +246,7 @@ fn step(case: &mut Case, line: &str, number: usize, joined: bool) -> bool {
     false
 }
 
-/// Parses a step that neither sends nor expects bytes.
+/// Parses a step of a test case that neither sends nor expects bytes.
 fn other(case: &Case, who: &str, rest: &str) -> Option<Step> {
     if let Some(what) = rest.strip_prefix(": ") {
         let server = Some(who).filter(|who| who.len() == 1).and_then(|who| case.server_of(who));

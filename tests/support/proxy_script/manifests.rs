@@ -1,4 +1,4 @@
-//! Builds the manifests that a case's header lines describe.
+//! Builds the manifests that the settings lines of a scripted proxy test case describe.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;

@@ -15,12 +15,14 @@ pub enum Found {
     No(usize, String),
 }
 
-/// Request IDs bound to the names used in patterns.
+/// Maps the placeholder names in a test script's patterns to the request IDs that they have
+/// matched.
 #[derive(Clone, Debug, Default)]
 pub struct Names(BTreeMap<String, Vec<u8>>);
 
 impl Names {
-    /// Binds `name` to `id`. Returns `false` if either is already bound differently.
+    /// Records that the placeholder `name` has matched the request ID `id`. Returns `false` if
+    /// either has already been matched with something else.
     fn bind(&mut self, name: &str, id: &[u8]) -> bool {
         match self.0.get(name) {
             Some(known) => known == id,
@@ -32,7 +34,8 @@ impl Names {
         }
     }
 
-    /// Removes the IDs bound by the previous `@problem` pattern.
+    /// Forgets the request IDs matched in the previous proxy-generated error response, whose
+    /// placeholders the `@problem` macro has named automatically.
     fn forget_ours(&mut self) {
         self.0.retain(|name, _| !name.starts_with("our answer"));
     }

@@ -1,4 +1,5 @@
-//! Scripted conversations through the proxy: a text format and its player.
+//! Scripted proxy tests, in which the test plays both client and backend: a text format and its
+//! player.
 //!
 //! The player runs over any [`play::Transport`]: the sockets of a running node, or the simulated
 //! network. The module `format` describes the syntax.

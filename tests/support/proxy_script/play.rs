@@ -1,4 +1,4 @@
-//! Plays a conversation case over any transport, and checks each step and the final state.
+//! Plays a scripted proxy test case over any transport, and checks each step and the final state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,8 @@ use super::format::{Action, Calls, Case, Step};
 use super::matching::{Found, Names, compare, displayed};
 use super::text::Piece;
 
-/// Patterns longer than this many bytes are compared once, instead of after every read.
+/// Expected byte sequences longer than this are compared only once all bytes have arrived, instead
+/// of after every read.
 const MANY: usize = 100_000;
 
 /// Index of a client or backend connection.
@@ -34,7 +35,7 @@ pub trait Transport {
     fn act(&mut self, conn: Conn, action: Action);
     /// Returns the received bytes that no step has consumed yet, and the connection state.
     fn inbox(&mut self, conn: Conn) -> (&mut Vec<u8>, State);
-    /// Starts the timeout for [`Self::wait`].
+    /// Restarts the timeout that the following calls of [`Self::wait`] share.
     fn begin_to_wait(&mut self);
     /// Makes progress on I/O. Returns `false` once the timeout has expired.
     fn wait(&mut self) -> bool;
@@ -67,13 +68,14 @@ struct Player<'a, W> {
     sent: usize,
     names: Names,
     conns: BTreeMap<String, Conn>,
-    /// Connections that the case has closed or expects to be closed.
+    /// Connections that the test case has closed or expects to be closed.
     over: BTreeSet<Conn>,
-    /// Expected error counts by cause, from `@problem` responses and `error` steps.
+    /// The proxy's expected error counts by cause, summed from the error responses (`@problem`) and
+    /// the `error` steps that the test case expects.
     errors: BTreeMap<String, u64>,
 }
 
-/// Plays a case. The error describes the failure and its line.
+/// Plays a scripted proxy test case. The error describes the failure and its line.
 pub fn play<W: Transport>(
     case: &Case,
     transport: &mut W,
@@ -255,7 +257,8 @@ impl<W: Transport> Player<'_, W> {
         }
     }
 
-    /// Checks for backpressure: the proxy stops accepting bytes while some are still queued.
+    /// Checks that the proxy applies backpressure to the connection: it must stop accepting bytes
+    /// while the test still has some to send.
     fn held_back(&mut self, who: &str, conn: Conn) -> Result<(), String> {
         let (mut before, mut quiet) = (usize::MAX, 0);
         while quiet < 3 {

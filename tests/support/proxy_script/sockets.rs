@@ -1,4 +1,5 @@
-//! The socket transport for conversations: a running node between the test's clients and backends.
+//! The socket transport for scripted proxy tests: a running node between the test's clients and
+//! backends.
 //!
 //! All sockets are non-blocking and are polled with a timeout.
 
@@ -29,7 +30,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait when checking that nothing arrives.
 const SILENCE: Duration = Duration::from_millis(12);
 
-/// Returns a byte count that exceeds the kernel buffers of the node's two sockets and the test's.
+/// Returns a number of bytes that exceeds the kernel buffers of all sockets between a test client
+/// and a test backend, so that sending it causes backpressure.
 pub fn long() -> usize {
     let max = |name: &str| {
         let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).expect("a setting");
@@ -75,7 +77,7 @@ impl Sockets {
         Self { node, file, generations: 0, servers: Vec::new(), peers: Vec::new(), until }
     }
 
-    /// Plays a case against fresh backends.
+    /// Plays a scripted proxy test case against fresh backends.
     pub fn play(&mut self, file: &File, case: &Case, delivery: Delivery) -> Result<(), String> {
         self.peers.clear();
         let listen = |name: &char| {

@@ -25,7 +25,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Part of a pattern.
+/// One element of a pattern that received bytes must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
     Bytes(Vec<u8>),
@@ -33,7 +33,8 @@ pub enum Piece {
     /// A request ID, optionally bound to a name.
     Id(Option<String>),
     Chunks(Vec<u8>),
-    /// A decimal number, which must equal the byte count between a following `Mark` and `Marked`.
+    /// Matches a decimal number such as a `Content-Length` value. It must equal the number of bytes
+    /// that the pattern then matches between its `Mark` and `Marked` elements.
     Number,
     Mark,
     Marked,
@@ -41,10 +42,11 @@ pub enum Piece {
     Sentence,
 }
 
-/// Default host of the `@` macros.
+/// The default `Host` header of the requests that a test script's macros (lines that begin with
+/// `@`) generate.
 const HOST: &str = "x.test";
 
-/// Expands a line into the bytes to send.
+/// Expands a line of a test script into the bytes to send.
 pub fn sent(line: &str) -> Vec<u8> {
     let mut words = line.split(' ');
     match words.next().unwrap_or_default() {
@@ -59,7 +61,7 @@ pub fn sent(line: &str) -> Vec<u8> {
     }
 }
 
-/// Expands a line into the pattern to match.
+/// Expands a line of a test script into the pattern that received bytes must match.
 pub fn expected(line: &str) -> Vec<Piece> {
     let words: Vec<&str> = line.split(' ').collect();
     match words[0] {
@@ -82,13 +84,15 @@ pub fn expected(line: &str) -> Vec<Piece> {
     }
 }
 
-/// Returns the cause in a `@problem` line, or `None` for other lines.
+/// Returns the error cause, if a test script's line expects a proxy-generated error response
+/// (`@problem`).
 pub fn cause(line: &str) -> Option<&str> {
     let mut words = line.split(' ');
     (words.next() == Some("@problem")).then(|| words.nth(1).expect("@problem STATUS CAUSE"))
 }
 
-/// Expands a line and appends CRLF, unless the line ends with a single backslash.
+/// Converts a line of a test script with `understand`, and appends CRLF unless the line ends with a
+/// single backslash.
 fn with_end<T: Extend<P> + IntoIterator<Item = P>, P>(
     line: &str,
     understand: impl Fn(&str) -> T,
@@ -144,7 +148,7 @@ fn back(version: &str) -> Vec<Piece> {
 /// Builds the pattern of a proxy-generated error response: RFC 9457 problem details with a request
 /// ID.
 fn problem(line: &str) -> Vec<Piece> {
-    /// Counter that gives each response its own ID name.
+    /// Counter that gives the request ID in each expected error response a unique placeholder name.
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let (line, fields) = line.split_once(" +").unwrap_or((line, ""));
     let words: Vec<&str> = line.split(' ').collect();

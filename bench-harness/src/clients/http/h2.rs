@@ -104,14 +104,14 @@ type Slot = usize;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InFlight {
     slot: Slot,
-    /// Index of the request in the workload.
+    /// Index of the request in the workload's list of request templates.
     request: usize,
 }
 
 /// One connection and its open streams.
 pub(crate) struct Streams {
     connection: Connection<Slot>,
-    /// The client's preface, until it is written.
+    /// The HTTP/2 connection preface, held here until it is written.
     preface: Vec<u8>,
     slots: Vec<Response>,
     free_slots: Vec<Slot>,
@@ -147,7 +147,8 @@ impl Http2 {
         Self { work, picker, head: HeadText::default() }
     }
 
-    /// Handles an event. Returns the request that it completes, if any, with its verdict.
+    /// Handles an HTTP/2 codec event. Returns the request that it completes, if any, and whether
+    /// the response was correct.
     fn handle(
         &self,
         streams: &mut Streams,

@@ -16,7 +16,7 @@ use reply::{Head, Reader};
 pub(crate) use picker::Picker;
 pub(crate) use scripted::Scripted;
 
-/// One kind of request, as the user specified it.
+/// An HTTP request template, as the user specified it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Request {
     pub(crate) method: String,

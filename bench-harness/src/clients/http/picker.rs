@@ -3,10 +3,11 @@
 use crate::arrivals::Lane;
 use crate::clients::Weighted;
 
-/// Chooses requests at random by weight, or in their order for a replay.
+/// Chooses the next HTTP request: at random by weight, or in recorded order when a log is replayed.
 pub(crate) struct Picker {
     rng: fastrand::Rng,
-    /// The remaining part of a replay that this thread sends.
+    /// During a log replay, the index of this thread's next request and the stride to the one after
+    /// it.
     sequence: Option<Lane>,
     /// The index of a request that has to be sent again before any other.
     pub(super) retry: Option<usize>,

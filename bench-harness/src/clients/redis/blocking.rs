@@ -41,12 +41,13 @@ pub(crate) struct BlockingClient {
 }
 
 impl BlockingClient {
-    /// Connects, logs in and chooses the database, as the load's connections do.
+    /// Connects, authenticates and selects the database in the same way as the benchmark's load
+    /// connections.
     pub(crate) fn connect(plan: &Plan, work: &Workload) -> io::Result<Self> {
         Self::connect_to(plan.target.address, plan, work)
     }
 
-    /// Asks the plan's server for the nodes of its cluster.
+    /// Queries the benchmark's target server for the topology of its Redis Cluster.
     pub(crate) fn discover(plan: &Plan, work: &Workload) -> io::Result<Topology> {
         let reply = Self::connect(plan, work)?.bulk_reply(&[b"CLUSTER", b"NODES"])?;
         Topology::parse(&reply, plan.target.address.ip()).map_err(io::Error::other)
@@ -113,7 +114,7 @@ impl BlockingClient {
         }
     }
 
-    /// Sets the first `keys` keys of the load to values of the given sizes.
+    /// Fills the server with the workload's first `keys` keys, with value sizes drawn from `sizes`.
     pub(crate) fn fill(&mut self, keys: u64, sizes: &Sizes, seed: u64) -> io::Result<()> {
         self.set_keys(0..keys, sizes, seed)
     }

@@ -17,7 +17,8 @@ pub(crate) struct Cluster {
     topology: Topology,
 }
 
-/// A command, with everything that is needed to send it again.
+/// A Redis Cluster command with its target node and redirection state, so that it can be resent
+/// after MOVED or ASK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Routed {
     in_flight: InFlight,

@@ -71,7 +71,7 @@ enum FirstKey {
 pub(super) enum Piece {
     Bytes(Vec<u8>),
     KeyDigits,
-    /// The digits of another random key.
+    /// Placeholder for the number of a second, independently chosen random key.
     OtherKeyDigits,
     Value,
 }
@@ -187,7 +187,7 @@ pub(super) fn digits(mut number: u64) -> [u8; DIGITS] {
     digits
 }
 
-/// Generates values that start with their key's number, followed by filler.
+/// Generates values that start with the digits of their key's number, followed by filler bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Values(Vec<u8>);
 

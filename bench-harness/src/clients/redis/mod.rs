@@ -30,9 +30,9 @@ pub(crate) struct Workload {
     pub(crate) keys: Keys,
     pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
-    /// Whether each key has been set, to a value of `sizes`.
+    /// Whether every key has been set before the run, with a value size drawn from `sizes`.
     pub(crate) filled: bool,
-    /// Whether values must begin with the number of their key.
+    /// Whether to check that each returned value begins with the digits of its key's number.
     pub(crate) verify: bool,
     /// Number of commands between MULTI and EXEC, or 0 without transactions.
     pub(crate) transaction: u64,
@@ -43,7 +43,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// The command names in the order of their indexes. MULTI and EXEC follow those of the user.
+    /// The command names, in index order. MULTI and EXEC come after the user's commands.
     pub(crate) fn command_names(&self) -> Vec<String> {
         let brackets: &[&str] = if self.transaction > 0 { &["MULTI", "EXEC"] } else { &[] };
         let names = self.commands.iter().map(|command| command.name.as_str());
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!((keys.len(), in_flight.len()), (4, 4));
     }
 
-    /// The verdict on the only reply within `bytes`.
+    /// Parses the single reply in `bytes`, and returns whether the client judges it correct.
     fn verdict_on(client: &mut Redis, bytes: &str) -> Verdict {
         let in_flight = client.next_request(&mut Vec::new());
         let (used, response) = client

@@ -18,8 +18,8 @@ const TRUST_DOMAIN: &str = "spiffe://corelane";
 /// The prefix of a node's SPIFFE ID, before its node ID.
 pub const SPIFFE: &str = "spiffe://corelane/node/";
 
-/// Lifetime of a node's certificate. It is renewed at half of that, so a day without the control
-/// plane does no harm.
+/// Lifetime of a node's certificate. It is renewed after half of its lifetime, so it survives a
+/// day-long outage of the control plane.
 pub const VALID: Duration = Duration::hours(72);
 /// Tolerated clock skew, which covers a clock set to another time zone's time.
 const SKEW: Duration = Duration::hours(26);

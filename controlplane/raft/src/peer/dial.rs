@@ -21,14 +21,14 @@ pub struct Peer {
     endpoint: Arc<Endpoint>,
     node: NodeId,
     address: String,
-    /// Whether to dial `address` even if the endpoint knows a newer one.
+    /// Whether to dial `address` even if a newer address of the node is known.
     is_fixed: bool,
     connection: Option<TlsStream<TcpStream>>,
 }
 
 impl Peer {
-    /// Creates a client that dials `address`, unless the endpoint knows a newer address of the
-    /// node.
+    /// Creates an RPC client for `node`. It dials `address`, unless `endpoint` has learned a newer
+    /// address of that node.
     pub fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
         Self { endpoint, node, address: address.into(), is_fixed: false, connection: None }
     }

@@ -1,8 +1,8 @@
-//! Connections of light members (workers and sidecars): a preface, TLS 1.3 without a client
-//! certificate, and messages.
+//! Connections from workers and sidecars ("light members", which take no part in Raft) to a node: a
+//! protocol preface, TLS 1.3 without a client certificate, and messages.
 //!
-//! The node's certificate is signed by the token anchor, which a rotation of the cluster's CA does
-//! not replace. The member proves its role with a token in its first message.
+//! The node's certificate is signed by the CA that also signs their tokens, which a rotation of the
+//! cluster's CA does not replace. The client proves its role with a token in its first message.
 
 use std::io;
 use std::sync::Arc;
@@ -21,11 +21,12 @@ use super::link::read_preface;
 use super::tls::{Fingerprint, pinned};
 use super::{receive, send};
 
-/// The preface of light members' connections. Kinds from 128 on are served by the control plane,
-/// not by the data plane.
+/// The first bytes that a worker or sidecar sends to a node's peer port. A `kind` of 128 or more
+/// routes the connection to the control plane instead of the data plane.
 pub(super) const PREFACE: Preface = Preface { kind: LinkKind(128), version: 1 };
 
-/// Takes over the connection of a light member after its preface. Must not block.
+/// Takes over the connection of a worker or sidecar after its protocol preface has been read. Must
+/// not block.
 pub struct LightHandler(pub Box<dyn Fn(std::net::TcpStream) + Send + Sync>);
 
 impl std::fmt::Debug for LightHandler {
@@ -34,7 +35,8 @@ impl std::fmt::Debug for LightHandler {
     }
 }
 
-/// A node's TLS settings for light members. Its certificate is valid for [`super::VALID`].
+/// A node's TLS settings for accepting workers and sidecars. Its certificate is valid for
+/// [`super::VALID`].
 #[derive(Clone, Debug)]
 pub struct LightAcceptor(Arc<ServerConfig>);
 
@@ -80,7 +82,8 @@ impl LightAcceptor {
     }
 }
 
-/// Either end of a light member's connection. A message is a one-byte code and a body.
+/// Either end of the connection between a node and a worker or sidecar. A message is a one-byte
+/// code and a body.
 #[derive(Debug)]
 pub struct LightStream(TlsStream<TcpStream>);
 

@@ -12,19 +12,22 @@ use tokio::net::TcpStream;
 use super::certificate::{expected_name, node_of};
 use crate::NodeId;
 
-/// Takes over a data link after its preface. The peer is not authenticated yet.
+/// Takes over a data plane connection from another node after its protocol preface has been read.
+/// The peer is not authenticated yet.
 pub trait LinkHandler: std::fmt::Debug + Send + Sync {
-    /// Takes a non-blocking socket. Must not block.
+    /// Takes ownership of an accepted non-blocking socket. Must not block.
     fn accept_link(&self, preface: Preface, socket: std::net::TcpStream);
 }
 
-/// This node's current certificate and trusted authorities, for both ends of a data link.
+/// This node's current certificate and trusted CAs, for both ends of data plane connections between
+/// nodes.
 #[derive(Clone, Debug)]
 pub struct LinkTls {
-    /// TLS configuration for links that this node dials.
+    /// TLS configuration for the data plane connections that this node opens to other nodes.
     pub client: Arc<ClientConfig>,
-    /// TLS configuration for accepted links. It admits clients without a certificate, and programs
-    /// with one from the same CA, so [`LinkTls::node_of`] must check each client.
+    /// TLS configuration for data plane connections from other nodes. It also admits clients
+    /// without a certificate, and workloads with one from the same CA, so [`LinkTls::node_of`] must
+    /// check each client.
     pub server: Arc<ServerConfig>,
 }
 
@@ -34,13 +37,14 @@ impl LinkTls {
         expected_name(Some(node))
     }
 
-    /// The node that a verified certificate in DER names; `None` for a program's certificate.
+    /// The node ID in a verified DER certificate; `None` for a workload's certificate.
     pub fn node_of(certificate: &[u8]) -> Option<NodeId> {
         node_of(&certificate.into())
     }
 }
 
-/// Consumes the preface of a data link. A connection that begins otherwise is left untouched.
+/// Consumes the preface that starts a data plane connection between nodes. A connection that begins
+/// otherwise is left untouched.
 pub(super) async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<Preface>> {
     let mut bytes = [0; Preface::BYTES];
     if stream.peek(&mut bytes[..1]).await? == 0 || bytes[0] != Preface::MAGIC[0] {

@@ -30,10 +30,10 @@ type Nonce = [u8; 32];
 #[derive(Clone, Debug)]
 pub struct SharedSecret(hmac::Key);
 
-/// The state of its data directory that a node reports to a probe.
+/// The cluster membership state that a node reports when a peer probes it during discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerState {
-    /// The node has neither a cluster nor a configuration.
+    /// The probed node belongs to no cluster and has no configuration.
     Empty,
     /// The node is joining or bootstrapping a cluster, or has a configuration of its own.
     Occupied,
@@ -41,7 +41,7 @@ pub enum PeerState {
     Member(Fingerprint),
 }
 
-/// Responds to probes.
+/// Responds to the probes with which nodes discover their cluster.
 pub struct ProbeResponder {
     /// The secret that authenticates the responses.
     pub secret: SharedSecret,
@@ -63,7 +63,8 @@ impl SharedSecret {
         Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
-    /// Authenticates a list of fields. The first one names the purpose.
+    /// Computes the HMAC of a list of fields. The first field names the purpose, for domain
+    /// separation.
     pub fn sign(&self, fields: &[&[u8]]) -> Vec<u8> {
         hmac::sign(&self.0, &join_fields(fields)).as_ref().to_vec()
     }

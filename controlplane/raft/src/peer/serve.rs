@@ -54,7 +54,7 @@ impl<T: Into<String>> From<T> for CallRejection {
     }
 }
 
-/// Handles the RPCs of one service number.
+/// Handles the RPCs between nodes that are addressed to one service ID.
 pub trait Service: Send + Sync + 'static {
     /// Handles one call and returns the response body.
     fn respond(

@@ -72,7 +72,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Fails all further calls, and cancels the tasks of [`Self::until_closed`].
+    /// Makes all further RPCs to other nodes fail, and cancels the tasks run by
+    /// [`Self::until_closed`].
     pub fn close(&self) {
         self.is_closed.send_replace(true);
     }
@@ -104,12 +105,14 @@ impl Endpoint {
         self.addresses.read().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
-    /// Sets the handler of data links on the peer port. Only the first call has an effect.
+    /// Sets the handler for other nodes' data plane connections to the peer port. Only the first
+    /// call has an effect.
     pub fn set_link_handler(&self, handler: Arc<dyn LinkHandler>) {
         let _ = self.link_handler.set(handler);
     }
 
-    /// Sets the handler of light members' connections. Only the first call has an effect.
+    /// Sets the handler for connections from workers and sidecars. Only the first call has an
+    /// effect.
     pub fn set_light_handler(&self, handler: LightHandler) {
         let _ = self.light_handler.set(handler);
     }
@@ -119,12 +122,12 @@ impl Endpoint {
         let _ = self.probe_responder.set(responder);
     }
 
-    /// The secret of the probe responder, if there is one.
+    /// The cluster secret that authenticates discovery probes, if discovery is enabled.
     pub fn shared_secret(&self) -> Option<&SharedSecret> {
         self.probe_responder.get().map(|responder| &responder.secret)
     }
 
-    /// The current settings for data links; `None` outside a cluster.
+    /// The current TLS settings for data plane connections between nodes; `None` outside a cluster.
     pub fn link_tls(&self) -> Option<LinkTls> {
         let sides = self.sides().ok()?;
         Some(LinkTls { client: sides.client.clone(), server: sides.server.clone() })

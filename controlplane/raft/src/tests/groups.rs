@@ -21,7 +21,8 @@ const SERVICE: u8 = 1;
 /// Size of the test snapshot. It is large enough to be sent in several writes.
 const STATE_BYTES: usize = 200_000;
 
-/// A state of fixed size that reports the size of the last restored snapshot.
+/// A test state machine with a fixed-size snapshot. It records the size of the last snapshot that
+/// it restored.
 struct Restored(Arc<AtomicUsize>);
 
 impl StateMachine for Restored {

@@ -1,5 +1,4 @@
-//! Admin operations on light members (workers and sidecars): creating and revoking tokens, and
-//! listing instances.
+//! Admin operations on workers and sidecars: creating and revoking tokens, and listing instances.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! The views of all sidecars, prepared once for each change, and the difference that one sidecar needs.
+//! Prepares the mesh configuration of all sidecars once per change, and computes the incremental
+//! update for each sidecar.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::mesh::{
     ViewDocument,
 };
 
-/// A part of a view with its checksum, which is the same on all nodes.
+/// One part of a sidecar's mesh configuration, with its checksum, which is the same on all nodes.
 #[derive(Debug, Default)]
 struct Part<T> {
     content: Arc<T>,
@@ -29,7 +30,8 @@ impl<T: Serialize> Part<T> {
     }
 }
 
-/// The current mesh view of every Service, from which each sidecar's updates are computed.
+/// The current mesh configuration and instances of every Service, from which each sidecar's updates
+/// are computed.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     pub(super) version: Version,
@@ -43,19 +45,21 @@ pub(super) struct Catalog {
     services_checksum: u64,
 }
 
-/// Checksums of the view that was last sent on one connection.
+/// Checksums of the mesh configuration that was last sent to one sidecar connection.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
     checksum: u64,
     common: u64,
     policies: u64,
     services: BTreeMap<MemberName, u64>,
-    /// The policies of the connection's Service, and the revision that they are from.
+    /// The policies of the connected sidecar's Service, with the configuration revision that they
+    /// are from.
     current_policies: Option<(u64, Part<Vec<ViewDocument>>)>,
 }
 
 impl Catalog {
-    /// Builds the catalog for a newer state, sharing unchanged parts with this catalog.
+    /// Builds the mesh configuration of all Services for a newer cluster state, sharing unchanged
+    /// parts with `self`.
     pub(super) fn next(
         &self,
         configuration: &ConfigState,
@@ -104,7 +108,7 @@ impl Catalog {
         &self.common.content
     }
 
-    /// The names of the limits that target a Service.
+    /// The names of the rate limits that target a Service.
     pub(super) fn limits_of(&self, service: &MemberName) -> &[String] {
         self.documents.services.get(service).map_or(&[], |it| &it.limits)
     }
@@ -113,7 +117,7 @@ impl Catalog {
         &self.documents.remotes
     }
 
-    /// The view of this cluster that other clusters get.
+    /// This cluster's trust domain, CAs, gateways and exported Services, as sent to other clusters.
     pub(super) fn exports(&self) -> RemoteView {
         let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
         // Without expired instances, since other clusters may have a better choice.
@@ -132,8 +136,9 @@ impl Catalog {
         }
     }
 
-    /// Selects the Services of a sidecar's view. Routes apply only once per request, so the routes
-    /// of their backends add no further Services.
+    /// Selects the Services that a sidecar is told about: its own, those it requested, and the
+    /// backends of their routes. A request is routed only once, so the routes of those backends are
+    /// not followed.
     fn select<'a>(
         &'a self,
         own: &'a MemberName,
@@ -147,7 +152,7 @@ impl Catalog {
         names.filter_map(|name| Some((name, &**self.services.get(name)?))).collect()
     }
 
-    /// The checksum of a sidecar's current view.
+    /// The checksum of the mesh configuration that a sidecar should currently have.
     pub(super) fn checksum(&self, own: &MemberName, wanted: &Requested, sent: &mut Sent) -> u64 {
         let services = match wanted {
             Requested::All => self.services_checksum,
@@ -163,7 +168,7 @@ impl Catalog {
         &sent.current_policies.get_or_insert_with(read).1
     }
 
-    /// The update for a sidecar whose current view has the checksum `known`.
+    /// Builds the update for a sidecar whose current mesh configuration has the checksum `known`.
     pub(super) fn update(
         &self,
         (own, wanted): (&MemberName, &Requested),
@@ -200,7 +205,8 @@ impl Catalog {
     }
 }
 
-/// The view of each remote cluster: its last report, or else the contents of its RemoteCluster.
+/// The CAs, gateways and exports of each remote cluster: from its last report, or else from its
+/// RemoteCluster document.
 fn remotes(documents: &DocumentIndex, mesh: &MeshState) -> BTreeMap<String, RemoteView> {
     let view = |(name, spec): (&String, &RemoteSpec)| {
         let last_contact = mesh.remotes.get(name).filter(|it| it.trust_domain == spec.trust_domain);

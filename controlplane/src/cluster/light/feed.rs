@@ -1,5 +1,5 @@
-//! The node as a part of the mesh: its routes call instances as `corelane/gateway`, and its mesh
-//! gateway is registered like an instance.
+//! Connects the node's own proxy to the mesh: its routes call service instances with the identity
+//! `corelane/gateway`, and its mesh gateway is registered like an instance.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,8 @@ use crate::mesh::{Credentials, Instance, Requested, Snapshot, View};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl LightServer {
-    /// Passes each new mesh view and certificate to the data plane.
+    /// Passes each new snapshot of the mesh's services, and each new mesh certificate, to the data
+    /// plane.
     pub(super) async fn feed(&self, data_plane: &dyn DataPlane) {
         let (name, mut catalogs) = (MemberName::gateway(), self.catalog.subscribe());
         let (mut view, mut sent) = (View::default(), Sent::default());
@@ -52,7 +53,7 @@ impl LightServer {
         Some(Credentials::new(private, signed, now_ms()))
     }
 
-    /// Keeps the node's mesh gateway in the list that other clusters get.
+    /// Keeps this node's mesh gateway registered, so that it is advertised to other clusters.
     pub(super) async fn register_gateway(&self, listen: SocketAddr) {
         let (service, id) = (MemberName::gateway(), self.member.instance);
         loop {

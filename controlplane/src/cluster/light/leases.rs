@@ -17,25 +17,28 @@ use crate::light::MemberName;
 /// How long an instance stays registered after its last poll.
 const LEASE: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum gap between two lease checks. After a longer gap, renewals may still be waiting to be
-/// read.
+/// Maximum gap between two checks for expired sidecar leases. A longer gap means that the leader
+/// itself stalled, and that renewals may still be waiting unread.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
-/// How long all light members may be silent before the leader suspects its own network. Longer than
-/// a poll; this plus a poll is shorter than a lease.
+/// How long all workers and sidecars may be silent before the Raft leader suspects its own network
+/// and stops expiring leases. It must exceed one long poll, and the two together must be shorter
+/// than a lease.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
-/// Time after which leases expire even if all light members are still silent.
+/// How long the leader suspends lease expiry while all workers and sidecars are silent, which
+/// suggests that its own network is down. Afterwards leases expire anyway.
 const MAX_OUTAGE: Duration = Duration::from_secs(600);
-/// How long an instance with an expired lease remains a fallback endpoint. After that its
-/// certificate is invalid.
+/// How long a service instance with an expired lease remains a fallback endpoint. By then its
+/// certificate has expired too.
 const LAST_RESORT: Duration = Duration::from_secs(72 * 3_600);
 
-/// The leases of all instances.
+/// The leader's record of the leases of all registered service instances.
 #[derive(Debug, Default)]
 pub(in crate::cluster) struct Leases {
     /// Time of each instance's last renewal.
     renewed: Mutex<HashMap<u64, Instant>>,
-    /// Time of the last call from a light member or another node. `None` once a member has closed
-    /// its connection since, which explains the silence.
+    /// Time of the last call from a worker, a sidecar or another node. `None` if a worker or
+    /// sidecar has closed its connection since then, so that silence does not indicate a network
+    /// failure.
     last_contact: Mutex<Option<Instant>>,
 }
 
@@ -52,7 +55,8 @@ impl Leases {
         *lock(&self.last_contact) = None;
     }
 
-    /// Whether this node seems cut off, so that no instance can renew its lease.
+    /// Whether this node seems partitioned from the network, so that no service instance can renew
+    /// its lease.
     fn is_cut_off(&self, now: Instant) -> bool {
         let silence = lock(&self.last_contact).map(|at| now.saturating_duration_since(at));
         silence.is_some_and(|silence| (MAX_SILENCE..MAX_OUTAGE).contains(&silence))
@@ -85,8 +89,8 @@ impl Leases {
     }
 }
 
-/// Removes instances whose lease has expired. Runs on every node, and acts only while the node
-/// leads.
+/// Removes service instances whose lease has expired. Runs on every node, but acts only on the Raft
+/// leader.
 pub(super) async fn expire_leases(member: &Member) {
     let (mut last_check, mut allocated) = (Instant::now(), None);
     loop {
@@ -134,7 +138,7 @@ mod tests {
     use super::*;
     use crate::mesh::Instance;
 
-    /// A mesh with the instances 1 and 2.
+    /// Returns a test mesh state with two service instances, whose IDs are 1 and 2.
     fn mesh() -> MeshState {
         let register = |id: u16| {
             let address = ([10, 0, 0, 1], id).into();
@@ -146,7 +150,8 @@ mod tests {
         mesh
     }
 
-    /// Runs the leader's check once a second, and returns the second of each removal with its ID.
+    /// Simulates the leader's lease expiry check once a second. Returns the time in seconds and the
+    /// instance ID of each removal.
     fn removals(
         seconds: u64,
         mut each_second: impl FnMut(&Leases, u64, Instant),

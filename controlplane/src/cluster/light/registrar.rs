@@ -1,4 +1,4 @@
-//! Passes the registrations and lease renewals of a node's light members to the leader, in batches.
+//! Passes the registrations and lease renewals of a node's sidecars to the leader, in batches.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -16,11 +16,12 @@ use crate::light::MemberName;
 use crate::mesh::service_document;
 use crate::runtime::random;
 
-/// Time between two batches of registrations. It bounds the Raft commands of this node.
+/// Time between two batches of instance registrations. It limits the rate of Raft commands from
+/// this node.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Time without leader contact after which light members should try another node. Longer than an
-/// election.
+/// Time without leader contact after which this node's workers and sidecars should try another
+/// node. Longer than an election.
 const MAX_ISOLATION: Duration = Duration::from_secs(3);
 /// Maximum number of attempts to create Services, which can conflict with other configuration
 /// changes.
@@ -37,7 +38,8 @@ pub(super) struct Registrar {
 }
 
 impl Registrar {
-    /// Queues a registration. If it fails, the member's next poll repeats it.
+    /// Queues the registration of a service instance. If it fails, the sidecar's next poll repeats
+    /// it.
     pub(super) fn register(&self, registration: Registration) {
         lock(&self.pending).insert((registration.service.clone(), registration.id), registration);
         self.has_pending.notify_one();
@@ -47,7 +49,8 @@ impl Registrar {
         lock(&self.renewed).push(instance);
     }
 
-    /// Whether this node cannot renew leases, in which case its mesh view may be stale, too.
+    /// Whether this node cannot reach a leader to renew leases, in which case its mesh state may be
+    /// stale, too.
     pub(super) fn is_isolated(&self) -> bool {
         lock(&self.isolated_since).is_some_and(|since| since.elapsed() > MAX_ISOLATION)
     }
@@ -98,7 +101,8 @@ async fn send_renewals(member: &Member, instances: &[u64]) -> bool {
 }
 
 impl Member {
-    /// Renews the leases that another node has forwarded, if this node leads.
+    /// Renews the service instance leases that another node has forwarded, if this node is the Raft
+    /// leader.
     pub(in crate::cluster) fn renew_leases(&self, instances: &[u64]) -> Result<(), &'static str> {
         if !self.leads(&self.group.status()) {
             return Err("this node does not lead");
@@ -109,7 +113,7 @@ impl Member {
     }
 }
 
-/// Writes a Service for each instance that has none.
+/// Creates a Service document for each registering instance whose Service does not exist yet.
 async fn create_services(member: &Member, batch: &[Registration]) {
     let gateway = MemberName::gateway();
     let services = batch.iter().filter(|it| it.service != gateway);

@@ -1,5 +1,5 @@
-//! Multi-cluster mesh: each cluster's leader polls the other clusters, as a light member, for their
-//! CAs and exports.
+//! Multi-cluster mesh: each cluster's leader polls the other clusters for their CAs and exported
+//! Services, authenticating with a token as sidecars do.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::mesh::{RemoteSpec, RemoteView};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum size of a remote cluster's view in JSON. Each change to the view enters this cluster's
-/// Raft log.
+/// Maximum JSON size of a remote cluster's report of its CAs, gateways and exports. Each change to
+/// it is written to this cluster's Raft log.
 const MAX_VIEW_BYTES: usize = 1 << 20;
 
 /// The connection to one other cluster.
@@ -76,7 +76,8 @@ fn decode_view(body: &[u8], trust_domain: &str) -> Result<RemoteView, LightError
 }
 
 impl LightServer {
-    /// Polls the remote clusters. Runs on every node, and acts only while the node leads.
+    /// Polls the other clusters of a multi-cluster mesh. Runs on every node, but acts only on the
+    /// Raft leader.
     pub(super) async fn poll_remotes(&self) {
         let mut remotes = BTreeMap::<String, Remote>::new();
         loop {
@@ -123,7 +124,7 @@ impl Session<'_> {
 }
 
 impl Cluster {
-    /// The RemoteCluster that describes this cluster to others.
+    /// Builds the RemoteCluster document that other clusters apply to connect to this one.
     pub(crate) fn export(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! The thread that serves light members, and its limits.
+//! The thread that serves the connections of workers and sidecars, and its limits.
 
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -20,19 +20,22 @@ use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
 use crate::runtime::start_runtime;
 
-/// Maximum number of connections of light members to one node. They may use at most half of its
+/// Maximum number of worker and sidecar connections to one node. They may use at most half of its
 /// file descriptors.
 const MAX_CONNECTIONS: u64 = 16_384;
-/// Nice value of the thread for light members, below the priority of Raft and of the shards.
+/// Nice value of the thread that serves workers and sidecars, which has a lower priority than Raft
+/// and the shards.
 const NICE: i32 = 5;
-/// Minimum interval between two catalog updates, each of which wakes all long polls.
+/// Minimum interval between two rebuilds of the sidecars' mesh configuration, each of which wakes
+/// all long polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
-/// How often the catalog polls the inputs outside the Raft state: trusted CAs and isolation.
+/// How often the sidecars' mesh configuration is checked for changes outside the Raft state: the
+/// trusted CAs, and loss of leader contact.
 const CATALOG_INTERVAL: Duration = Duration::from_secs(1);
-/// Age at which the node's certificate for light members is replaced.
+/// Age at which the TLS certificate that the node presents to workers and sidecars is replaced.
 const ACCEPTOR_LIFETIME: Duration = Duration::from_secs(3_600);
 
-/// State shared by all light-member sessions of a node.
+/// State shared by all worker and sidecar connections of a node.
 pub(super) struct LightServer {
     pub(super) member: Arc<Member>,
     pub(super) catalog: watch::Sender<Arc<Catalog>>,
@@ -40,8 +43,8 @@ pub(super) struct LightServer {
     pub(super) workers: WorkerGateway,
     connections: Arc<Semaphore>,
     acceptor: Mutex<Option<CachedAcceptor>>,
-    /// The runtime for light members. It starts on first use, so that a cluster without them has no
-    /// further thread.
+    /// The runtime that serves workers and sidecars. It starts on first use, so that a cluster
+    /// without them needs no extra thread.
     runtime: OnceLock<Option<Handle>>,
 }
 
@@ -51,8 +54,8 @@ struct CachedAcceptor {
     has_anchor: bool,
 }
 
-/// Takes the connections of light members from the peer port, and starts all tasks of the mesh once
-/// the cluster uses it.
+/// Accepts worker and sidecar connections from the peer port, and starts the mesh's background
+/// tasks once the cluster uses the mesh.
 pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers: WorkerGateway) {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let server = Arc::new(LightServer {
@@ -78,8 +81,8 @@ pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers:
 }
 
 impl LightServer {
-    /// Starts a session. At the connection limit the socket is closed, and the member tries another
-    /// node.
+    /// Starts serving a worker or sidecar connection. At the connection limit the socket is closed,
+    /// and the client tries another node.
     fn accept(self: &Arc<Self>, socket: std::net::TcpStream) {
         let Ok(permit) = self.connections.clone().try_acquire_owned() else { return };
         let Some(runtime) = self.runtime() else { return };
@@ -116,8 +119,8 @@ impl LightServer {
         self.runtime.get_or_init(start).as_ref()
     }
 
-    /// The TLS acceptor for light members. Before the token anchor exists, its certificate matches
-    /// no token.
+    /// The TLS acceptor for workers and sidecars. Until the cluster has created the CA for their
+    /// tokens, it uses a throwaway certificate that no token matches.
     pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let has_anchor = !mesh.is_unused();
@@ -135,7 +138,7 @@ impl LightServer {
         Ok(acceptor)
     }
 
-    /// The peer ports of all nodes.
+    /// The peer port addresses (`HOST:PORT`) of all cluster nodes.
     pub(super) fn nodes(&self) -> Vec<String> {
         self.member.group.status().members.into_values().collect()
     }

@@ -1,4 +1,4 @@
-//! One connection of a light member: its token, and the calls that its role may make.
+//! One connection of a worker or sidecar: its token, and the calls that its role may make.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,20 +26,21 @@ const MAX_HELLO_BYTES: u32 = 16 << 10;
 const MAX_REQUEST_BYTES: u32 = 256 << 10;
 const MAX_WORKER_REQUEST_BYTES: u32 = 16 << 20;
 
-/// A light member whose token is verified.
+/// The connection of a worker or sidecar whose token has been verified.
 pub(super) struct Session<'a> {
     pub(super) server: &'a LightServer,
     pub(super) claims: Claims,
-    /// The random instance ID of the member's process.
+    /// The random ID of the connected worker or sidecar process.
     pub(super) instance: u64,
     pub(super) from: IpAddr,
     pub(super) sent: Sent,
-    /// The member's worker ID, assigned at its first call as a worker.
+    /// The connected process's worker ID, assigned at its first job-related call.
     worker: OnceLock<WorkerId>,
 }
 
 impl Session<'_> {
-    /// Dispatches a light member's call. A call that the member's role does not permit is rejected.
+    /// Dispatches a call from a worker or sidecar. A call that the token's role does not permit is
+    /// rejected.
     async fn dispatch(&mut self, call: u8, body: &[u8]) -> Result<Vec<u8>, LightError> {
         self.server.member.replicated.borrow().mesh.check_revocation(&self.claims)?;
         match (&self.claims.role, call) {

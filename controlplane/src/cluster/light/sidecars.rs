@@ -1,4 +1,5 @@
-//! The calls of sidecars. The service's name always comes from the token, never from a request.
+//! Handles the RPCs of sidecars. The caller's service name always comes from its token, never from
+//! a request.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,8 +18,8 @@ const MAX_PORTS: usize = 64;
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
-    /// Handles a sidecar's long poll: renews its lease, and returns once the view or the
-    /// registration has changed.
+    /// Handles a sidecar's long poll: renews its lease, and returns once its mesh configuration or
+    /// its registration has changed.
     pub(super) async fn poll(&mut self, mut poll: Poll) -> Result<Update, LightError> {
         let (start, taps) = (Instant::now(), self.server.member.taps());
         taps.deliver(|| format!("sidecar {}", self.claims.name), std::mem::take(&mut poll.tapped));
@@ -100,8 +101,8 @@ impl Session<'_> {
         timeout(DEREGISTER_TIMEOUT, removed).await.is_ok()
     }
 
-    /// Decides a batch of rate limit operations, if all of them belong to limits of the token's
-    /// Service.
+    /// Evaluates a sidecar's batch of rate limit operations, if all of them belong to limits of the
+    /// token's Service.
     pub(super) async fn decide_limits(
         &self,
         calls: Vec<LimitCall>,
@@ -142,8 +143,8 @@ impl Member {
     }
 }
 
-/// Whether an instance may advertise this address. Mesh gateways dial it, so it must not point at a
-/// node's own machine.
+/// Whether a service instance connecting from `from` may advertise this address. Mesh gateways dial
+/// the address, so it must not point at a cluster node's own machine.
 fn may_advertise(from: IpAddr, advertised: IpAddr) -> bool {
     let (from, advertised) = (from.to_canonical(), advertised.to_canonical());
     let is_link_local = match advertised {

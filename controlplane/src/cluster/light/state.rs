@@ -1,5 +1,5 @@
-//! The part of the Raft state that concerns light members. Changing it creates no configuration
-//! revision.
+//! The part of the Raft state that concerns workers and sidecars. Changing it creates no
+//! configuration revision.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::Ipv4Addr;
@@ -21,17 +21,21 @@ const MAX_INSTANCES_PER_SERVICE: usize = 10_000;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::cluster) enum MeshCommand {
-    /// Sets the token anchor and the trust domain, unless they are already set.
+    /// Sets the CA that signs worker and sidecar tokens, and the SPIFFE trust domain, unless they
+    /// are already set.
     Begin(Authority, String),
-    /// Records that tokens were issued for a name. The response is the name's token generation.
+    /// Records that tokens were issued for a service or worker name. The response is the name's
+    /// token generation, a counter that each revocation increments.
     Invite(MemberName),
-    /// Revokes a name's tokens by raising its generation, and removes its instances.
+    /// Revokes all tokens issued so far for a service or worker name, by incrementing its
+    /// revocation counter, and removes its instances.
     Revoke(MemberName),
     /// Adds, changes and removes instances.
     Register(Vec<Registration>),
     /// Assigns virtual IPs to the Services of the first list, and releases those of the second.
     Allocate(Vec<MemberName>, Vec<MemberName>),
-    /// Stores a remote cluster's report, or removes it.
+    /// Stores the CAs, gateways and exported Services reported by the named remote cluster, or
+    /// removes them if `None`.
     Remote(String, Option<RemoteView>),
 }
 
@@ -42,7 +46,8 @@ pub(in crate::cluster) struct Registration {
     pub(super) id: u64,
     /// The instance's new state; `None` removes it.
     pub(super) instance: Option<Instance>,
-    /// Whether the removal is the end of a lease, so that the instance may still be running.
+    /// Whether the instance is removed because its lease expired, in which case it may still be
+    /// running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_expired: bool,
 }
@@ -58,8 +63,8 @@ impl Registration {
 pub(super) struct ServiceState {
     pub(super) virtual_ip: Option<Ipv4Addr>,
     pub(super) instances: BTreeMap<u64, Instance>,
-    /// Ready instances whose lease has ended since a ready instance last registered. They may have
-    /// lost only their connection to the nodes.
+    /// Instances that were ready when their lease expired, kept as fallback endpoints until a ready
+    /// instance registers. They may have lost only their connection to the control plane.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) expired: BTreeMap<u64, Instance>,
 }
@@ -108,14 +113,16 @@ impl ServiceState {
 pub(in crate::cluster) struct MeshState {
     /// The number of mesh commands applied so far.
     pub(super) version: u64,
-    /// The token anchor, which signs role tokens and the certificates that nodes show to light
-    /// members.
+    /// The CA that signs the tokens of workers and sidecars, and the certificates that nodes
+    /// present to them.
     pub(super) anchor: Option<Authority>,
     pub(super) trust_domain: String,
-    /// The oldest valid generation of the tokens of each name.
+    /// A revocation counter for each service or worker name. Tokens issued with a lower value are
+    /// invalid.
     generations: BTreeMap<MemberName, u64>,
     pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
-    /// The reports of remote clusters, by the name of their RemoteCluster.
+    /// The CAs, gateways and exported Services that each remote cluster has reported, by the name
+    /// of its RemoteCluster document.
     pub(super) remotes: BTreeMap<String, RemoteView>,
     /// The host part of the last assigned virtual IP. Allocation continues from here, which delays
     /// the reuse of a released address.
@@ -123,7 +130,7 @@ pub(in crate::cluster) struct MeshState {
 }
 
 impl MeshState {
-    /// Whether the cluster has never had a light member.
+    /// Whether the cluster has never had a worker or sidecar.
     pub(in crate::cluster) fn is_unused(&self) -> bool {
         self.anchor.is_none()
     }
@@ -142,7 +149,8 @@ impl MeshState {
         self.services.get(service)?.instances.get(&id)
     }
 
-    /// The other instances at the address of `id`: killed processes whose leases still run.
+    /// The IDs of other instances of `service` with the same address as instance `id`. These are
+    /// killed processes whose leases have not expired yet.
     pub(super) fn instances_sharing_address(&self, service: &MemberName, id: u64) -> Vec<u64> {
         let address = self.instance(service, id).map(|it| it.address);
         let instances = self.services.get(service).into_iter().flat_map(|it| &it.instances);

@@ -73,7 +73,8 @@ fn jobs(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Vec<Val
     Ok(steps)
 }
 
-/// Gives the first step the fields that make all steps act as one pod.
+/// Gives the first job in a chain the fields that make all jobs of the chain behave like the
+/// containers of one pod.
 fn join_steps(name: &str, steps: &mut [Value], notes: &mut Vec<String>) {
     let mut volumes = steps.iter().flat_map(|step| items(&step["spec"]["command"]["volumes"]));
     let is_chain = steps.len() > 1;
@@ -164,9 +165,10 @@ fn schedule(of: &Value) -> Result<Value, String> {
     Ok(spec)
 }
 
-/// Rewrites the day-of-month and day-of-week fields to preserve their Kubernetes meaning. If both
-/// are restricted, either may match. For cron a field that begins with `*` is unrestricted, and for
-/// Kubernetes one that has `*` without a step anywhere.
+/// Rewrites a schedule's day-of-month and day-of-week fields to preserve their Kubernetes meaning.
+/// If both fields are restricted, a day matches if either does. But cron treats any field that
+/// begins with `*` as unrestricted, while Kubernetes does so only if the field has a `*` without a
+/// step.
 fn with_kubernetes_days(schedule: &str) -> String {
     let fields: Vec<&str> = schedule.split_whitespace().collect();
     let [minute, hour, day, month, weekday] = fields[..] else { return schedule.into() };

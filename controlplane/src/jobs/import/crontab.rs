@@ -79,7 +79,7 @@ fn names_users(text: &str) -> bool {
         && words.iter().all(|(user, rest)| !user.contains('/') && begins_command(rest))
 }
 
-/// The first word of a command, if it looks like a user before a program.
+/// The first word of a crontab command, if it looks like a user name followed by a program.
 fn possible_user(command: &str) -> Option<&str> {
     const TOOLS: [&str; 24] = [
         "cat",

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use super::cron_job::items;
 
-/// The entries of `command.volumes` for a container of `pod`. An `emptyDir` becomes a part of the workspace.
+/// Builds the entries of `command.volumes` for a container of `pod`. An `emptyDir` becomes a
+/// subdirectory of the workspace that the job's steps share.
 pub(super) fn convert(
     name: &str,
     pod: &Value,

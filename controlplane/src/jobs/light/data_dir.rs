@@ -1,5 +1,4 @@
-//! The data directory of a light worker (`corelane worker`): its identity and the output of its
-//! runs.
+//! The data directory of a `corelane worker` process: its identity and the output of its runs.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
@@ -18,12 +17,13 @@ const LOCK_FILE: &str = "lock";
 /// The contents of [`STATE_FILE`].
 #[derive(Serialize, Deserialize)]
 struct SavedState {
-    /// The worker's key; see [`super::Envelope::key`].
+    /// The worker's secret random key, from which nodes derive its worker ID.
     key: u64,
-    /// A random number that marks the worker's processes. Unlike the key it is visible to other
-    /// users.
+    /// A random number that the worker puts in the environment of its job processes, so that it can
+    /// find them later. Unlike `key`, it is not secret.
     mark: u64,
-    /// The `--join` token, and the enrolment that a node issued for it.
+    /// The `--join` token, with the non-expiring token and node list that a node issued in exchange
+    /// for it.
     enrolment: Option<(RoleToken, Enrolment)>,
 }
 
@@ -81,13 +81,15 @@ impl DataDir {
         format!("{:016x}", self.state.mark)
     }
 
-    /// Returns the enrolment that an earlier process saved for the same token.
+    /// Returns the non-expiring token and node list that an earlier worker process received for
+    /// this join token and saved.
     pub(super) fn enrolment(&self, token: &RoleToken) -> Option<Enrolment> {
         let saved = self.state.enrolment.as_ref().filter(|(saved, _)| saved == token);
         saved.map(|(_, enrolment)| enrolment.clone())
     }
 
-    /// Stores an enrolment, so that a restart needs neither the first node nor an unexpired token.
+    /// Stores the non-expiring token and node list issued for `token`, so that a restart needs
+    /// neither the node in `--join` nor an unexpired join token.
     pub(super) fn set_enrolment(&mut self, token: &RoleToken, enrolment: Enrolment) {
         let enrolment = Some((token.clone(), enrolment));
         if std::mem::replace(&mut self.state.enrolment, enrolment) != self.state.enrolment

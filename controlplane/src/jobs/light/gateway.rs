@@ -1,5 +1,5 @@
-//! The node-side endpoint for calls from light workers: identifies the workers and limits what they
-//! send.
+//! The node-side endpoint for calls from `corelane worker` processes: identifies the workers and
+//! limits what they send.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,19 +22,19 @@ use crate::light::{LightError, MemberName, WorkerScope};
 /// worker's timeout, so that a slow scheduler does not make thousands of workers reconnect.
 pub(super) const BUSY_AFTER: Duration = Duration::from_millis(3_500);
 const MAX_DETAIL_BYTES: usize = 1 << 10;
-/// Maximum number of attempts or runs that a worker may list in a heartbeat. Each can make the
-/// scheduler send an order.
+/// Maximum number of attempts or runs that a worker may list in a heartbeat. Each entry can make
+/// the scheduler send the worker an instruction.
 const MAX_LISTED: usize = 100_000;
 const MAX_OFFER_BYTES: usize = 8 << 10;
 
 /// The verified token of a calling worker.
 pub(crate) struct WorkerToken<'a> {
-    /// The key of the cluster's token anchor.
+    /// The key of the CA that signs worker and sidecar tokens.
     pub(crate) anchor_key: &'a [u8],
     pub(crate) name: &'a MemberName,
     pub(crate) scope: &'a WorkerScope,
-    /// The worker ID bound to this connection. It cannot change, so that trying another key costs a
-    /// new handshake.
+    /// The worker ID bound to this connection. It cannot change, so a client that tries to guess
+    /// another worker's secret key needs a new TLS handshake for each guess.
     pub(crate) worker: &'a OnceLock<WorkerId>,
 }
 
@@ -43,7 +43,7 @@ impl WorkerToken<'_> {
         *self.worker.get_or_init(|| self.number(key))
     }
 
-    /// Derives the worker ID from a worker's key. Workers cannot compute it themselves.
+    /// Derives a worker's ID from its secret key, in a way that only nodes can compute.
     fn number(&self, key: u64) -> WorkerId {
         let input = serde_json::to_vec(&("worker", self.name, self.scope, key)).unwrap_or_default();
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.anchor_key), &input);
@@ -52,7 +52,7 @@ impl WorkerToken<'_> {
     }
 }
 
-/// Passes the calls of light workers to the scheduler.
+/// Passes the calls of `corelane worker` processes to the scheduler.
 pub(crate) struct WorkerGateway(Arc<JobState>);
 
 impl WorkerGateway {
@@ -104,8 +104,8 @@ fn failure(response: Result<Response, ProtocolError>) -> ProtocolError {
     response.err().unwrap_or_else(|| ProtocolError::Transport("unexpected response".into()))
 }
 
-/// Encodes a response for a light worker. A node without a scheduler sends the worker to another
-/// node; other errors keep the connection.
+/// Encodes a response for a `corelane worker` process. A node that cannot reach a scheduler tells
+/// the worker to try another node; other errors keep the connection.
 fn encode<T: Serialize>(response: Result<T, ProtocolError>) -> Result<Vec<u8>, LightError> {
     match response {
         Err(error @ (ProtocolError::NoScheduler | ProtocolError::NoQuorum)) => {

@@ -26,24 +26,25 @@ pub use process::{LightWorker, LightWorkerError, LightWorkerOptions, StopHandle}
 pub(super) use relay::Relay;
 pub use simulation::simulate_workers;
 
-/// The body of each call of a light worker.
+/// The body of each call from a `corelane worker` process to a node.
 #[derive(Serialize, Deserialize)]
 struct Envelope<T> {
     /// The worker's secret random key. It survives restarts if the worker has a data directory.
     key: u64,
-    /// The [`checksum`] of the nodes that the worker knows.
+    /// The [`checksum`] of the worker's list of node addresses, by which the node detects that the
+    /// list is outdated.
     nodes_checksum: u32,
     message: T,
 }
 
-/// The response to a light worker's heartbeat.
+/// The response to the heartbeat of a `corelane worker` process.
 #[derive(Serialize, Deserialize)]
 struct HeartbeatResponse {
     worker: WorkerId,
     channel: Channel,
     /// The node's `--worker-timeout`.
     timeout: Duration,
-    /// The peer ports of all nodes, if the worker's list is outdated.
+    /// The peer port addresses of all nodes, sent only if the worker's list is outdated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<String>,
 }

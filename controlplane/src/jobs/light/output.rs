@@ -1,4 +1,5 @@
-//! Reads the output of a light worker. The scheduler requests it with `Order::ReadOutput`.
+//! Reads job output from a `corelane worker` process. The scheduler requests it with
+//! `Order::ReadOutput`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RECONNECT_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Why the output of a light worker is unavailable.
+/// Why job output on a `corelane worker` process is unavailable.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::jobs) enum OutputError {
@@ -32,7 +33,7 @@ pub(in crate::jobs) enum OutputError {
 }
 
 impl JobState {
-    /// Reads a light worker's output through the node that runs the scheduler.
+    /// Reads job output from a `corelane worker` process, through the node that runs the scheduler.
     pub(in crate::jobs) async fn light_output(
         self: &Arc<Self>,
         worker: WorkerId,

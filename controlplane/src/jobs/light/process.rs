@@ -21,7 +21,7 @@ use crate::light::{LightClient, LightJoin, Role};
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The settings of a light worker.
+/// The settings of a `corelane worker` process.
 pub struct LightWorkerOptions {
     /// The join token, and the first node to connect to.
     pub join: LightJoin,
@@ -37,13 +37,13 @@ pub struct LightWorkerOptions {
     pub drain_timeout: Duration,
 }
 
-/// Why a light worker cannot start or continue.
+/// Why a `corelane worker` process cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum LightWorkerError {
     /// The join token was issued for a role other than worker.
     #[error("this token is for a {0}; `corelane cluster token --worker` makes one for a worker")]
     WrongRole(Role),
-    /// The worker asks for a label outside the set that its token fixes.
+    /// The worker was configured with a label that its token does not permit.
     #[error("the token fixes the labels of this worker, and {0}={1} is not among them")]
     ForbiddenLabel(String, String),
     /// The token is invalid, expired or revoked.

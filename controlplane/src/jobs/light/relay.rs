@@ -1,4 +1,5 @@
-//! Carries the requests of all light workers of a node to the scheduler over two connections.
+//! Carries the requests of all `corelane worker` processes connected to a node to the scheduler,
+//! over two connections.
 //!
 //! A *link* submits batches of requests on one connection, and collects the responses on the other,
 //! in any order. If either fails, all pending requests fail, and their workers start new sessions.
@@ -23,10 +24,12 @@ use crate::jobs::state::WorkerId;
 
 /// How long requests wait for an election before their workers are sent to another node.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
-/// How long a collect call waits for the first response.
+/// How long the scheduler's node holds a long poll for responses to relayed worker requests while
+/// none is ready.
 const COLLECT_WAIT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a collect call after which the scheduler's node forgets a relay link.
+/// Time without a poll for responses after which the scheduler's node forgets another node's relay
+/// of worker requests.
 const LINK_EXPIRY: Duration = Duration::from_secs(30);
 const MAX_BATCH: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 4 << 20;
@@ -46,21 +49,23 @@ pub(in crate::jobs) enum Response {
 }
 
 type Outcome = Result<Response, ProtocolError>;
-/// The ID of a request within its link, and its outcome.
+/// The ID and the outcome of a worker request that another node has relayed to the scheduler. The
+/// ID is unique per relaying connection.
 type Completion = (u64, Outcome);
 
-/// The body of [`RELAY_SUBMIT`].
+/// The body of [`RELAY_SUBMIT`]: a batch of worker requests that a node relays to the scheduler.
 #[derive(Serialize, Deserialize)]
 pub(in crate::jobs) struct Submit {
     link: u64,
     requests: Vec<(u64, WorkerId, Request)>,
 }
 
-/// The body of [`RELAY_COLLECT`].
+/// The body of [`RELAY_COLLECT`]: a long poll for the responses to relayed worker requests.
 #[derive(Serialize, Deserialize)]
 pub(in crate::jobs) struct Collect {
     link: u64,
-    /// The number of earlier collect calls, which reveals a lost response. 0 opens the link.
+    /// The number of earlier polls for responses in this relay session, by which a lost response is
+    /// detected. 0 starts a new session.
     sequence: u64,
 }
 
@@ -70,34 +75,37 @@ struct Queued {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The scheduler's end of a relay link.
+/// The scheduler's end of a link over which another node relays its workers' requests.
 struct InboundLink {
     completions: mpsc::UnboundedSender<Completion>,
-    /// The receiver of completed requests; `None` during a collect call.
+    /// The receiver of completed requests; `None` while a poll for responses is using it.
     receiver: Option<mpsc::UnboundedReceiver<Completion>>,
     sequence: u64,
     used: Instant,
 }
 
-/// This node's relay links for light worker requests, both outbound and inbound.
+/// Relays the requests of `corelane worker` processes to the scheduler's node, and serves those
+/// that other nodes relay to this one.
 #[derive(Default)]
 pub(in crate::jobs) struct Relay {
-    /// The queue of the task that runs the outbound link. The first request starts that task.
+    /// The queue of worker requests to relay to the scheduler's node. The first request starts the
+    /// task that sends them.
     outbound: OnceLock<mpsc::UnboundedSender<Queued>>,
     inbound: Mutex<HashMap<u64, InboundLink>>,
-    /// This node's own state, for the tasks that serve inbound requests.
+    /// This node's job state, for the tasks that serve worker requests relayed by other nodes.
     state: OnceLock<std::sync::Weak<JobState>>,
 }
 
 impl Relay {
-    /// Lets other nodes relay requests to this one.
+    /// Lets other nodes relay their workers' requests to this node.
     pub(in crate::jobs) fn enable(&self, state: &Arc<JobState>) {
         self.state.get_or_init(|| Arc::downgrade(state));
     }
 }
 
 impl JobState {
-    /// Passes a light worker's request to the scheduler, which may run on another node.
+    /// Passes the request of a `corelane worker` process to the scheduler, which may run on another
+    /// node.
     pub(super) async fn forward(self: &Arc<Self>, worker: WorkerId, request: Request) -> Outcome {
         if self.is_scheduler() {
             return self.serve_request(worker, request).await;
@@ -123,7 +131,7 @@ impl JobState {
         }
     }
 
-    /// Starts to serve a batch of requests from another node.
+    /// Starts serving a batch of worker requests that another node has relayed.
     pub(in crate::jobs) fn submit_relayed(&self, submit: Submit) -> Result<(), ProtocolError> {
         let state = self.relay.state.get().and_then(std::sync::Weak::upgrade);
         let state = state.filter(|_| self.is_scheduler()).ok_or(ProtocolError::SchedulerChanged)?;
@@ -138,7 +146,8 @@ impl JobState {
         Ok(())
     }
 
-    /// Returns the responses that are ready for another node, and waits briefly if there are none.
+    /// Returns the ready responses to worker requests that another node has relayed. Waits briefly
+    /// if there are none.
     pub(in crate::jobs) async fn collect_relayed(
         &self,
         Collect { link, sequence }: Collect,
@@ -179,7 +188,8 @@ impl JobState {
     }
 }
 
-/// Maintains a relay link to the current scheduler.
+/// Keeps a link to the current scheduler's node open, and relays the queued worker requests over
+/// it.
 async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queued>) {
     let mut last_contact = Instant::now();
     loop {

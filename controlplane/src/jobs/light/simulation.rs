@@ -1,4 +1,5 @@
-//! Many light workers on one thread, for benchmarks. They use real connections, and start nothing.
+//! Simulates many `corelane worker` processes on one thread, for benchmarks. They use real
+//! connections, but execute no jobs.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! How a light worker reaches the scheduler: through the peer port of any node.
+//! How a `corelane worker` process reaches the scheduler: through the peer port of any node.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -33,7 +33,8 @@ pub(super) struct LightTransport {
     heartbeats: Mutex<LightClient>,
     polls: Mutex<LightClient>,
     backoff: Mutex<Backoff>,
-    /// The highest epoch seen. It never decreases, so that a deposed scheduler opens no channel.
+    /// The highest scheduler epoch (leadership term) seen. It never decreases, so that a deposed
+    /// scheduler cannot start a session with this worker.
     epoch: Cell<u64>,
     nodes_checksum: Cell<u32>,
     timeout: Cell<Duration>,
@@ -114,8 +115,8 @@ impl Transport for LightTransport {
         Ok(())
     }
 
-    /// Never completes for a light worker: when the scheduler changes, the node fails the pending
-    /// poll instead.
+    /// Never completes for a `corelane worker` process: when the scheduler changes, the node fails
+    /// the pending poll instead.
     async fn scheduler_changed(&self) {
         std::future::pending().await
     }

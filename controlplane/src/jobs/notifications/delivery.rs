@@ -68,7 +68,8 @@ impl DeliveryError {
 /// Delivers one scheduler's webhook notifications. Dropping the notifier aborts the deliveries.
 pub(in crate::jobs) struct Notifier {
     sender: Arc<Sender>,
-    /// Queues by namespace and URL. The limit on pending notifications bounds them.
+    /// The delivery queue of each webhook, by namespace and URL. The channels are unbounded because
+    /// the number of pending notifications is limited elsewhere.
     queues: HashMap<WebhookKey, UnboundedSender<Arc<Notification>>>,
     tasks: JoinSet<()>,
     /// The ID of the newest notification that was queued.

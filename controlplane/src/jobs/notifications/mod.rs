@@ -19,8 +19,8 @@ use crate::schedule::{JobEvent, JobName, WebhookOptions, WebhookUrl};
 
 /// Maximum number of undelivered notifications over all webhooks.
 const MAX_PENDING: usize = 10_000;
-/// Maximum number of undelivered notifications of one webhook, so that a dead one leaves room for
-/// the others.
+/// Maximum number of undelivered notifications of one webhook, so that an unreachable webhook
+/// cannot use up the overall limit.
 const MAX_BACKLOG: usize = 1_000;
 
 /// A job event that webhooks are notified of.
@@ -45,7 +45,7 @@ pub struct Incident {
     pub output: String,
 }
 
-/// An incident that one webhook has yet to receive.
+/// A job event, such as a failure, that is waiting to be delivered to one webhook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notification {
     /// A unique, ascending ID: the time of creation in microseconds since 1970, or a little later.
@@ -54,7 +54,8 @@ pub struct Notification {
     pub url: WebhookUrl,
     /// The event to deliver.
     pub incident: Incident,
-    /// The webhook's headers and body format. Needs feature level 4.
+    /// The webhook's headers and body format. Requires all nodes to have feature level
+    /// (compatibility version) 4.
     #[serde(default, skip_serializing_if = "WebhookOptions::is_default")]
     pub options: WebhookOptions,
 }
@@ -77,14 +78,16 @@ pub struct Alert {
     pub overdue: bool,
 }
 
-/// The last success of a job with `noSuccessWithin`.
+/// Tracks the last success of a job that sets `noSuccessWithin`, which alerts if no run succeeds in
+/// that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SuccessWatch {
     /// The time of the job's last success, or else the time at which `noSuccessWithin` was set.
     #[serde(with = "instant")]
     pub since: Timestamp,
-    /// Whether `NoSuccess` has been posted for the period that began at `since`.
+    /// Whether the `NoSuccess` notification has been sent for the period without a success that
+    /// began at `since`.
     pub is_reported: bool,
 }
 
@@ -96,9 +99,10 @@ pub enum NotificationChange {
     Add(Box<Notification>),
     /// The notification with this ID was delivered or abandoned.
     Done(u64),
-    /// The alert of a job has changed.
+    /// Sets a job's alert state: what has gone wrong since its last success.
     Alert(JobName, Alert),
-    /// Sets or removes the watch of a job with `noSuccessWithin`. Needs feature level 4.
+    /// Sets or removes the last-success record of a job with `noSuccessWithin`. Requires all nodes
+    /// to have feature level (compatibility version) 4.
     Watch(JobName, Option<SuccessWatch>),
 }
 
@@ -154,7 +158,7 @@ impl Notifications {
         }
     }
 
-    /// Drops the alert and the watch of a deleted job.
+    /// Drops the alert state and the last-success record of a deleted job.
     pub(super) fn remove(&mut self, job: &str) {
         self.watches.remove(job);
         self.alerts.remove(job);

@@ -24,7 +24,7 @@ pub(super) const CLOCK: u8 = 20;
 /// Maximum difference at which two clocks still count as agreeing.
 const MAX_SKEW: SignedDuration = SignedDuration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often each voter reads the other clocks.
+/// How often each Raft voter reads the wall clocks of the other nodes, to detect skew.
 const READ_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the scheduler trusts a clock comparison, as long as the local clock does not jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -72,8 +72,9 @@ enum Comparison {
     Undecided,
 }
 
-/// Checks the local clock against its offsets from the other voters' clocks. After a `jump`, the
-/// time before the jump counts as an extra vote, which breaks the tie if a voter is unreachable.
+/// Checks the local clock against its offsets from the other voters' clocks. If the local clock has
+/// just jumped by `jump`, its earlier setting counts as one more clock, which breaks the tie when a
+/// voter is unreachable.
 fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
     if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {

@@ -20,8 +20,8 @@ use crate::jobs::state::{Change, State, WorkerId};
 const LOOK: Duration = Duration::from_millis(100);
 /// Timeout of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often the Raft group and the scheduler re-share their copy-on-write job tables. Afterwards,
-/// the first change to each part copies that part twice.
+/// How often the Raft state machine and the scheduler merge their equal copy-on-write job tables to
+/// save memory. After each merge, the first write to a chunk of the table copies that chunk again.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of new jobs in one log entry.
@@ -31,11 +31,13 @@ const MAX_NEW_JOBS: usize = 10_000;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Command {
-    /// Makes this node the scheduler, and starts a new epoch.
+    /// Makes the given node the job scheduler, and starts a new epoch, which fences off the
+    /// previous scheduler.
     Lead(NodeId),
     /// Applies changes to jobs and runs.
     Change {
-        /// The proposer's epoch, from [`Response::Epoch`].
+        /// The epoch (leadership term) of the proposing scheduler, from [`Response::Epoch`].
+        /// Changes from an older epoch are ignored.
         epoch: u64,
         /// The changes, in the order in which they apply.
         changes: Vec<Change>,
@@ -55,7 +57,7 @@ enum CommandRef<'a> {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 enum Response {
-    /// The number of the new epoch.
+    /// The new scheduler's epoch (leadership term), which it attaches to its changes.
     Epoch(u64),
     /// The command was applied.
     Done,
@@ -127,7 +129,7 @@ impl JobsMachine {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The latest scheduler epoch that this node has applied.
+    /// The latest scheduler epoch (leadership term) that this node has applied.
     pub(crate) fn epoch(&self) -> u64 {
         self.agreed().epoch
     }
@@ -137,8 +139,8 @@ impl JobsMachine {
         self.agreed().state.clone()
     }
 
-    /// Locks the committed state for a brief read. While a result of [`Self::state`] exists, the
-    /// next change copies all runs.
+    /// Locks the committed job state for a brief read. Prefer this to [`Self::state`]: while its
+    /// `Arc` is held, the next change has to copy all runs.
     pub(crate) fn lock_state(&self) -> impl Deref<Target = State> {
         LockedState(self.agreed())
     }
@@ -206,7 +208,8 @@ pub(crate) struct GroupLog {
     ending: Arc<Ending>,
     epoch: u64,
     has_tried: bool,
-    /// When the group and the scheduler last shared their tables of jobs.
+    /// When the Raft state machine and the scheduler last deduplicated their copy-on-write job
+    /// tables.
     jobs_shared: Instant,
 }
 

@@ -35,8 +35,8 @@ pub(crate) fn export_standalone_jobs(
     old.replace(&state).map_err(text)
 }
 
-/// Converts the cluster's job state to that of a standalone node. Drains are dropped, since other
-/// nodes rejoin with new IDs.
+/// Converts the cluster's job state to that of a standalone node. The records of drained workers
+/// are dropped, since other nodes rejoin with new IDs.
 fn alone(state: &State, own: WorkerId) -> State {
     let mut alone = State::default();
     for change in state.snapshot() {

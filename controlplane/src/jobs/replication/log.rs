@@ -18,8 +18,8 @@ pub trait Log: Send {
     /// See [`LogError`]. The committed state is unaffected.
     fn shorten(&mut self, state: &State) -> Result<(), LogError>;
 
-    /// Lets a log that keeps its own copy of the state share memory with `state`, which includes
-    /// the committed `changes`.
+    /// Lets a log that keeps its own copy of the job state deduplicate that copy with `state`, to
+    /// save memory. `state` already includes the committed `changes`.
     fn share(&mut self, _state: &State, _changes: &[Change]) {}
 
     /// Whether another scheduler has taken over. An idle scheduler would not notice otherwise.

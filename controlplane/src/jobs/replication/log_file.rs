@@ -26,7 +26,8 @@ const MAGIC: &str = "corelane jobs 1 ";
 const HEAD: usize = 8;
 /// Number of changes per record in a compacted log.
 const PART: usize = 1_000;
-/// The log is compacted once it has this many bytes more than twice its last compacted size.
+/// The job log is compacted once its size exceeds twice its last compacted size plus this many
+/// bytes.
 const GROWTH: u64 = 16 << 20;
 
 /// Why the job log cannot be opened.

@@ -29,7 +29,8 @@ const LOG_TARGET: &str = "controlplane::jobs::member";
 
 /// How often the members of the `jobs` group are compared with those of the configuration group.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum lag of a new voter, in entries. A slower one would delay commits.
+/// Maximum number of Raft log entries by which a member may lag and still be promoted to voter. A
+/// lagging voter would delay commits.
 const BEHIND: u64 = 100;
 
 /// This node as a member of the Raft group `jobs`.
@@ -54,7 +55,8 @@ impl Member {
         Some(Lead::There(leader, members.get(&leader)?.clone()))
     }
 
-    /// Bootstraps the group on the founding node, and keeps its members in line with the cluster's.
+    /// Bootstraps the Raft group `jobs` on the cluster's first node, and keeps the group's members
+    /// equal to the cluster's.
     pub(crate) async fn maintain(self: Arc<Self>, is_founder: impl Fn() -> bool + Send) {
         tokio::spawn(self.clone().watch_clocks());
         loop {

@@ -60,7 +60,7 @@ impl Scheduler {
         self.raise(incident, next, now);
     }
 
-    /// Ends the alert of an overdue graph whose run has just ended without a failure.
+    /// Clears the `Overdue` alert of a dependency graph whose run has just ended without a failure.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
         self.alert_graph_end(first, now);
         if self.is_overdue_after_success(first, now) {
@@ -91,7 +91,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the runs for all items of an instant have succeeded. `everyNode` skips cordoned workers.
+    /// Whether all runs that `withItems` or `everyNode` created together with this run have
+    /// succeeded. Skipped runs, such as those of cordoned workers, count as successes.
     pub(super) fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
         let batch = run.batch(id);
         run.part.is_none()
@@ -103,7 +104,8 @@ impl Scheduler {
             })
     }
 
-    /// Sets the alert state of the incident's job, and adds a notification for each subscriber.
+    /// Sets the alert state of the affected job, and queues a notification for each webhook that
+    /// subscribes to the event.
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
         let job = &incident.job;
         let webhooks = self.webhooks(job, incident.run);

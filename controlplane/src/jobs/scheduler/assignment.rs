@@ -20,7 +20,7 @@ use crate::jobs::state::{
 };
 use crate::schedule::Delivery;
 
-/// The state that a worker reports when it opens a channel.
+/// The state that a worker reports in the first heartbeat of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkerHello {
     /// The random session ID of the worker's process.
@@ -33,7 +33,7 @@ pub struct WorkerHello {
     pub attempts: HashSet<FencingToken>,
     /// The runs whose output the worker stores.
     pub stored_runs: Vec<RunId>,
-    /// The graph runs whose workspace the worker has.
+    /// The runs of dependency graphs whose shared workspace directory is on the worker.
     pub workspaces: Vec<RunId>,
 }
 
@@ -97,7 +97,8 @@ impl Scheduler {
         }
     }
 
-    /// Workers with unconfirmed runs that have not connected yet.
+    /// Workers that had running attempts when this scheduler became the leader, and that have not
+    /// connected to it yet.
     pub fn expected(&self) -> impl Iterator<Item = WorkerId> {
         self.unconfirmed.keys().copied()
     }
@@ -218,7 +219,8 @@ impl Scheduler {
         self.attempts.insert(token, Attempt { run: id, worker, demand });
     }
 
-    /// Requeues a run whose order never reached its worker. This is not a failure.
+    /// Requeues a run whose start instruction never reached its worker. This does not count as a
+    /// failure.
     fn never_began(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         if run.cancelled {
@@ -284,7 +286,8 @@ impl Scheduler {
         self.turns.get(&id).is_some_and(|turn| turn.place == at)
     }
 
-    /// Whether a queued run may still start. It may have been cancelled, or an older run repeated.
+    /// Whether a queued run may still start. Since it was queued, it may have been cancelled, or a
+    /// rerun of an older run may now have to go first.
     pub(super) fn may_start(&self, id: RunId) -> bool {
         let waits = |run: &&Run| matches!(run.phase, Phase::Waiting(_));
         self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))

@@ -1,5 +1,5 @@
-//! Backfills: selects the instants of a past period to run, and ranks their runs below regular
-//! runs.
+//! Backfills: selects the scheduled times of a past period to run, and gives their runs a lower
+//! precedence than regular runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

@@ -10,11 +10,13 @@ use super::request_error::UnknownJob;
 use crate::jobs::state::{Cause, Change, RunId};
 use crate::schedule::JobName;
 
-/// The detail of a run that `backfill --cancel` has ended. It is stored, and lets the next backfill repeat the run.
+/// The status message of a run that `backfill --cancel` has ended. The next backfill recognizes
+/// such runs by this stored text, and repeats them.
 const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
 
 impl Scheduler {
-    /// Drops the runs in a period that `backfill --cancel` has ended, so that their instants count as missing.
+    /// Drops the runs in a period that `backfill --cancel` has ended, so that the next backfill
+    /// repeats them.
     pub(super) fn forget_cancelled_backfills(
         &mut self,
         job: &JobName,

@@ -16,8 +16,8 @@ use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, La
 /// Maximum number of due jobs that [`Scheduler::waiting_for_workers`] reads.
 const MAX_COUNTED_JOBS: usize = 1_000;
 
-/// The timetable index and the time of a job's next check: `now` if it has no record, `None` if it
-/// will never be due.
+/// Returns the index of a job's timer queue (0 for commands, 1 for HTTP) and when to check next
+/// whether the job is due: `now` if it has no record. `None` if it will never be due.
 pub(in crate::jobs) fn next_check(
     jobs: &Jobs,
     name: &str,
@@ -31,7 +31,8 @@ pub(in crate::jobs) fn next_check(
     }
 }
 
-/// The timetable index and the next due time of a job. The caller checks whether it is paused.
+/// Returns the index of a job's timer queue (0 for commands, 1 for HTTP) and its next due time. The
+/// caller checks whether it is paused.
 fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize, Timestamp)> {
     let schedule = outline.read(name, job.since).filter(|_| !outline.is_suspended)?;
     let next = schedule.next(&outline.zone, job.decided)?;
@@ -39,7 +40,8 @@ fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize,
 }
 
 impl Scheduler {
-    /// Registers a new or edited job. Returns its timetable index and the time of its next check.
+    /// Registers a new or edited job. Returns the index of its timer queue (0 for commands, 1 for
+    /// HTTP) and when to check next whether it is due.
     pub(super) fn set_job(
         &mut self,
         name: &str,
@@ -88,20 +90,21 @@ impl Scheduler {
         }
     }
 
-    /// Checks a job in the next [`Scheduler::advance`].
+    /// Makes the next [`Scheduler::advance`] check whether a job is due.
     pub(super) fn recheck(&mut self, name: &str) {
         let Some(kind) = self.known(name).map(|known| kind(&known.spec)) else { return };
         self.timetables[kind].insert(self.clock, name);
     }
 
-    /// Rechecks a job that is waiting on its active runs, after their number has changed.
+    /// Rechecks whether a due job that was blocked by its own active runs may start, after their
+    /// number has changed.
     pub(super) fn has_changed(&mut self, job: &JobName) {
         if self.held.remove(job) {
             self.recheck(job);
         }
     }
 
-    /// The time of the next job check, ignoring jobs that no worker can run.
+    /// The next time at which a job may be due, ignoring jobs that no worker can run.
     pub(super) fn next_check(&self) -> Option<Timestamp> {
         let open = (0..).zip(&self.timetables).filter(|(kind, _)| self.workers.can(*kind));
         open.filter_map(|(_, timetable)| timetable.first()).min()
@@ -133,14 +136,15 @@ impl Scheduler {
         (decisions, left > 0)
     }
 
-    /// Drains the worker of this node, which is shutting down but has no successor as the scheduler
-    /// yet.
+    /// Stops assigning attempts to this node's own worker, when the node is shutting down but is
+    /// still the scheduler.
     pub fn drain_own_worker(&mut self, id: WorkerId) {
         self.workers.set_closed(id, true);
         self.workers.draining_node = Some(id);
     }
 
-    /// Whether a job stays due for the next scheduler, since it could replace a run that the draining node waits for.
+    /// Whether a due job must not start until after this node's shutdown, because its `Replace`
+    /// concurrency policy could cancel a run that the shutdown is waiting for.
     pub(super) fn awaits_restart(&self, spec: &JobSpec, active_runs: u32) -> bool {
         spec.policy.concurrency == ConcurrencyPolicy::Replace
             && active_runs > 0
@@ -226,8 +230,8 @@ impl Scheduler {
     }
 }
 
-/// Returns an edited job's `new` record with the finished periods of `old` added, or `None` if
-/// `old` has none.
+/// Returns the `new` record of an edited job, extended with the periods that have already run
+/// according to `old`, so that backfills skip them. `None` if there are no such periods.
 fn with_earlier_schedules(
     new: JobRecord,
     old: JobRecord,

@@ -1,6 +1,6 @@
-//! `everyNode`: splits a run into one part for each suitable worker.
+//! `everyNode`: splits a run into one run for each suitable worker.
 //!
-//! The parts are a batch, like the runs for `withItems`. The item of a part is its worker's ID.
+//! These runs form a batch, like the runs for `withItems`, with each worker's ID as the item.
 
 use jiff::Timestamp;
 
@@ -11,13 +11,14 @@ use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
 use crate::schedule::JobSpec;
 
 impl Scheduler {
-    /// Sets whether workers of the previous scheduler may still be connecting. Runs are not split
-    /// meanwhile.
+    /// Sets whether workers may still be reconnecting after a scheduler failover. Meanwhile,
+    /// `everyNode` runs are not expanded into one run per worker.
     pub fn set_awaiting_workers(&mut self, is_awaiting: bool) {
         self.workers.is_incomplete = is_awaiting;
     }
 
-    /// Whether a request to run a job should wait for the workers that are still connecting.
+    /// Whether a request to run a job should wait until the workers have reconnected after a
+    /// scheduler failover.
     pub(in crate::jobs) fn awaits_workers(&self, job: &str) -> bool {
         let job = job.strip_prefix("default/").unwrap_or(job);
         let needs_more =
@@ -25,7 +26,8 @@ impl Scheduler {
         self.workers.is_incomplete && self.known(job).is_some_and(|known| needs_more(&known.spec))
     }
 
-    /// The number of runs that one start of a job creates.
+    /// The number of runs that one trigger of a job creates, which is more than one with
+    /// `withItems` or `everyNode`.
     pub(super) fn runs_per_instant(&self, spec: &JobSpec) -> usize {
         let workers = || self.workers.suitable(&Demand::of(spec), Target::Any).len();
         if spec.placement.every_node { workers() } else { spec.items.len() }.max(1)

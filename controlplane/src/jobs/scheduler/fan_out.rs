@@ -1,4 +1,5 @@
-//! `withItemsFrom`, and the inputs with which a later step collects the values of all items.
+//! `withItemsFrom`, which fans a step out over a list from an earlier step, and the inputs file
+//! with which a later step collects the outputs of all items.
 
 use std::sync::Arc;
 
@@ -17,18 +18,21 @@ use crate::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
 /// Maximum size of the file in `CORELANE_INPUTS`.
 const MAX_INPUTS_BYTES: usize = 8 << 20;
 
-/// The pipeline data passed to one attempt of a command: inputs, list keys and workspace.
+/// The data that a command gets as a step of a dependency graph: its dependencies' outputs, the
+/// output keys that later steps fan out over, and the shared workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StepContext {
     /// The content of the file in `CORELANE_INPUTS`, for a job with dependencies.
     pub inputs: Option<Arc<str>>,
-    /// The keys in `CORELANE_OUTPUT` that later steps take their items from. Their values may be large.
+    /// The keys in `CORELANE_OUTPUT` whose values are lists that later steps fan out over with
+    /// `withItemsFrom`. These values may be large.
     pub lists: Vec<String>,
-    /// The workspace of the attempt's graph run.
+    /// The workspace directory that the attempt shares with the other steps of its dependency
+    /// graph's run.
     pub workspace: Option<WorkspaceUse>,
-    /// Whether the attempt is a sensor check, in which case the output of older checks can be
-    /// deleted.
+    /// Whether the attempt is a repeated `waitFor` check, in which case the output of older checks
+    /// can be deleted.
     pub is_check: bool,
 }
 
@@ -43,7 +47,7 @@ impl StepContext {
 #[error("the values for CORELANE_INPUTS have more than {MAX_INPUTS_BYTES} bytes")]
 pub(super) struct InputsTooLarge;
 
-/// The values that an attempt has reported exceed their limit.
+/// Error: the output values that an attempt has reported exceed their size limit.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OutputsTooLarge {
     #[error("the file in CORELANE_OUTPUT has more than {MAX_OUTPUTS_BYTES} bytes")]
@@ -52,13 +56,14 @@ pub(super) enum OutputsTooLarge {
     Lists,
 }
 
-/// The inputs that were built last, with their job and graph run. All items of a step share them.
+/// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
+/// dependency graph. All items of a step share them.
 pub(super) type InputsCache = Option<((JobName, RunId), Arc<str>)>;
 
 impl Scheduler {
-    /// The items of a step in the graph run `first`. If the source step has items itself, their
-    /// lists are concatenated. An error holds the ending and the detail message to record for the
-    /// step.
+    /// The `withItemsFrom` items of a step, in the dependency graph run whose root run is `first`.
+    /// If the source step has items itself, their lists are concatenated. An error holds the
+    /// outcome and the message to record for the step.
     pub(super) fn listed_items(
         &self,
         spec: &JobSpec,
@@ -85,7 +90,8 @@ impl Scheduler {
         }
     }
 
-    /// Creates the only run of a step that has no items, and ends it.
+    /// Creates a single run for a step whose `withItemsFrom` list is empty or unusable, and ends it
+    /// at once.
     pub(super) fn end_without_items(
         &mut self,
         job: &JobName,
@@ -107,8 +113,8 @@ impl Scheduler {
         run
     }
 
-    /// The step whose invalid item list made this run fail. Only rerunning that step can fix the
-    /// list.
+    /// The step whose invalid `withItemsFrom` list made this run fail. Only rerunning that step can
+    /// fix the list.
     pub(super) fn source_of_invalid_list(&self, id: RunId) -> Option<JobName> {
         let run = self.state.run(id)?;
         let has_failed = run.part.is_none() && run.ending() == Some(Ending::Failed);
@@ -116,13 +122,14 @@ impl Scheduler {
         Some(known.spec.pipeline.items_from.as_ref()?.job.clone())
     }
 
-    /// The keys of a run's values from which later steps take their items.
+    /// The keys of a run's output values that later steps use as `withItemsFrom` lists.
     pub(super) fn list_keys(&self, id: RunId) -> &[String] {
         let keys = || self.graph_of(id)?.lists.get(&self.state.run(id)?.job);
         keys().map_or(&[], Vec::as_slice)
     }
 
-    /// Checks the size of a run's reported values. The large lists of a step's items share one limit.
+    /// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
+    /// of one step share one limit.
     pub(super) fn check_outputs(
         &self,
         id: RunId,
@@ -146,7 +153,8 @@ impl Scheduler {
         if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
     }
 
-    /// Drops the cached inputs if this run, which is about to change, may be one of their sources.
+    /// Drops the cached contents of `CORELANE_INPUTS` if they may include the outputs of this run,
+    /// which is about to change.
     pub(super) fn invalidate_inputs(&mut self, id: RunId) {
         if let Some(((job, first), _)) = &self.inputs_cache
             && self.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
@@ -182,8 +190,8 @@ impl Scheduler {
         dependencies.any(|known| known.spec.pipeline.items_from.is_some())
     }
 
-    /// A JSON array with one entry for each item of the job's dependencies, except the source of
-    /// its own items.
+    /// Builds the contents of `CORELANE_INPUTS`: a JSON array with one entry for each item of the
+    /// job's dependencies, except the dependency named in its `withItemsFrom`.
     fn inputs(&mut self, spec: &JobSpec, first: RunId) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
         if let Some((_, inputs)) = self.inputs_cache.as_ref().filter(|(cached, _)| *cached == key) {

@@ -10,7 +10,8 @@ use crate::jobs::FastMap;
 use crate::jobs::state::{RunId, WorkerId};
 use crate::schedule::Strategy;
 
-/// If at most this many workers have a label, scanning them is cheaper than maintaining a ranking.
+/// If at most this many workers have a label, scanning them is cheaper than maintaining an index
+/// sorted by load.
 const FEW_WORKERS: usize = 16;
 /// Maximum number of workers named in the explanation of why a run is waiting.
 const MAX_NAMED: usize = 5;
@@ -19,17 +20,18 @@ const MAX_NAMED: usize = 5;
 pub(super) struct Fleet {
     workers: FastMap<WorkerId, Worker>,
     by_label: HashMap<(String, String), BTreeSet<WorkerId>>,
-    /// The number of workers whose token names each namespace.
+    /// For each namespace, the number of workers whose token is limited to it.
     namespaces: HashMap<String, usize>,
     /// The number of workers that can run commands, and the number that can send HTTP requests.
     capable: [usize; 2],
     reservations: HashMap<WorkerId, Reservation>,
     rankings: RefCell<Rankings>,
-    /// The largest CPU and memory among the suitable workers. Cleared when an offer changes.
+    /// Cache of the largest CPU and memory among the workers that suit each set of requirements.
+    /// Cleared when a worker's capacity or labels change.
     largest: RefCell<HashMap<Demand, (u32, u64)>>,
     /// Cached results of [`Self::why_full`], which reads all workers. Cleared with each change.
     reasons: RefCell<HashMap<Demand, String>>,
-    /// Whether some workers may not have connected to this new scheduler yet.
+    /// Whether some workers may not have reconnected yet after a scheduler failover.
     pub(super) is_incomplete: bool,
     /// The worker of the scheduler's own node, once that node is shutting down.
     pub(super) draining_node: Option<WorkerId>,
@@ -112,13 +114,13 @@ impl Fleet {
         self.reasons.get_mut().clear();
     }
 
-    /// Whether the scheduler's own node is shutting down, and could take an attempt with this
-    /// demand after its restart.
+    /// Whether the worker on the scheduler's own node is shutting down, but meets these
+    /// requirements and so could take the attempt after its restart.
     pub(super) fn suits_draining_node(&self, demand: &Demand) -> bool {
         self.draining_node.and_then(|id| self.get(id)).is_some_and(|node| node.suits(demand))
     }
 
-    /// Whether any worker takes attempts of this kind.
+    /// Whether any worker accepts attempts of this kind: 0 for commands, 1 for HTTP requests.
     pub(super) fn can(&self, kind: usize) -> bool {
         self.capable[kind] > 0
     }
@@ -168,7 +170,8 @@ impl Fleet {
         sets.min_by_key(|ids| ids.len())
     }
 
-    /// The workers that could take an attempt with this demand if they were idle, ordered by ID.
+    /// The workers that could take an attempt with these requirements if they were idle, ordered by
+    /// ID.
     pub(super) fn suitable(&self, demand: &Demand, target: Target) -> Vec<(WorkerId, &Worker)> {
         let mut ids: Vec<WorkerId> = match (target, self.with_rarest_label(demand)) {
             (Target::Only(id), _) => vec![id],
@@ -180,8 +183,8 @@ impl Fleet {
         workers.filter(|(_, worker)| worker.suits(demand)).collect()
     }
 
-    /// The demand to use for placement. A demand that exceeds every worker's capacity gets the
-    /// largest worker to itself.
+    /// The resource requirements to use for placement. An attempt that exceeds every worker's
+    /// capacity gets the largest worker to itself.
     fn effective(&self, need: &Need) -> Demand {
         let mut demand = need.demand.clone();
         // Jobs of all other namespaces can share their rankings.

@@ -13,7 +13,8 @@ use crate::schedule::{
     Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict,
 };
 
-/// Above this number of steps, a graph's history is trimmed once per run. Trimming reads all steps.
+/// Above this number of steps, a dependency graph's run history is trimmed only when a run of the
+/// whole graph ends, because trimming reads all steps.
 const LARGE_GRAPH: usize = 100;
 
 /// A scheduled job and all its transitive dependents.
@@ -23,25 +24,28 @@ pub(super) struct Graph {
     pub(super) jobs: Vec<JobName>,
     nodes: HashMap<JobName, NodeId>,
     dag: Dag,
-    /// For each step, the keys of its values that `withItemsFrom` refers to.
+    /// For each step, the keys of its output values that `withItemsFrom` refers to.
     pub(super) lists: HashMap<JobName, Vec<String>>,
-    /// The distinct demands of the steps that use the workspace; empty without a workspace.
+    /// The distinct worker requirements of the steps that use the graph's shared workspace
+    /// directory; empty without a workspace.
     pub(super) demands: BTreeSet<Demand>,
-    /// Whether the graph has a workspace or a list, which workers of earlier releases cannot provide.
+    /// Whether the graph uses `workspace` or `withItemsFrom`, which workers of earlier releases do
+    /// not support.
     pub(super) uses_pipelines: bool,
 }
 
-/// The progress of unfinished graph runs, each identified by its root job's run.
+/// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
 #[derive(Debug, Default)]
 pub(super) struct GraphProgress {
     /// The steps that have ended, and whose dependents have not been considered yet.
     pub(super) ended: BTreeMap<RunId, BTreeSet<JobName>>,
-    /// The graph runs in which all trigger rules were evaluated. Afterwards, only the direct
-    /// dependents of an ended step need evaluation.
+    /// The dependency graph runs, by root run, in which every step's start condition has been
+    /// evaluated once. Afterwards, only the direct dependents of an ended step need evaluation.
     pub(super) followed: HashSet<RunId>,
 }
 
-/// The runs of a graph to repeat. See [`Scheduler::again`].
+/// The runs to repeat when a failed dependency graph run is rerun: the failed steps and those
+/// downstream of them. See [`Scheduler::again`].
 #[derive(Debug, Default)]
 pub(super) struct Again {
     pub(super) failed: Vec<RunId>,
@@ -92,22 +96,22 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
 }
 
 impl Scheduler {
-    /// The graph of a run, if the run is a step of a graph run.
+    /// The dependency graph that a job run belongs to, if any.
     pub(super) fn graph_of(&self, id: RunId) -> Option<&Graph> {
         let first = self.state.run(self.state.run(id)?.graph(id))?;
         self.graphs.get(&first.job).map(|graph| &**graph)
     }
 
-    /// Re-evaluates all open graph runs, since a step that one of them waits for may have been
-    /// deleted.
+    /// Re-evaluates all unfinished runs of dependency graphs, since a step that one of them waits
+    /// for may have been deleted.
     pub(super) fn review_open_graphs(&mut self) {
         for (first, _) in self.state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
             self.graph_progress.ended.entry(first).or_default();
         }
     }
 
-    /// Continues all graph runs in which a step has ended. Returns the jobs whose history is trimmed only at
-    /// the end of their graph's run.
+    /// Starts or skips the dependents of all steps that have ended. Returns the jobs whose run
+    /// history is trimmed only when their whole dependency graph run ends.
     pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
         let mut trimmed_later = BTreeSet::new();
         while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
@@ -123,8 +127,9 @@ impl Scheduler {
         trimmed_later
     }
 
-    /// The fast path of [`Self::follow`], which reads only the direct dependents of the ended
-    /// steps. Returns `false` without a change if a step is skipped or the graph's run is complete.
+    /// The fast path of [`Self::follow`]: starts the direct dependents of the ended steps without
+    /// reading the whole graph. Returns `false`, changing nothing, if a step must be skipped or the
+    /// graph run is complete.
     fn start_dependents(
         &mut self,
         graph: &Graph,
@@ -285,7 +290,8 @@ impl Scheduler {
         }
     }
 
-    /// The runs of a job in the graph run that begins with `first`. A job with items has several.
+    /// The runs of a job within the dependency graph run whose root run is `first`. A job with
+    /// `withItems` has several.
     pub(super) fn runs_in_graph(&self, job: &JobName, first: RunId) -> Vec<RunId> {
         let runs = self.state.runs_of(job);
         let runs = runs.active.range(first..).chain(runs.ended.range(first..)).copied();

@@ -14,8 +14,8 @@ use crate::jobs::finished_spans::Span;
 use crate::jobs::state::{Change, Ending, Run, RunId};
 use crate::schedule::{JobName, Outcome};
 
-/// Maps each failed graph run, by its root run, to whether a failed step is within its job's
-/// history limit.
+/// Maps each failed dependency graph run, identified by its root job's run, to whether a failed
+/// step is still within its job's history limit.
 type FailedGraphRuns = HashMap<RunId, bool>;
 
 impl Scheduler {
@@ -80,7 +80,8 @@ impl Scheduler {
         (history.collect(), next_expiry)
     }
 
-    /// Whether the run's graph is unfinished, or a client waits for the run's result.
+    /// Whether a run must stay in the history, because its dependency graph is unfinished or a
+    /// client is waiting for its result.
     fn is_needed(&self, id: RunId, run: &Run) -> bool {
         self.state.run(run.graph(id)).is_some_and(|first| first.open)
             || self.watched.has(run.batch(id))
@@ -101,7 +102,8 @@ impl Scheduler {
         failed
     }
 
-    /// Drops all steps of a failed run of a graph, and marks its instant as missing.
+    /// Drops all steps of a failed dependency graph run, and marks its scheduled time as not run,
+    /// so that a backfill repeats it.
     pub(super) fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
         let steps: Vec<RunId> =
             graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();

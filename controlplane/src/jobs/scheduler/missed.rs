@@ -1,6 +1,6 @@
 //! Applies `missedRuns` and the start deadline to runs that had no worker or were paused.
 //!
-//! Missed runs do not pile up: one waiting run per schedule stands for all that come due meanwhile.
+//! Missed runs do not pile up: all that come due while a run is waiting are coalesced into one.
 //! Manually requested runs are never missed.
 
 use jiff::{SignedDuration, Timestamp};
@@ -13,7 +13,7 @@ use crate::schedule::{Dropped, JobName, MissedRuns};
 
 /// Maximum number of waiting scheduled runs with `missedRuns: All`. Further ones are created later.
 const MAX_WAITING: usize = 100;
-/// The minimum distance between two instants of a schedule.
+/// The minimum interval between two scheduled times of a job.
 const SHORT: SignedDuration = SignedDuration::from_secs(1);
 
 /// Whether a run is waiting for its first attempt, and is not a requested repetition.
@@ -38,8 +38,8 @@ impl Scheduler {
         max - waiting.take(max).count()
     }
 
-    /// Returns the run to start now that run `id` has a worker: `id` itself, a later run that
-    /// supersedes it, or none.
+    /// Applies `missedRuns` and the start deadline to run `id`, which now has a worker. Returns the
+    /// run to start: `id` itself, a later run that supersedes it, or none.
     pub(super) fn in_time(&mut self, id: RunId, now: Timestamp) -> Option<RunId> {
         let run = self.state.run(id)?;
         let Some(known) = self.known(&run.job) else { return Some(id) };
@@ -67,7 +67,8 @@ impl Scheduler {
         self.start_later(&spec.name, now)
     }
 
-    /// Drops a waiting scheduled run, with the rest of its batch, and leaves no history entry.
+    /// Drops a waiting scheduled run, and the runs created with it for other `withItems` items,
+    /// without leaving a history entry.
     fn drop_waiting(&mut self, id: RunId, reason: Dropped) {
         let Some(run) = self.state.run(id) else { return };
         // A drop covers the runs due strictly before `at`.
@@ -95,7 +96,8 @@ impl Scheduler {
         first.filter(|id| self.may_start(*id) && self.turns.contains_key(id))
     }
 
-    /// Lets a new run of a dependent job supersede its older runs that could not start.
+    /// Skips the older runs of a dependent job that are late or paused and have not started, in
+    /// favour of its new run `id`.
     pub(super) fn stand_in(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id).filter(|run| self.is_of_schedule(run)) else { return };
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else { return };
@@ -133,7 +135,8 @@ impl Scheduler {
         }
     }
 
-    /// The active runs of the batch of `id`: one per item, or only `id` itself.
+    /// The active runs that `withItems` or `everyNode` created together with `id`, or only `id`
+    /// itself.
     fn batch(&self, id: RunId) -> Vec<RunId> {
         let Some(run) = self.state.run(id) else { return Vec::new() };
         let first = run.batch(id);
@@ -144,14 +147,15 @@ impl Scheduler {
         active.take_while(is_same).collect()
     }
 
-    /// Whether no run of the batch has started. The batch's first run always starts before the
-    /// others.
+    /// Whether none of the runs created together for `withItems` or `everyNode` has started. The
+    /// first of them always starts before the others.
     fn is_new_batch(&self, id: RunId, run: &Run) -> bool {
         let is_new = |id: RunId| self.state.run(id).is_some_and(is_new);
         is_new(run.batch(id)) && self.batch(id).into_iter().all(is_new)
     }
 
-    /// Whether the run, or the first run of its graph, was created by a schedule.
+    /// Whether the run, or the root run of its dependency graph, was triggered by a schedule rather
+    /// than by a user.
     fn is_of_schedule(&self, run: &Run) -> bool {
         let first = match run.cause {
             Cause::After(first) => self.state.run(first).map(|first| first.cause),

@@ -89,14 +89,15 @@ use crate::job_index::Jobs;
 use crate::resources::JobDifference;
 use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
 
-/// Maximum number of decisions per call, so that requests and heartbeats are not starved.
+/// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
+/// heartbeats are not starved.
 const BUDGET: usize = 10_000;
 /// The start delay above which a run counts as late.
 const LATE: SignedDuration = SignedDuration::from_secs(10);
 /// A backward clock step above this size requeues all waiting runs.
 const BACK: SignedDuration = SignedDuration::from_secs(1);
 
-/// An order for a worker, to be sent once the changes are committed.
+/// An instruction for a worker, to be sent once the scheduler's changes are committed.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most effects are launches")]
 pub enum Effect {
@@ -106,7 +107,7 @@ pub enum Effect {
     Stop(WorkerId, FencingToken),
     /// Deletes the stored output of a run.
     Discard(WorkerId, RunId),
-    /// Deletes the workspace of the graph run that begins with this run.
+    /// Deletes the shared workspace directory of the dependency graph run that has this root run.
     RemoveWorkspace(WorkerId, RunId),
 }
 
@@ -121,13 +122,14 @@ pub struct Launch {
     pub token: FencingToken,
     /// The scheduled time of the run.
     pub scheduled: Timestamp,
-    /// The run's item, if it is part of a batch.
+    /// The run's item and position, if it was created by `withItems` or `everyNode`.
     pub part: Option<Part>,
     /// The job, with the run's parameters applied.
     pub spec: Arc<JobSpec>,
     /// The values of the job's Secrets.
     pub secrets: SecretValues,
-    /// The inputs, lists and workspace of the attempt.
+    /// The data that the attempt gets as a step of a dependency graph: its dependencies' outputs,
+    /// the output keys that later steps fan out over, and the shared workspace.
     pub step: StepContext,
 }
 
@@ -195,8 +197,8 @@ pub struct Scheduler {
     known: SharedKnownJobs,
     /// Dependency graphs, keyed by their root job.
     graphs: HashMap<JobName, Arc<Graph>>,
-    /// Next check times of command jobs and of HTTP jobs. They are separate because one kind may
-    /// have no worker.
+    /// Timer queues with the next due times of command jobs and of HTTP jobs. They are separate
+    /// because one kind may have no worker.
     timetables: [Timetable; 2],
     /// Jobs that are due but must wait until an active run ends.
     held: HashSet<JobName>,
@@ -208,12 +210,15 @@ pub struct Scheduler {
     later: BTreeSet<(Timestamp, RunId)>,
     /// Runs that wait for a worker with capacity.
     queue: Queue,
-    /// The current position of each waiting run. Other entries in `later` and `queue` are stale.
+    /// The current queue position of each waiting run. Entries in the timer set `later` and the
+    /// worker queue `queue` that do not match it are stale.
     turns: FastMap<RunId, Turn>,
     attempts: Attempts,
-    /// Runs that were running at the takeover, on workers that have not connected yet.
+    /// Runs that were running when this scheduler took over, by worker, for workers that have not
+    /// connected yet.
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
-    /// The number of running attempts, by job and by the first run of the batch.
+    /// The number of running attempts by job and, within a job, by group of runs created together
+    /// for `withItems` or `everyNode`. A group is identified by its first run.
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// Jobs whose ended runs still need post-processing, which is done once per job, since
     /// thousands of runs may end together.
@@ -221,24 +226,27 @@ pub struct Scheduler {
     graph_progress: GraphProgress,
     inputs_cache: InputsCache,
     waiters: Waiters,
-    /// The worker of each existing workspace, by the first run of its graph run.
+    /// The worker that holds each workspace directory, by the root run of the dependency graph run
+    /// that uses it.
     workspaces: BTreeMap<RunId, WorkerId>,
     /// The workers that have shut down while holding workspaces, each with its deadline to
     /// reconnect.
     restarting: HashMap<WorkerId, Timestamp>,
-    /// The volume paths that any worker has allowed since this scheduler started.
+    /// The volume paths that any worker has allowed containers to mount since this scheduler
+    /// started.
     offered_volumes: Vec<String>,
-    /// The active runs of backfills, including later steps, by job.
+    /// The active runs that backfills have created, including those of dependent steps, by job.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
     slots: Slots,
     stopping: Vec<StoppingAttempt>,
-    /// Runs that were reported as failed when their worker was declared lost, and are active again.
+    /// Runs that were reported as failed when their worker was declared lost, and that were
+    /// reinstated when it returned.
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
     /// The result of the attempt whose report is being processed.
     reported: Option<(FencingToken, RunResult)>,
-    /// The highest ID of a finished notification.
+    /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
     pending_pauses: PendingPauses,
@@ -247,8 +255,8 @@ pub struct Scheduler {
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
-    /// The runs that ended since the last [`Self::take`], and the runs ended by the changes that it
-    /// returned.
+    /// Ended runs in two stages: those that ended since the last [`Self::take`], and those whose
+    /// end is among the changes that it last returned.
     ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
 }
 
@@ -271,7 +279,8 @@ impl Scheduler {
         scheduler
     }
 
-    /// Creates a scheduler from a standby's precomputed timetables, instead of reading every job.
+    /// Creates a scheduler from the due times that this node precomputed as a follower, instead of
+    /// reading every job.
     pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
         let Standby { jobs, revision, timetables, .. } = ready;
         if revision == 0 || revision != state.documents() {
@@ -502,7 +511,8 @@ impl Scheduler {
         self.state.run(id).is_some_and(|run| matches!(run.phase, Phase::Waiting(_)))
     }
 
-    /// The job and the batch of a run that is running.
+    /// For a run that is currently running: its job, and the first of the runs created together
+    /// with it for `withItems` or `everyNode`.
     fn running_batch(&self, id: RunId) -> Option<(JobName, RunId)> {
         let run = self.state.run(id).filter(|run| run.phase == Phase::Running)?;
         Some((run.job.clone(), run.batch(id)))
@@ -540,8 +550,8 @@ impl Scheduler {
         }
     }
 
-    /// Creates the run for an instant, or one per item, and returns the first. For `after`, see
-    /// [`Run::after`].
+    /// Creates the run for a scheduled time, or one run per `withItems` item, and returns the
+    /// first. `after` is the start of the schedule period that the run covers ([`Run::after`]).
     fn create(
         &mut self,
         job: &JobName,
@@ -694,7 +704,9 @@ impl Scheduler {
         }
     }
 
-    /// Queues the job's oldest active batch, unless its runs may overlap anyway.
+    /// Queues the job's oldest active run, and the runs created with it for other `withItems`
+    /// items. Does nothing if the job's concurrency policy is `Allow`, under which runs do not wait
+    /// for each other.
     fn give_turn(&mut self, job: &JobName) {
         let policy = self.known(job).map(|known| known.spec.policy.concurrency);
         if policy == Some(ConcurrencyPolicy::Allow) {
@@ -724,7 +736,7 @@ impl Scheduler {
         self.alert_ending(run, &reported.output, at);
     }
 
-    /// Rebuilds the queues, slots and deadlines of all waiting runs.
+    /// Rebuilds the queues, concurrency counts and deadlines of all waiting runs.
     fn requeue_waiting(&mut self) {
         (self.later, self.queue, self.turns, self.waiters) = Default::default();
         self.release_workspaces();
@@ -736,7 +748,8 @@ impl Scheduler {
         waiting.into_iter().for_each(|run| self.enqueue(run));
     }
 
-    /// Queues a waiting run, if it lacks only its start time or a worker.
+    /// Queues a waiting run, unless it is blocked by anything other than its start time or a free
+    /// worker.
     fn enqueue(&mut self, id: RunId) {
         let Some(run) = self.state.run(id) else { return };
         let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
@@ -760,8 +773,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether the concurrency policy lets the run start. Runs of the same batch do not block each
-    /// other.
+    /// Whether the job's concurrency policy lets the run start. Runs created together for
+    /// `withItems` or `everyNode` do not block each other.
     fn has_turn(&self, id: RunId, run: &Run) -> bool {
         let Some(known) = self.known(&run.job) else { return false };
         if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {

@@ -30,17 +30,20 @@ enum Subject {
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     timers: BTreeSet<(Timestamp, Subject)>,
-    /// The number of timers left after the timers of ended runs were last purged.
+    /// The number of timers that were left after the last purge of ended runs' timers.
     live: usize,
-    /// How far each timetable was scanned while no worker could run its jobs.
+    /// The scan position in each queue of due jobs (commands and HTTP), for finding jobs that are
+    /// overdue because no worker can run them.
     scanned: [Cursor; 2],
     late: LateJobs,
 }
 
-/// Recent delays, which decide whether a success ends an `Overdue` alert.
+/// The jobs that were recently late or skipped a run. Decides whether a job's next success clears
+/// its `Overdue` alert.
 #[derive(Debug, Default)]
 struct LateJobs {
-    /// Jobs that have recovered with a late run, and have had no punctual success since.
+    /// Jobs whose `Overdue` alert was cleared by a late success, and that have had no on-time
+    /// success since.
     recovered: HashSet<JobName>,
     /// Jobs that have skipped a run since their last success.
     left_out: HashSet<JobName>,
@@ -93,16 +96,17 @@ impl Scheduler {
             && !self.belongs_to_backfill(id, run)
     }
 
-    /// Whether a job has recovered with a late run, and has had no punctual success since.
+    /// Whether a job's `Overdue` alert was cleared by a late success, with no on-time success
+    /// since.
     pub(super) fn has_recovered_late(&self, job: &JobName) -> bool {
         self.deadlines.late.recovered.contains(job)
     }
 
     /// Records a successful run, and returns whether its job is still overdue.
     ///
-    /// A late run ends the alert only once between two punctual runs. Otherwise a job that is
-    /// always slow would alternate between `Overdue` and `Recovered`. The first success after a
-    /// skipped run counts as late.
+    /// A late success clears the `Overdue` alert only if no other late success has done so since
+    /// the last on-time run. Otherwise a job that is always slow would alternate between `Overdue`
+    /// and `Recovered`. The first success after a skipped run counts as late.
     pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
         let Some(run) = self.state.run(id) else { return false };
         let has_left_out_run = self.deadlines.late.left_out.remove(&run.job);
@@ -141,7 +145,8 @@ impl Scheduler {
         }
     }
 
-    /// Recomputes the deadlines after a takeover or a change of the documents.
+    /// Recomputes all `Overdue` deadlines after a scheduler failover or a change of the job
+    /// documents.
     pub(super) fn reset_deadlines(&mut self) {
         let mut late = std::mem::take(&mut self.deadlines.late);
         late.recovered.retain(|job| self.jobs.contains(job));
@@ -156,7 +161,7 @@ impl Scheduler {
         watched.iter().for_each(|job| self.watch_success(job));
     }
 
-    /// Sets the timer of a job with `noSuccessWithin`.
+    /// Sets the timer that reports a job which has not succeeded within its `noSuccessWithin`.
     pub(super) fn watch_success(&mut self, job: &JobName) {
         if let Some(at) = self.success_deadline(job) {
             self.deadlines.timers.insert((at, Subject::Success(job.clone())));
@@ -186,7 +191,7 @@ impl Scheduler {
         }
     }
 
-    /// Sets the deadlines of due jobs that stay in their timetable because no worker can run them.
+    /// Sets the `Overdue` deadlines of due jobs that get no run because no worker can run them.
     fn watch_jobs_without_worker(&mut self, now: Timestamp) {
         let earliest = now.saturating_add(WORKER_GRACE).unwrap_or(now);
         for kind in 0..self.timetables.len() {

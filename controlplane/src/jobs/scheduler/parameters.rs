@@ -110,12 +110,13 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The parameters that a request has set. Only the first run of a batch stores them.
+    /// The parameters that the user's request has set for a run. Of the runs created together for
+    /// `withItems` or `everyNode`, only the first stores them.
     pub(super) fn requested_parameters<'a>(&'a self, id: RunId, run: &'a Run) -> &'a Variables {
         &self.state.run(run.batch(id)).unwrap_or(run).parameters
     }
 
-    /// Whether a run stores the parameters of other runs in the history.
+    /// Whether a run stores request parameters that other runs in the history still refer to.
     pub(super) fn holds_parameters(&self, id: RunId, run: &Run) -> bool {
         let is_of_batch = |other: RunId| {
             other != id && self.state.run(other).is_some_and(|it| it.batch(other) == id)
@@ -151,7 +152,7 @@ impl Scheduler {
         parameters
     }
 
-    /// Whether a dependent job would get the value `name` of a run.
+    /// Whether a dependent job would receive the output value `name` of a run.
     pub(super) fn is_passed_on(&self, id: RunId, name: &str) -> bool {
         let Some(run) = self.state.run(id) else { return false };
         let first = self.state.run(run.graph(id)).filter(|first| first.open);

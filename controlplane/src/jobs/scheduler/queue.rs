@@ -15,7 +15,8 @@ use crate::jobs::state::RunId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub(super) priority: Reverse<i32>,
-    /// Runs of backfills come after all others of their priority.
+    /// Whether the run belongs to a backfill. Such runs start after all others of the same
+    /// priority.
     pub(super) is_backfill: bool,
 }
 
@@ -39,7 +40,8 @@ impl Queue {
         self.0.entry(need).or_default().insert((rank, since, run));
     }
 
-    /// Returns the first queued run of each [`Need`] in a heap that yields the next run to start.
+    /// Returns a heap of the first queued run for each set of worker requirements ([`Need`]). The
+    /// top of the heap is the next run to start.
     pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
         self.0
             .iter()

@@ -1,7 +1,7 @@
 //! Indexes that find a worker for an attempt without looking at all workers.
 //!
-//! Each distinct demand has a ranking of the workers with room for it. A ranking is updated when it
-//! is used, from a log of changed workers, so that an unused ranking costs nothing.
+//! Each distinct set of requirements has a ranking of the workers with room for it. A ranking is
+//! updated when it is used, from a log of changed workers, so that an unused ranking costs nothing.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,18 +9,20 @@ use super::workers::{Demand, Load, Worker};
 use crate::jobs::FastMap;
 use crate::jobs::state::WorkerId;
 
-/// Number of worker changes that the log keeps beyond the number of workers. A ranking older than
-/// the log is rebuilt.
+/// Number of entries that the log of worker changes keeps in addition to one per worker. A cached
+/// ranking of workers by load is rebuilt if it is older than the log.
 const MIN_LOG_LENGTH: usize = 64;
-/// Maximum number of entries in all rankings. Beyond it they are dropped, and rebuilt on use.
+/// Maximum total number of entries in the cached worker rankings. Beyond it, all rankings are
+/// dropped and rebuilt on use.
 const MAX_ENTRIES: usize = 2_000_000;
 
-/// The workers with capacity for one [`Demand`], least loaded first.
+/// The workers with capacity for one set of requirements ([`Demand`]), least loaded first.
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     pub(super) open: BTreeSet<(Load, WorkerId)>,
     loads: FastMap<WorkerId, Load>,
-    /// The number of worker changes that this ranking includes.
+    /// The number of worker changes (joins, departures and load changes) that this ranking has been
+    /// updated for.
     version: u64,
 }
 
@@ -37,7 +39,8 @@ impl Ranking {
     }
 }
 
-/// The worker rankings of all demands, and the change log that keeps them current.
+/// A ranking of workers by load for each set of requirements, and the change log that keeps the
+/// rankings current.
 #[derive(Debug, Default)]
 pub(super) struct Rankings {
     by_demand: FastMap<Demand, Ranking>,
@@ -55,7 +58,7 @@ impl Rankings {
         self.log.drain(..self.log.len().saturating_sub(workers + MIN_LOG_LENGTH));
     }
 
-    /// The current ranking for a demand.
+    /// The up-to-date ranking of the workers that have capacity for `demand`, least loaded first.
     pub(super) fn get(&mut self, demand: &Demand, workers: &FastMap<WorkerId, Worker>) -> &Ranking {
         let is_new = !self.by_demand.contains_key(demand);
         if is_new && self.by_demand.len() * (workers.len() + MIN_LOG_LENGTH) > MAX_ENTRIES {

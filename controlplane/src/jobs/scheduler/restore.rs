@@ -10,8 +10,8 @@ use super::Scheduler;
 use crate::jobs::state::{Change, FencingToken};
 use crate::schedule::JobName;
 
-/// How long a restored pause waits for its job to appear. The documents are restored within seconds
-/// of the request.
+/// How long the scheduler waits for a job that a restored backup marks as paused to appear, so that
+/// it can pause the job. The job documents are normally restored within seconds.
 const PENDING: SignedDuration = SignedDuration::from_mins(5);
 
 /// The part of a backup that concerns the scheduler.
@@ -21,7 +21,8 @@ pub(in crate::jobs) struct Restore {
     /// The wall-clock time of the backup, in milliseconds since 1970.
     pub(in crate::jobs) at_ms: u64,
     pub(in crate::jobs) paused: BTreeSet<JobName>,
-    /// Whether the documents are restored. Until then, jobs that exist are not paused: the restore may fail.
+    /// Whether the backup's job documents have been restored. Until then, existing jobs are not
+    /// paused, since the restore may still fail.
     pub(in crate::jobs) is_applied: bool,
 }
 
@@ -32,15 +33,17 @@ pub(super) struct PendingPauses {
     since: Timestamp,
 }
 
-/// Returns a fencing token above any that a lost cluster issued before `at_ms`: that time in
-/// microseconds. Tokens count up from 1 or from an earlier floor, always by less than a million per
-/// second.
+/// Returns a fencing token above all that the backed-up cluster issued before `at_ms`: that time in
+/// microseconds. This works because tokens count up from 1, or from an earlier result of this
+/// function, by less than a million per second.
 pub(in crate::jobs) fn token_floor(at_ms: u64) -> FencingToken {
     FencingToken(at_ms.saturating_mul(1_000).min(i64::MAX as u64))
 }
 
 impl Scheduler {
-    /// Prepares for the documents of a backup, or completes their restore.
+    /// Raises the fencing token counter above any token issued before the backup, and pauses the
+    /// jobs that were paused in it. Called once before and once after the job documents are
+    /// restored.
     pub(in crate::jobs) fn restore(&mut self, restore: Restore, now: Timestamp) {
         let Restore { at_ms, paused, is_applied } = restore;
         let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);

@@ -12,7 +12,8 @@ use crate::schedule::{JobName, JobSpec};
 
 /// Maximum number of runs per job that `keepRunsFor` retains.
 pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
-/// Number of runs visited per step of the retention sweep. Steps are `SWEEP_PAUSE` apart.
+/// Number of runs visited per step of the background scan for expired run history. Steps are
+/// `SWEEP_PAUSE` apart.
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 
@@ -20,15 +21,17 @@ const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 pub(super) struct Expiries {
     /// When the history of a job is to be trimmed again.
     timers: BTreeSet<(Timestamp, JobName)>,
-    /// The time of each job's only timer.
+    /// The time at which each job's run history is trimmed next. A job has at most one such timer.
     by_job: HashMap<JobName, Timestamp>,
-    /// The run at which the search for missing timers continues. Reading all jobs at once would delay a takeover.
+    /// The next run to visit in the background scan that sets up the jobs' timers for trimming run
+    /// history. Setting them all up at once would delay a new scheduler's start.
     sweep: Option<RunId>,
     last_step: Timestamp,
 }
 
 impl Expiries {
-    /// Sets a job's history trim timer, unless it has an earlier one. Trimming sets the next timer.
+    /// Schedules the trimming of a job's run history at `at`, unless it is already scheduled
+    /// earlier. Each trim schedules the next one.
     pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
         if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
             return;
@@ -51,7 +54,7 @@ impl Expiries {
     }
 }
 
-/// When an ended run leaves a history that keeps runs for `retention`.
+/// The time at which an ended run expires from the run history, if runs are kept for `retention`.
 pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
     let Phase::Ended(_, at) = run.phase else { return None };
     at.saturating_add(retention).ok()
@@ -65,8 +68,8 @@ impl Scheduler {
         reported.map(|(_, result)| result).unwrap_or_default()
     }
 
-    /// Returns the part of a run's result to replicate. Values are only needed in a graph, and a
-    /// standalone node keeps the output in a file.
+    /// Returns the part of a run's result to replicate. Output values are needed only in a
+    /// dependency graph, and a standalone node keeps the log output in a file.
     pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
         let run = self.state.run(id)?;
         let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
@@ -87,8 +90,8 @@ impl Scheduler {
         self.trim(&jobs);
     }
 
-    /// Trims the history of a job at the next opportunity, if it has a retention, or had one that
-    /// still keeps runs.
+    /// Schedules an immediate trim of a job's run history, if the job has a retention period
+    /// (`keepRunsFor`), or still has runs that an earlier one retained.
     pub(super) fn review_history(&mut self, job: &str) {
         if !self.state.runs_of(job).ended.is_empty()
             && let Some(spec) = self.jobs.get(job)

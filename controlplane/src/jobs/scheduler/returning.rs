@@ -10,15 +10,16 @@ use super::{Effect, Scheduler};
 use crate::jobs::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
 use crate::schedule::ConcurrencyPolicy;
 
-/// The detail of a run whose worker was declared lost. It is stored, and marks the attempts that
-/// may still count.
+/// The status message of a run whose worker was declared lost. This stored text identifies the
+/// attempts to reinstate if the worker returns.
 const SILENT: &str = "its node was silent for too long";
 /// Number of lost attempts of a run that are retried without backoff.
 const IMMEDIATE_REPEATS: u32 = 2;
 /// Maximum exponent of the backoff, which doubles from 1 to 32 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 5;
 
-/// Size at which [`GivenUp`] drops its outdated entries, by reading the state again.
+/// Size at which the index of attempts that were declared lost ([`GivenUp`]) is rebuilt from the
+/// job state, to drop outdated entries.
 const MAX_INDEXED: usize = 1_000_000;
 
 /// An index of the runs whose attempts may have been declared lost. It is built on first use.
@@ -58,7 +59,7 @@ pub(super) fn backoff(run: &Run) -> Duration {
 }
 
 impl Scheduler {
-    /// Declares a silent worker lost. Its attempts count again if it returns before they are
+    /// Declares a silent worker lost. Its attempts are reinstated if it returns before they are
     /// retried.
     pub fn give_up(&mut self, worker: WorkerId, now: Timestamp) {
         self.lose(worker, SILENT, now);
@@ -114,8 +115,8 @@ impl Scheduler {
                 .is_some_and(|batches| batches.keys().any(|batch| *batch != run.batch(id)))
     }
 
-    /// Withdraws the decisions to skip steps of a graph, so that they are made again when `step`
-    /// ends.
+    /// Undoes the skipping of steps in the dependency graph run whose root run is `first`, so that
+    /// they are evaluated again when `step` ends.
     fn reopen_graph(&mut self, first: RunId, step: RunId) {
         let later = self.again(first).later;
         let is_left_out = |id: &RunId| {

@@ -1,7 +1,9 @@
-//! `waitFor`: repeats a check until it succeeds, and holds a run until other schedules have run.
+//! `waitFor`: repeats a check until it succeeds, and holds a run until jobs with other schedules
+//! have run.
 //!
-//! In both cases the run is `Waiting`, so it holds no worker and no slot. The state has only the start
-//! of the wait. A new scheduler derives everything else when it queues the waiting runs.
+//! In both cases the run is `Waiting`, so it occupies no worker and no concurrency slot. The state
+//! stores only the start of the wait. A new scheduler derives everything else when it queues the
+//! waiting runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,16 +19,17 @@ use crate::jobs::state::{Change, Ending, KEPT_CHECKS, Run, RunId, Wait, WorkerId
 use crate::schedule::awaited::AwaitedPeriod;
 use crate::schedule::{Action, JobName, JobSpec, WaitFor};
 
-/// Minimum timeout of a sensor check, even if the check starts just before `waitFor` times out.
+/// Minimum timeout of a `waitFor` check, even if the check starts just before `waitFor` times out.
 const MIN_CHECK_TIME: Duration = Duration::from_secs(10);
 
-/// The runs that wait for jobs of other schedules.
+/// The runs that `waitFor.jobs` holds until other jobs have succeeded.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     /// The waiting runs, indexed by the first job that each run still waits for.
     by_job: HashMap<JobName, BTreeSet<RunId>>,
     timeouts: BTreeSet<(Timestamp, RunId, JobName)>,
-    /// The runs whose awaited job has ended a run since the last evaluation.
+    /// Runs to re-evaluate, because a job in their `waitFor.jobs` has finished a run since the last
+    /// evaluation.
     woken: Vec<RunId>,
 }
 
@@ -41,7 +44,8 @@ fn deadline(since: Timestamp, wait_for: &WaitFor) -> Timestamp {
 }
 
 impl Scheduler {
-    /// Schedules the next check after a failed one, or ends the run after its timeout.
+    /// Schedules the next `waitFor` check after a failed one, or ends the run once `waitFor` has
+    /// timed out.
     pub(super) fn check_again(
         &mut self,
         id: RunId,
@@ -69,7 +73,8 @@ impl Scheduler {
         self.enqueue(id);
     }
 
-    /// Shortens the timeout of a sensor's check, so that a check that hangs ends with the wait.
+    /// Shortens the timeout of a `waitFor` check, so that a check that hangs ends when `waitFor`
+    /// times out.
     pub(super) fn limit_check(
         &self,
         id: RunId,
@@ -88,8 +93,8 @@ impl Scheduler {
         }
     }
 
-    /// Registers a run as waiting if a run of another schedule that it requires has not succeeded
-    /// yet. Returns whether the run must wait.
+    /// Registers a run as waiting if a job in its `waitFor.jobs` has not succeeded yet. Returns
+    /// whether the run must wait.
     pub(super) fn hold_for_other_schedules(&mut self, id: RunId, spec: &JobSpec) -> bool {
         let Some((wait_for, run)) = spec.pipeline.wait_for.as_ref().zip(self.state.run(id)) else {
             return false;
@@ -105,12 +110,13 @@ impl Scheduler {
         true
     }
 
-    /// Queues the woken runs whose `waitFor.jobs` conditions are now all met.
+    /// Re-evaluates the runs whose awaited jobs have finished a run, and queues those whose
+    /// `waitFor.jobs` conditions are now all met.
     pub(super) fn release_waiters(&mut self) {
         std::mem::take(&mut self.waiters.woken).into_iter().for_each(|id| self.enqueue(id));
     }
 
-    /// Ends the runs that have waited too long for other schedules.
+    /// Ends the runs whose wait for the jobs in `waitFor.jobs` has timed out.
     pub(super) fn expire_waiters(&mut self, now: Timestamp) {
         while self.waiters.timeouts.first().is_some_and(|(at, ..)| *at <= now) {
             let Some((at, id, job)) = self.waiters.timeouts.pop_first() else { break };
@@ -132,7 +138,7 @@ impl Scheduler {
         }
     }
 
-    /// Names the run of another schedule that a run waits for.
+    /// Describes the run of a job in `waitFor.jobs` that this run is waiting for.
     pub(super) fn missing_run_reason(&self, run: &Run, spec: &JobSpec) -> Option<String> {
         Some(match self.missing_run(run, spec)? {
             (job, AwaitedPeriod { instant: Some(at), .. }) => {
@@ -162,13 +168,13 @@ impl Scheduler {
         })
     }
 
-    /// The job whose schedule starts the graph of `job`.
+    /// The root job of the dependency graph that `job` belongs to, whose schedule starts the graph.
     pub(super) fn first_job_of(&self, job: &JobName) -> Option<Arc<KnownJob>> {
         let upstream = |known: &Arc<KnownJob>| self.known(known.spec.depends_on.first()?);
         std::iter::successors(self.known(job), upstream).last()
     }
 
-    /// Whether the job of a run has succeeded for a later instant.
+    /// Whether the job of `run` has a successful run with a later scheduled time.
     fn has_later_success(&self, run: &Run) -> bool {
         let mut ended =
             self.state.runs_of(&run.job).ended.iter().filter_map(|id| self.state.run(*id));

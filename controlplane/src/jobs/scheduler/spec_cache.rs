@@ -10,10 +10,11 @@ use super::Scheduler;
 use crate::jobs::FastMap;
 use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 
-/// Interval between swaps of the cache's two generations. An entry unused for two intervals is
-/// evicted.
+/// Interval at which the cache of parsed jobs evicts unused entries. An entry is evicted after
+/// going unused for two intervals.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);
-/// Size of the recent generation that forces an early swap: about 100,000 typical jobs.
+/// Size of the recently used entries at which older entries are evicted early: about 100,000
+/// typical jobs.
 const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 
 /// A parsed job document and its schedule.
@@ -21,7 +22,8 @@ const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 pub(super) struct KnownJob {
     pub(super) spec: Arc<JobSpec>,
     pub(super) schedule: Option<Schedule>,
-    /// Whether the cache may evict the job before its next scheduled run.
+    /// Whether the job's next scheduled run is so far away that its parsed form need not stay
+    /// cached until then.
     is_infrequent: AtomicBool,
 }
 
@@ -30,7 +32,8 @@ impl KnownJob {
         Self { spec, schedule, is_infrequent: AtomicBool::new(false) }
     }
 
-    /// Notes the time until the job's next scheduled run, for [`KnownJobs::release`].
+    /// Records the time until the job's next scheduled run, from which [`KnownJobs::release`]
+    /// decides whether to evict the job from the cache.
     pub(super) fn set_next_due(&self, wait: SignedDuration) {
         self.is_infrequent.store(wait > KEPT, Ordering::Relaxed);
     }
@@ -41,11 +44,11 @@ impl KnownJob {
     }
 }
 
-/// A cache of parsed jobs, with two generations.
+/// A cache of parsed jobs. It keeps recent and old entries in separate maps, to evict unused ones.
 #[derive(Default)]
 pub(super) struct KnownJobs {
     recent: FastMap<JobName, Arc<KnownJob>>,
-    /// The memory use of `recent`.
+    /// The memory use of the recently used cache entries, in bytes.
     bytes: usize,
     older: FastMap<JobName, Arc<KnownJob>>,
     since: Timestamp,
@@ -94,7 +97,8 @@ impl KnownJobs {
         }
     }
 
-    /// Swaps the generations when that is due, which evicts unused entries.
+    /// Once the eviction interval has passed, drops the cache's old entries and marks the recent
+    /// ones as old.
     pub(super) fn age(&mut self, now: Timestamp) {
         if now.duration_since(self.since).abs() > KEPT {
             self.turn();
@@ -133,7 +137,7 @@ mod tests {
     use super::*;
     use crate::load_text;
 
-    /// A job with many items.
+    /// Returns a test job with many `withItems` items, which takes much memory.
     fn large_job() -> Arc<KnownJob> {
         let items = vec!["x"; 1_000].join(",");
         let text = format!(

@@ -14,16 +14,19 @@ use crate::jobs::state::State;
 use crate::resources::JobDifference;
 use crate::schedule::JobName;
 
-/// Time allowed for the scheduler to decide on a due job.
+/// How long after a job's due time a follower waits before it reads the job's next due time, so
+/// that the leader has committed its decision on the run.
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
-/// Number of jobs that are read while the log's state is locked.
+/// Number of jobs that are read at a time while the replicated job state is locked.
 const STEP: usize = 250;
-/// Number of jobs that each round may read in addition to one per new run. Paused jobs stay due, so
-/// an unlimited round would read them all.
+/// Number of due jobs that a follower may re-read each time it updates its precomputed due times,
+/// in addition to one per newly created run. Paused jobs stay due, so without a limit each update
+/// would read them all.
 const EXTRA_READS: usize = 2_000;
 const MAX_READS: usize = 200_000;
 
-/// A follower's copy of the jobs and their due times, ready for a takeover.
+/// A follower's copy of the jobs and their due times, precomputed so that it can take over as
+/// scheduler quickly.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Standby {
     pub(crate) jobs: Jobs,
@@ -32,14 +35,15 @@ pub(crate) struct Standby {
     /// The jobs' due times, as [`crate::jobs::Scheduler`] keeps them. An entry may be too early,
     /// but never too late.
     pub(crate) timetables: [Timetable; 2],
-    /// The number of the next run, as of the last round.
+    /// The number of the next run, as of the last update from the committed state.
     next_run: u64,
-    /// The number of due jobs that the next round may read from each timetable.
+    /// For each queue of due times (commands and HTTP jobs), the number of due jobs that the
+    /// follower's next update may re-read.
     read_budgets: [usize; 2],
 }
 
 impl Standby {
-    /// Updates the timetables for new and edited jobs.
+    /// Updates the precomputed due times for new and edited jobs.
     pub(crate) fn follow_documents(&mut self, new: Documents, state: &State, now: Timestamp) {
         let Documents { jobs, revision } = new;
         let mut checks = [Vec::new(), Vec::new()];
@@ -55,7 +59,8 @@ impl Standby {
         (self.jobs, self.revision) = (jobs, revision);
     }
 
-    /// Moves jobs that the scheduler has started to their next due times, at the scheduler's pace.
+    /// Updates this follower's precomputed due times for the jobs that the leader has started. The
+    /// work per call is limited in proportion to the number of new runs.
     pub(crate) fn follow_runs<S: Deref<Target = State>>(
         &mut self,
         lock_state: impl Fn() -> S,
@@ -166,7 +171,8 @@ mod tests {
         assert!(standby.timetables.iter().all(|table| table.first() > Some(due)));
     }
 
-    /// A takeover from a standby behaves like a scheduler that reads all jobs.
+    /// A scheduler that takes over with precomputed due times makes the same decisions as one that
+    /// reads all jobs.
     #[test]
     fn a_standby_takeover_makes_the_same_decisions() {
         let schedules = ["* * * * *", "*/7 * * * *", "H H * * *", "@every 90s", "0 0 30 2 *"];

@@ -25,7 +25,8 @@ impl Scheduler {
         watch.since.saturating_add(self.known(job)?.spec.alerts.no_success_within?).ok()
     }
 
-    /// Posts `NoSuccess` if the deadline of a job has passed, and otherwise watches its current deadline.
+    /// Sends the `NoSuccess` notification if a job's `noSuccessWithin` deadline has passed, and
+    /// otherwise sets a timer for that deadline.
     pub(super) fn check_success(&mut self, job: JobName, now: Timestamp) {
         let Some(deadline) = self.success_deadline(&job) else { return };
         if now < deadline {
@@ -52,7 +53,8 @@ impl Scheduler {
         self.post(&incident, webhooks, now);
     }
 
-    /// Reports a run that has succeeded, if it is the last of its items. A graph is reported when it ends.
+    /// Sends the `Succeeded` notification for a run, once the runs for all its `withItems` items
+    /// have succeeded. A dependency graph is reported only when it ends.
     pub(super) fn alert_run_success(&mut self, id: RunId, output: &str, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };

@@ -1,4 +1,5 @@
-//! Job names ordered by the time of their next check.
+//! A queue of job names, ordered by the time at which the scheduler next checks whether they are
+//! due.
 //!
 //! An entry takes a few bytes, since there may be a million. The caller knows the schedules and
 //! chooses the times. An early or duplicate check is harmless, so entries are never removed before
@@ -9,10 +10,12 @@ use jiff::{SignedDuration, Timestamp};
 use crate::packed_map::PackedMap;
 use crate::schedule::JobName;
 
-/// Length of the time prefix of an entry. Seven bits per character cover 17,000 years.
+/// Number of characters in the timestamp prefix of a key in the queue of due jobs. At seven bits
+/// per character, it holds 17,000 years of milliseconds.
 const DIGITS: usize = 7;
 
-/// A compact priority queue of job names by check time.
+/// A compact priority queue of job names, ordered by when the scheduler next checks whether they
+/// are due.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timetable(PackedMap);
 
@@ -21,7 +24,7 @@ pub(crate) struct Timetable(PackedMap);
 pub(crate) struct Cursor(String);
 
 impl Timetable {
-    /// Up to `limit` jobs after the cursor that are due by `now`. They stay in the timetable.
+    /// Returns up to `limit` jobs after the cursor that are due by `now`, without removing them.
     pub(crate) fn peek(&self, cursor: &mut Cursor, now: Timestamp, limit: usize) -> Vec<JobName> {
         let end = entry(ms(now) + 1, "");
         let entries = self.0.iter_after(&cursor.0).map(|(entry, _)| entry);
@@ -37,12 +40,13 @@ impl Timetable {
         self.0.iter_after("").filter_map(|(entry, _)| entry.split_at_checked(DIGITS))
     }
 
-    /// Schedules a check of `job` at `at` or soon after.
+    /// Schedules the scheduler to check whether `job` is due, at `at` or soon after.
     pub(crate) fn insert(&mut self, at: Timestamp, job: &str) {
         self.0.insert(&entry(ms_after(at), job), &[]);
     }
 
-    /// Schedules many checks. Sorted insertion is faster.
+    /// Adds many jobs to the queue, each with the time at which to check whether it is due. Sorts
+    /// them first, which makes this faster than inserting them one by one.
     pub(crate) fn insert_all(&mut self, mut jobs: Vec<(Timestamp, &str)>) {
         jobs.sort_unstable();
         jobs.into_iter().for_each(|(at, job)| self.insert(at, job));
@@ -54,13 +58,13 @@ impl Timetable {
         Some((digits.bytes().fold(0, |ms, digit| ms << 7 | u64::from(digit)), job))
     }
 
-    /// The time of the next check.
+    /// The earliest time at which a queued job must be checked for being due.
     pub(crate) fn first(&self) -> Option<Timestamp> {
         let (at_ms, _) = self.first_entry()?;
         Some(Timestamp::from_millisecond(at_ms as i64).unwrap_or(Timestamp::MAX))
     }
 
-    /// Removes and returns the next job whose check is due.
+    /// Removes and returns the next job whose time in the queue is not after `now`.
     pub(crate) fn pop(&mut self, now: Timestamp) -> Option<JobName> {
         let (at_ms, job) = self.first_entry().filter(|(at_ms, _)| *at_ms <= ms(now))?;
         let job: JobName = job.into();
@@ -92,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// No job is checked early or lost, however the clock moves.
+    /// The queue of due jobs never yields a job early and never loses one, however the clock moves.
     #[test]
     fn jobs_come_in_order_and_never_early() {
         let mut rng = fastrand::Rng::with_seed(5);

@@ -11,11 +11,12 @@ use super::Scheduler;
 use crate::jobs::state::RunId;
 use crate::schedule::JobName;
 
-/// How long a run stays watched after the last poll.
+/// How long a run is protected from history trimming after a client last polled for its result.
 const KEPT: SignedDuration = SignedDuration::from_secs(10);
 
-/// The runs that clients are waiting for: the job and last poll time, keyed by the first run of the
-/// batch, since a client polls a batch's runs one after the other.
+/// The runs that clients are waiting for, with their job and last poll time. The runs of one
+/// `withItems` or `everyNode` start share an entry, keyed by the first, since a client polls them
+/// one after the other.
 #[derive(Debug, Default)]
 pub(super) struct Watched(HashMap<RunId, (JobName, Timestamp)>);
 
@@ -33,7 +34,8 @@ impl Scheduler {
         }
     }
 
-    /// Releases the runs that no client polls any more. `before` is the time of the previous call.
+    /// Lets the runs that no client polls any more be trimmed from the history. `before` is the
+    /// time of the previous call, for detecting clock steps.
     pub(super) fn unwatch(&mut self, before: Timestamp, now: Timestamp) {
         let was_set = !(SignedDuration::ZERO..=KEPT).contains(&now.duration_since(before));
         if was_set {

@@ -1,7 +1,9 @@
-//! `workspace: true`: binds the commands of a graph run to one worker, which keeps a directory for them.
+//! `workspace: true`: binds all commands of one dependency graph run to one worker, which keeps a
+//! shared directory for them.
 //!
-//! The first attempt chooses the worker, and the graph's first run stores it. The directory is removed
-//! when the graph run ends. A worker that has missed that order lists its directories when it joins.
+//! The first attempt chooses the worker, which is recorded in the graph's root run. The directory
+//! is removed when the graph run ends. In case a worker missed that instruction, it lists its
+//! directories when it reconnects.
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -17,24 +19,26 @@ const RESTART_GRACE: SignedDuration = SignedDuration::from_secs(60);
 /// Maximum number of volume paths of past and present workers that the scheduler remembers.
 const MAX_OFFERED_VOLUMES: usize = 1_024;
 
-/// The workspace that an attempt gets.
+/// The workspace directory that an attempt shares with the other steps of its dependency graph's
+/// run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkspaceUse {
-    /// The first run of the graph run, which names the directory.
+    /// The root run of the dependency graph's run. Its ID names the workspace directory.
     pub run: RunId,
     /// Whether an earlier step has succeeded in the workspace, in which case a missing directory
     /// means that the workspace is lost.
     pub must_exist: bool,
 }
 
-/// Whether a step runs in the workspace of its graph, if that has one.
+/// Whether this job is of a kind that runs in its dependency graph's shared workspace directory, if
+/// the graph has one.
 pub(super) fn can_use_workspace(spec: &JobSpec) -> bool {
     matches!(spec.action, Action::Command(_)) && !spec.placement.every_node
 }
 
 impl Scheduler {
-    /// The requirements of a run, including those of its graph.
+    /// The worker requirements of a run, including those of its dependency graph.
     pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> Need {
         let (mut need, graph) = (Need::of(spec, run), self.graph_of(id));
         need.demand.needs_pipelines |=
@@ -50,7 +54,7 @@ impl Scheduler {
         need
     }
 
-    /// The first run of the graph run whose workspace this run uses.
+    /// The root run of the dependency graph run whose workspace directory this run uses.
     fn workspace_owner(&self, id: RunId) -> Option<RunId> {
         let run = self.state.run(id)?;
         let first = run.graph(id);
@@ -59,13 +63,15 @@ impl Scheduler {
         has_workspace.then_some(first)
     }
 
-    /// Whether the job of a graph's first run has `workspace: true`.
+    /// Whether the root job of the dependency graph run that begins with run `first` has
+    /// `workspace: true`.
     fn has_workspace(&self, first: RunId) -> bool {
         let known = self.state.run(first).and_then(|first| self.known(&first.job));
         known.is_some_and(|known| known.spec.pipeline.has_workspace)
     }
 
-    /// Whether a graph run with a workspace has ended, so that its files are gone.
+    /// Whether a dependency graph run with a workspace has ended, so that the workspace's files are
+    /// gone.
     pub(super) fn is_workspace_removed(&self, first: RunId) -> bool {
         self.has_workspace(first)
             && !self.workspaces.contains_key(&first)
@@ -144,9 +150,9 @@ impl Scheduler {
         }
     }
 
-    /// Fails a waiting run if its volumes are the only reason why no worker can take it. Returns
-    /// whether the run was failed. A run whose paths an earlier worker has allowed keeps waiting,
-    /// since that worker may return.
+    /// Fails a waiting run if the only reason that no worker can take it is that none allows its
+    /// volume paths. Returns whether the run was failed. If a worker that has since left allowed
+    /// the paths, the run keeps waiting, since that worker may return.
     pub(super) fn end_if_volumes_refused(
         &mut self,
         id: RunId,
@@ -177,7 +183,8 @@ impl Scheduler {
         closed.into_iter().for_each(|first| self.release_workspace(first));
     }
 
-    /// Removes the workspace of a closed graph run, unless one of its runs is still active.
+    /// Removes the workspace directory of a finished dependency graph run, unless one of its runs
+    /// is still active.
     pub(super) fn release_workspace(&mut self, first: RunId) {
         let Some(&worker) = self.workspaces.get(&first) else { return };
         if let Some(run) = self.state.run(first) {

@@ -127,7 +127,8 @@ impl State {
         });
     }
 
-    /// Records that a run covers an instant of its job's schedule. Returns the value for [`Run::after`].
+    /// Records that a run covers a scheduled time of its job, so that backfills skip that time.
+    /// Returns the exclusive start of the covered period, for [`Run::after`].
     fn count_instant(
         &mut self,
         job: &str,
@@ -204,13 +205,15 @@ impl State {
         self.runs.get_mut(&run).map(Arc::make_mut).map(change);
     }
 
-    /// Shares the table of jobs with an equal state, to save memory.
+    /// Replaces this state's job table with a shared reference to the one in `equal`, which has the
+    /// same contents, to save memory.
     pub(in crate::jobs) fn share_jobs(&mut self, equal: &Self) {
         self.jobs.share(&equal.jobs);
     }
 
-    /// Shares the memory of the runs ended by `changes` with an equal state. Active runs are not
-    /// shared, since their next change would copy them.
+    /// Replaces the runs that `changes` ended with shared references to those in `equal`, a state
+    /// with the same contents, to save memory. Active runs are not shared, since their next change
+    /// would copy them.
     pub(in crate::jobs) fn share_ended_runs(&mut self, equal: &Self, changes: &[Change]) {
         for change in changes {
             if let Change::End { run, .. } = change {

@@ -19,10 +19,10 @@ pub enum Change {
     Schedule {
         /// The name of the added or rescheduled job.
         job: JobName,
-        /// The time at which the schedule takes effect. Only later instants are due.
+        /// The time at which the schedule takes effect. Only runs scheduled after it are due.
         #[serde(with = "instant")]
         since: Timestamp,
-        /// The job's [`JobRecord::expression`].
+        /// The checksum of the schedule, stored as [`JobRecord::expression`].
         expression: u32,
     },
     /// Removes a job and its runs.
@@ -31,7 +31,7 @@ pub enum Change {
     Pause(JobName),
     /// Resumes the schedule of a job.
     Resume(JobName),
-    /// Skips the due runs of a job up to an instant.
+    /// Skips the due runs of a job up to a given time.
     Drop(JobName, DroppedRun),
     /// Creates a waiting run.
     Create {
@@ -44,12 +44,15 @@ pub enum Change {
         scheduled: Timestamp,
         /// The cause of the run; see [`Run::cause`].
         cause: Cause,
-        /// The initial value of [`Run::open`].
+        /// Whether this is the root run of a dependency graph that still has steps to run; see
+        /// [`Run::open`].
         open: bool,
-        /// The run's position in its batch; see [`Run::part`].
+        /// The run's position among the runs created together by `withItems` or `everyNode`; see
+        /// [`Run::part`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         part: Option<Part>,
-        /// The initial value of [`Run::after`]. For [`Cause::Schedule`] the state derives it.
+        /// The exclusive start of the schedule period that the run covers; see [`Run::after`]. For
+        /// [`Cause::Schedule`] it is derived when the change is applied.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
         after: Option<Timestamp>,
     },
@@ -57,7 +60,7 @@ pub enum Change {
     Launch {
         /// The ID of the run.
         run: RunId,
-        /// The attempt's token, higher than all earlier ones.
+        /// The attempt's fencing token, higher than all earlier ones.
         token: FencingToken,
         /// The start time.
         #[serde(with = "instant")]
@@ -73,7 +76,8 @@ pub enum Change {
         /// The earliest start of the next attempt.
         #[serde(with = "instant")]
         at: Timestamp,
-        /// The new value of [`Run::failures`].
+        /// The new number of failed attempts that count against the retry limit
+        /// ([`Run::failures`]).
         failures: u32,
         /// The reason for the retry.
         detail: String,
@@ -91,18 +95,22 @@ pub enum Change {
         at: Timestamp,
         /// A message for users about the end; see [`Run::detail`].
         detail: String,
-        /// The run's values and the tail of its output ([`Run::result`]). Earlier releases ignore
-        /// it.
+        /// The run's output values and the tail of its log output ([`Run::result`]). Older releases
+        /// ignore this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         result: Option<Box<RunResult>>,
     },
-    /// Sets [`Run::parameters`]. Needs feature level 1.
+    /// Sets a run's parameters ([`Run::parameters`]). Requires all nodes to have feature level
+    /// (compatibility version) 1.
     Parameters(RunId, Variables),
-    /// Changes the notifications. Needs feature level 1.
+    /// Changes the pending webhook notifications or a job's alert state. Requires all nodes to have
+    /// feature level (compatibility version) 1.
     Notification(NotificationChange),
-    /// Remembers an idempotency key. Needs feature level 1.
+    /// Remembers a request's idempotency key. Requires all nodes to have feature level
+    /// (compatibility version) 1.
     Submission(Submission),
-    /// Sets [`Run::open`].
+    /// Sets whether the dependency graph run with this root run still has steps to run
+    /// ([`Run::open`]).
     Open(RunId, bool),
     /// Removes a run from the history.
     Forget(RunId),
@@ -111,17 +119,19 @@ pub enum Change {
     /// Stops assigning new attempts to a worker (true), or resumes it (false).
     Drain(WorkerId, bool),
     /// Stops assigning new attempts to a worker and, unlike `Drain`, lets its running attempts
-    /// finish. Needs feature level 1.
+    /// finish. Requires all nodes to have feature level (compatibility version) 1.
     Cordon(WorkerId),
-    /// Sets the highest run ID and token so far. A snapshot begins with this change.
+    /// Sets the highest run ID and fencing token issued so far. A snapshot begins with this change.
     Counters(RunId, FencingToken),
     /// Stores the whole record of a job, as in a snapshot.
     Job(JobName, JobRecord),
     /// Stores a whole run, as in a snapshot.
     Run(RunId, Run),
-    /// Sets [`Run::wait`], and forgets the workers of older checks. Needs feature level 4.
+    /// Sets a run's `waitFor` progress ([`Run::wait`]), and forgets which workers ran its older
+    /// checks. Requires all nodes to have feature level (compatibility version) 4.
     Wait(RunId, Wait),
-    /// Sets [`Run::workspace`]. Needs feature level 4.
+    /// Sets the worker that holds a dependency graph run's workspace directory
+    /// ([`Run::workspace`]). Requires all nodes to have feature level (compatibility version) 4.
     Workspace(RunId, Option<WorkerId>),
 }
 

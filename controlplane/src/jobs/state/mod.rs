@@ -31,14 +31,15 @@ use crate::schedule::JobName;
 pub struct State {
     /// Records of jobs by their names.
     jobs: PackedMap,
-    /// The runs of jobs that have some.
+    /// The active and ended runs of each job that has any.
     job_runs: FastMap<JobName, Arc<JobRuns>>,
     runs: BTreeMap<RunId, Arc<Run>>,
     last_run: RunId,
     last_token: FencingToken,
     documents: u64,
     drained: BTreeSet<WorkerId>,
-    /// The workers in `drained` that are only cordoned.
+    /// The workers that are cordoned rather than drained: they get no new attempts, but finish
+    /// their running ones. A subset of `drained`.
     cordoned: BTreeSet<WorkerId>,
     outputs: OutputBudget,
     notifications: Notifications,
@@ -123,7 +124,7 @@ impl State {
         RunId(self.last_run.0 + 1)
     }
 
-    /// The token for the next attempt.
+    /// The fencing token for the next attempt.
     #[must_use]
     pub fn next_token(&self) -> FencingToken {
         FencingToken(self.last_token.0 + 1)

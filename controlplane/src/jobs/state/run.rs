@@ -23,8 +23,8 @@ pub struct RunId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FencingToken(pub u64);
 
-/// Identifies a worker: a node's ID in the cluster, a light worker's ID, or 0 for a standalone
-/// node.
+/// Identifies a worker: a node's ID in the cluster, the ID of a `corelane worker` process, or 0 for
+/// a standalone node.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -55,9 +55,9 @@ pub struct Destination {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Part {
-    /// The first run of the batch.
+    /// The first of the runs that `withItems` or `everyNode` created together.
     pub first: RunId,
-    /// The index in the batch, from 0.
+    /// The run's index among the runs created together, from 0.
     pub index: u32,
     /// The run's `withItems` item, or the worker's ID for `everyNode`.
     pub item: String,
@@ -73,7 +73,7 @@ pub enum Cause {
     Request,
     /// A user requested the runs of a past period.
     Backfill,
-    /// The job's dependencies ended, in the graph run that began with this run.
+    /// The job's dependencies ended. Holds the root run of the dependency graph's run.
     After(RunId),
 }
 
@@ -121,7 +121,7 @@ pub struct Run {
     pub cause: Cause,
     /// Whether the run is waiting, running or has ended.
     pub phase: Phase,
-    /// The token of the latest attempt.
+    /// The fencing token of the latest attempt.
     pub token: Option<FencingToken>,
     /// The attempts so far; none before the first one.
     pub tries: Option<AttemptHistory>,
@@ -129,24 +129,27 @@ pub struct Run {
     pub failures: u32,
     /// Whether the run must stop without a retry.
     pub cancelled: bool,
-    /// Whether this is the root run of a graph run that has steps left.
+    /// Whether this is the root run of a dependency graph that still has steps to run.
     pub open: bool,
     /// A message for users about the latest attempt, such as its exit status.
     pub detail: String,
     /// The worker of each attempt, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<WorkerId>,
-    /// The [`Destination::session`] of the latest attempt.
+    /// The session ID of the worker process that got the latest attempt ([`Destination::session`]).
     #[serde(default)]
     pub session: u64,
-    /// The run's position in its batch, if it is part of one.
+    /// The run's position among the runs that `withItems` or `everyNode` created together, if it is
+    /// one of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<Part>,
-    /// The run covers the schedule from this time, exclusive, to `scheduled`. Backfills skip covered periods.
-    /// None for a run that is not an instant of the schedule.
+    /// The exclusive start of the schedule period that this run covers, which ends at `scheduled`.
+    /// Backfills skip covered periods. `None` for a run that does not correspond to a scheduled
+    /// time.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
     pub after: Option<Timestamp>,
-    /// The parameters that the request has set. Only the first run of a batch stores them.
+    /// The parameters that the user's request has set. Of the runs created together by `withItems`
+    /// or `everyNode`, only the first stores them.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
     /// The run's output values and the tail of its output, once the run has ended.
@@ -155,12 +158,13 @@ pub struct Run {
     /// The progress of `waitFor`, once the run has had to wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Wait>,
-    /// The worker that has the workspace of the graph run that begins with this run.
+    /// On the root run of a dependency graph: the worker that holds the workspace directory shared
+    /// by the graph's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workspace: Option<WorkerId>,
 }
 
-/// The number of a sensor's latest checks whose workers and output are kept.
+/// The number of most recent `waitFor` checks whose worker IDs and output are kept.
 pub(in crate::jobs) const KEPT_CHECKS: u32 = 10;
 
 /// The progress of a run with `waitFor`.
@@ -169,7 +173,7 @@ pub struct Wait {
     /// The time from which the timeout of `waitFor` counts.
     #[serde(with = "instant")]
     pub since: Timestamp,
-    /// The number of failed checks.
+    /// The number of failed `waitFor` checks.
     pub checks: u32,
 }
 
@@ -225,13 +229,15 @@ impl Run {
         }
     }
 
-    /// The root run of the graph run that this run belongs to. `own` is this run's ID.
+    /// The ID of the root job's run in the dependency graph run that this run belongs to. `own` is
+    /// this run's ID.
     #[must_use]
     pub fn graph(&self, own: RunId) -> RunId {
         if let Cause::After(first) = self.cause { first } else { self.batch(own) }
     }
 
-    /// The first run of this run's batch. `own` is this run's ID.
+    /// The first of the runs that `withItems` or `everyNode` created together with this one, or
+    /// else `own`, which is this run's ID.
     #[must_use]
     pub fn batch(&self, own: RunId) -> RunId {
         self.part.as_ref().map_or(own, |part| part.first)

@@ -15,9 +15,11 @@ const LOG_TARGET: &str = "controlplane::jobs::worker::control_group";
 const PERIOD: u64 = 100_000;
 /// Number of attempts to remove a cgroup, whose processes may still be exiting.
 const ROUNDS: u32 = 50;
-/// Number of attempts to move the node's processes, which may fork meanwhile.
+/// Number of attempts to move the node's processes into a leaf cgroup, since they may fork
+/// meanwhile.
 const MOVES: u32 = 10;
-/// The v2 leaf cgroup that the node moves into, so that its parent can have child cgroups.
+/// Name of the leaf cgroup that the node moves itself into, because in cgroup v2 a cgroup with
+/// processes cannot enable controllers for its children.
 const NODE: &str = "corelane-node";
 
 /// A controller, with the file and value that set its limit in v2 (`unified`) and v1 (`separate`).
@@ -99,7 +101,8 @@ fn remove(dir: &Path, rounds: u32) {
     }
 }
 
-/// Removes the cgroups with the worker marker `mark` that a killed node has left behind.
+/// Removes the attempts' cgroups that a killed node has left behind. `mark` is the ID that
+/// identifies this worker's processes.
 pub(super) fn remove_left_over(mark: &str) {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -136,7 +139,7 @@ fn lowest_memory_limit(own: &str, mounts: &str) -> Option<u64> {
         .min()
 }
 
-/// The name of an attempt's cgroups.
+/// The name of an attempt's cgroups. `tree` is the ID that marks the attempt's processes.
 pub(super) fn name_of(tree: &str) -> String {
     format!("corelane-{tree}")
 }
@@ -206,8 +209,8 @@ fn unified_in(parent: &Path, name: &str, settings: &[Setting]) -> io::Result<Con
     Ok(group)
 }
 
-/// Enables the controllers for child cgroups. A cgroup with processes cannot do that, so the node's
-/// processes move into a leaf first.
+/// Enables the controllers of `settings` for the children of the cgroup `parent`. Since cgroup v2
+/// forbids that for a cgroup with processes, the node's processes are first moved into a leaf.
 fn enable(parent: &Path, settings: &[Setting]) -> io::Result<()> {
     let file = parent.join("cgroup.subtree_control");
     let there = fs::read_to_string(&file)?;

@@ -73,7 +73,7 @@ pub(super) struct CommandAttempt<'a> {
 }
 
 impl CommandAttempt<'_> {
-    /// Runs the command to its end, and returns the result with its detail.
+    /// Runs the command to its end, and returns the outcome with a message that describes it.
     pub(super) async fn run(
         &self,
         stopped: oneshot::Receiver<()>,
@@ -94,7 +94,8 @@ impl CommandAttempt<'_> {
         self.assignment.step.workspace.map(|it| self.context.workspaces.open(it)).transpose()
     }
 
-    /// The paths of the attempt's inputs and workspace, each with its environment variable.
+    /// The paths of the attempt's `CORELANE_INPUTS` file and workspace directory, each with the
+    /// name of its environment variable.
     fn pipeline_paths(
         &self,
         workspace: Option<&Workspace>,
@@ -248,8 +249,8 @@ impl CommandAttempt<'_> {
     }
 }
 
-/// Kills and reaps the process group of a command whose task is aborted. Its processes may have
-/// cleared the environment variable that marks them.
+/// Kills and reaps a command's process group if its task is aborted. The group is needed because
+/// the processes may have cleared the environment variable by which they are otherwise found.
 struct KillOnAbort(Option<Pid>);
 
 impl Drop for KillOnAbort {
@@ -389,7 +390,8 @@ async fn ended(child: &mut Child, exit_fd: Option<&AsyncFd<OwnedFd>>) -> io::Res
     }
 }
 
-/// A command that starts `program` through this binary's `launcher`.
+/// Builds a command that starts `program` through this binary's launcher subcommand, which first
+/// enters the cgroups in `enter` and switches to the user `account`.
 fn prepared(account: &Account, enter: &[PathBuf], program: &str) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(LAUNCH);

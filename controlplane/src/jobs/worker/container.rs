@@ -19,7 +19,8 @@ use crate::schedule::CommandSpec;
 /// The environment variable that selects the container engine. Without it, Podman is preferred to
 /// Docker.
 const ENGINE_VARIABLE: &str = "CORELANE_CONTAINER_ENGINE";
-/// The container's directory with the file in `CORELANE_OUTPUT`. A mounted file could not be replaced.
+/// The directory in the container that holds the `CORELANE_OUTPUT` file. The directory is mounted
+/// instead of the file, so that a command can replace the file.
 const OUTPUTS_PATH: &str = "/corelane-output";
 /// Maximum length of a line in an environment file. Container engines reject longer ones.
 const MAX_LINE_BYTES: usize = 60_000;
@@ -49,10 +50,11 @@ impl<'a> Container<'a> {
         Self { engine, tree, has_exited: false }
     }
 
-    /// The engine's command that runs the container in the foreground.
+    /// Builds the Podman or Docker command that runs the container in the foreground.
     ///
-    /// Variables reach the engine through a file in memory. Other users could read arguments, and the
-    /// engine's own environment would let a variable such as `HOME` redirect the engine.
+    /// Environment variables are passed in an in-memory file. As arguments, other users could read
+    /// them, and in the engine's own environment, a variable such as `HOME` would reconfigure the
+    /// engine.
     pub(super) fn command(
         &self,
         spec: &CommandSpec,
@@ -84,7 +86,8 @@ impl<'a> Container<'a> {
         Ok(command)
     }
 
-    /// Records that the engine has seen the container exit, and has removed it.
+    /// Marks the container as exited and already removed by the container engine, so that dropping
+    /// it does not remove it again.
     pub(super) fn exited(mut self) {
         self.has_exited = true;
     }
@@ -110,7 +113,8 @@ impl Drop for Container<'_> {
     }
 }
 
-/// Starts to kill and remove the container of the attempt with the process tree marker `tree`.
+/// Starts killing and removing an attempt's container. `tree` is the ID that marks the attempt's
+/// processes and container.
 pub(super) fn start_removal(engine: &Path, tree: &str) -> Option<Child> {
     let mut command = engine_command(engine);
     command.args(["rm", "--force", &container_name(tree)]).process_group(0);
@@ -126,7 +130,8 @@ fn engine_command(engine: &Path) -> Command {
     command
 }
 
-/// Whether a variable can be in the engine's own environment without configuring the engine.
+/// Whether an environment variable can be set for the Podman or Docker process itself without
+/// changing that program's behaviour.
 fn is_ignored_by_engine(name: &str) -> bool {
     const PREFIXES: [&str; 16] = [
         "_",

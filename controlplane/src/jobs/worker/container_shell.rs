@@ -24,15 +24,17 @@ pub(super) struct ContainerShell {
 }
 
 impl ContainerShell {
-    /// Finds the shell of the attempt with the process tree marker `tree`. Returns `None` if process
-    /// 1 is another program, or if the worker cannot inspect it, as with a remote engine.
+    /// Finds the shell that is process 1 of an attempt's container. `tree` is the ID that marks the
+    /// attempt's processes. Returns `None` if process 1 is another program, or if the worker cannot
+    /// inspect it, as with a remote engine.
     pub(super) fn find(tree: &str) -> Option<Self> {
         let pid = process_tree::marked(|value| value == tree).find(|pid| is_init_shell(*pid))?;
         Some(Self { pid, pidfd: pidfd_open(pid, PidfdFlags::empty()).ok()? })
     }
 
-    /// Sends SIGTERM to the shell's process group. A shell without a trap is stopped first, so that
-    /// it starts no further command, and is killed once its children have ended.
+    /// Sends SIGTERM to the process group of the container's shell. A shell that does not handle
+    /// SIGTERM is first suspended, so that it starts no further command, and is killed once its
+    /// children have ended.
     pub(super) fn terminate(self) -> io::Result<()> {
         // The shell must not be stopped unless its group can be signalled.
         rustix::process::test_kill_process_group(self.pid)?;
@@ -57,8 +59,8 @@ impl ContainerShell {
         masks.any(|mask| mask & (1 << (Signal::TERM.as_raw() - 1)) != 0)
     }
 
-    /// Whether a descendant of the shell still runs. Orphans become children of process 1, and a
-    /// stopped shell leaves them as zombies.
+    /// Whether a descendant of the container's shell is still running. Zombies do not count:
+    /// orphans become children of the shell (PID 1), which cannot reap them while it is suspended.
     fn has_running_children(&self) -> bool {
         let is_running = |pid| status_field(pid, "State:").is_some_and(|it| !it.starts_with('Z'));
         match fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid.as_raw_pid())) {

@@ -1,9 +1,9 @@
 //! Kills attempts that must never overlap with another run, before the scheduler can declare them
 //! lost.
 //!
-//! The scheduler declares a worker lost `--worker-timeout` after its last message. The lease counts
-//! from the sending of the last acknowledged message, and is shorter by the time that a deposed
-//! scheduler may still acknowledge.
+//! The scheduler declares a worker lost `--worker-timeout` after its last message. The worker's
+//! lease starts when it sent its last acknowledged message. It is shorter than that timeout,
+//! because a deposed scheduler may keep acknowledging messages for a short while.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use crate::jobs::protocol::MAX_UNCONFIRMED;
 
 /// The part of the lease that is reserved for killing the attempts' processes.
 const KILL_MARGIN: Duration = Duration::from_secs(1);
-/// How often an expired lease is checked for attempts that began since.
+/// How often a worker with an expired lease checks for newly started attempts that it must kill.
 const RECHECK: Duration = Duration::from_millis(250);
 
-/// Kills the attempts that need a lease whenever the worker's lease has expired. Never returns.
+/// Whenever the worker's lease has expired, kills the attempts that must not overlap with a retry
+/// on another worker. Never returns.
 pub(super) async fn enforce(worker: &Worker<impl Transport>) -> Infallible {
     // A light worker learns its timeout from the nodes.
     let lease = || worker.transport.timeout().saturating_sub(MAX_UNCONFIRMED + KILL_MARGIN);

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 const MASK: &[u8] = b"***";
-/// Minimum length of a masked value. Masking shorter ones would garble the output, and reveal them
-/// by the gaps.
+/// Minimum length of a secret value that is masked in job output. Masking shorter ones would garble
+/// the output, and the masked positions would give the value away.
 const MIN_BYTES: usize = 4;
 
 /// Masks values even if they are split between chunks or overlap.
@@ -15,7 +15,8 @@ pub(super) struct Masker {
     patterns: Arc<[Vec<u8>]>,
     /// The buffered tail of the input, which may be the start of a secret value.
     pending: Vec<u8>,
-    /// Bytes at the start of `pending` that belong to a value that is masked already.
+    /// Number of bytes at the start of `pending` that belong to a secret whose mask has already
+    /// been written.
     covered: usize,
 }
 
@@ -26,7 +27,8 @@ impl std::fmt::Debug for Masker {
 }
 
 impl Masker {
-    /// Creates a masker for each value, and each of its lines, without surrounding whitespace.
+    /// Creates a masker that redacts each of `values`, and each line of a multi-line value, with
+    /// surrounding whitespace trimmed.
     pub(super) fn new<'a>(values: impl Iterator<Item = &'a str>) -> Self {
         let texts = values.flat_map(|value| value.lines().chain([value])).map(str::trim);
         let mut patterns: Vec<Vec<u8>> =
@@ -36,7 +38,8 @@ impl Masker {
         Self { patterns: patterns.into(), ..Self::default() }
     }
 
-    /// Takes a chunk, and returns the masked output that later chunks can no longer affect.
+    /// Takes a chunk of output and returns it with secrets masked. A tail that may be the start of
+    /// a secret is held back until the next chunk.
     pub(super) fn push<'a>(&mut self, chunk: &'a [u8]) -> Cow<'a, [u8]> {
         if self.patterns.is_empty() {
             return Cow::Borrowed(chunk);

@@ -1,6 +1,6 @@
 //! Runs the attempts that the scheduler assigns: commands and HTTP requests.
 //!
-//! A worker decides nothing. It starts and stops attempts on orders, and reports their results.
+//! A worker decides nothing. It starts and stops attempts as instructed, and reports their results.
 //! Attempts continue while the scheduler changes or is missing.
 
 mod account;
@@ -73,16 +73,19 @@ pub(super) struct Context {
     pub(super) dry_run: Option<DryRun>,
 }
 
-/// The callback of [`Context::dry_run`], which replaces the start of an attempt.
+/// The callback that a worker in dry-run mode calls instead of starting an attempt
+/// ([`Context::dry_run`]).
 pub(super) type DryRun = Box<dyn Fn(&Assignment) + Send + Sync>;
 
 impl Context {
-    /// The marker that identifies an attempt's processes in their environment.
+    /// The ID that is put in the environment of an attempt's processes, so that they can be found
+    /// and killed.
     fn tree(&self, token: FencingToken) -> String {
         format!("{}-{}", self.identity, token.0)
     }
 
-    /// Removes the processes, control groups and temporary files of an earlier process.
+    /// Removes the processes, cgroups and temporary files that an earlier worker process has left
+    /// behind.
     pub(super) fn clean_up(&self) {
         let mark = format!("{}-", self.identity);
         process_tree::kill_marked(|value| value.starts_with(&mark));
@@ -104,7 +107,7 @@ pub(super) struct Worker<T> {
     /// The random session ID of this worker process.
     session: u64,
     attempts: RefCell<HashMap<FencingToken, RunningAttempt>>,
-    /// The size of `attempts`, for other threads.
+    /// The number of running attempts, readable from other threads.
     running: Arc<AtomicUsize>,
     /// Results that the scheduler has not acknowledged.
     results: RefCell<Vec<AttemptResult>>,
@@ -113,9 +116,10 @@ pub(super) struct Worker<T> {
     /// Signals that there is something new to send with a heartbeat.
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
-    /// Run and attempt of each output file.
+    /// The run ID and attempt number of each output file that this worker stores.
     stored: RefCell<BTreeSet<(RunId, u32)>>,
-    /// The poll to send next: the current channel and the number of orders received on it.
+    /// The poll to send next: the ID of the scheduler's instruction stream, and the number of
+    /// instructions received on it.
     position: Cell<Poll>,
     /// When the last acknowledged heartbeat was sent.
     acknowledged: Cell<Instant>,
@@ -262,7 +266,8 @@ impl<T: Transport> Worker<T> {
         trees.len()
     }
 
-    /// Terminates all attempts of a node that was removed. The cluster repeats them elsewhere.
+    /// Terminates all running attempts because this node was removed from the cluster, which
+    /// retries them elsewhere.
     fn abandon_all(&self) {
         self.results.borrow_mut().clear();
         let mut attempts = self.attempts.borrow_mut();

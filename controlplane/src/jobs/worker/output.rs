@@ -12,20 +12,21 @@ use crate::jobs::protocol::{MAX_TAIL_BYTES, OutputRequest};
 
 /// Maximum bytes of output per response.
 pub(in crate::jobs) const PART: u64 = 256 << 10;
-/// Bytes kept from the end of an output that exceeds its limit.
+/// Bytes kept from the end of an attempt's output when the output exceeds its size limit.
 const END: usize = 64 << 10;
-/// The marker between head and tail. The number of omitted bytes goes between its two parts.
+/// The note that replaces the omitted middle of an oversized output. The number of omitted bytes
+/// goes between its two parts.
 const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
-/// Maximum digits of the number in [`NOTE`].
+/// Maximum number of digits of the byte count in the truncation notice, [`NOTE`].
 const DIGITS: usize = 20;
 
 /// The output file of an attempt. Masks Secrets and bounds the size.
 #[derive(Debug)]
 pub(super) struct Output {
     file: File,
-    /// Bytes of the head written so far.
+    /// Number of bytes written from the beginning of the output, which is stored up to `limit`.
     written: u64,
-    /// Maximum size of the head.
+    /// Maximum number of bytes stored from the beginning of the output.
     limit: u64,
     end: VecDeque<u8>,
     left_out: usize,
@@ -65,8 +66,8 @@ impl Output {
         )
     }
 
-    /// Appends bytes to the output file. A full disk acts like a lower limit, and the attempt
-    /// continues.
+    /// Appends bytes to the output file. If the disk is full, the output is truncated as at its
+    /// size limit, and the attempt continues.
     fn append(&mut self, bytes: &[u8]) {
         self.tail.extend(&bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..]);
         self.tail.drain(..self.tail.len().saturating_sub(MAX_TAIL_BYTES));
@@ -108,7 +109,8 @@ impl Drop for Output {
     }
 }
 
-/// The offset from which to read the input of [`left_out`], in a finished output of this length.
+/// The offset from which to read a finished output file of this length, so that the bytes read
+/// include any truncation notice for [`left_out`]. `None` if the file is too short to have one.
 pub(in crate::jobs) fn note_place(length: u64) -> Option<u64> {
     let longest = END + NOTE[0].len() + DIGITS + NOTE[1].len();
     (length > END as u64).then(|| length.saturating_sub(longest as u64))

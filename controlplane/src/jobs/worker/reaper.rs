@@ -20,7 +20,8 @@ use rustix::process::Pid;
 use super::{container, process_tree, step_outputs};
 use crate::jobs::job_state::lock;
 
-/// The hidden command of the binary that runs [`reap`].
+/// The hidden subcommand that runs [`reap`], the helper process that kills job commands if the node
+/// dies.
 pub const REAP: &str = "reap-commands";
 
 /// The node's handle to the helper process that kills orphaned commands. The helper starts with the
@@ -30,19 +31,21 @@ pub(in crate::jobs) struct Reaper(Mutex<Registry>);
 
 #[derive(Default)]
 struct Registry {
-    /// The pipe message that registers each running command with the helper, by process tree
-    /// marker.
+    /// The pipe message that registers each running command with the helper process, keyed by the
+    /// ID that marks the command's processes.
     running: HashMap<String, String>,
     helper: Option<Helper>,
 }
 
 struct Helper(Child);
 
-/// Keeps a command registered until it is dropped.
+/// Keeps a command registered with the helper process that kills orphaned commands, until this is
+/// dropped.
 pub(super) struct Registration<'a> {
     reaper: &'a Reaper,
     tree: String,
-    /// The suffix of the command's pipe message: empty, or a space and the container engine.
+    /// The last part of the line that registers the command with the helper process that kills
+    /// orphans: empty, or a space and the container engine's path.
     engine: String,
 }
 
@@ -59,8 +62,8 @@ impl Reaper {
 }
 
 impl Registration<'_> {
-    /// Tells the reaper process the command's process group. If `group` is `None`, the reaper finds
-    /// the command by its process tree marker.
+    /// Sends this command's process group to the helper process that kills orphaned commands. If
+    /// `group` is `None`, the helper finds the command by the ID in its environment.
     pub(super) fn announce(&self, group: Option<Pid>) {
         let line = format!("{} {}{}\n", self.tree, Pid::as_raw(group), self.engine);
         let mut registry = lock(&self.reaper.0);
@@ -78,8 +81,8 @@ impl Drop for Registration<'_> {
 }
 
 impl Registry {
-    /// Sends a line to the reaper process. A missing or stuck reaper is replaced by a new one,
-    /// which is sent all running commands.
+    /// Sends a line to the helper process that kills orphaned commands. If the helper is missing or
+    /// stuck, starts a new one and registers all running commands with it.
     fn send(&mut self, line: &str) {
         if self.helper.as_mut().is_some_and(|helper| helper.write(line).is_ok()) {
             return;
@@ -123,7 +126,8 @@ impl Drop for Helper {
     }
 }
 
-/// The helper process: returns after the node has ended and its commands are killed.
+/// The main function of the helper process that kills job commands if the node dies. Returns once
+/// the node has exited and its commands are killed.
 pub fn reap() {
     let mut running = HashMap::new();
     for line in io::stdin().lock().lines().map_while(Result::ok) {

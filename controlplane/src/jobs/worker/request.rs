@@ -16,7 +16,8 @@ use crate::jobs::protocol::{Assignment, HTTP_TIMEOUT};
 use crate::jobs::state::Ending;
 use crate::schedule::{HttpSpec, Target};
 
-/// Sends the request and reads the response. Returns the outcome and its detail.
+/// Sends an HTTP job's request and reads the response. Returns the outcome with a message that
+/// describes it.
 pub(super) async fn run(
     assignment: &Assignment,
     http: &HttpSpec,

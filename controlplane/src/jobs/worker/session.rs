@@ -21,9 +21,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A worker's connection to the scheduler, and the worker settings that the scheduler must know.
 pub(in crate::jobs) trait Transport {
-    /// Time between heartbeats without results.
+    /// Time between heartbeats while the worker has no results to report.
     const HEARTBEAT_INTERVAL: Duration;
-    /// Whether the worker leaves the scheduler's list when it exits.
+    /// Whether this is a standalone `corelane worker` process, which deregisters from the scheduler
+    /// when it exits, rather than a node's built-in worker.
     const IS_LIGHT: bool;
 
     fn offer(&self) -> Offer;

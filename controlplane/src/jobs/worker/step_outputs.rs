@@ -18,7 +18,8 @@ use crate::schedule::CommandSpec;
 
 /// The environment variable with the path of the file.
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
-/// The environment variable with the path of the file that has the values of the dependencies' items.
+/// The environment variable with the path of the file that holds the output values of the job's
+/// dependencies.
 pub(super) const INPUTS_VARIABLE: &str = "CORELANE_INPUTS";
 /// The file name of a step's output file.
 pub(super) const FILE_NAME: &str = "output";
@@ -48,7 +49,7 @@ pub(super) enum OutputsError {
 pub(super) struct StepOutputs {
     /// The values by key, with Secrets masked.
     pub(super) values: BTreeMap<String, String>,
-    /// The keys of the values that masking has changed.
+    /// The keys of the output values in which the value of a Secret was redacted.
     pub(super) masked: BTreeSet<String>,
 }
 
@@ -61,8 +62,8 @@ pub(super) struct OutputsFile {
 }
 
 impl OutputsFile {
-    /// Creates the file for the attempt with the marker `mark`. Uses the directory `fallback` if
-    /// shared memory is unavailable.
+    /// Creates the `CORELANE_OUTPUT` file of the attempt whose processes are marked with the ID
+    /// `mark`. Uses the directory `fallback` if shared memory is unavailable.
     pub(super) fn create(
         fallback: &Path,
         mark: &str,
@@ -145,7 +146,8 @@ impl Drop for OutputsFile {
     }
 }
 
-/// Removes the files of all attempts whose mark begins with `mark`.
+/// Removes the leftover `CORELANE_OUTPUT` directories of all attempts whose process marker begins
+/// with `mark`.
 pub(super) fn remove_left_over(fallback: Option<&Path>, mark: &str) {
     let prefix = format!("{PREFIX}{mark}");
     for parent in fallback.into_iter().chain([Path::new(SHARED_MEMORY)]) {
@@ -176,7 +178,8 @@ fn write_readable(path: &Path, data: &[u8]) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(0o444))
 }
 
-/// Parses an output file. The lines of the keys in `lists` have a size limit of their own.
+/// Parses a step's `CORELANE_OUTPUT` file. The values of the keys in `lists`, which later steps fan
+/// out over, have a separate size limit.
 fn parse(bytes: &[u8], masker: &Masker, lists: &[String]) -> Result<StepOutputs, OutputsError> {
     let is_list = |line: &&[u8]| {
         lists

@@ -27,7 +27,8 @@ pub(super) struct Mount {
     pub(super) source: PathBuf,
     pub(super) target: String,
     pub(super) is_read_only: bool,
-    /// Whether the worker has created the files for the container, so that SELinux may relabel them.
+    /// Whether the worker created the mounted files itself for this container, so that SELinux may
+    /// relabel them.
     pub(super) is_own: bool,
 }
 

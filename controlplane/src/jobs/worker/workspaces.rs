@@ -19,7 +19,8 @@ use crate::jobs::state::RunId;
 
 /// The environment variable with the path of the workspace.
 pub(super) const VARIABLE: &str = "CORELANE_WORKSPACE";
-/// The parent of the workspaces of a worker that runs as root. Other users cannot enter its data directory.
+/// The parent directory of workspaces if the worker runs as root. Its data directory cannot be
+/// used, since jobs that run as other users cannot enter it.
 const SHARED_PARENT: &str = "/var/tmp";
 /// The name prefix of a workspace that is being deleted.
 const TRASH_PREFIX: &str = "removed-";
@@ -32,13 +33,13 @@ pub(super) enum WorkspaceError {
     Io { root: PathBuf, source: io::Error },
 }
 
-/// The workspaces of one worker.
+/// The workspace directories on one worker, each shared by the steps of one dependency graph run.
 #[derive(Default)]
 pub(in crate::jobs) struct Workspaces {
     root: PathBuf,
 }
 
-/// The directory of one graph run.
+/// The workspace directory that the steps of one dependency graph run share.
 pub(super) struct Workspace {
     directory: PathBuf,
 }
@@ -55,7 +56,7 @@ impl Workspaces {
         Self { root: std::path::absolute(&root).unwrap_or(root) }
     }
 
-    /// Returns the directory of a graph run, and creates it for the first step.
+    /// Returns the workspace directory of a dependency graph run, creating it for the first step.
     pub(super) fn open(&self, wanted: WorkspaceUse) -> Result<Workspace, WorkspaceError> {
         let workspace = Workspace { directory: self.root.join(wanted.run.0.to_string()) };
         if wanted.must_exist && !workspace.path().is_dir() {
@@ -71,7 +72,8 @@ impl Workspaces {
         Ok(workspace)
     }
 
-    /// Fails if another user has put a directory or link in place of the root.
+    /// Fails if another user has put a directory or symlink in place of the workspaces' root
+    /// directory.
     fn check_owner(&self) -> io::Result<()> {
         let root = fs::symlink_metadata(&self.root)?;
         let is_own = root.is_dir() && root.uid() == getuid().as_raw();
@@ -98,7 +100,8 @@ impl Workspaces {
         }
     }
 
-    /// Completes the deletions that an earlier process has begun.
+    /// Finishes deleting the workspace directories that an earlier worker process had started to
+    /// delete.
     pub(super) fn empty_trash(&self) {
         let trash = self.names().filter(|name| name.starts_with(TRASH_PREFIX));
         trash.for_each(|name| delete(&self.root.join(name)));
@@ -129,7 +132,8 @@ impl Workspace {
         chown(&self.directory, Some(user), None)
     }
 
-    /// Creates the directory of a volume. A link that an earlier step has put there is rejected.
+    /// Creates a volume's subdirectory in the workspace. Fails if an earlier step has put a symlink
+    /// there.
     pub(super) fn subdirectory(&self, name: &str) -> io::Result<PathBuf> {
         let path = self.directory.join(format!("volume-{name}"));
         create_directory(&path, 0o777)?;

@@ -23,8 +23,8 @@ use crate::resources::model::{BackendRef, Id, ServicePort};
 struct BackendPort {
     backend: String,
     port_name: String,
-    /// Whether the backend has neither TLS nor a PROXY header of its own, so that mutual TLS can be
-    /// used for its connections.
+    /// Whether the backend uses neither its own TLS settings nor the PROXY protocol, so that the
+    /// mesh's mutual TLS can be used for its connections.
     is_plain: bool,
     is_unverified_tls: bool,
     /// Whether only endpoints with a sidecar get requests, since sidecars enforce an AuthPolicy.
@@ -133,7 +133,7 @@ pub(super) struct Backends<'a, 's> {
     proxy: &'a dyn Proxy,
     /// Backend indices, keyed by Service, port, and whether TLS verification is off.
     positions: HashMap<(&'s Id, u16, bool), Position>,
-    /// The Gateways whose routes use the Service of a BackendTLSPolicy, by the policy's name.
+    /// For each BackendTLSPolicy, the Gateways whose routes use its Service.
     ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
     /// Whether the gateway knows which pods have sidecars.
     is_in_mesh: bool,

@@ -1,7 +1,7 @@
 //! The listeners and certificates of Ingresses, and the hosts that they may claim.
 //!
-//! All Ingresses share one listener without a hostname on port 80, and one on port 443. Whoever may
-//! create an Ingress must not take a hostname from a Gateway's listener, or from the route of another
+//! All Ingresses share one listener without a hostname on port 80, and one on port 443. An Ingress
+//! must not be able to take a hostname from a Gateway's listener, or from a route of another
 //! namespace.
 
 use std::collections::{HashMap, HashSet};
@@ -44,13 +44,14 @@ pub(super) struct Claims<'s> {
     /// Routes without hostnames on a listener shared with Ingresses. Excludes listeners that are
     /// open to all namespaces.
     catch_all_routes: Vec<&'s Object>,
-    /// The port, hostname and name of each listener with a hostname on one of our ports.
+    /// The port, hostname and name of each Gateway listener that has a hostname and uses a port
+    /// that Ingresses also use.
     listeners: Vec<(u16, String, String)>,
 }
 
 impl<'s> Claims<'s> {
-    /// Collects the claimed hostnames. `inputs` are the proxy routes built from the `served`
-    /// objects.
+    /// Collects the hostnames that Gateway API objects use, which Ingresses must not take over.
+    /// `inputs` are the proxy routes built from the `served` objects.
     pub(super) fn new(
         served: &[&'s Object],
         inputs: &[input::Route],
@@ -122,8 +123,8 @@ impl<'s> Claims<'s> {
     }
 }
 
-/// The indices of the listeners that all Ingresses share, and the hosts that use TLS. `None` stands
-/// for all hosts.
+/// The HTTP and HTTPS listeners that all Ingresses share, and the hosts that use TLS. A host of
+/// `None` stands for all hosts.
 #[derive(Default)]
 pub(super) struct SharedListeners<'s> {
     pub(super) http: Option<usize>,

@@ -17,10 +17,11 @@ use crate::kubernetes::objects::{
 use crate::kubernetes::status::{Problem, Report, Status};
 use crate::resources::model::{Id, RouteKind};
 
-/// Added to the age of a default backend, so that every other route for `/` takes precedence.
+/// Added to the creation time of an Ingress's default backend. Older routes win ties, so every
+/// other route for `/` takes precedence.
 const DEFAULT_BACKEND_DELAY_US: i64 = i64::MAX / 4;
 
-/// The namespace, host and path that a canary shares with its main Ingress.
+/// The namespace, host and path that match a canary Ingress to its main Ingress.
 type PathKey<'s> = (&'s str, Option<&'s str>, &'s str);
 
 fn path_key<'s>(object: &'s Object, path: &'s IngressPath) -> PathKey<'s> {
@@ -68,7 +69,7 @@ struct IngressLayout<'r, 'a, 's> {
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     main_paths: HashSet<PathKey<'s>>,
-    /// The oldest canary of each path.
+    /// The oldest canary Ingress for each namespace, host and path.
     canaries: HashMap<PathKey<'s>, (&'s Ingress, &'s IngressPath)>,
 }
 
@@ -240,7 +241,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         selected.chain([Rule { backends, ..rule.clone() }]).collect()
     }
 
-    /// Checks that the Secret `namespace/name` exists, and that all its users can log in.
+    /// Checks that the basic auth Secret `namespace/name` exists, and that all its user entries are
+    /// valid.
     fn check_users(&self, secret: &str) -> Result<(), Problem> {
         let (namespace, name) = secret.split_once('/').unwrap_or_default();
         let id = Id { namespace: namespace.into(), name: name.into() };

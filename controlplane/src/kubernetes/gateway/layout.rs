@@ -1,4 +1,5 @@
-//! Computes the proxy configuration and the status of every object in one pass over the store.
+//! Computes the proxy configuration and the status of every object in one pass over the watched
+//! Kubernetes objects.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::mesh::ViewDocument;
 use crate::resources::model::Id;
 use crate::service::DocumentSource;
 
-/// The proxy configuration and object statuses that result from resolving all references Invalid
+/// The proxy configuration and object statuses that result from resolving all references. Invalid
 /// objects are left out.
 pub(super) struct Layout<'s> {
     input: ConfigInput,
@@ -90,7 +91,7 @@ impl<'s> Layout<'s> {
         }
     }
 
-    /// Compiles the configuration. The proxy assigns the generation number.
+    /// Compiles the proxy configuration. The proxy assigns its version number later.
     pub(super) fn compile(&mut self) -> Result<(Loaded, DocumentSource), ProxyError> {
         let input = std::mem::take(&mut self.input);
         let config = input.compile().map_err(|error| ProxyError(error.to_string()))?;

@@ -130,7 +130,8 @@ impl<'s> ListenerState<'s> {
         self.tls = Some(tls);
     }
 
-    /// The transport, if nothing prevents serving the listener.
+    /// The listener's protocol, or `None` if the listener cannot be served because it is invalid,
+    /// conflicts or lacks a certificate.
     pub(super) fn usable_transport(&self) -> Option<Transport> {
         let lacks_tls =
             |it: &Transport| matches!(it, Transport::Https | Transport::Tls) && self.tls.is_none();

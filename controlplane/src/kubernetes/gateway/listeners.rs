@@ -16,7 +16,8 @@ use crate::kubernetes::store::Resolver;
 use crate::resources::SourceLocation;
 use crate::resources::model::Id;
 
-/// Maximum number of distinct Gateway ports since the start. The node itself fails at 1,024.
+/// Maximum number of distinct Gateway ports that may be used over the life of the process. It stays
+/// below the proxy's hard limit of 1,024.
 const MAX_PORTS: usize = 1_000;
 
 /// A Gateway served by this controller, with the state of its listeners.
@@ -43,17 +44,19 @@ pub(super) struct Listeners<'s> {
     pub(super) certificates: Vec<ListenerCertificate>,
     pub(super) passthrough_ports: Vec<u16>,
     ports: HashMap<u16, PortUse>,
-    /// The ports of this configuration and all earlier ones.
+    /// All listener ports that this configuration or an earlier one has used since the process
+    /// started.
     pub(super) used_ports: HashSet<u16>,
     positions: HashMap<(u16, Option<&'s str>), usize>,
-    /// The Service in front of the node.
+    /// The Service that exposes this gateway (`--publish-service`).
     service: Option<&'s Service>,
     /// The Service named by `--publish-service`, while that Service is missing or has no address.
     pending_service: Option<Id>,
 }
 
 impl<'s> Listeners<'s> {
-    /// Adds the status of our GatewayClasses to `reports`.
+    /// Builds the listeners of all served Gateways, and adds the status of our GatewayClasses to
+    /// `reports`.
     pub(super) fn new(
         resolver: &Resolver<'s>,
         settings: &Settings,
@@ -169,8 +172,9 @@ impl<'s> Listeners<'s> {
         }
     }
 
-    /// Returns the index of the hostname-less listener on an Ingress port. A Gateway may share that
-    /// listener.
+    /// Returns the index of the listener without a hostname that Ingresses use on `port`, adding it
+    /// if necessary. A Gateway may share that listener. Fails if the port is in use with other
+    /// settings.
     pub(super) fn share(
         &mut self,
         port: u16,
@@ -200,7 +204,7 @@ impl<'s> Listeners<'s> {
         Ok(position)
     }
 
-    /// The addresses of the Service in front of the node.
+    /// The external addresses of the Service that exposes this gateway (`--publish-service`).
     pub(super) fn addresses(&self) -> Vec<String> {
         self.service.map(|service| service.addresses.clone()).unwrap_or_default()
     }
@@ -314,8 +318,8 @@ impl<'s> Listeners<'s> {
     }
 }
 
-/// Marks all conflicting listeners of one Gateway. None is older than another, so a conflict has no
-/// winner.
+/// Marks all conflicting listeners of one Gateway. They all have the same age, so the oldest-wins
+/// rule picks no winner.
 fn mark_conflicts(listeners: &mut [ListenerState<'_>]) {
     let keys: Vec<_> =
         listeners.iter().map(|it| (it.spec.port, it.transport, it.hostname())).collect();

@@ -31,7 +31,7 @@ pub struct MeshAccess {
     pub traffic: Arc<dyn Fn() -> TrafficByCallee + Send + Sync>,
 }
 
-/// A gateway has its own probes and metrics, so it reports only its traffic.
+/// A gateway has its own probes and metrics, so it reports only its request counters to the mesh.
 impl SidecarStatus for MeshAccess {
     fn unready(&self) -> Option<&'static str> {
         None
@@ -46,7 +46,8 @@ impl SidecarStatus for MeshAccess {
     }
 }
 
-/// Connects to the mesh control plane and forwards each snapshot to the store.
+/// Connects to the mesh control plane, and forwards each new mesh configuration to the controller's
+/// object store.
 pub(in crate::kubernetes) async fn join_mesh(
     client: ApiClient,
     access: MeshAccess,
@@ -86,7 +87,7 @@ pub(in crate::kubernetes) async fn join_mesh(
     }
 }
 
-/// The certificate in the `caBundle` of a webhook configuration.
+/// Extracts the CA certificate from the `caBundle` of a webhook configuration.
 fn anchor(configuration: &Value) -> Option<CertificateDer<'static>> {
     let pem = STANDARD.decode(text(&configuration["webhooks"][0]["clientConfig"]["caBundle"]));
     CertificateDer::from_pem_slice(&pem.ok()?).ok()

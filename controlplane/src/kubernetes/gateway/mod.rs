@@ -1,4 +1,5 @@
-//! The Gateway API controller: turns the store into the proxy's configuration, and into status.
+//! The Gateway API controller: turns the watched Kubernetes objects into the proxy's configuration,
+//! and into their status.
 //!
 //! Endpoints are not part of the compiled configuration, so an EndpointSlice changes them without a
 //! compilation. All Gateways share the node's address: listeners with the same port and hostname
@@ -78,7 +79,7 @@ pub struct Endpoint {
 /// The TLS mode of connections to a backend endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointSecurity {
-    /// The TLS settings of the backend, if it has any.
+    /// The endpoint uses its backend's TLS settings, or plaintext if the backend has none.
     OfBackend,
     /// TLS without certificate verification, as the Ingress annotation `backend-protocol` implies.
     UnverifiedTls,
@@ -153,14 +154,14 @@ pub struct GatewayOptions {
     pub mesh: Option<MeshAccess>,
 }
 
-/// The inputs of the proxy configuration other than the object store.
+/// The inputs of the proxy configuration other than the watched Kubernetes objects.
 struct Settings {
     options: GatewayOptions,
     /// The Service whose addresses are published in the Gateways' status.
     service: Option<Id>,
     /// The namespace of the ProxySettings.
     namespace: String,
-    /// All ports that have been served.
+    /// All listener ports that have been used since the process started.
     used_ports: HashSet<u16>,
 }
 
@@ -172,15 +173,16 @@ struct Served {
     has_unavailable_ports: bool,
 }
 
-/// Reconciles the proxy configuration and object statuses with the store.
+/// Reconciles the proxy configuration and object statuses with the watched Kubernetes objects.
 pub(super) struct Gateways {
     settings: Settings,
     book: Arc<StatusBook>,
     served: Option<Served>,
-    /// Whether the proxy has rejected the last change.
+    /// Whether the proxy has rejected the last change, and so still serves an older configuration.
     is_behind: bool,
     last_attempt: Option<Instant>,
-    /// The latest view of the mesh; `None` until the proxy has a certificate.
+    /// The latest mesh configuration from the mesh control plane; `None` until the proxy has a mesh
+    /// certificate.
     mesh: Option<View>,
     started: Instant,
 }

@@ -17,7 +17,7 @@ use crate::kubernetes::status::{Condition, Problem, Report, Status};
 use crate::kubernetes::store::Resolver;
 use crate::resources::model::{BackendRef, Id};
 
-/// Maximum routing table rows per namespace, so that one namespace cannot crowd out the others.
+/// Maximum routing table entries per namespace, so that one namespace cannot crowd out the others.
 const MAX_NAMESPACE_CANDIDATES: usize = MAX_CANDIDATES / 10;
 
 /// The routes of the proxy, oldest first.
@@ -26,7 +26,7 @@ pub(super) struct Routes<'a, 's> {
     pub(super) policies: &'a Policies<'s>,
     pub(super) backends: Backends<'a, 's>,
     pub(super) inputs: Vec<input::Route>,
-    /// The Kubernetes route objects that `inputs` were built from.
+    /// The Kubernetes route objects that were accepted and converted to proxy routes.
     pub(super) served: Vec<&'s Object>,
     /// The indices of the backends of TCPRoutes and TLSRoutes.
     pub(super) tcp_backends: HashSet<usize>,
@@ -34,7 +34,7 @@ pub(super) struct Routes<'a, 's> {
     claimed: HashMap<usize, Kind>,
     /// Number of routing table rows used so far.
     candidates: usize,
-    /// Rows of the routing table by namespace.
+    /// Number of routing table entries that each namespace has used so far.
     namespace_candidates: HashMap<&'s str, usize>,
 }
 
@@ -101,7 +101,8 @@ impl<'a, 's> Routes<'a, 's> {
         Some(Report::new(object, Status::Parents(parents.into_iter().map(status).collect())))
     }
 
-    /// Adds the policies of its Gateways to the route at `position` in `inputs`, if it has been laid out.
+    /// Adds the policies of its parent Gateways to the proxy route at `position` in `inputs`, if
+    /// that route exists.
     fn apply_gateway_policies(
         &mut self,
         position: usize,

@@ -43,10 +43,10 @@ fn failed(error: impl ToString) -> AuthorityError {
     AuthorityError::Certificate(error.to_string())
 }
 
-/// The CA certificates and private keys stored in the mesh's Secret.
+/// The CA certificates and private keys stored in the mesh's Kubernetes Secret.
 #[derive(Clone)]
 pub(super) struct Keys {
-    /// The CA of the control plane's own certificates. Pods have its fingerprint.
+    /// The CA that signs the control plane's own certificates. Sidecars pin its fingerprint.
     pub(super) anchor: Authority,
     pub(super) signers: Signers,
 }
@@ -69,7 +69,7 @@ impl PartialEq for Keys {
 /// The mesh CAs, and the TLS configurations of the sidecar and webhook ports.
 pub(super) struct Certificates {
     pub(super) keys: Keys,
-    /// The certificates of the signers in PEM.
+    /// The certificates of the CAs that sign pod certificates, in PEM.
     pub(super) bundle: String,
     pub(super) for_sidecars: LightAcceptor,
     pub(super) for_webhook: Arc<ServerConfig>,

@@ -1,4 +1,5 @@
-//! The views of all sidecars, prepared once for each change of the store.
+//! The mesh configuration of all sidecars, prepared once for each change of the watched Kubernetes
+//! objects.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hasher};
@@ -27,8 +28,8 @@ const MAX_PORTS: usize = 30_000;
 /// Maximum total number of route matches. Each counts once per port of its Service.
 const MAX_MATCHES: usize = 500_000;
 
-/// A quota on the size of sidecar routing tables, which fail to compile if they overflow. One
-/// namespace gets at most a tenth.
+/// A quota on the size of sidecar routing tables, which fail to compile if they grow too large. One
+/// namespace may use at most a tenth of the quota.
 struct Budget {
     limit: usize,
     total: usize,
@@ -51,7 +52,8 @@ impl Budget {
     }
 }
 
-/// A part of a view with its checksum, which is the same on all replicas.
+/// One part of a sidecar's mesh configuration, with its checksum, which is the same on all control
+/// plane replicas.
 #[derive(Default)]
 pub(super) struct Part<T> {
     pub(super) content: Arc<T>,
@@ -66,10 +68,11 @@ impl<T: Serialize> Part<T> {
     }
 }
 
-/// Parts of a view that are sent only when they change.
+/// A keyed collection of parts of the mesh configuration, each of which is sent to a sidecar only
+/// when it changes.
 pub(super) struct Parts<K, T> {
     pub(super) all: BTreeMap<K, Part<T>>,
-    /// The sum of the checksums in `all`.
+    /// The sum of the checksums of all entries in the collection.
     pub(super) checksum: u64,
 }
 
@@ -87,22 +90,25 @@ impl<K: Ord, T: Serialize> Parts<K, T> {
     }
 }
 
-/// The part of the view that is specific to one pod.
+/// The part of a sidecar's mesh configuration that is specific to its pod.
 pub(super) struct PodEntry {
     pub(super) service_account: String,
-    /// Whether the sidecar opens tunnels to other pods. Sidecars of earlier releases do not.
+    /// Whether the sidecar opens mutual TLS connections directly to other pods' IP addresses.
+    /// Sidecars of earlier releases do not.
     pub(super) has_tunnels: bool,
     pub(super) ports: Part<PodView>,
     pub(super) policies: Part<Vec<ViewDocument>>,
 }
 
-/// The data derived from the store for sidecars and the injection webhook.
+/// The mesh configuration of all sidecars (Services, peer pods and per-pod settings), computed from
+/// the watched Kubernetes objects. The injection webhook also reads it.
 #[derive(Default)]
 pub(super) struct Catalog {
     pub(super) services: Parts<MemberName, ServiceView>,
-    /// The Services for sidecars without tunnels; empty if there are no such sidecars.
+    /// The Services as sent to older sidecars, which lack pod-to-pod mutual TLS; empty if there are
+    /// no such sidecars.
     pub(super) older_services: Parts<MemberName, ServiceView>,
-    /// The pods that accept tunnels, by namespace.
+    /// The pods that accept mutual TLS at their own IP address, by namespace.
     pub(super) peers: Parts<String, Peers>,
     pub(super) pods: HashMap<Id, PodEntry>,
     /// The Services of each namespace.
@@ -113,8 +119,8 @@ pub(super) struct Catalog {
 pub(super) type Exposure = (u16, MemberName, u16);
 
 impl Catalog {
-    /// Builds the catalog. Also returns the status of policies, and of routes with respect to their
-    /// Services. ProxySettings are read from `namespace`.
+    /// Builds the mesh configuration of all sidecars. Also returns the status of policies, and of
+    /// routes with respect to their Services. ProxySettings are read from `namespace`.
     pub(super) fn build(store: &Store, namespace: &str) -> (Self, Vec<Report>) {
         let resolver = Resolver::new(store);
         let mut policies = Policies::resolve(&resolver);
@@ -248,7 +254,7 @@ impl PodEntry {
     }
 }
 
-/// The pods that accept tunnels, by namespace.
+/// The pods that accept mutual TLS at their own IP address, by namespace.
 fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> Parts<String, Peers> {
     let peer = |object: &Object| {
         let pod = as_pod(object)?;
@@ -274,7 +280,7 @@ fn head_limit(store: &Store, namespace: &str) -> Option<ViewDocument> {
     Some(crate::mesh::head_limit_document(&settings.max_head_bytes.into()))
 }
 
-/// The pod in an object, if it has a sidecar.
+/// Returns the object as a Pod, if it is a pod with a sidecar.
 pub(super) fn as_pod(object: &Object) -> Option<&Pod> {
     match &object.content {
         Content::Pod(pod) if pod.has_sidecar => Some(pod),

@@ -15,19 +15,20 @@ use crate::mesh::{AppProtocol, INBOUND_PORT, Instance, Placement, ServiceView, V
 use crate::resources::Key;
 use crate::resources::model::{Id, ServicePort};
 
-/// One endpoint of one port of a Service.
+/// One endpoint of a Service port, from an EndpointSlice.
 struct Target<'s> {
     port: &'s ServicePort,
     target_port: u16,
     endpoint: &'s Endpoint,
 }
 
-/// Builds the views of Services, and collects what their EndpointSlices say about pods and nodes.
+/// Builds the endpoint lists that sidecars get for each Service, and collects what the
+/// EndpointSlices say about pods and nodes.
 pub(super) struct EndpointIndex<'s> {
     store: &'s Store,
     /// Pods with a sidecar, by IP address. If two share an address, the newer one wins.
     pub(super) pods_by_ip: HashMap<IpAddr, &'s Object>,
-    /// The exposed ports of each pod.
+    /// For each pod, its ports that Services target, each with the Service and the Service port.
     pub(super) exposures: HashMap<&'s Id, BTreeSet<Exposure>>,
     /// The zones of the nodes that run an endpoint.
     pub(super) zones: HashMap<&'s str, &'s str>,

@@ -16,12 +16,14 @@ use crate::cluster::{ByNode, Edge, InstanceList, InstanceStatus, TrafficReports}
 use crate::kubernetes::replicas::Replicas;
 use crate::service::ServiceGraph;
 
-/// The service and call number by which a replica requests the edges of another one.
+/// The RPC service and call number by which a control plane replica requests another replica's
+/// service graph edges.
 const EDGES_CALL: (u8, u8) = (0, 0);
 /// The service and call number by which a replica polls a tap on the sidecars of another one.
 const TAP_CALL: (u8, u8) = (EDGES_CALL.0, 1);
 
-/// The edges and instances of the whole mesh.
+/// Collects the service graph (traffic edges and instances) of the whole mesh from all control
+/// plane replicas.
 #[derive(Clone)]
 pub(in crate::kubernetes) struct Graph {
     server: Arc<MeshServer>,

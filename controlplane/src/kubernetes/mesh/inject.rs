@@ -17,8 +17,8 @@ const SIDECAR_USER: u32 = 1_337;
 const TOKEN_VOLUME: &str = "corelane-token";
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/corelane.dev";
 const TOKEN_SECONDS: u32 = 12 * 3_600;
-/// Name of the in-memory volume that keeps the last mesh view and the private key across container
-/// restarts.
+/// Name of the in-memory volume that keeps the sidecar's last mesh configuration and its private
+/// key across container restarts.
 const STATE_VOLUME: &str = "corelane-state";
 const STATE_DIRECTORY: &str = "/var/run/corelane.dev";
 
@@ -33,9 +33,11 @@ pub struct SidecarTemplate {
     pub traces: Option<(String, u8)>,
     /// Whether sidecars write an access log to standard output.
     pub has_access_log: bool,
-    /// Whether plain HTTP probes go through the admin port, so that no path bypasses the policies.
+    /// Whether plain HTTP probes are rewritten to go through the sidecar's admin port, so that
+    /// their paths need no exemption from policies.
     pub rewrites_http_probes: bool,
-    /// Whether the node's agent installs the redirect rules, so that the pod needs no privileges.
+    /// Whether the CNI agent on the Kubernetes node installs the traffic redirection rules, so that
+    /// the pod needs no privileges.
     pub uses_cni: bool,
 }
 
@@ -79,7 +81,8 @@ pub(super) fn add_label(pod: &Value) -> Value {
 pub(super) struct Injection<'a> {
     pub(super) template: &'a SidecarTemplate,
     pub(super) annotations: &'a Annotations<'a>,
-    /// The value of `CORELANE_JOIN`.
+    /// The value of the sidecar's `CORELANE_JOIN` variable, which tells it how to reach the control
+    /// plane.
     pub(super) join: String,
     /// The ports that the pod declares, or that Services target.
     pub(super) ports: BTreeSet<u16>,
@@ -201,7 +204,8 @@ impl Injection<'_> {
     }
 }
 
-/// The volumes of the pod and of its sidecar. A copy of an injected pod may have the latter already.
+/// The pod's volumes plus those that the sidecar needs. A pod copied from an injected one may
+/// already have the sidecar's volumes.
 fn volumes(spec: &Value) -> Vec<Value> {
     let token =
         json!({"audience": TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS, "path": "token"});

@@ -1,7 +1,8 @@
 //! `--mesh`: injects sidecars into pods, and is their control plane.
 //!
 //! A sidecar proves its service account with a projected token, and gets a certificate for it.
-//! EndpointSlices take the place of registrations, so the replicas share only the CA's Secret.
+//! Endpoints come from EndpointSlices rather than from registering sidecars, so the replicas share
+//! only the CA's Secret.
 
 mod annotations;
 mod authority;
@@ -45,7 +46,8 @@ pub(super) const SIDECAR_CONTAINER: &str = "corelane-sidecar";
 pub(super) const INTERCEPT_CONTAINER: &str = "corelane-intercept";
 /// The audience of the sidecars' tokens. The API server itself does not accept such a token.
 const TOKEN_AUDIENCE: &str = "corelane.dev/mesh";
-/// Minimum interval between catalog rebuilds. Each rebuild wakes all long polls.
+/// Minimum interval between rebuilds of the sidecars' mesh configuration. Each rebuild wakes all
+/// long polls.
 const CATALOG_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kinds that the mesh watches.
@@ -67,13 +69,14 @@ pub(super) const KINDS: [Kind; 13] = [
 
 /// The settings of the mesh's control plane.
 pub struct MeshOptions {
-    /// Listener for sidecars. The published Service must have the same port.
+    /// Listener for sidecars. The Service in front of the control plane must expose the same port.
     pub sidecar_listener: TcpListener,
     /// Listener for the API server's admission requests.
     pub webhook_listener: TcpListener,
     /// The settings of injected containers.
     pub template: SidecarTemplate,
-    /// Whether the name of a Service's port stands in for a missing `appProtocol`.
+    /// Whether a Service port without `appProtocol` gets its protocol from its name, as in
+    /// `http-web`.
     pub infers_protocols: bool,
     /// The SPIFFE trust domain.
     pub trust_domain: String,
@@ -84,7 +87,8 @@ pub struct MeshOptions {
 /// State shared by the mesh's tasks.
 pub(super) struct MeshServer {
     client: ApiClient,
-    /// The published Service. The CA's Secret and the webhook configuration have the same name.
+    /// The Service in front of the control plane's replicas. The CA's Secret and the webhook
+    /// configuration have the same name.
     service: Id,
     /// The port that sidecars connect to.
     port: u16,
@@ -93,14 +97,15 @@ pub(super) struct MeshServer {
     rotation_step: Duration,
     /// The current certificates; `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
-    /// The current catalog; `None` until all kinds are listed.
+    /// The current mesh configuration of all sidecars; `None` until the initial list of every
+    /// watched kind has arrived.
     catalog: watch::Sender<Option<Arc<Catalog>>>,
     /// The request rates of the sidecars and gateways that poll this replica.
     traffic: Mutex<TrafficReports>,
     taps: TapHub,
 }
 
-/// Rebuilds the sidecars' catalog when the store changes.
+/// Rebuilds the sidecars' mesh configuration when the watched Kubernetes objects change.
 pub(super) struct Mesh {
     server: Arc<MeshServer>,
     book: Arc<StatusBook>,
@@ -151,7 +156,8 @@ impl Mesh {
 }
 
 impl MeshServer {
-    /// Returns the certificates and the catalog, or `None` until both are available.
+    /// Returns the certificates and the sidecars' mesh configuration, or `None` until both are
+    /// available.
     fn state(&self) -> Option<(Arc<Certificates>, Arc<Catalog>)> {
         self.certificates.borrow().clone().zip(self.catalog.borrow().clone())
     }

@@ -1,7 +1,9 @@
-//! Downgrades Service views for older sidecars, which predate pod-to-pod tunnels.
+//! Downgrades the configuration of Services for older sidecars, which predate pod-to-pod mutual
+//! TLS.
 //!
-//! A sidecar rejects a whole view if one document has a field that it does not know. These sidecars
-//! therefore get routes as the control plane of their own release would have sent them.
+//! A sidecar rejects its whole configuration if one document has a field that it does not know.
+//! These sidecars therefore get routes as the control plane of their own release would have sent
+//! them.
 
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use crate::cluster::features::exceeds_level;
 use crate::kubernetes::objects::{items, text};
 use crate::mesh::{ServiceView, ViewDocument};
 
-/// The feature level of sidecars that predate pod-to-pod tunnels.
+/// The feature level (compatibility version) of sidecars that predate pod-to-pod mutual TLS.
 const LEVEL: u32 = 2;
 
 pub(super) fn service_view(view: &ServiceView) -> ServiceView {

@@ -93,7 +93,7 @@ async fn respond(
     timeout(IDLE_TIMEOUT, stream.send(outcome, &body)).await?
 }
 
-/// The checksums of the view that a connection has been sent.
+/// The checksums of the mesh configuration that was last sent on one sidecar connection.
 #[derive(Default)]
 pub(super) struct Sent {
     total: u64,
@@ -102,8 +102,8 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Computes the update for a client whose view has the checksum `known`. `pod` is `None` for a
-    /// gateway, which watches Services itself.
+    /// Computes the mesh configuration update for a client whose current configuration has the
+    /// checksum `known`. `pod` is `None` if the client is a gateway, which watches Services itself.
     pub(super) fn update(
         &mut self,
         known: u64,
@@ -141,7 +141,8 @@ fn checksums<K: Ord + Clone, T>(parts: &Parts<K, T>) -> BTreeMap<K, u64> {
     parts.all.iter().map(|(key, part)| (key.clone(), part.checksum)).collect()
 }
 
-/// The parts that differ from the `sent` ones, and `None` for removed ones.
+/// The entries of the mesh configuration whose checksums differ from those in `sent`, with `None`
+/// for removed entries.
 fn changes<K: Ord + Clone, T>(
     parts: &Parts<K, T>,
     sent: &BTreeMap<K, u64>,
@@ -207,8 +208,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// The catalog entry of the session's pod. A connection that outlives its pod gets neither
-    /// views nor certificates.
+    /// The mesh configuration specific to the session's pod. A connection that outlives its pod
+    /// gets neither configuration nor certificates.
     fn own_pod<'c>(&self, catalog: &'c Catalog) -> Result<&'c PodEntry, LightError> {
         let entry =
             catalog.pods.get(&self.pod).filter(|it| it.service_account == self.identity.name());
@@ -217,8 +218,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Whether the client may be a gateway, which has no sidecar. Only the pods of the control
-    /// plane's own namespace qualify.
+    /// Whether the client may act as a gateway, which is a mesh client without a sidecar. Only pods
+    /// in the control plane's own namespace may.
     fn may_be_gateway(&self) -> bool {
         self.pod.namespace == self.server.service.namespace
     }
@@ -260,7 +261,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// The catalog entry of the polling pod; `None` for a gateway.
+    /// The mesh configuration specific to the polling pod; `None` for a gateway.
     fn polling_pod<'c>(
         &self,
         poll: &Poll,
@@ -270,8 +271,9 @@ impl<'a> Session<'a> {
         (!is_gateway).then(|| self.own_pod(catalog)).transpose()
     }
 
-    /// Stores the request rates of a poll. The graph names a pod after one of its Services, preferably
-    /// one with a cluster IP, or else after its service account.
+    /// Stores the request rates that a sidecar reports in its poll, for the service graph. The
+    /// graph names the pod after one of its Services, preferably one with a cluster IP, or else
+    /// after its service account.
     fn record_traffic(&self, poll: &Poll) -> Result<(), LightError> {
         let (_, catalog) = self.server.state().ok_or_else(not_ready)?;
         let caller = self.polling_pod(poll, &catalog)?.map_or_else(MemberName::gateway, |pod| {

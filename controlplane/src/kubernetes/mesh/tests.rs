@@ -1,4 +1,5 @@
-//! Tests of the webhook, the catalog and the plans of sidecars, without an API server.
+//! Tests of the injection webhook, and of the mesh and proxy configurations of sidecars, without an
+//! API server.
 
 use routing::config::access::Caller;
 use serde_json::{Value, json};
@@ -64,7 +65,7 @@ impl Cluster {
         pod
     }
 
-    /// Adds a pod as the webhook of the first release has injected it.
+    /// Adds a pod with a sidecar as the first release's webhook injected it.
     fn add_old_pod(&mut self, host: u8) {
         let mut pod = self.add_pod(host, json!({}));
         pod["spec"]["initContainers"][0]["args"] = json!(["intercept", "--all", "--port=8080"]);
@@ -91,7 +92,7 @@ impl Cluster {
         self.apply(Kind::EndpointSlice, "cart", slice);
     }
 
-    /// Brings the view of a pod, or of a gateway, up to date.
+    /// Brings the mesh configuration `view` of a pod, or of a gateway, up to date.
     fn poll(&self, pod: Option<&str>, sent: &mut Sent, view: &mut View) {
         let common = Common { trust_domain: "cluster.local".into(), ..Common::default() };
         let catalog = self.catalog();

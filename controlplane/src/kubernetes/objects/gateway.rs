@@ -1,4 +1,5 @@
-//! GatewayClass and Gateway. Unlike in a file, each listener of a Gateway is valid or not by itself.
+//! Reads GatewayClass and Gateway objects. Unlike in configuration files, each listener of a
+//! Gateway is validated independently.
 
 use serde::Deserialize;
 use serde_json::Value;

@@ -54,7 +54,8 @@ pub(super) struct Object {
     pub(super) content: Content,
     /// The object as a valid configuration document, for sidecars and `corelane get`.
     pub(super) document: Option<Arc<ViewDocument>>,
-    /// The current status. The store passes it on to the status writer.
+    /// The object's status as read from the API server, which the object store passes on to the
+    /// status writer.
     pub(super) observed: Option<Box<Observed>>,
 }
 
@@ -207,7 +208,7 @@ struct DocumentReader<'a> {
     kind: Kind,
     id: &'a Id,
     created_us: i64,
-    /// The last document that was valid.
+    /// The last object that passed validation, as a configuration document.
     document: Option<Arc<ViewDocument>>,
 }
 

@@ -16,7 +16,7 @@ pub(in crate::kubernetes) struct Pod {
     pub(in crate::kubernetes) node: String,
     pub(in crate::kubernetes) has_sidecar: bool,
     /// The inbound ports that bypass the sidecar. `None` for a pod from an earlier release, whose
-    /// sidecar serves only declared ports and accepts no tunnels.
+    /// sidecar serves only declared ports and accepts no pod-to-pod mutual TLS.
     pub(in crate::kubernetes) skipped_ports: Option<PortRanges>,
     /// The names and numbers of the containers' TCP ports.
     pub(in crate::kubernetes) ports: Vec<(String, u16)>,
@@ -63,8 +63,8 @@ impl Pod {
         Some((port, Probe::Http(format!("/{}", path.trim_start_matches('/')))))
     }
 
-    /// Whether the pod's sidecar opens and accepts tunnels between pods. Sidecars of earlier
-    /// releases do not.
+    /// Whether the pod's sidecar opens and accepts mutual TLS connections addressed directly to pod
+    /// IPs. Sidecars of earlier releases do not.
     pub(in crate::kubernetes) fn has_tunnels(&self) -> bool {
         self.skipped_ports.is_some()
     }

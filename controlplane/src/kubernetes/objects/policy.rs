@@ -30,8 +30,8 @@ pub(in crate::kubernetes) enum Scope {
     All,
     /// The policy applies only to the namespace's sidecars.
     Sidecars,
-    /// The policy applies to the ports of the namespace's pods that have no AccessPolicy of their
-    /// own.
+    /// The policy applies only to those pod ports in the namespace that have no AccessPolicy of
+    /// their own.
     Fallback,
 }
 
@@ -104,7 +104,8 @@ impl Policy {
 }
 
 impl DocumentReader<'_> {
-    /// Reads the AccessPolicy that replaces the invalid policy of this reader.
+    /// Parses `spec` as a replacement AccessPolicy for the invalid policy being read, so that the
+    /// invalid policy's targets fail closed.
     fn read_access_policy(&mut self, spec: &Value) -> Option<PolicyRules> {
         let name = match self.kind {
             Kind::AccessPolicy => self.id.name.clone(),

@@ -19,7 +19,8 @@ pub(in crate::kubernetes) struct Service {
     pub(in crate::kubernetes) targets: Vec<TargetPort>,
     selector: Labels,
     pub(in crate::kubernetes) cluster_ip: Option<Ipv4Addr>,
-    /// Session affinity and traffic policy, without the endpoints' sites.
+    /// The Service's session affinity and traffic policy, without the nodes and zones of its
+    /// endpoints.
     pub(in crate::kubernetes) placement: Placement,
     /// IP addresses and host names under which clients reach the Service.
     pub(in crate::kubernetes) addresses: Vec<String>,
@@ -126,7 +127,7 @@ fn addresses(service: &Value) -> Vec<String> {
 
 pub(in crate::kubernetes) struct EndpointSlice {
     pub(in crate::kubernetes) service: Id,
-    /// The name of a Service's port, and the port of the endpoints.
+    /// For each port, the name of the Service port and the port number on the endpoints.
     ports: Vec<(String, u16)>,
     pub(in crate::kubernetes) endpoints: Vec<Endpoint>,
 }

@@ -1,7 +1,8 @@
-//! The replicas of a controller: the pods of its published Service, connected by mutual TLS.
+//! The replicas of a controller: the pods of the Service in `--publish-service`, connected by
+//! mutual TLS.
 //!
-//! They need no consensus. EndpointSlices say who is a member, and a Secret has their CA. A replica's
-//! ID follows from its IP address.
+//! They need no consensus. EndpointSlices say who is a member, and a Secret has their CA. A
+//! replica's ID is derived from its IP address.
 
 mod authority;
 
@@ -20,7 +21,8 @@ use super::client::ApiClient;
 use super::store::Store;
 use crate::resources::model::Id;
 
-/// Time after which a new replica becomes ready although it does not know the others.
+/// Time after which a new controller replica becomes ready even if it has not discovered the other
+/// replicas.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which the membership is published again, since the data plane may skip an update.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,13 +38,14 @@ pub struct ReplicaOptions {
     pub links: Arc<dyn ReplicaLinks>,
 }
 
-/// The data plane's end of the links between replicas.
+/// The data plane's end of the connections between controller replicas, over which they share rate
+/// limits.
 pub trait ReplicaLinks: LinkHandler {
     /// Sets the current replica membership. Called periodically; must not block.
     fn set_membership(&self, membership: &Membership);
 }
 
-/// One pod of the published Service.
+/// One replica of the controller: a pod of the Service in `--publish-service`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
     /// The address of the pod's listener for other replicas.
@@ -64,11 +67,11 @@ pub struct Membership {
 
 /// The handle to this replica's membership.
 pub(super) struct Replicas {
-    /// The published Service.
+    /// The Service in front of the controller's replicas (`--publish-service`).
     pub(super) service: Id,
     listen_address: SocketAddr,
     endpoint: Arc<Endpoint>,
-    /// The endpoints of the published Service.
+    /// The replicas that the EndpointSlices of the controller's Service list.
     listed: watch::Sender<BTreeMap<MemberId, Replica>>,
     /// The current membership; `None` until this replica has a certificate and is listed in an
     /// EndpointSlice.
@@ -76,7 +79,7 @@ pub(super) struct Replicas {
     started: Instant,
 }
 
-/// The inputs of a replica's current certificate.
+/// The replica ID, CA and issue time of a replica's current certificate.
 struct IssuedCertificate {
     me: MemberId,
     authority: Vec<u8>,
@@ -109,14 +112,14 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Takes the members from the EndpointSlices of the published Service.
+    /// Updates the list of replicas from the EndpointSlices of the controller's Service.
     pub(super) fn follow(&self, store: &Store) {
         let listed = listed_replicas(store, &self.service, self.listen_address.port());
         self.listed.send_if_modified(|old| std::mem::replace(old, listed) != *old);
     }
 
-    /// Whether this replica may serve requests. Before it knows the other replicas, it would grant
-    /// quota that they have already used.
+    /// Whether this replica may serve requests. Until it has discovered the other replicas, it
+    /// would grant rate limit quota that they have already used.
     pub(super) fn has_joined(&self) -> bool {
         self.membership.borrow().is_some()
             || self.listed.borrow().is_empty()
@@ -165,8 +168,8 @@ impl Replicas {
         }
     }
 
-    /// Finds this replica among the listed ones, and renews its certificate if that is due. A replica
-    /// that is no longer listed keeps its ID.
+    /// Finds this replica among those in the EndpointSlices, and renews its certificate if that is
+    /// due. A replica that is no longer listed keeps its ID.
     fn join(
         &self,
         replicas: BTreeMap<MemberId, Replica>,
@@ -231,7 +234,7 @@ fn member_id(ip: IpAddr) -> MemberId {
     }
 }
 
-/// The replicas for the log, each with the ID by which the limit service names it.
+/// Formats the replicas for the log, each with the ID that the rate limiter uses for it.
 fn describe(membership: &Membership) -> String {
     let describe = |(id, replica): (&MemberId, &Replica)| {
         let state = if replica.is_terminating { ", terminating" } else { "" };

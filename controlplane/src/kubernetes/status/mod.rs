@@ -57,7 +57,7 @@ pub(super) struct ListenerStatus {
 /// The conditions of a route or policy with respect to one parent.
 pub(super) type ParentStatus = (Reference, Vec<Condition>);
 
-/// Our part of an object's status.
+/// The part of a Kubernetes object's status that this controller writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     Conditions(Vec<Condition>),
@@ -78,7 +78,7 @@ pub(super) enum Status {
     },
 }
 
-/// The status that one generation of an object should have.
+/// The desired status of a Kubernetes object, computed for one `metadata.generation` of it.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) kind: Kind,

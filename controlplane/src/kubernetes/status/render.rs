@@ -20,8 +20,8 @@ const OWN_CONDITIONS: [&str; 4] = ["Accepted", "Programmed", "ResolvedRefs", "Co
 /// Identifies our entries in the status of a route or policy.
 pub(in crate::kubernetes) struct StatusOwner {
     controller: &'static str,
-    /// The Gateways that this Deployment serves. If not empty, the entries of other Gateways belong
-    /// to other Deployments.
+    /// The Gateways that this controller serves. If not empty, status entries for other Gateways
+    /// are left alone, since they belong to other Deployments of this controller.
     gateways: Vec<Id>,
 }
 

@@ -41,9 +41,9 @@ pub(in crate::kubernetes) struct Observed {
 
 struct Entry {
     observed: Observed,
-    /// The desired status, with the generation that it was computed for.
+    /// The desired status, with the object's `metadata.generation` that it was computed for.
     desired: Option<(i64, Status)>,
-    /// Number of attempts to write `desired`.
+    /// Number of attempts so far to write the desired status.
     attempts: u32,
 }
 
@@ -52,7 +52,8 @@ struct Entries {
     all: HashMap<ObjectKey, Entry>,
     /// The objects whose desired and observed statuses may differ.
     dirty: BTreeSet<ObjectKey>,
-    /// The objects that become dirty after a pause, so that they cannot hold up the others.
+    /// The objects whose status write is retried after a pause, so that they cannot hold up the
+    /// others.
     deferred: Vec<ObjectKey>,
 }
 
@@ -95,7 +96,8 @@ impl StatusBook {
         entries.dirty.remove(&key);
     }
 
-    /// Replaces all desired statuses. Objects without a report are not ours, and stay as they are.
+    /// Replaces the desired statuses of all objects. Objects that are not in `reports` belong to
+    /// other controllers, and are left unchanged.
     pub(in crate::kubernetes) fn set_desired(&self, reports: Vec<Report>) {
         let mut reports: HashMap<_, _> =
             reports.into_iter().map(|it| ((it.kind, it.id), (it.generation, it.status))).collect();
@@ -121,7 +123,7 @@ impl StatusBook {
         self.entries().all.iter().filter_map(of_entry).collect()
     }
 
-    /// The next writes, or `None` if no object is dirty.
+    /// Returns the next status patches to send, or `None` if no object's status may be out of date.
     fn take_writes(&self) -> Option<Vec<Write>> {
         let Entries { all, dirty, deferred } = &mut *self.entries();
         dirty.first()?;

@@ -42,7 +42,7 @@ pub(super) static PARENT: FieldType = FieldType::Object(&[
 static TYPE: FieldType =
     FieldType::OneOf { supported: &["Exact"], unsupported: &["RegularExpression"] };
 
-/// Description of a match's `type` field.
+/// The help text of a route match's `type` field.
 const PATTERNS: &str =
     "How to compare the value. A RegularExpression (RE2 syntax) must match the complete value.";
 

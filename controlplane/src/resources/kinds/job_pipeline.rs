@@ -1,4 +1,4 @@
-//! The fields of ScheduledJob for pipelines: lists of items, sensors and volumes.
+//! The schemas of the ScheduledJob fields for pipelines: `withItemsFrom`, `waitFor` and volumes.
 
 use super::job_settings::{SECRET, SECRET_KEY};
 use crate::resources::formats::{ANY, NAME, RETENTION};

@@ -113,7 +113,8 @@ pub fn find_kind(word: &str) -> Option<&'static str> {
 /// Error message for a word that [`find_kind`] does not know.
 #[must_use]
 pub fn unknown_kind(word: &str) -> String {
-    /// Minimum length for substring suggestions; shorter words match too many kinds.
+    /// Minimum length of a word for which kinds that contain it are suggested; shorter words match
+    /// too many.
     const LEAST: usize = 4;
     let names = || KINDS.iter().map(|kind| kind.name);
     let part = word.to_lowercase();

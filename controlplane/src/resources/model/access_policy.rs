@@ -43,8 +43,8 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPo
     AccessPolicy { id, targets, gateways, services, access }
 }
 
-/// Rejects a rule that denies `workloads` on a Gateway's routes. A Gateway does not know the
-/// calling service, so the rule would deny nothing.
+/// Rejects an AccessPolicy rule that denies `workloads` (mesh identities) on a Gateway's routes. A
+/// Gateway does not know the calling service, so the rule would deny nothing.
 fn reject_denied_workloads(rules: &[Node], reader: &mut Reader<'_>) {
     for (n, rule) in rules.iter().enumerate() {
         if rule.get("action").and_then(Node::text) == Some("Deny")

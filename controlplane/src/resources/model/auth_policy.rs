@@ -51,7 +51,7 @@ pub struct SecretRef {
     pub path: String,
     /// The Secret's name.
     pub name: Spanned<String>,
-    /// Whether the policy uses the Secret's htpasswd file, and not its API keys.
+    /// Whether the policy uses the Secret's htpasswd file rather than its API keys.
     pub is_for_users: bool,
 }
 

@@ -14,7 +14,7 @@ use super::{Id, Reader, Value};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, shortened};
 
-/// A filter that routes name in an ExtensionRef.
+/// An HTTPFilter document: a filter that routes refer to with an ExtensionRef.
 #[derive(Clone, Debug)]
 pub struct HttpFilter {
     /// The HTTPFilter's namespace and name.

@@ -313,8 +313,8 @@ fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>)
     }
 }
 
-/// Reads the path modifier of a redirect or rewrite. A prefix replacement applies to the rule's
-/// single match.
+/// Reads the path modifier of a redirect or rewrite filter. `ReplacePrefixMatch` replaces the
+/// prefix of the rule's only match.
 fn a_path(
     path: &str,
     node: &Node,

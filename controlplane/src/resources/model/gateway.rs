@@ -14,7 +14,8 @@ pub struct Gateway {
     pub id: Id,
     /// The listeners, in document order.
     pub listeners: Vec<GatewayListener>,
-    /// Whether the listeners are valid, so that references to them can be checked.
+    /// Whether the Gateway's listeners are valid, so that references to them from other documents
+    /// can be checked.
     pub is_target: bool,
 }
 

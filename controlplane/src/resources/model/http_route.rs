@@ -55,7 +55,7 @@ pub struct HttpRoute {
     pub created_us: Option<i64>,
     /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,
-    /// The Services whose callers apply the route.
+    /// The Services in `parentRefs`. The sidecars of their callers apply the route.
     pub services: Vec<ServiceRef>,
     /// Whether `parentRefs` is empty, which selects the Gateway named `default`.
     pub is_default: bool,
@@ -63,7 +63,8 @@ pub struct HttpRoute {
     pub hostnames: Vec<Spanned<String>>,
     /// Rules in order of precedence.
     pub rules: Vec<RouteRule>,
-    /// Whether the rules are valid, so that references to them can be checked.
+    /// Whether the route's rules are valid, so that references to them from policies can be
+    /// checked.
     pub is_target: bool,
 }
 
@@ -343,7 +344,7 @@ fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
     }
 }
 
-/// Reads the path of a route match, and checks that a request could have this path.
+/// Reads the path of a route match, and checks that a request's path could ever match it.
 fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
     let value = reader.text(node, "value");
     if is_pattern(node) {

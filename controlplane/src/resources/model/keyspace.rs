@@ -17,8 +17,8 @@ pub struct Keyspace {
     pub eviction: Option<String>,
     /// Durability mode, applied only at startup.
     pub durability: Option<Durability>,
-    /// The cache's replication settings. They are applied through the replica map, not with the
-    /// other settings.
+    /// The cache's replication settings (`spec.cluster`). They are applied through Raft as a
+    /// placement of replicas, not together with the other settings.
     pub cluster: Option<ClusterSpec>,
     /// Parameters of CONFIG SET. The node validates them, because it defines the parameters.
     pub settings: Vec<KeyspaceSetting>,

@@ -152,8 +152,8 @@ fn overrides(path: &str, node: &Node, limit: &Limit, reader: &mut Reader<'_>) ->
     overrides
 }
 
-/// Normalizes rate limit key values by reducing each address to its network, so that equal buckets
-/// compare equal.
+/// Normalizes the key values of a rate limit override by reducing each IP address to its network,
+/// so that values which select the same bucket compare equal.
 fn identity(values: &[String], keys: &[Key]) -> Result<Vec<String>, String> {
     if !keys.is_empty() && keys.len() != values.len() {
         return Err(format!("expected {}, one for each part of the limit's key", keys.len()));

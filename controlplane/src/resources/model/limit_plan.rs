@@ -1,4 +1,4 @@
-//! The fields of a limit that depend on the request: `when`, `cost` and `chargeAfter`.
+//! The fields of a rate limit that depend on the request: `when`, `cost` and `chargeAfter`.
 
 use routing::config::input::Key;
 use routing::config::limits::{Condition, LateCharge, Plan};

@@ -3,8 +3,9 @@
 use super::{Id, Reader, Spanned};
 use crate::resources::tree::Node;
 
-/// Prefix of the entries of `AccessRule::identities` that represent `workloads`. A sidecar replaces
-/// it with `spiffe://DOMAIN`; on a Gateway they match no client.
+/// Prefix that marks an entry of `AccessRule::identities` as coming from a policy's `workloads`
+/// field. A sidecar replaces the prefix with `spiffe://DOMAIN`; on a Gateway such entries match no
+/// client.
 pub(crate) const LOCAL_WORKLOAD: &str = "local workload:";
 
 /// A Service as the parent of a route or as the target of a policy.
@@ -71,7 +72,8 @@ pub(super) fn service_refs(
     list.iter().enumerate().filter_map(read).collect()
 }
 
-/// The identity pattern of an entry of `workloads` in a policy of this namespace.
+/// Converts an entry of an AccessPolicy's `workloads` to the identity pattern that it matches.
+/// `namespace` is the policy's.
 pub(super) fn workload(namespace: &str, entry: &str) -> String {
     let (namespace, name) = entry.split_once('/').unwrap_or((namespace, entry));
     format!("{LOCAL_WORKLOAD}/ns/{namespace}/sa/{name}")

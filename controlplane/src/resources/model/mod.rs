@@ -151,7 +151,8 @@ pub(super) enum Document {
 }
 
 impl Document {
-    /// Disables checks of references to the document's parts, which may be invalid.
+    /// Marks the document's listeners, rules or ports as possibly invalid, so that references to
+    /// them are not checked.
     pub(super) fn without_targets(mut self) -> Self {
         match &mut self {
             Self::Gateway(gateway) => Arc::make_mut(gateway).is_target = false,
@@ -163,8 +164,8 @@ impl Document {
     }
 }
 
-/// Generates `add` and `replace` from the [`Model`] field of each kind. Kinds after `;` are
-/// singletons.
+/// Generates the `add` and `replace` methods of [`Model`], given its field for each document kind.
+/// Kinds after `;` can occur only once in a configuration.
 macro_rules! lists {
     ($($variant:ident $list:ident),*; $($single:ident $place:ident),*) => {
         impl Model {
@@ -324,8 +325,9 @@ impl Reader<'_> {
         value.filter(|value| !self.misspelt.contains(&at(&value.location)))
     }
 
-    /// Whether each field is either a valid string, or absent and not misspelt. Otherwise a
-    /// reference would resolve to the wrong target.
+    /// Whether each of `fields` is a valid string, or is absent with no misspelling of its name
+    /// present. A reference with other fields is not resolved, since it could resolve to the wrong
+    /// target.
     fn are_valid(&self, node: &Node, fields: &[&str]) -> bool {
         // Without schema errors, no field is invalid or misspelt.
         self.misspelt.is_empty()

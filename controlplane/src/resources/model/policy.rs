@@ -199,7 +199,8 @@ fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<
     words.iter().map(|(_, _, word)| key_named(word).unwrap_or_else(|| address.clone())).collect()
 }
 
-/// The request attribute with this name. `None` for the client's address, which has further settings.
+/// Parses the name of a request attribute that keys a rate limit. Returns `None` for the client's
+/// address, which has further settings and is read separately.
 pub(super) fn key_named(name: &str) -> Option<Key> {
     Some(match (name, name.split_once(':')) {
         (_, Some(("header", name))) => Key::Header(name.into()),

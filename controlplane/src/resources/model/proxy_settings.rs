@@ -8,9 +8,10 @@ use super::{Diagnostic, Id, Reader, SourceLocation};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, Value};
 
-/// Minimum timeout that a shard can honor.
+/// Minimum configurable timeout: the shortest that a shard's event loop can honor.
 const SHORTEST: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
-/// Allowed range of `maxHeadSize`. A larger HTTP head could not be parsed in one step of a shard.
+/// Allowed range of `maxHeadSize`. Parsing a larger HTTP head would block a shard's event loop for
+/// too long.
 const HEAD_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=1 << 20;
 
 pub(super) fn read(

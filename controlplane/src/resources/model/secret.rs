@@ -24,7 +24,7 @@ pub struct Secret {
     pub pair: Option<(Vec<u8>, Vec<u8>)>,
     /// All values by key. Entries of `data` that are not base64 are left out.
     pub values: Arc<BTreeMap<String, Vec<u8>>>,
-    /// The keys of the entries that `values` leaves out.
+    /// The keys of the `data` entries that are not valid base64.
     undecodable: Vec<String>,
     credentials: OnceLock<Arc<Credentials>>,
 }

@@ -30,7 +30,8 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// Source location of a non-empty `selector`. Outside Kubernetes, nothing evaluates it.
     pub selector: Option<SourceLocation>,
-    /// Whether the ports are valid, so that references to them can be checked.
+    /// Whether the Service's ports are valid, so that references to them from other documents can
+    /// be checked.
     pub is_target: bool,
 }
 

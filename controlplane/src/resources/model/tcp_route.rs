@@ -13,7 +13,7 @@ pub struct TcpRoute {
     pub location: SourceLocation,
     /// The Gateways that the route attaches to.
     pub parents: Vec<ParentRef>,
-    /// The Services whose callers apply the route.
+    /// The Services in `parentRefs`. The sidecars of their callers apply the route.
     pub services: Vec<ServiceRef>,
     /// Whether the document is a TLSRoute.
     pub is_tls: bool,

@@ -18,7 +18,8 @@ pub(crate) const JOB: &str = "ScheduledJob";
 /// The compressed documents of all jobs. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobDocuments {
-    /// By job name: the creating revision, the last changing revision, and the compressed text.
+    /// Maps each job name to the revision that created the job, the revision that last changed it,
+    /// and its compressed text.
     documents: PackedMap,
     /// Jobs that depend on others.
     dependent: Arc<BTreeSet<JobName>>,

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use super::document::Key;
 use crate::resources::{ReadOnce, Stored};
 
-/// Borrowing form of a [`Key`].
+/// A form of a document's [`Key`] (kind, namespace and name) that borrows its strings, for
+/// serialization without copies.
 #[derive(Deserialize)]
 pub(crate) struct SerializedKey<'a> {
     #[serde(borrow)]
@@ -19,7 +20,8 @@ pub(crate) struct SerializedKey<'a> {
     pub(crate) name: Cow<'a, str>,
 }
 
-/// Borrowing form of a [`Stored`].
+/// A form of a stored document ([`Stored`]) that borrows its text, for serialization without
+/// copies.
 #[derive(Deserialize)]
 pub(crate) struct SerializedDocument<'a> {
     #[serde(borrow)]

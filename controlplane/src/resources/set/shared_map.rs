@@ -1,21 +1,22 @@
 //! A sorted copy-on-write map.
 //!
-//! Entries are split into shared parts, and a write copies only its own part. Changing one of ten
+//! Entries are split into shared chunks, and a write copies only its own chunk. Changing one of ten
 //! thousand documents, or finding that change, therefore touches only a few dozen entries.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-/// Maximum entries per part. A write copies one part, and a pointer to each other part.
+/// Maximum entries per chunk of the map. A write copies one chunk, and a pointer to each other
+/// chunk.
 const MAX_ENTRIES: usize = 128;
 
 type Part<K, V> = Arc<Vec<(K, V)>>;
 
-/// A sorted map whose clones share their unchanged parts.
+/// A sorted copy-on-write map whose clones share their unchanged chunks of entries.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedMap<K, V> {
-    /// The parts in key order. No part is empty.
+    /// The map's chunks of entries, in key order. No chunk is empty.
     parts: Arc<Vec<Part<K, V>>>,
     len: usize,
 }
@@ -43,8 +44,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.len
     }
 
-    /// Returns the index of the part that holds `key`, and the key's index or insertion point
-    /// within it.
+    /// Returns the index of the map's chunk that holds `key`, and the key's index or insertion
+    /// point within it.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
         K: Borrow<Q>,
@@ -71,7 +72,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.parts.iter().flat_map(|part| part.iter()).map(|(key, value)| (key, value))
     }
 
-    /// Calls `see(key, new, old)` for each key of either map. Skips shared parts, which are equal.
+    /// Calls `see(key, new, old)` for each key of either map. Skips chunks that both maps share,
+    /// since they are equal.
     pub(crate) fn compare<'a>(
         &'a self,
         before: &'a Self,
@@ -139,7 +141,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
-/// An iteration position: the remaining parts, and an index into the first.
+/// An iteration position in the map: the remaining chunks, and an index into the first.
 struct Cursor<'a, K, V>(&'a [Part<K, V>], usize);
 
 impl<'a, K, V> Cursor<'a, K, V> {
@@ -156,7 +158,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Some(entry)
     }
 
-    /// Whether both cursors are at the start of the same shared part.
+    /// Whether both cursors are at the start of a chunk that their maps share.
     fn is_where(&self, other: &Self) -> bool {
         let both = self.0.first().zip(other.0.first());
         (self.1, other.1) == (0, 0) && both.is_some_and(|(one, it)| Arc::ptr_eq(one, it))

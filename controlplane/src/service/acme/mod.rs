@@ -26,8 +26,8 @@ const MAX_PARALLEL_ORDERS: usize = 16;
 const RENEWAL_INFO_INTERVAL: u64 = 6 * 3_600;
 const MIN_RENEWAL_INFO_INTERVAL: u64 = 60;
 const MAX_RENEWAL_INFO_INTERVAL: u64 = 24 * 3_600;
-/// Seconds before the renewal window of a just-renewed certificate is requested, so that a CA which
-/// always suggests the past causes no loop.
+/// Seconds to wait before asking for the renewal window (ARI) of a just-renewed certificate.
+/// Prevents a renewal loop if the CA always suggests a time in the past.
 const REPLACEMENT_GRACE: u64 = 3_600;
 
 /// A callback that passes the ACME state to the data path, and returns whether it is now served.
@@ -151,8 +151,8 @@ impl Manager {
         thread::Builder::new().name("acme-order".into()).spawn(run).ok()
     }
 
-    /// Shares this node's own certificates with its cluster, and forgets names without routes. A valid
-    /// certificate stays, since its route may come back.
+    /// Passes certificates that only this node has to its cluster, and forgets host names that no
+    /// route uses. An unexpired certificate is kept, since its route may come back.
     fn remove_unused(&self, names: &BTreeSet<String>) {
         let (state, now) = (self.store.state(), unix_now());
         let expired =

@@ -18,7 +18,7 @@ pub(super) struct Store {
 
 struct LocalCopy {
     state: Arc<AcmeState>,
-    /// The cluster's state as it was last merged.
+    /// The cluster's ACME state as of its last merge into this node's copy.
     merged: Option<Arc<AcmeState>>,
     /// The ACME state that the data path currently serves.
     served: Option<Arc<AcmeState>>,
@@ -60,7 +60,8 @@ impl Store {
         }
     }
 
-    /// Writes the file, unless only challenges have changed. A failure is retried at each refresh.
+    /// Writes the ACME state file, unless only challenges have changed. A failed write is retried
+    /// at each refresh.
     fn write(&self, copy: &mut LocalCopy) {
         let (old, new) = (&copy.written, &copy.state);
         let is_same = Arc::ptr_eq(old, new)
@@ -84,7 +85,8 @@ impl Store {
         }
     }
 
-    /// The accounts and certificates that this node has to give to its cluster.
+    /// The ACME accounts and certificates that this node has and its cluster lacks, as changes to
+    /// commit.
     pub(super) fn missing_in_cluster(&self) -> Vec<AcmeChange> {
         let Some(cluster) = self.plane.cluster.get() else { return Vec::new() };
         self.state().missing_in(&cluster.acme_state(), unix_now())

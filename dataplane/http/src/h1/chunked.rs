@@ -52,12 +52,11 @@ pub struct Chunked {
     digits: u8,
     /// The current chunk's size while it is parsed, then its remaining bytes.
     left: u64,
-    /// Remaining byte allowance for extensions and trailers.
+    /// Number of bytes that chunk extensions and trailers may still take up.
     budget: u32,
-    /// Remaining allowance of trailer lines.
+    /// Number of trailer lines that may still follow.
     lines: u32,
     /// Offset of the first incomplete line of an incomplete trailer section.
-    /// `looked` counts the bytes scanned.
     at: u32,
     looked: u32,
 }
@@ -163,8 +162,8 @@ impl Chunked {
         }
     }
 
-    /// Charges one extension byte to the budget. RFC 9112 section 7.1.1 asks servers to limit
-    /// extensions.
+    /// Counts one byte of a chunk extension against the size limit. RFC 9112 section 7.1.1 asks
+    /// servers to limit extensions.
     fn extended(&mut self, next: Extension) -> Result<State, ParseError> {
         self.budget = self.budget.checked_sub(1).ok_or(ParseError::ChunkExtensionsTooLarge)?;
         Ok(State::Extension(next))

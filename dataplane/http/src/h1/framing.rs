@@ -84,7 +84,8 @@ impl HeadSummary {
         }
     }
 
-    /// Records that the last header is folded, which is an error for the headers interpreted here.
+    /// Records that the last header continues on a folded line (obs-fold), which is an error for
+    /// `Content-Length`, `Transfer-Encoding`, `Connection`, `Upgrade` and `Via`.
     #[cold]
     pub(super) fn note_fold(&mut self, known: KnownHeader) {
         let is_read = matches!(

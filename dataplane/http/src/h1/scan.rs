@@ -24,7 +24,7 @@ pub struct Scan {
 
 #[cfg(test)]
 thread_local! {
-    /// Bytes scanned by this thread, counting repeats.
+    /// Number of bytes that the HTTP head scanner has examined on this thread, including rescans.
     static LOOKED_AT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
@@ -37,7 +37,7 @@ fn count_scanned(_bytes: &[u8]) {
 /// Why the scanner stopped before the end of a head.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stop {
-    /// The line that starts at `at` has no LF yet.
+    /// More input is needed: the line that starts at `at` has no LF yet.
     Short {
         at: usize,
     },
@@ -50,7 +50,8 @@ impl From<ParseError> for Stop {
     }
 }
 
-/// Number of leading bytes of a start line in which errors are detected before its LF arrives.
+/// Number of leading bytes of a request or status line that are checked for errors even before the
+/// line is complete.
 pub(super) const PREFIX: usize = 64;
 
 /// Scans a head. `start_line` parses the first line and returns it with the offset after its LF.

@@ -32,23 +32,25 @@ impl Bucket {
     }
 }
 
-/// The flood limits of one connection.
+/// The token buckets that limit frame floods on one HTTP/2 connection.
 #[derive(Debug, Default)]
 pub(super) struct FloodBudget {
     resets: Bucket,
     control: Bucket,
-    /// Remaining allowance of WINDOW_UPDATE frames, earned by the data we have sent.
+    /// Number of WINDOW_UPDATE frames that the peer may still send before it counts as a flood.
+    /// Sending data raises it.
     window_updates: u32,
 }
 
 impl FloodBudget {
-    /// Charges the flood budget for a stream that the peer has cancelled, or has made us reset.
+    /// Counts a stream that the peer has cancelled, or has made us reset, against the connection's
+    /// rate limit on resets.
     pub(super) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
         self.resets.spend(1, now).then_some(()).ok_or(ConnectionError::Limit("stream resets"))
     }
 
-    /// Charges the flood budget for PING, SETTINGS, PRIORITY, empty DATA and other frames that
-    /// carry no request data.
+    /// Counts a PING, SETTINGS, PRIORITY, empty DATA or other frame without request data against
+    /// the connection's frame flood limit.
     pub(super) fn charge_control(
         &mut self,
         tokens: u32,
@@ -68,16 +70,16 @@ impl FloodBudget {
         Ok(())
     }
 
-    /// Refills the flood budget for a sent response, since clients send PRIORITY, WINDOW_UPDATE and
-    /// PING along with requests.
+    /// Raises the peer's allowance of control frames after a response is sent, since clients send
+    /// PRIORITY, WINDOW_UPDATE and PING along with requests.
     #[inline]
     pub(super) fn credit_response(&mut self) {
         self.resets.refund(1);
         self.control.refund(4);
     }
 
-    /// Refills the flood budget for sent data, since gRPC responds to data with a PING to estimate
-    /// the bandwidth.
+    /// Raises the peer's allowance of control frames after data is sent, since gRPC responds to
+    /// data with a PING to estimate the bandwidth.
     #[inline]
     pub(super) fn credit_data(&mut self, bytes: usize) {
         self.control.refund(2);

@@ -32,7 +32,9 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "`end` is END_STREAM in all variants")]
 pub enum Event<T> {
-    /// A new stream, whose head is in the [`super::HeadText`]. Call [`Connection::attach`].
+    /// The peer has opened a stream with a request, whose head is in the [`super::HeadText`]
+    /// buffer. The caller must associate its context with the stream by calling
+    /// [`Connection::attach`].
     Request { stream: StreamId, end: bool },
     /// An interim or final response, whose head is in the [`super::HeadText`].
     Response { context: T, end: bool },
@@ -60,7 +62,8 @@ pub(super) struct PeerSettings {
     pub(super) goaway: Option<StreamId>,
 }
 
-/// The size of the peer's HPACK table, which our encoder never fills.
+/// Tracks the size of the peer's HPACK dynamic table. Our encoder never adds entries to it, but
+/// must acknowledge size reductions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableSize {
     Default,
@@ -82,10 +85,11 @@ pub(super) enum Shutdown {
 #[derive(Debug)]
 pub(super) struct Windows {
     pub(super) send: i64,
-    /// Bytes received and not yet returned with WINDOW_UPDATE. Negative after window was granted in
-    /// advance.
+    /// Bytes received on the connection for which no WINDOW_UPDATE has been sent yet. Negative if
+    /// extra window was granted in advance.
     pub(super) received: i64,
-    /// Total growth of the receive windows of open streams, in bytes.
+    /// Total bytes by which the receive windows of open streams have grown beyond their initial
+    /// size.
     pub(super) growth: u32,
     /// When the latest DATA frame arrived.
     pub(super) last_data_at: Nanos,
@@ -107,9 +111,9 @@ pub struct Connection<T> {
     pub(super) recent_resets: RecentResets,
     /// Bytes in the queues of all streams.
     pub(super) queued: usize,
-    /// The stream that [`Connection::pump`] has served last.
+    /// The stream whose queued data [`Connection::pump`] sent last, for round-robin scheduling.
     pub(super) last_pumped: StreamId,
-    /// Whether a stream may be discarding its input.
+    /// Whether any stream may be discarding the rest of a request whose response is complete.
     pub(super) is_discarding: bool,
 }
 

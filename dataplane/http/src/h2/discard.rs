@@ -11,11 +11,14 @@ use super::{Connection, ErrorCode, Role, StreamId, frame};
 /// How long the rest of an upload is discarded before its stream is reset.
 const DISCARD_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
-/// Maximum extra connection window granted in advance for discarded uploads.
+/// Maximum extra connection-level receive window that is granted in advance, so that uploads which
+/// are being discarded can finish.
 const MAX_ADVANCE: i64 = 1 << 30;
 
 impl<T: Copy> Connection<T> {
-    /// Stops or discards the peer's message on a detached stream whose own message is complete.
+    /// Stops receiving on a stream that the caller has detached and whose response is fully sent.
+    /// The rest of a request body with a known length is read and discarded; otherwise the stream
+    /// is reset with NO_ERROR.
     #[cold]
     pub(super) fn abandon_input(&mut self, out: &mut Vec<u8>, index: usize) {
         let stream = &mut self.streams[index];
@@ -41,7 +44,8 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Whether [`Self::expire_discarded`] must be called regularly.
+    /// Whether any stream may be discarding the rest of an upload, in which case
+    /// [`Self::expire_discarded`] must be called regularly.
     pub fn is_discarding(&self) -> bool {
         self.is_discarding
     }

@@ -245,7 +245,7 @@ impl<T: Copy> Connection<T> {
 }
 
 impl State {
-    /// Skips padding of length 0.
+    /// Advances to the next frame header if this state is padding of length 0.
     fn or_next_frame(self) -> Self {
         if matches!(self, Self::Padding { remaining: 0 }) { Self::FrameHeader } else { self }
     }

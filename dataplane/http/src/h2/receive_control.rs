@@ -208,8 +208,8 @@ impl<T: Copy> Connection<T> {
             || matches!(self.shutdown, Shutdown::Final(last) if id > last)
     }
 
-    /// Charges a control frame to the flood budget. Backends are exempt, since gRPC servers send
-    /// many PINGs to a busy client.
+    /// Counts a control frame against the connection's frame flood limit. Backends are exempt,
+    /// since gRPC servers send many PINGs to a busy client.
     pub(super) fn charge_control(
         &mut self,
         tokens: u32,

@@ -9,7 +9,8 @@ use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
 use crate::write::Scheme;
 
-/// Output length from which DATA is queued per stream instead, to bound head-of-line blocking.
+/// Size of the connection's output buffer from which DATA is queued per stream instead, to bound
+/// head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 
 impl<T: Copy> Connection<T> {

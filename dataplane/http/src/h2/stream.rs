@@ -49,7 +49,7 @@ pub(super) struct RecvHalf {
     pub(super) target: u32,
     /// When the window was last refilled.
     pub(super) refilled_at: Nanos,
-    /// Bytes delivered since the user last reported the stream's data as consumed.
+    /// Bytes delivered to the caller since it last reported the stream's data as consumed.
     pub(super) unconsumed: u32,
     /// Body bytes still expected according to `Content-Length`.
     pub(super) remaining: Option<u64>,
@@ -110,7 +110,8 @@ impl<T> Stream<T> {
 #[derive(Debug, Default)]
 pub(super) struct RecentResets {
     streams: VecDeque<StreamId>,
-    /// The highest stream ID evicted from the list. Any stream up to this ID may have been reset.
+    /// The highest stream ID evicted from the list of recently reset streams. Any stream up to this
+    /// ID may have been reset by us.
     forgotten: StreamId,
 }
 

@@ -9,7 +9,8 @@ use std::ops::Range;
 use super::hpack::{Decoder, HpackError};
 use crate::{bytes, reason_phrase};
 
-/// The latest head or trailer section, and scratch space. All connections of a shard share one.
+/// The latest decoded head or trailer section as HTTP/1.1 text, and scratch space. All HTTP/2
+/// connections of a shard share one.
 #[derive(Debug, Default)]
 pub struct HeadText {
     /// Header lines and the empty line; a head also has its start line.

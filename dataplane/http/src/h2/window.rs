@@ -13,7 +13,8 @@ use super::{Connection, Role, StreamId, frame};
 const MAX_STREAM_WINDOW: u32 = 1 << 20;
 /// Maximum total growth of the receive windows of one connection's busy streams.
 const MAX_WINDOW_GROWTH: u32 = 8 << 20;
-/// Time without a window refill after which a stream with no buffered data counts as quiet.
+/// Time without a window refill after which a stream with no buffered data counts as idle, and the
+/// growth of its receive window is made available to other streams.
 const QUIET_AFTER: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 impl<T: Copy> Connection<T> {
@@ -45,8 +46,8 @@ impl<T: Copy> Connection<T> {
         stream.recv.window = stream.recv.target;
     }
 
-    /// Returns the window growth of quiet streams to the connection's budget. Their next refill
-    /// starts small again.
+    /// Makes the receive window growth of idle streams available to the connection's other streams.
+    /// The idle streams' next refill starts small again.
     #[cold]
     fn reclaim_growth(&mut self) {
         let now = self.windows.last_data_at;
@@ -58,8 +59,9 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Refills the connection's window once half of it is used. A client must wait while more than
-    /// a whole window is buffered, which takes many quiet streams that resume and stall together.
+    /// Refills the connection's receive window once half of it is used. A server withholds the
+    /// refill while more than a whole window is buffered, which happens only if many idle streams
+    /// resume and stall together.
     #[inline]
     pub(super) fn refill_connection(&mut self, out: &mut Vec<u8>) {
         if self.windows.received < i64::from(CONNECTION_WINDOW / 2) {

@@ -29,23 +29,26 @@
 
 use super::sync::{Arc, AtomicBool, Ordering, fence};
 
-/// Creates the receiver's [`Parker`] and a [`Notifier`], which each sender clones.
+/// Creates the wake-up signal of a channel receiver: the receiver's [`Parker`], and a [`Notifier`]
+/// that each sender clones.
 #[must_use]
 pub fn doorbell() -> (Parker, Notifier) {
     let bell = Arc::new(Bell { parked: AtomicBool::new(false) });
     (Parker(Arc::clone(&bell)), Notifier(bell))
 }
 
-/// The receiving side of a doorbell, one per shard.
+/// The receiver's side of a wake-up signal, with which a shard announces that it is going to sleep.
 #[derive(Debug)]
 pub struct Parker(Arc<Bell>);
 
-/// The sending side of a doorbell.
+/// The sender's side of a wake-up signal, which tells a sender whether it must wake the receiving
+/// shard.
 #[derive(Clone, Debug)]
 pub struct Notifier(Arc<Bell>);
 
-/// The shared state of a doorbell. Aligned to two cache lines, against false sharing with the
-/// adjacent-line prefetcher. Senders read it after every push, and it is written twice per park.
+/// The shared state of a receiver's wake-up signal. Aligned to two cache lines, against false
+/// sharing with the adjacent-line prefetcher. Senders read it after every push, and it is written
+/// twice per park.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bell {
@@ -63,8 +66,8 @@ impl Parker {
         fence(Ordering::SeqCst);
     }
 
-    /// Announces that the receiver is awake. Returns `true` if a sender has been elected to wake it
-    /// since [`prepare_to_park`](Self::prepare_to_park).
+    /// Announces that the receiver is awake. Returns `true` if, since
+    /// [`prepare_to_park`](Self::prepare_to_park), a sender has taken on the duty of waking it.
     #[inline]
     pub fn unpark(&mut self) -> bool {
         !self.0.parked.swap(false, Ordering::Relaxed)

@@ -37,14 +37,14 @@ pub fn ring<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
     (Sender { slots: Arc::clone(&slots), next: 0 }, Receiver { slots, next: 0 })
 }
 
-/// The producing end of a ring.
+/// The producing end of a single-producer, single-consumer ring buffer.
 pub struct Sender<T> {
     slots: Arc<Slots<T>>,
     /// Index of the next slot to fill.
     next: usize,
 }
 
-/// The consuming end of a ring.
+/// The consuming end of a single-producer, single-consumer ring buffer.
 pub struct Receiver<T> {
     slots: Arc<Slots<T>>,
     /// Index of the next slot to read.
@@ -83,7 +83,7 @@ impl<T> Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Takes the oldest box.
+    /// Takes the oldest item from the ring buffer.
     pub fn pop(&mut self) -> Option<Box<T>> {
         let slot = &self.slots.0[self.next];
         let item = slot.load(Ordering::Acquire);

@@ -1,7 +1,8 @@
-//! The pointer to the current generation, and how nodes are acquired and replaced.
+//! The pointer to the current version of a published value, and how its nodes are acquired and
+//! replaced.
 //!
-//! Epochs are pinned for a few instructions, never while user code runs. Values are freed only in
-//! `collect` and `clear`, not on drop, since a subscriber may hold the last reference.
+//! Crossbeam epochs are pinned for a few instructions, never while user code runs. Values are freed
+//! only in `collect` and `clear`, not on drop, since a subscriber may hold the last reference.
 //!
 //! Unsafe because nodes are reached through raw pointers. A pin keeps a node alive during the
 //! lookup, and its `users` count afterwards.
@@ -17,25 +18,29 @@ use super::retired::{Node, Retired, Unlinked};
 use super::{GENERATIONS, Generation};
 use crate::channel::sync::{Arc, AtomicUsize, Ordering};
 
-/// Pin-and-flush rounds per collection. A bag of deferred work can run two rounds after it was
-/// sealed. Each round runs eight bags, and each refreshed subscriber leaves one.
+/// Number of times that one garbage collection pins and flushes crossbeam-epoch. Crossbeam runs a
+/// batch (bag) of deferred work only two epochs after it was queued, and at most eight batches per
+/// flush. Each subscriber that has switched to a new version leaves one batch.
 const ROUNDS: usize = if cfg!(crossbeam_loom) { 2 } else { 16 };
 
-/// The state shared by publishers and subscribers. It is written only when a generation is created
-/// or freed, so it needs no cache-line padding.
+/// The state shared by publishers and subscribers. It is written only when a version of the value
+/// is created or freed, so it needs no cache-line padding.
 pub(super) struct Current<T> {
-    /// The current generation. It comes from a `Box`, and is non-null until `clear`.
+    /// The current version of the value. It comes from a `Box`, and is non-null until `clear`.
     node: Atomic<Node<T>>,
-    /// Live nodes plus reservations.
+    /// Number of versions of the value that are not freed yet, plus those reserved by updates in
+    /// progress.
     live: AtomicUsize,
     retired: Arc<Retired<T>>,
     collector: Collector,
 }
 
-/// A counted reference to a node. It does not outlive the publisher or subscriber that took it.
+/// A counted reference to one version of the published value. It does not outlive the publisher or
+/// subscriber that took it.
 pub(super) struct Guard<T>(NonNull<Node<T>>);
 
-/// A reserved place for one more generation, released on drop unless it is taken.
+/// A reservation for one more version within the limit on live versions, released on drop unless it
+/// is used.
 pub(super) struct Reservation<'a>(&'a AtomicUsize);
 
 impl<T: Send + Sync + 'static> Current<T> {
@@ -52,7 +57,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         self.live.load(Ordering::Relaxed)
     }
 
-    /// Whether `held` is still the current generation. Costs one atomic load.
+    /// Whether `held` is still the latest version of the value. Costs one atomic load.
     pub(super) fn is_current(&self, held: &Guard<T>) -> bool {
         // SAFETY: the pointer is compared and not followed.
         let current = self.node.load(Ordering::Relaxed, unsafe { epoch::unprotected() });
@@ -61,7 +66,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         ptr::eq(current.as_raw(), held.0.as_ptr())
     }
 
-    /// Counts the caller as a user of the current generation.
+    /// Returns a counted reference to the current version of the value.
     pub(super) fn acquire(&self) -> Guard<T> {
         let participant = self.collector.register();
         let guard = participant.pin();
@@ -81,7 +86,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         Some(Reservation(&self.live))
     }
 
-    /// Publishes `value` if `old` is still the current generation. Returns whether it did.
+    /// Publishes `value` if `old` is still the current version. Returns whether it did.
     pub(super) fn replace(&self, old: &Guard<T>, value: T, generation: Generation) -> bool {
         let new = Owned::from(Node::new(value, generation));
         let participant = self.collector.register();
@@ -100,7 +105,8 @@ impl<T: Send + Sync + 'static> Current<T> {
         true
     }
 
-    /// Runs deferred work whose epoch has passed, and frees unused nodes. Must not run on a shard.
+    /// Runs crossbeam's deferred work whose epoch has passed, and frees unused versions of the
+    /// value. Must not run on a shard thread.
     pub(super) fn collect(&self) {
         let participant = self.collector.register();
         for _ in 0..ROUNDS {
@@ -110,7 +116,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         self.live.fetch_sub(freed, Ordering::Relaxed);
     }
 
-    /// Frees all nodes, once no subscriber is left. Must not run on a shard.
+    /// Frees all versions of the value, once no subscriber is left. Must not run on a shard thread.
     pub(super) fn clear(&mut self) {
         // Dropping the collector runs all deferred work.
         drop(mem::take(&mut self.collector));

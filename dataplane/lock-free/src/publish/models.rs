@@ -21,7 +21,8 @@ const STACK: usize = 1 << 15;
 
 struct Value {
     number: u64,
-    /// Written on creation and drop, so that loom reports a racing reader.
+    /// A cell that is written when the test value is created and dropped, so that loom reports a
+    /// racing reader.
     content: UnsafeCell<()>,
     /// Leak detector: loom reports this `Arc` if the value is never dropped.
     _held: Arc<()>,
@@ -66,7 +67,7 @@ fn read(subscriber: &Subscriber<Value>) {
     subscriber.get().content.with(|_| ());
 }
 
-/// Publishes a new value like `update`, but without collecting first.
+/// Publishes a new value like `Publisher::update`, but without first freeing old versions.
 fn publish(current: &Current<Value>) {
     loop {
         let old = current.acquire();
@@ -93,7 +94,8 @@ fn a_shard_moves_on_while_a_publisher_updates_and_collects() {
     });
 }
 
-/// Before a subscriber has incremented `users`, only its pin protects the node.
+/// Until a subscriber has incremented a node's `users` count, only its crossbeam epoch pin keeps
+/// the node from being freed.
 #[test]
 fn a_pinned_node_is_not_freed() {
     check(Some(2), || {

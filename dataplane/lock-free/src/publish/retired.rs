@@ -1,4 +1,4 @@
-//! The list of unlinked generations that may still have users.
+//! The list of replaced versions of a published value that may still have users.
 //!
 //! Nodes are freed only in [`Retired::free_unused`], so its caller determines the thread on which
 //! values are dropped.
@@ -15,7 +15,7 @@ use std::ptr::{self, NonNull};
 use super::Generation;
 use crate::channel::sync::{AtomicPtr, AtomicUsize, Ordering};
 
-/// One generation of the value.
+/// One version of the published value, with its reference count.
 pub(super) struct Node<T> {
     pub(super) value: T,
     pub(super) generation: Generation,
@@ -26,7 +26,8 @@ pub(super) struct Node<T> {
     next: AtomicPtr<Node<T>>,
 }
 
-/// An unlinked node whose reference count can no longer increase.
+/// A replaced version of the published value. It is no longer reachable, so its reference count
+/// cannot increase.
 pub(super) struct Unlinked<T>(NonNull<Node<T>>);
 
 // SAFETY: it owns the node, which may be dropped on another thread (`Send`) and is read by other
@@ -77,8 +78,8 @@ impl<T> Retired<T> {
         }
     }
 
-    /// Frees the nodes without users, and returns their number. Runs the values' destructors, so it
-    /// must not run on a shard.
+    /// Frees the replaced versions of the value that are no longer referenced, and returns their
+    /// number. Runs their destructors, so it must not run on a shard thread.
     pub(super) fn free_unused(&self) -> usize {
         let mut freed = 0;
         let mut top = self.top.swap(ptr::null_mut(), Ordering::Acquire);

@@ -167,7 +167,7 @@ fn dropping_the_publisher_leaks_held_generations() {
     assert_eq!((log.created(), log.dropped()), (4, 2), "leaked, not freed by a subscriber");
 }
 
-/// Publishes the next value, retrying while too many generations are live.
+/// Publishes the next value, retrying while too many old versions are still held.
 fn publish(publisher: &Publisher<Value>) {
     while let Err(error) = publisher.update(Value::next) {
         assert_eq!(error, UpdateError::TooManyLive);

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use super::socket::AcceptOutcome;
 use crate::driver::ConnKey;
 
-/// A direction of a link.
+/// A direction of a simulated TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// From the client to the server.
@@ -45,7 +45,7 @@ pub(super) enum CloseState {
     Arrived,
 }
 
-/// The bytes in one direction of a link.
+/// The bytes in one direction of a simulated TCP connection.
 #[derive(Debug)]
 pub(super) struct ByteQueue {
     pub(super) wire: VecDeque<u8>,
@@ -53,10 +53,10 @@ pub(super) struct ByteQueue {
     pub(super) end: CloseState,
 }
 
-/// The owner of the server's end.
+/// The owner of the server's end of a simulated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Server {
-    /// No driver: the socket awaits accept, or is moving between shards.
+    /// No driver owns the socket: it is waiting to be accepted, or is moving between shards.
     Travelling,
     /// The server's end is open in the driver with this index, under this key.
     Open(usize, ConnKey),
@@ -70,7 +70,8 @@ pub(super) struct Link {
     pub(super) up: ByteQueue,
     pub(super) down: ByteQueue,
     pub(super) server: Server,
-    /// What happened to the server's socket before a driver opened it.
+    /// Whether the server dropped or rejected its end of the connection before any driver opened
+    /// it.
     pub(super) outcome: Option<Arc<AcceptOutcome>>,
     /// Whether the client has reset the connection.
     pub(super) cut: bool,
@@ -155,7 +156,8 @@ impl Link {
         !self.up.arrived.is_empty() || self.up.end == CloseState::Arrived || self.cut
     }
 
-    /// Resets the link from the server's side. Bytes that have not reached the client are lost.
+    /// Resets the simulated connection from the server's side. Bytes that have not reached the
+    /// client are lost.
     pub(super) fn reset_by_server(&mut self) {
         self.broken = true;
         self.down.lose_wire();
@@ -185,7 +187,7 @@ impl Link {
         }
     }
 
-    /// Closes the link if its end was dropped before a driver opened it.
+    /// Closes the simulated connection if the server dropped its socket before a driver opened it.
     pub(super) fn apply_outcome(&mut self) {
         let Some(fate) = self.outcome.take_if(|fate| fate.dropped.load(Ordering::Acquire)) else {
             return;

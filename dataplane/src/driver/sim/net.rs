@@ -66,10 +66,10 @@ pub struct Net {
     pub counts: Counts,
     /// Whether the drivers offer [`crate::driver::Driver::splice`].
     pub can_splice: bool,
-    /// Links whose peer acknowledges nothing, and since when.
+    /// The simulated connections whose peer acknowledges nothing, and since when.
     pub(super) vanished: BTreeMap<usize, Nanos>,
     pub(super) rng: Rng,
-    /// Pending outgoing connects: the link and its destination.
+    /// Pending outgoing connects: the simulated connection's index and its destination.
     connects: VecDeque<(usize, SocketAddr)>,
 }
 
@@ -89,10 +89,11 @@ pub(super) struct SimHost {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receive {
     On,
-    /// Receiving is paused, but the next [`crate::driver::Driver::turn`] may still deliver data.
+    /// Receiving is paused, but the driver's next poll ([`crate::driver::Driver::turn`]) may still
+    /// deliver data.
     Stopping,
     Off,
-    /// A reset has been reported, or the connect is pending.
+    /// The connection delivers no data: a reset has been reported, or the connect is still pending.
     Over,
 }
 
@@ -164,8 +165,8 @@ impl Net {
         (socket, number)
     }
 
-    /// The next unanswered outgoing connect, as its link and destination. The test plays the remote
-    /// server with the client-side methods, such as [`write`](Self::write) and
+    /// The next pending outgoing connect, as its connection index and destination. The test plays
+    /// the remote server with the client-side methods, such as [`write`](Self::write) and
     /// [`read`](Self::read).
     pub fn next_connect(&mut self) -> Option<(usize, SocketAddr)> {
         self.connects.pop_front()
@@ -235,7 +236,7 @@ impl Net {
         self.vanished.insert(link, self.mono);
     }
 
-    /// The links and directions that have data on the wire.
+    /// The simulated connections and directions that have undelivered data on the wire.
     pub fn moving(&self) -> impl Iterator<Item = (usize, Direction)> + '_ {
         self.links.iter().enumerate().flat_map(|(n, link)| {
             let up = link.up.is_moving().then_some((n, Direction::Up));

@@ -1,7 +1,7 @@
 //! The server's end of a simulated connection, before a driver opens it.
 //!
-//! Like a descriptor it can move between shards, so it is `Send` and shares only its outcome with
-//! the network.
+//! Like a file descriptor it can move between shards, so it is `Send`. All that it shares with the
+//! simulated network is whether it was dropped or rejected.
 
 #![forbid(unsafe_code)]
 
@@ -21,7 +21,8 @@ pub struct SimSocket {
     outcome: Arc<AcceptOutcome>,
 }
 
-/// What happened to a socket that no driver has opened. The network applies it to the link.
+/// Records whether the server dropped or rejected a simulated socket before a driver opened it. The
+/// network then applies that to the connection.
 #[derive(Debug, Default)]
 pub(super) struct AcceptOutcome {
     /// Set once the server has dropped, and so closed, the socket.
@@ -31,13 +32,14 @@ pub(super) struct AcceptOutcome {
 }
 
 impl SimSocket {
-    /// Creates the socket of link `number`, and the outcome that the network polls.
+    /// Creates the server's socket for the simulated connection with index `number`, and the shared
+    /// state through which the network learns that the socket was dropped or rejected.
     pub(super) fn new(number: u32) -> (Self, Arc<AcceptOutcome>) {
         let outcome = Arc::new(AcceptOutcome::default());
         (Self { number, outcome: outcome.clone() }, outcome)
     }
 
-    /// The socket's link number.
+    /// The index of the socket's connection in the simulated network.
     pub(super) fn number(&self) -> u32 {
         self.number
     }

@@ -27,7 +27,7 @@ trait Peer {
     fn read(&mut self, max: usize) -> String;
     fn finish(&mut self);
     fn reset(&mut self);
-    /// Delivers all in-flight data. Returns `true` if the driver needs another turn.
+    /// Delivers all in-flight data. Returns `true` if the driver must be polled again.
     fn settle(&mut self) -> bool;
 }
 
@@ -114,7 +114,7 @@ fn show(bytes: &[u8]) -> String {
     }
 }
 
-/// Runs turns until the driver is quiet, and describes the events.
+/// Polls the driver until it has no more events, and describes the events.
 fn events(driver: &mut dyn Driver, peer: &mut dyn Peer) -> String {
     let (mut seen, mut received, mut quiet) = (Vec::new(), Vec::new(), 0);
     while quiet < 2 {
@@ -147,7 +147,8 @@ fn send(driver: &mut dyn Driver, key: ConnKey, bytes: Vec<u8>) -> String {
     if at_once { "sent".to_owned() } else { String::new() }
 }
 
-/// Runs the main script, and returns a transcript of actions and events.
+/// Runs the main test scenario on one connection, and returns a transcript of actions and driver
+/// events.
 fn play(driver: &mut dyn Driver, key: ConnKey, peer: &mut dyn Peer) -> Vec<String> {
     let mut lines = Vec::new();
     let mut note = |what: &str, seen: String| lines.push(format!("{what}: {seen}"));
@@ -274,7 +275,8 @@ fn on_kernel(mut driver: impl Driver, script: Script) -> Vec<String> {
     script(&mut driver, key, &mut peer)
 }
 
-/// Connects a client, and returns its link and the driver's key for the connection.
+/// Connects a simulated client, and returns the connection's index in the network and its key in
+/// the driver.
 fn connect(net: &Rc<RefCell<Net>>, driver: &mut SimDriver) -> (usize, ConnKey) {
     let client = net.borrow_mut().connect().unwrap();
     let mut accepted = Vec::new();

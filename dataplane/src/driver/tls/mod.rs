@@ -44,7 +44,7 @@ use session::Session;
 
 /// Timeout of an accepted connection's handshake.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Handshake steps per event loop iteration: about 100 us each.
+/// Maximum number of TLS handshake steps per event loop iteration. Each takes about 100 us.
 const HANDSHAKES_PER_TURN: usize = 4;
 /// Maximum capacity of a buffer of encrypted records that is kept for reuse.
 const MAX_RETAINED_BUFFER_BYTES: usize = session::SEAL_BYTES + (4 << 10);
@@ -81,13 +81,14 @@ pub enum Security {
 pub struct Tls<D> {
     inner: D,
     sessions: Table<Session>,
-    /// Number of TLS sessions.
+    /// Number of connections that have a TLS session.
     count: usize,
     /// Connections with unprocessed handshake data, in arrival order.
     handshaking: VecDeque<ConnKey>,
     /// Handshake deadlines of accepted connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnKey)>,
-    /// Connections with more plaintext to send than one step encrypts.
+    /// Connections that still have plaintext to encrypt and send, because one step encrypts only a
+    /// limited amount.
     unsent: Vec<ConnKey>,
     texts: HeapBuffers,
     pool: Pool,
@@ -96,7 +97,7 @@ pub struct Tls<D> {
     /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
     stats: Arc<TlsStats>,
-    /// When a failed handshake was last logged, and how many have failed since.
+    /// When a failed handshake was last logged.
     warned: Nanos,
     suppressed_warnings: u64,
 }
@@ -137,7 +138,8 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Implements [`Driver::turn`] for the case that TLS connections exist.
+    /// Polls the inner driver and processes its events through TLS. This is [`Driver::turn`] while
+    /// any TLS connection exists.
     fn turn_tls(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.texts.reclaim();
         let wait = self.wait(wait);
@@ -227,7 +229,8 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Counts and logs a failed handshake, and reports a reset to the protocol.
+    /// Counts and logs a failed TLS handshake, and reports a connection reset to the protocol
+    /// handler.
     fn fail(
         &mut self,
         key: ConnKey,

@@ -40,7 +40,8 @@ impl<D: Driver> Tls<D> {
         self.forget(key).map(|session| session.into_moved())
     }
 
-    /// Continues a session under `key`, and appends the plaintext that arrived in transit to `text`.
+    /// Resumes a TLS session that has moved from another shard, under `key`. Appends the plaintext
+    /// of the records that arrived during the move to `text`.
     pub(super) fn move_in(&mut self, key: ConnKey, moved: MovedTls, text: &mut Vec<u8>) {
         let mut session = Box::new(Session::established(key, moved.tls, moved.peer));
         if let Err(error) = session.open(&moved.records, text) {

@@ -11,7 +11,8 @@ use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
 /// Maximum encrypt-and-send rounds per call, while sends complete synchronously.
 const SEALS_PER_CALL: usize = 4;
 
-/// Strips the `DECRYPTED` bit from a buffer. Returns `None` for a buffer of the inner driver.
+/// Clears the bit in a buffer's ID that marks it as holding decrypted data. Returns `None` if the
+/// bit is not set, which means that the buffer belongs to the wrapped driver.
 #[inline]
 pub(super) fn decrypted(buffer: RecvBuffer) -> Option<RecvBuffer> {
     let RecvBuffer { id, len } = buffer;
@@ -21,7 +22,7 @@ pub(super) fn decrypted(buffer: RecvBuffer) -> Option<RecvBuffer> {
 /// Collects decrypted bytes into receive buffers and events for the protocol.
 struct Texts<'a> {
     key: ConnKey,
-    /// Whether the end of the handshake is reported to the protocol.
+    /// Whether the end of the handshake is reported to the protocol handler as a `Connected` event.
     is_awaited: bool,
     buffers: &'a mut HeapBuffers,
     events: &'a mut Vec<Event>,
@@ -62,7 +63,7 @@ impl Output for Texts<'_> {
 }
 
 impl<D: Driver> Tls<D> {
-    /// Handles received records. Handshake data is queued.
+    /// Handles received TLS records. Handshake data is queued for later processing.
     pub(super) fn received(&mut self, key: ConnKey, buffer: RecvBuffer, events: &mut Vec<Event>) {
         let Some(session) = self.sessions.get(key) else { return };
         let mut from = 0;
@@ -158,8 +159,8 @@ impl<D: Driver> Tls<D> {
         }
     }
 
-    /// Encrypts and sends until a send is in flight. Returns the protocol's payload once it is sent
-    /// completely.
+    /// Encrypts and sends the connection's pending payload until a send does not complete at once.
+    /// Returns the payload once it has been sent completely.
     pub(super) fn seal(&mut self, key: ConnKey) -> Option<Payload> {
         let session = self.sessions.get(key)?;
         if session.in_flight || session.is_connecting || !session.can_send() {

@@ -20,29 +20,29 @@ use crate::driver::payload::MAX_PIECES;
 use crate::driver::{ConnKey, Payload};
 use crate::tls::{ACME_PROTOCOL, ServerConfigs};
 
-/// Bytes encrypted per step: four full records, about 40 us.
+/// Number of plaintext bytes encrypted in one step: four full TLS records, which take about 40 us.
 pub(super) const SEAL_BYTES: usize = 64 << 10;
 
 /// The rustls connection and send state of one TLS connection.
 pub(super) struct Session {
     key: ConnKey,
-    /// The pending ClientHello and the configurations that it selects from. `None` once it is
-    /// complete; `tls` is a placeholder until then.
+    /// The acceptor that is reading the ClientHello, and the server configurations to choose from.
+    /// `None` once the ClientHello is complete; until then, `tls` is only a placeholder.
     hello: Option<(Acceptor, Arc<ServerConfigs>)>,
     tls: Connection,
     pub(super) peer: Option<SocketAddr>,
     payload: Option<Payload>,
-    /// Bytes that are sent before the first record.
+    /// Plaintext bytes, such as a PROXY protocol header, that are sent before the first TLS record.
     preface: Vec<u8>,
-    /// Whether the inner driver is still connecting.
+    /// Whether the underlying TCP connection is still being established.
     pub(super) is_connecting: bool,
     /// The time at which the inner driver completed an outgoing connection.
     pub(super) connected_at: Option<Nanos>,
-    /// Whether the inner driver is sending records.
+    /// Whether a send of encrypted records is in progress on the underlying socket.
     pub(super) in_flight: bool,
     /// Whether the session is in the handshake queue.
     pub(super) is_waiting: bool,
-    /// Whether the peer has sent close_notify. `has_ended` is the TCP EOF.
+    /// Whether the peer has sent close_notify.
     pub(super) is_notified: bool,
     pub(super) has_ended: bool,
     /// Whether the handshake is over.
@@ -56,9 +56,9 @@ pub(super) struct Session {
     /// Whether the peer's EOF has been reported to the protocol.
     pub(super) is_eof_reported: bool,
     closing: Closing,
-    /// Whether the end of the handshake is reported to the protocol.
+    /// Whether the end of the handshake is reported to the protocol handler as a `Connected` event.
     pub(super) is_awaited: bool,
-    /// The reply to a plaintext client.
+    /// The reply that is sent to a client that speaks plaintext instead of TLS.
     plaintext_rejection: Option<&'static [u8]>,
     /// Whether the first received byte looks like plaintext. `None` before it arrives.
     is_plain: Option<bool>,
@@ -273,7 +273,8 @@ impl Session {
         }
     }
 
-    /// The plaintext rejection, if the client's data looks like plaintext.
+    /// The reply for a client that speaks plaintext instead of TLS, if this client's data looks
+    /// like plaintext.
     pub(super) fn plaintext_rejection(&self) -> Option<&'static [u8]> {
         self.plaintext_rejection.filter(|_| self.is_plain == Some(true))
     }
@@ -306,7 +307,8 @@ impl Session {
         !self.is_broken && !self.has_send_failed
     }
 
-    /// Appends the next records: TLS's own messages, and part of the payload.
+    /// Appends the next encrypted records to `records`: any pending TLS protocol messages, and the
+    /// next part of the payload.
     pub(super) fn seal(&mut self, records: &mut Vec<u8>) {
         if !self.is_open {
             records.append(&mut self.preface);

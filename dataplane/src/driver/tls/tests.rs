@@ -191,7 +191,8 @@ fn greet(server: Arc<ServerConfigs>, mut client: ClientConnection) -> (ClientCon
     panic!("nothing comes back");
 }
 
-/// The client's first key share is accepted if its group is fast. P-384 alone also works.
+/// The server accepts a client's first key share, without a HelloRetryRequest, if its key exchange
+/// group is fast. A client that offers only P-384 also works.
 #[test]
 fn a_client_is_not_asked_for_another_group() {
     use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519};

@@ -43,8 +43,9 @@ impl Uring {
         }
     }
 
-    /// Tops a listener up to `ACCEPTS_PER_TURN` single-shot accepts. A multishot accept would take
-    /// the whole backlog in one event loop iteration, at 5 us each, and stall this shard's clients.
+    /// Submits single-shot accepts for a listener until `ACCEPTS_PER_TURN` are pending. A multishot
+    /// accept would take the whole backlog in one event loop iteration, at 5 us each, and stall
+    /// this shard's clients.
     fn arm_accept(&mut self, index: usize) {
         let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
         let fd = types::Fd(listener.fd.as_raw_fd());
@@ -97,7 +98,8 @@ impl Uring {
         }
     }
 
-    /// Returns buffers and re-arms requests before entering the kernel.
+    /// Returns used receive buffers to the kernel and re-arms requests, before the next
+    /// `io_uring_enter`.
     pub(super) fn prepare(&mut self) {
         for id in self.buffers_in_use.drain(..) {
             let ring =

@@ -57,13 +57,13 @@ struct Storage {
     size: usize,
     /// Whether the mapping is leaked instead of unmapped.
     leaked: Cell<bool>,
-    /// The number of [`RingShare`]s of each buffer.
+    /// For each buffer, the number of [`RingShare`] references to it.
     shares: Box<[Cell<u32>]>,
     /// Maximum number of retained buffers.
     max_retained: usize,
     /// Number of retained buffers.
     retained: Cell<usize>,
-    /// Retained buffers whose last share has been dropped.
+    /// Retained buffers whose last reference has been dropped, and that can go back to the kernel.
     free: RefCell<Vec<u16>>,
 }
 
@@ -211,7 +211,7 @@ impl BufferRing {
         }
     }
 
-    /// Returns the buffers whose last share has been dropped to the kernel.
+    /// Gives retained buffers back to the kernel once their last reference has been dropped.
     pub(super) fn take_back(&mut self) {
         let storage = self.storage.clone();
         for id in storage.free.borrow_mut().drain(..) {
@@ -228,7 +228,8 @@ impl BufferRing {
         unsafe { std::slice::from_raw_parts(self.storage.address(id), len) }
     }
 
-    /// Leaks the memory, for a ring that is torn down with receives in flight.
+    /// Leaks the buffers' memory, because the kernel may still write to it if the io_uring is torn
+    /// down with receives in flight.
     pub(super) fn leak(&mut self) {
         self.descriptors.len = 0;
         self.storage.leaked.set(true);

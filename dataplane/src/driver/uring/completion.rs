@@ -20,9 +20,9 @@ pub(super) enum Op {
     Send,
     Cancel,
     Wake,
-    /// A message to another ring.
+    /// A `MSG_RING` wake-up sent to another shard's io_uring.
     Notify,
-    /// A message from another ring.
+    /// A `MSG_RING` wake-up received from another shard's io_uring.
     Notified,
     Connect,
     /// A poll that detects a connection reset.
@@ -115,7 +115,7 @@ impl Uring {
         self.listeners[listener].as_ref().is_none_or(|it| it.closing)
     }
 
-    /// Handles a completion of the reset poll.
+    /// Handles the completion of the poll request that detects a connection reset.
     fn watched(&mut self, key: ConnKey, cqe: &cqueue::Entry, events: &mut Vec<Event>) {
         let more = cqueue::more(cqe.flags());
         self.in_flight -= usize::from(!more);
@@ -203,8 +203,8 @@ mod tests {
         events
     }
 
-    /// Returns the events of a connection whose receive runs out of buffers in the same iteration
-    /// as its reset poll fires, and which is then paused.
+    /// Returns the events of a connection whose receive runs out of buffers in the same loop
+    /// iteration in which a TCP reset is detected, and which is then paused.
     fn told_of_a_reset(and_resumed: bool) -> Vec<&'static str> {
         let mut driver = Uring::new().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

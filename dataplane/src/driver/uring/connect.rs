@@ -16,7 +16,8 @@ use super::{ConnKey, Event, Uring};
 /// A socket address in the kernel's `sockaddr` layout.
 pub(super) struct Address {
     raw: SocketAddrAny,
-    /// The descriptor that the path of a Unix socket refers to.
+    /// For a Unix socket reached through a file descriptor, that descriptor, kept open because the
+    /// address's path refers to it.
     _pinned: Option<OwnedFd>,
 }
 

@@ -1,4 +1,5 @@
-//! Direct transfers with io_uring: poll requests report when a socket is ready.
+//! Splices and reads that bypass the io_uring driver's receive buffers. Poll requests report when a
+//! socket is ready.
 //!
 //! io_uring's own splice always runs on a worker thread, so the transfers are plain system calls.
 
@@ -27,7 +28,8 @@ impl Uring {
         }
     }
 
-    /// Handles the completion of the readability poll that replaces the receive in direct mode.
+    /// Handles the completion of the readability poll that replaces the receive while a connection
+    /// bypasses the driver's buffers.
     pub(super) fn readable(&mut self, key: ConnKey, error: Option<Errno>, events: &mut Vec<Event>) {
         let Some(conn) = self.conn(key) else { return };
         if conn.closing || conn.detaching {
@@ -40,7 +42,7 @@ impl Uring {
         self.to_rearm.push(key);
     }
 
-    /// Handles a connection error found by a direct transfer.
+    /// Handles a connection error from a `splice` or read that bypassed the receive buffers.
     pub(super) fn receive_failed<T: Default>(&mut self, key: ConnKey, errno: Errno) -> T {
         if let Some(conn) = self.conn(key) {
             conn.wanted = false;
@@ -49,7 +51,8 @@ impl Uring {
         T::default()
     }
 
-    /// Waits until the socket has room for the pipe of the payload in flight.
+    /// Waits until the socket is writable, to continue splicing the in-flight payload from its
+    /// pipe.
     pub(super) fn await_room(&mut self, key: ConnKey) {
         let Some(conn) = self.conn(key) else { return };
         let entry = opcode::PollAdd::new(types::Fd(conn.fd.as_raw_fd()), libc::POLLOUT as u32);

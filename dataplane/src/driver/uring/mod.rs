@@ -52,13 +52,13 @@ use shards::time::Nanos;
 use table::{Conn, Receive};
 use zero_copy::ZeroCopySend;
 
-/// The buffer group of ordinary receives.
+/// The ID of the io_uring provided-buffer group for ordinary receives.
 const GROUP: u16 = 0;
-/// The buffer group of bulk receives.
+/// The ID of the io_uring provided-buffer group with the large buffers for long bodies.
 const BULK_GROUP: u16 = 1;
-/// Maximum sends per event loop iteration that bypass the ring, since their completions would cost
-/// an extra iteration. A single proxy client then takes two iterations per exchange instead of
-/// four, and 6 % less CPU.
+/// Maximum sends per event loop iteration that are made as plain system calls instead of through
+/// io_uring, whose completions would cost an extra iteration. A single proxy client then takes two
+/// iterations per exchange instead of four, and 6 % less CPU.
 const FEW_SENDS: usize = 1;
 /// Maximum connections accepted per listener in one event loop iteration.
 const ACCEPTS_PER_TURN: usize = 64;
@@ -93,14 +93,15 @@ pub struct Uring {
     /// Connections to poll for a reset from the next event loop iteration on, after EOF or an
     /// error.
     watches: Vec<ConnKey>,
-    /// Connections whose receive is re-armed in the next event loop iteration, because it found no
-    /// buffer or the protocol must see its result first.
+    /// Connections whose receive is re-armed in the next event loop iteration, because it ran out
+    /// of buffers or because the protocol handler must see its last result first.
     to_rearm: Vec<ConnKey>,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
     /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
-    /// Whether sends are so few that they are made outside the ring.
+    /// Whether this event loop iteration has so few sends that they are made as plain system calls
+    /// instead of through io_uring.
     sends_now: bool,
     waker: EventFd,
     wake_armed: bool,

@@ -34,7 +34,7 @@ impl MsgRing {
         Some((entry.flags(squeue::Flags::SKIP_SUCCESS), number as u32))
     }
 
-    /// Falls back to the eventfd after the kernel has rejected a message.
+    /// Switches to eventfd wake-ups after the kernel has rejected a `MSG_RING` request.
     pub(super) fn refused(&mut self, number: u32) {
         self.refused = true;
         if let Some((_, waker)) = self.notified.get(number as usize) {

@@ -17,7 +17,8 @@ use super::super::Wait;
 const SUBMISSIONS: u32 = 1024;
 /// Size of the completion queue. The kernel keeps any overflow in its own list.
 const COMPLETIONS: u32 = 8192;
-/// Number of completions that ends a batching delay early, since a larger batch saves nothing more.
+/// Number of io_uring completions at which a wait to batch events ends early, since a larger batch
+/// saves nothing more.
 const FULL_BATCH: usize = 128;
 
 const EINTR: i32 = rustix::io::Errno::INTR.raw_os_error();

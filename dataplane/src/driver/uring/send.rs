@@ -14,7 +14,7 @@ use super::completion::{Op, error_of};
 use super::zero_copy::{REPORT_USAGE, ZeroCopyState};
 use crate::driver::{ConnKey, Event, Payload, SEND_CHUNK_BYTES};
 
-/// Maximum size of a payload that is sent outside the ring.
+/// Maximum size of a payload that is sent with a plain system call instead of through io_uring.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// The header of a vectored send; boxed, since the kernel reads it by address.
@@ -145,7 +145,7 @@ mod tests {
         Payload::new(vec![b'x'; len], Vec::new())
     }
 
-    /// Runs turns until an event matches `wanted`. Returns `false` after a timeout.
+    /// Runs event loop iterations until an event matches `wanted`. Returns `false` after a timeout.
     fn await_event(driver: &mut Uring, wanted: impl Fn(&Event) -> bool) -> bool {
         let (mut events, since) = (Vec::new(), Instant::now());
         while since.elapsed() < Duration::from_secs(5) {

@@ -21,7 +21,7 @@ pub(super) enum Receive {
     Cancelling,
 }
 
-/// The request that receives for a connection.
+/// The kind of io_uring request that receives data for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiveOp {
     Multishot,
@@ -36,17 +36,17 @@ pub(super) struct Conn {
     pub(super) direct: DirectState,
     /// Whether the connection receives in bulk mode, one large buffer at a time.
     pub(super) pieces: bool,
-    /// Whether the caller wants to receive. May disagree with `receive` while arming or cancelling
-    /// is in progress.
+    /// Whether the caller wants the connection to receive. The actual state of the receive request
+    /// may differ while it is being armed or cancelled.
     pub(super) wanted: bool,
     pub(super) sending: Option<Payload>,
     pub(super) message: Option<Box<Message>>,
     /// The destination, while the connect is in progress.
     pub(super) connecting_to: Option<Box<connect::Address>>,
-    /// Whether the reset poll is armed.
+    /// Whether the io_uring poll request that detects a connection reset is armed.
     pub(super) watched: bool,
-    /// Whether the reset poll fired while receiving. It fires only once, and the receive may run
-    /// out of buffers without reporting the reset.
+    /// Whether the poll that detects a connection reset has fired during a receive. The poll fires
+    /// only once, and the receive may run out of buffers without reporting the reset.
     pub(super) broken: bool,
     /// Whether the caller has requested to detach the connection and take its descriptor.
     pub(super) detaching: bool,
@@ -54,7 +54,8 @@ pub(super) struct Conn {
 }
 
 impl Conn {
-    /// Whether the ring has no receive whose bytes a direct read could overtake.
+    /// Whether no io_uring receive is pending on the connection, so that a direct read from the
+    /// socket cannot reorder its bytes.
     pub(super) fn may_read_directly(&self) -> bool {
         self.receive == Receive::Quiet || self.receive_op == ReceiveOp::Poll
     }

@@ -35,7 +35,7 @@ pub(super) struct ZeroCopySend {
 /// The use of `SEND_ZC` on one connection.
 #[derive(Default)]
 pub(super) struct ZeroCopyState {
-    /// The entry of the payload in flight, in [`Uring::zero_copy_sends`].
+    /// The key in [`Uring::zero_copy_sends`] of the payload that is being sent.
     current: Option<ConnKey>,
     is_off: bool,
 }
@@ -57,7 +57,8 @@ impl Conn {
 }
 
 impl Uring {
-    /// The entry for the connection's next send, if that is to use `SEND_ZC`.
+    /// Returns the key of the `ZeroCopySend` that tracks the connection's current payload, creating
+    /// it if needed. `None` if the payload is to be sent without `SEND_ZC`.
     pub(super) fn zero_copy_entry(&mut self, key: ConnKey) -> Option<ConnKey> {
         let conn = self.conns.get_mut(key).filter(|_| self.may_pin_memory)?;
         if !conn.sending.as_ref()?.has_value_of(MIN_VALUE_BYTES) || conn.zero_copy().is_off {
@@ -73,7 +74,8 @@ impl Uring {
         Some(*conn.zero_copy().current.get_or_insert_with(|| self.zero_copy_sends.put(send)))
     }
 
-    /// Handles the result of a send, or its notification.
+    /// Handles a completion of a `SEND_ZC` request: the send's result, or the later notification
+    /// that the kernel is done with the memory.
     pub(super) fn zero_copy_completed(
         &mut self,
         entry: ConnKey,

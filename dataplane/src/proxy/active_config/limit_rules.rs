@@ -24,13 +24,14 @@ impl ActiveConfig {
         self.policies.clone()
     }
 
-    /// The bucket that a request with these values of the limit's key would use.
+    /// The name of the rate limit bucket that a request would use, given the limit's name and the
+    /// values of its key.
     pub fn bucket_name(&self, limit: &str, values: &[String]) -> Option<Vec<u8>> {
         let limit = self.config.limit(self.config.limit_named(limit.as_bytes())?);
         Some(name_of(limit, values))
     }
 
-    /// How many values the key of a limit has.
+    /// The number of components in the key of the named rate limit.
     pub fn limit_key_len(&self, limit: &str) -> Option<usize> {
         Some(self.config.limit(self.config.limit_named(limit.as_bytes())?).keys().len())
     }

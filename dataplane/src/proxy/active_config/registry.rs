@@ -1,6 +1,7 @@
-//! Builds configuration generations off the shards, and tracks the endpoints in use.
+//! Builds each version (generation) of the active configuration outside the shard threads, and
+//! tracks the endpoints in use.
 //!
-//! An endpoint keeps its slot across generations, so that its connections and health survive a
+//! An endpoint keeps its slot, a node-wide number, so that its connections and health survive a
 //! configuration change.
 
 #![forbid(unsafe_code)]
@@ -32,9 +33,9 @@ use crate::proxy::policy::limit_plan::LimitPlan;
 use crate::proxy::policy::rule_plan::RulePlan;
 use crate::tls::{ServerIdentity, UpstreamTls};
 
-/// Assigns slots to all endpoints in use. Owned by the control thread.
+/// Assigns a slot (node-wide number) to each endpoint in use. Owned by the control thread.
 ///
-/// A slot is reused once no generation and no shard holds the endpoint's shared state. A shard
+/// A slot is reused once no configuration and no shard holds the endpoint's shared state. A shard
 /// holds it while it has connections to the endpoint.
 #[derive(Debug, Default)]
 pub struct EndpointRegistry {
@@ -50,7 +51,7 @@ pub struct EndpointRegistry {
     /// Version of the latest endpoint list.
     lists: u32,
     shards: usize,
-    /// Whether a generation has been built. Endpoints added after that get a slow start.
+    /// Whether the first configuration has been built. Endpoints added after that get a slow start.
     is_warm: bool,
 }
 
@@ -59,11 +60,13 @@ pub struct EndpointRegistry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Variant {
     tls: Option<ServerIdentity>,
-    /// The name of the backend, if it has a health check.
+    /// The name of the endpoint's backend if that backend has a health check, so that the check's
+    /// verdict does not apply to other backends with the same address.
     checked_by: Option<String>,
 }
 
-/// How one backend reaches its endpoints.
+/// The TLS settings with which one backend reaches its endpoints, and the identity that they add to
+/// each endpoint.
 struct Transport<'a> {
     variant: Variant,
     tls: Option<&'a UpstreamTls>,
@@ -80,7 +83,7 @@ impl<'a> Transport<'a> {
     }
 }
 
-/// The state of an endpoint that persists across generations.
+/// The state of an endpoint that persists across configuration changes.
 #[derive(Debug)]
 struct KnownEndpoint {
     slot: u32,
@@ -103,7 +106,8 @@ impl EndpointRegistry {
         self.known.is_empty()
     }
 
-    /// Removes the endpoints that no generation or shard references, and frees their slots.
+    /// Removes the endpoints that no configuration or shard references, and frees their slot
+    /// numbers.
     fn forget_unused(&mut self) {
         let (known, free) = (&mut self.known, &mut self.free);
         known.retain(|_, one| {
@@ -229,8 +233,8 @@ impl EndpointRegistry {
         (0..config.backends()).map(BackendId).map(table).collect()
     }
 
-    /// Returns the circuit breaker of each backend with a policy. Existing ones are reused, since
-    /// they count in-flight requests of the previous generation.
+    /// Returns the circuit breaker of each backend with a traffic policy. Existing breakers are
+    /// reused, since they count requests still in flight under the previous configuration.
     fn breakers(&mut self, config: &CompiledConfig) -> Vec<Option<Arc<Breaker>>> {
         self.breakers.retain(|_, breaker| Arc::strong_count(breaker) > 1);
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
@@ -349,7 +353,7 @@ impl EndpointRegistry {
     }
 }
 
-/// Returns the rate of each limit, and the limits by name.
+/// Returns the rate of each configured rate limit, and the rate limits by name.
 fn limits(config: &CompiledConfig) -> Result<(Vec<Rate>, Policies), String> {
     let (mut rates, mut named) = (Vec::new(), Vec::new());
     for limit in (0..config.limits()).map(|n| config.limit(LimitId(n))) {
@@ -371,7 +375,7 @@ mod tests {
         endpoints.register(EndpointAddress::Ip(([127, 0, 0, 1], port).into()), &Variant::default())
     }
 
-    /// A slot keeps its address for as long as its state is referenced.
+    /// An endpoint's slot number is reused only after the endpoint's state is no longer referenced.
     #[test]
     fn unreferenced_slots_are_reused() {
         let mut endpoints = EndpointRegistry::new(2);

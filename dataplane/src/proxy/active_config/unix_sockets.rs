@@ -17,7 +17,8 @@ use crate::net::endpoint::EndpointAddress;
 use crate::path_policy::{PathPolicy, ResolvedPolicy};
 use crate::proxy::ProxyError;
 
-/// Maximum number of distinct paths in the lifetime of a process, since none is ever freed.
+/// Maximum number of distinct Unix socket paths of backends over the life of the process, since
+/// their addresses are never freed.
 const MAX_SOCKETS: usize = 65_536;
 
 /// The addresses of all Unix sockets that have been backends.
@@ -48,7 +49,8 @@ impl UnixSockets {
     }
 }
 
-/// Keeps the owner of a socket's directory from redirecting connections with a symbolic link.
+/// Checks a backend's Unix socket path on each connect, so that the owner of its directory cannot
+/// redirect connections with a symbolic link.
 #[derive(Debug)]
 pub(in crate::proxy) struct SocketGuard {
     policy: Arc<PathPolicy>,

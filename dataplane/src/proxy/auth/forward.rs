@@ -68,7 +68,8 @@ impl ForwardResponse {
         *self = Self { status: 302, headers, ..Self::default() };
     }
 
-    /// Whether the response is a 401 without the header that RFC 9110 section 15.5.2 requires.
+    /// Whether the response is a 401 without the `WWW-Authenticate` header that RFC 9110 section
+    /// 15.5.2 requires.
     pub(super) fn lacks_challenge(&self) -> bool {
         self.status == 401
             && self.sign_in_url.is_none()
@@ -177,7 +178,8 @@ fn write_subrequest(
 }
 
 impl HttpProxy {
-    /// Begins the subrequest for the current policy of a request.
+    /// Starts the subrequest to the forward authentication service of the AuthPolicy that is being
+    /// evaluated.
     pub(super) fn ask_forward_service(&mut self, routed: &Routed<'_>) -> Result<(), ProxyError> {
         let (id, served, failed) =
             (routed.incoming.id, self.served.get(), ProxyError::AuthUnavailable);

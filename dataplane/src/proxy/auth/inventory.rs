@@ -25,7 +25,7 @@ impl ActiveConfig {
         entries.collect()
     }
 
-    /// Replaces the parts of a bucket's name that are credentials of an AuthPolicy by `***`.
+    /// Replaces the parts of a rate limit bucket's name that come from credential headers by `***`.
     pub fn mask_credentials(&self, bucket: &[u8]) -> Vec<u8> {
         let mut parts: Vec<&[u8]> = bucket.split(|byte| *byte == b':').collect();
         let limit = self.config.limit_named(parts[0]).map(|id| self.config.limit(id));

@@ -10,7 +10,7 @@ use super::workers::Job;
 use super::{AuthPlan, Outcome, Rejection};
 use crate::http::{Fields, KnownHeader, Span};
 
-/// A method of an AuthPolicy.
+/// An authentication method of an AuthPolicy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) enum Method {
     Jwt,
@@ -29,7 +29,7 @@ pub(in crate::proxy) struct Presented<'a> {
 /// The immediate result of trying an authentication method on the shard.
 pub(in crate::proxy) enum Attempt {
     Decided(Outcome),
-    /// The credentials need a worker thread.
+    /// The credentials are too slow to verify on the shard, and need a worker thread.
     Verify(Job),
     /// The forward authentication service must be asked.
     NeedsSubrequest,
@@ -40,7 +40,7 @@ impl Method {
     pub(in crate::proxy) const ALL: [Self; 4] =
         [Self::Jwt, Self::ApiKey, Self::Basic, Self::Forward];
 
-    /// The method's field in an AuthPolicy.
+    /// The name of the AuthPolicy field that configures this authentication method.
     pub(in crate::proxy) fn name(self) -> &'static str {
         match self {
             Self::Jwt => "jwt",
@@ -70,8 +70,8 @@ impl AuthPlan {
         })
     }
 
-    /// Tries one method, and fills `identity` if it accepts the request. Without a cache, each token
-    /// needs a verification.
+    /// Tries one authentication method, and fills `identity` if it accepts the request. Without a
+    /// token cache, every token must be verified anew.
     #[inline]
     pub(in crate::proxy) fn attempt(
         &self,

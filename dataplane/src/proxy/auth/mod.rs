@@ -52,7 +52,7 @@ pub(super) struct AuthRuntime {
 #[derive(Debug, Default)]
 pub(super) struct Authentication {
     identity: Identity,
-    /// How many policies have accepted the request.
+    /// The number of the rule's AuthPolicies that have accepted the request so far.
     passed: usize,
     progress: MethodProgress,
     /// Whether the request is a CORS preflight that a filter will answer. Browsers send no
@@ -65,7 +65,8 @@ pub(super) struct Authentication {
     /// The plan of the rule that has sent the subrequest, until the request continues.
     asking_plan: Option<Arc<FilterPlan>>,
     response: ForwardResponse,
-    /// The `Set-Cookie` headers for the client from services that have accepted the request.
+    /// The `Set-Cookie` headers for the client from forward authentication services that have
+    /// accepted the request.
     cookies: Pairs,
     /// The fields for the request's line in the access log.
     log_fields: Vec<u8>,
@@ -73,20 +74,21 @@ pub(super) struct Authentication {
     identity_headers: Vec<u8>,
 }
 
-/// The progress of a request through the methods of one policy.
+/// The progress of a request through the authentication methods of one AuthPolicy.
 #[derive(Debug, Default)]
 struct MethodProgress {
     /// Number of methods that were tried and did not accept the request.
     tried: usize,
-    /// The outcome of the method that the request has waited for.
+    /// The outcome of the authentication method whose worker job or subrequest the request has
+    /// waited for.
     outcome: Option<Outcome>,
     /// The first reason for which a method has rejected the request's credentials.
     rejection: Option<Rejection>,
-    /// When the request stops waiting for the keys of its token's issuer.
+    /// When the request stops waiting for the JWKS of its token's issuer to be fetched.
     keys_deadline: Option<Nanos>,
 }
 
-/// The decision of one method.
+/// The decision of one authentication method about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Accepted,
@@ -150,7 +152,7 @@ impl AuthRuntime {
 }
 
 impl Exchange {
-    /// The caller that the AuthPolicies have found; anonymous if the rule has none.
+    /// The client's identity as established by the AuthPolicies; anonymous if the rule has none.
     #[inline]
     pub(super) fn identity(&self) -> &Identity {
         self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)
@@ -175,7 +177,7 @@ impl Exchange {
 }
 
 impl Authentication {
-    /// The caller that the policies have found so far.
+    /// The client's identity as established by the AuthPolicies evaluated so far.
     pub(super) fn identity(&self) -> &Identity {
         &self.identity
     }

@@ -19,7 +19,7 @@ use crate::shard::Context;
 const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const KEYS_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 
-/// Why a request does not leave the phase yet, or not at all.
+/// Why a request does not proceed past authentication: it must wait, or it is rejected.
 enum AuthInterrupt {
     Wait(Wait),
     /// The forward authentication service of the current policy must be asked.
@@ -29,7 +29,8 @@ enum AuthInterrupt {
 }
 
 impl RuleAuth {
-    /// Whether the request is a CORS preflight that never reaches a backend.
+    /// Whether the request is a CORS preflight that a filter answers itself, and that therefore
+    /// needs no credentials.
     pub(in crate::proxy) fn exempts(
         &self,
         method: http::Method,
@@ -45,7 +46,7 @@ impl RuleAuth {
 }
 
 impl HttpProxy {
-    /// The `authenticate` phase. Returns `None` once all policies have accepted the request.
+    /// Runs the request's AuthPolicies. Returns `None` once all of them have accepted the request.
     pub(in crate::proxy) fn authenticate(
         &mut self,
         routed: &Routed<'_>,
@@ -114,7 +115,8 @@ impl HttpProxy {
         }
     }
 
-    /// Continues with the first method that the request has not tried.
+    /// Evaluates the request's AuthPolicies, resuming at the first authentication method that has
+    /// not been tried.
     #[inline]
     fn try_policies(
         &mut self,
@@ -158,8 +160,8 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// Whether a worker thread has finished a verification. A result wakes the shard without
-    /// producing an event.
+    /// Whether a worker thread has finished verifying credentials. This must be polled, since a
+    /// result wakes the shard without an I/O event.
     #[inline]
     pub(crate) fn has_verified_credentials(&self) -> bool {
         self.auth.workers.has_done()
@@ -188,7 +190,8 @@ impl HttpProxy {
         }
     }
 
-    /// Submits the credentials queued in this event loop turn to the worker threads.
+    /// Submits the credentials queued in this event loop iteration to the worker threads for
+    /// verification.
     #[inline]
     pub(in crate::proxy) fn submit_verifications(&mut self, driver: &impl Driver) {
         let take_job = |id| {
@@ -235,7 +238,8 @@ impl Authentication {
 }
 
 impl MethodProgress {
-    /// Delays a token whose key was unknown until the fetch of keys is over. It then gets one more try.
+    /// Delays a request whose token has an unknown signing key while the issuer's keys are being
+    /// fetched. The token is then verified once more, without another fetch.
     fn await_keys(&self, job: &mut Job, now: Nanos) -> Result<(), AuthInterrupt> {
         if let (Some(deadline), Job::Token { verifier, may_refetch, .. }) =
             (self.keys_deadline, job)

@@ -94,8 +94,9 @@ impl RuleAuth {
                 && self.policies.iter().zip(&other.policies).all(is_same)
     }
 
-    /// The first policy of this rule that is not among the policies of `passed`, and that a request
-    /// could therefore evade.
+    /// The first AuthPolicy of this rule that is not also in `passed`, the policies of the rule
+    /// that the request was routed by. The request could evade such a policy. Optional policies
+    /// count only if they use forward authentication.
     pub(in crate::proxy) fn first_missing_in(&self, passed: Option<&Self>) -> Option<&AuthPlan> {
         self.policies.iter().find(|AuthPlan { config, .. }| {
             let mut passed = passed.iter().flat_map(|it| &it.policies);

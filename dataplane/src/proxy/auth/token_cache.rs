@@ -6,7 +6,8 @@
 use credentials::{TokenError, TokenVerifier, VerifiedToken};
 use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 
-/// Slots of one set, whose tags share a cache line.
+/// Associativity of the token cache: the number of slots per set. The hash tags of one set fit in a
+/// cache line.
 const WAYS: usize = 8;
 /// Maximum memory of the entries of all shards of a node, and of one shard.
 const MAX_NODE_BYTES: usize = 256 << 20;
@@ -15,19 +16,19 @@ const MAX_SHARD_BYTES: usize = 128 << 20;
 const MAX_SIDECAR_BYTES: usize = 16 << 20;
 /// Memory of entries for each slot. With 100,000 tokens in 128 MiB, about one in 500 finds its set full.
 const BYTES_PER_SLOT: usize = 512;
-/// Slots that each insertion checks for entries to drop.
+/// Number of token cache slots that each insertion checks for entries to evict.
 const SWEEP_STEP: usize = 16;
 
 /// A per-shard cache of verified tokens. Allocates no memory until the first insertion.
 pub(in crate::proxy) struct TokenCache {
     secrets: RapidSecrets,
-    /// Half of the token hash of each slot, so that a lookup can skip most entries without reading
-    /// them.
+    /// 32 bits of the hash of the token in each cache slot, so that a lookup can skip most entries
+    /// without reading them.
     tags: Vec<u32>,
     entries: Vec<Option<Box<Entry>>>,
     bytes: usize,
     max_bytes: usize,
-    /// The slot that the sweep visits next.
+    /// The index of the token cache slot that the eviction sweep checks next.
     hand: usize,
 }
 
@@ -116,7 +117,8 @@ impl TokenCache {
         })
     }
 
-    /// The first slot of a token's set, and the token's tag.
+    /// Hashes a token to the first slot of its set in the set-associative cache, and to its hash
+    /// tag.
     #[inline]
     fn set_and_tag(&self, verifier: u64, token: &[u8]) -> (usize, u32) {
         let hash = rapidhash_v3_seeded(token, &self.secrets) ^ verifier;
@@ -124,8 +126,8 @@ impl TokenCache {
         ((hash as usize & set_mask) * WAYS, (hash >> 32) as u32)
     }
 
-    /// Checks the next few slots and drops expired entries, or any entries while the cache is short
-    /// of memory.
+    /// Checks the next few slots of the token cache and evicts expired entries, or any entries
+    /// while the cache is short of memory.
     fn sweep(&mut self, unix_us: u64) {
         for slot in self.hand..self.hand + SWEEP_STEP {
             let is_scarce = self.bytes > self.max_bytes - self.max_bytes / 16;

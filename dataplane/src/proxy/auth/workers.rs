@@ -25,8 +25,8 @@ const TOKENS: LaneSettings = LaneSettings {
     is_lifo: false,
     nice: 0,
 };
-/// Settings of the password thread. The newest request is served first, so that a user can log in
-/// while older guesses fill the queue.
+/// Settings of the password verification thread. The newest request is served first, so that a user
+/// can log in while an attacker's earlier guesses fill the queue.
 const PASSWORDS: LaneSettings = LaneSettings {
     name: "passwords",
     max_queued: 1_024,
@@ -54,9 +54,10 @@ pub(in crate::proxy) enum VerificationResult {
     Abandoned,
 }
 
-/// The threads of one shard, and the requests that wait for them.
+/// One shard's credential verification threads, and the requests that wait for them.
 pub(super) struct Workers {
-    /// One lane for tokens and one for passwords; empty until the first job.
+    /// The two credential verification threads with their queues, one for tokens and one for
+    /// passwords; empty until the first job.
     lanes: Vec<Lane>,
     hasher: RandomState,
 }
@@ -68,7 +69,7 @@ struct LaneSettings {
     /// Maximum number of jobs submitted to the thread and not yet completed.
     max_outstanding: usize,
     is_lifo: bool,
-    /// How much lower the thread's priority is than that of the shard.
+    /// The thread's nice value, relative to the shard's.
     nice: i32,
 }
 
@@ -111,7 +112,8 @@ impl Job {
 }
 
 impl VerificationResult {
-    /// The decision of the job's method. Fills `identity` if it accepts the request.
+    /// The authentication outcome for this verification result. Fills `identity` if the request is
+    /// accepted.
     pub(in crate::proxy) fn outcome(&self, unix_us: u64, identity: &mut Identity) -> Outcome {
         match self {
             Self::Token { content: Ok(token), .. } => accept_token(token, unix_us, identity),
@@ -131,7 +133,8 @@ impl Workers {
         Self { lanes: Vec::new(), hasher: RandomState::new() }
     }
 
-    /// Lets a request wait for the thread of its job. Returns `false` if its queue is full.
+    /// Queues a request for the worker thread that verifies its kind of credentials. Returns
+    /// `false` if its queue is full.
     pub(super) fn enqueue(
         &mut self,
         id: ExchangeId,

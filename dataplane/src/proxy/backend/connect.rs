@@ -77,9 +77,9 @@ impl HttpProxy {
         }
     }
 
-    /// Adapts the attempt to a request that may make a healthy HTTP/2 backend close the connection:
-    /// a WebSocket handshake, which needs HTTP/1.1, or a large head. Returns whether the request is
-    /// one of these.
+    /// Detects requests that may make a healthy HTTP/2 backend close the connection: WebSocket
+    /// handshakes, which are switched to HTTP/1.1, and requests with a large head. Returns whether
+    /// this is one, in which case its failure is not blamed on the endpoint.
     #[inline]
     fn adapt_to_http2(&mut self, id: ExchangeId, target: &mut Target) -> bool {
         let Some(exchange) = self.exchanges.get(id) else { return false };

@@ -37,8 +37,8 @@ pub(crate) fn dial<D: Driver>(
     connect(cx, (address, served.socket_guard.pin(address)?), owner, security)
 }
 
-/// Starts connecting to an address, and starts TLS if there is a `security`. `pinned` is the checked
-/// file of a Unix socket.
+/// Starts connecting to an address, with TLS if `security` is set. For a Unix socket, `pinned` is a
+/// descriptor of the socket file that the path policy has allowed.
 pub(crate) fn connect<D: Driver>(
     cx: &mut Context<'_, D>,
     (address, pinned): (EndpointAddress, Option<OwnedFd>),

@@ -1,6 +1,7 @@
-//! Schedules active health checks, and publishes their verdicts. `probe` runs a single check.
+//! Schedules active health checks, and publishes their results. `probe` runs a single check.
 //!
-//! Each endpoint is checked by one shard, which its slot selects. All shards see the verdict.
+//! Each endpoint is checked by one shard, chosen by the endpoint's number. All shards see the
+//! result.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ struct Check {
 
 #[derive(Debug)]
 pub(in crate::proxy) struct HealthChecks {
-    /// The endpoints that this shard checks, sorted by slot.
+    /// The endpoints that this shard health-checks, sorted by their node-wide endpoint number.
     list: Vec<Check>,
     /// Timers of the next health checks, keyed by index into `list`.
     due: TimerWheel<usize>,

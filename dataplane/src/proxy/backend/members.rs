@@ -22,7 +22,7 @@ pub struct ResolvedName {
     pub reserve: Vec<SocketAddr>,
 }
 
-/// The inputs of a configuration generation besides the compiled configuration.
+/// The inputs for building an active configuration, besides the compiled configuration.
 #[derive(Clone, Debug, Default)]
 pub struct ActiveInputs {
     /// TLS settings by backend name.
@@ -47,12 +47,12 @@ pub struct ActiveInputs {
     pub session_key: crate::proxy::SessionKey,
 }
 
-/// The endpoints of one backend, as indices into the generation's endpoint list.
+/// The endpoints of one backend, as indices into the active configuration's endpoint list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BackendMembers<'a> {
     pub(crate) first: &'a [u32],
     pub(crate) reserve: &'a [u32],
-    /// The endpoints of `first`, repeated in proportion to their weights.
+    /// The regular (non-standby) endpoints, each repeated in proportion to its weight.
     pub(crate) weighted: &'a [u32],
 }
 
@@ -79,12 +79,13 @@ fn weighted_slots(endpoints: &[(u32, f64)]) -> Vec<u32> {
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     places: Vec<u32>,
-    /// For each backend, where its regular endpoints, its reserve and its weighted slots end.
+    /// For each backend, the end offsets of its regular endpoints, its standby endpoints and its
+    /// weighted selection table.
     ends: Vec<[u32; 3]>,
 }
 
 impl Members {
-    /// Adds the next backend: its regular endpoints with their weights, and its reserve.
+    /// Adds the next backend: its regular endpoints with their weights, and its standby endpoints.
     pub(crate) fn push(&mut self, first: &[(u32, f64)], reserve: &[u32]) {
         let places: Vec<u32> = first.iter().map(|(place, _)| *place).collect();
         self.ends.push([&places, reserve, &weighted_slots(first)].map(|list| {

@@ -34,7 +34,8 @@ const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 pub struct ConnRequest {
     /// Node-wide number of the endpoint.
     pub(crate) slot: u32,
-    /// The endpoint's address, checked because the slot may have been reassigned.
+    /// The endpoint's address, checked because its node-wide number (`slot`) may have been
+    /// reassigned.
     address: EndpointAddress,
     /// Sequence number that matches the reply to this request.
     pub(crate) number: u32,
@@ -76,7 +77,8 @@ impl IdleCount {
     }
 }
 
-/// Destination shard, request number and remaining idle timeout of a connection being handed over.
+/// An idle backend connection that is being handed to another shard: the destination shard, the
+/// sequence number of its request, and the remaining idle timeout.
 #[derive(Clone, Copy, Debug)]
 struct Leaving {
     to: ShardId,
@@ -87,9 +89,11 @@ struct Leaving {
 /// Connection handovers in progress with other shards.
 #[derive(Debug, Default)]
 pub(crate) struct PendingShares {
-    /// This shard's outstanding requests: sequence number, waiting exchange and endpoint.
+    /// This shard's pending requests for other shards' idle backend connections: sequence number,
+    /// waiting exchange and endpoint.
     requested: Vec<(u32, ExchangeId, Target)>,
-    /// Connections that the driver is detaching.
+    /// Idle backend connections that are being detached from the I/O driver, to be handed to other
+    /// shards.
     leaving: Vec<(ConnKey, Leaving)>,
     /// Messages waiting to be sent to other shards.
     out: Vec<(ShardId, ShareMessage)>,
@@ -115,7 +119,8 @@ impl HttpProxy {
         others.filter(|(idle, _)| idle.any()).map(|(_, n)| ShardId(n)).next()
     }
 
-    /// Asks `lender` for an idle connection, and holds the request's head meanwhile.
+    /// Asks the shard `lender` for an idle backend connection, and buffers the request's head until
+    /// it replies.
     pub(in crate::proxy) fn borrow_connection(
         &mut self,
         id: ExchangeId,
@@ -192,8 +197,9 @@ impl HttpProxy {
         Some(self.backends.shares.leaving.swap_remove(at).1)
     }
 
-    /// Handles an event on an unknown connection. If it was being handed over, it has died first,
-    /// so the request is declined.
+    /// Handles an event on a connection that the proxy no longer tracks. If the connection was
+    /// being handed over to another shard, it has failed meanwhile, so that shard's request is
+    /// declined.
     pub(crate) fn share_failed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         if let Some(Leaving { to, number, .. }) = self.share_of(key) {
             cx.driver.close(key);
@@ -201,8 +207,8 @@ impl HttpProxy {
         }
     }
 
-    /// Handles the reply to this shard's request, and resumes the exchange with or without a
-    /// connection.
+    /// Handles another shard's reply to a request for an idle connection, and resumes the waiting
+    /// exchange with or without the connection.
     fn share_received<D: Driver>(&mut self, cx: &mut Context<'_, D>, lent: ConnReply) {
         let requested = &mut self.backends.shares.requested;
         let Some(at) = requested.iter().position(|(number, ..)| *number == lent.number) else {

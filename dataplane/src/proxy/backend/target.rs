@@ -13,12 +13,13 @@ pub(crate) struct Target {
     /// Whether the endpoint uses TLS.
     pub(crate) uses_tls: bool,
     pub(crate) is_http2: bool,
-    /// The endpoint's number on this node, the same in every generation.
+    /// The endpoint's number on this node, stable across configuration changes.
     pub(crate) slot: u32,
-    /// Index into the endpoint list, valid while the list's version equals `list`.
+    /// The endpoint's index in the active configuration's endpoint list. Valid only while that
+    /// list's version equals `list`.
     pub(crate) index: u32,
     pub(crate) list: u32,
-    /// The configuration generation that `rule` and `backend` refer to.
+    /// The version of the configuration that `rule` and `backend` refer to.
     pub(crate) generation: u64,
     pub(crate) rule: RuleId,
     pub(crate) backend: BackendId,
@@ -30,8 +31,8 @@ pub(crate) struct Target {
     pub(crate) failed: FailedEndpoints,
 }
 
-/// A set of endpoint slots. Slots that are equal modulo 128 share a bit, which at worst makes an
-/// untried endpoint a second choice.
+/// The endpoints at which a request has failed, as a bitset of their node-wide numbers. Numbers
+/// that are equal modulo 128 share a bit, which at worst deprioritizes an untried endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FailedEndpoints {
     pub(crate) latest: Option<u32>,

@@ -1,4 +1,5 @@
-//! A shard's idle backend connections and in-flight request counts, by endpoint slot.
+//! A shard's idle backend connections and in-flight request counts, by node-wide endpoint number
+//! (slot).
 //!
 //! Connections are reused in LIFO order: the most recently used one is the least likely to have
 //! been closed by the backend, and surplus ones time out.
@@ -24,8 +25,8 @@ struct Entry {
     /// Moving average of the response time, for peak EWMA balancing.
     time: ResponseTimeEstimate,
     errors: ErrorStreak,
-    /// The endpoint's shared state, and the shard whose idle counter this pool updates. Holding the
-    /// state keeps the slot from being reassigned.
+    /// The endpoint's node-wide state, and the shard whose idle connection counter in it this pool
+    /// updates. Holding the state keeps the endpoint's number from being reassigned.
     held: Option<(Arc<EndpointState>, Option<ShardId>)>,
 }
 
@@ -77,7 +78,8 @@ impl UpstreamPool {
         self.entry(slot).errors.note(is_error, now);
     }
 
-    /// Extra load of an endpoint whose latest responses were server errors.
+    /// The extra load that the balancer attributes to an endpoint whose latest responses were
+    /// server errors.
     pub(crate) fn error_penalty(&self, slot: u32, now: Nanos) -> u64 {
         self.entries.get(slot as usize).map_or(0, |entry| entry.errors.penalty(now))
     }
@@ -113,8 +115,9 @@ impl UpstreamPool {
         self.entries.get(slot as usize).is_some_and(|entry| !entry.idle.is_empty())
     }
 
-    /// Retains an endpoint's shared state while this shard uses it. Only the pool that lends
-    /// connections passes `me`, which publishes its idle count.
+    /// Keeps a reference to an endpoint's node-wide state while this shard uses the endpoint. If
+    /// `me` is set, the pool also publishes its idle connection count there under that shard ID, so
+    /// that other shards can borrow connections.
     #[inline]
     pub(crate) fn hold(&mut self, slot: u32, shared: &Arc<EndpointState>, me: Option<ShardId>) {
         let entry = self.entry(slot);
@@ -154,7 +157,8 @@ impl UpstreamPool {
         }
     }
 
-    /// The retained slots for which `is_served` is false.
+    /// The node-wide numbers of the endpoints that this pool still tracks, but for which
+    /// `is_served` is false.
     pub(crate) fn others(&self, is_served: impl Fn(u32) -> bool) -> Vec<u32> {
         let held = self.entries.iter().zip(0..).filter(|(entry, _)| entry.held.is_some());
         held.map(|(_, slot)| slot).filter(|slot| !is_served(*slot)).collect()
@@ -176,7 +180,8 @@ mod tests {
     use super::*;
     use crate::proxy::backend::share::IdleCount;
 
-    /// A second pool on the same shard does not change the published idle count.
+    /// A second connection pool on the same shard does not change the idle connection count that
+    /// the first one publishes to other shards.
     #[test]
     fn only_one_pool_publishes_the_idle_count() {
         let idle = [IdleCount::default(), IdleCount::default()].into();

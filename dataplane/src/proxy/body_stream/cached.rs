@@ -22,7 +22,7 @@ impl BodyStream {
 }
 
 impl HttpProxy {
-    /// Passes the next pieces of a cached body to the client.
+    /// Passes the next chunks of a cached body to the client.
     pub(super) fn cached_step(
         &mut self,
         id: ExchangeId,

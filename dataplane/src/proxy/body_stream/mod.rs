@@ -50,7 +50,8 @@ pub(super) struct BodyStream {
     queue: Vec<u8>,
     consumed: usize,
     filter: Option<BodyFilter>,
-    /// Whether the stream is in [`BodyStreams::ready`].
+    /// Whether the body stream is in [`BodyStreams::ready`], the queue of streams that can make
+    /// progress.
     is_scheduled: bool,
     /// Whether a file thread is reading the next chunk of the body.
     is_reading: bool,

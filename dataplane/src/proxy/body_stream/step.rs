@@ -20,7 +20,7 @@ const MAX_CLIENT_BACKLOG: usize = 16 << 10;
 /// Minimum remaining file size for using `splice`. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 32 << 10;
 
-/// The state of a stream after a step.
+/// The state of a response body stream after it has processed one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The stream can take another step immediately.
@@ -149,7 +149,7 @@ impl HttpProxy {
         Some(Ok(if range.is_empty() { Step::Finished } else { Step::Blocked }))
     }
 
-    /// Passes the next chunk of the body through the filter to the client.
+    /// Passes the next chunk of the response body through the body filter, if any, to the client.
     fn copy_piece(&mut self, id: ExchangeId, stream: &mut BodyStream) -> Result<Step, ProxyError> {
         match (&mut stream.source, &mut stream.filter) {
             (Source::Cached(reader), None) => return self.cached_step(id, reader),

@@ -16,9 +16,11 @@ use crate::append_buffer::AppendBuffer;
 /// maximum.
 const MIN_BLOCK_BYTES: usize = 1 << 10;
 const MAX_BLOCK_BYTES: usize = 256 << 10;
-/// How far the backend of an oversized body may be ahead of the fastest reader.
+/// How many bytes the backend may be ahead of the fastest client that reads a response body, once
+/// the body has outgrown the cache's size limit.
 const READ_AHEAD_BYTES: u64 = 1 << 20;
-/// How far a reader of an oversized body may fall behind the fastest one while memory is free.
+/// How many bytes a client may fall behind the fastest one that reads the same response body, once
+/// the body has outgrown the cache's size limit. Applies while the cache has free memory.
 const MAX_LAG_BYTES: u64 = 32 << 20;
 
 /// One block in the chain that holds a cached body.
@@ -54,7 +56,7 @@ pub(super) struct Progress {
     written: AtomicU64,
     /// The total capacity of the body's blocks, in bytes.
     allocated: AtomicUsize,
-    /// The offset of the fastest follower, which is a reader that began before the body was complete.
+    /// The read offset of the fastest client that began to read the body before it was complete.
     fastest: AtomicU64,
     pub(super) followers: AtomicUsize,
     /// Bitmask of the shards that are reading the incomplete body. Shard `n` has bit `n % 64`.
@@ -77,7 +79,8 @@ impl Block {
 }
 
 impl Drop for Block {
-    /// Frees the chain without recursion.
+    /// Frees the body's linked list of blocks iteratively, since recursion could overflow the
+    /// stack.
     fn drop(&mut self) {
         let mut next = self.next.take();
         while let Some(mut block) = next.and_then(Arc::into_inner) {
@@ -160,13 +163,15 @@ impl Progress {
         self.fastest.fetch_max(offset, Relaxed);
     }
 
-    /// Whether a follower at `offset` holds too much of an oversized body in memory.
+    /// Whether a reader at `offset` lags so far behind that it keeps too much of an oversized,
+    /// uncacheable body in memory.
     pub(super) fn has_left_behind(&self, offset: u64) -> bool {
         let max_lag = if self.memory.is_overdrawn() { 2 * READ_AHEAD_BYTES } else { MAX_LAG_BYTES };
         self.is_oversized() && self.fastest.load(Relaxed) > offset + max_lag
     }
 
-    /// Whether the backend must pause until a follower has caught up.
+    /// Whether the backend must pause until a client that reads the still incomplete body has
+    /// caught up.
     pub(super) fn is_ahead(&self) -> bool {
         self.is_oversized()
             && self.written.load(Relaxed) > self.fastest.load(Relaxed) + READ_AHEAD_BYTES
@@ -174,7 +179,7 @@ impl Progress {
 }
 
 impl Writer {
-    /// Appends to the body, even beyond its limit.
+    /// Appends to the cached body, even if that exceeds the cache's size limit for one response.
     pub(super) fn write(&mut self, mut data: &[u8]) {
         let Progress { memory, written, is_oversized, allocated, .. } = &*self.progress;
         let len = data.len() as u64;

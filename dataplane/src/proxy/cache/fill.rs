@@ -20,7 +20,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId, FOREVER, Wait};
 use crate::proxy::filter::FilterState;
 
-/// Seconds for which requests bypass request collapsing at the home shard after an uncacheable
+/// Seconds for which requests for a cache key skip request collapsing after an uncacheable
 /// response.
 const UNCACHEABLE_SECONDS: u64 = 120;
 const ERROR_SECONDS: u64 = 4;
@@ -31,10 +31,11 @@ const REFRESH_INTERVAL: Nanos = Nanos::SECOND;
 enum Disposal {
     /// The response goes to the client as on a route without a cache.
     Forward,
-    /// The client gets [`State::entry`], and the rest of the response has this role.
+    /// The client gets the cached response in [`State::entry`]. The `Role` says whether the rest of
+    /// the backend's response is stored or discarded.
     Serve(Role),
-    /// The request must be resent, because the response is uncacheable and the cache had removed
-    /// the client's range.
+    /// The request must be resent as the client sent it, because the cache had removed its `Range`
+    /// header and the response turned out to be uncacheable.
     Repeat,
 }
 
@@ -49,7 +50,8 @@ pub(super) enum NotStored {
     Inconclusive,
 }
 
-/// The parts of a response that clients get through the cache.
+/// A backend's response prepared for the cache: its head, its freshness and the storage for its
+/// body.
 struct NewResponse {
     head: NewHead,
     /// An error after a 304 that does not allow storing. Only its own client gets the response then.
@@ -60,7 +62,8 @@ struct NewResponse {
 }
 
 impl NotStored {
-    /// How long requests for the response skip the home.
+    /// Seconds for which requests for the same cache key skip request collapsing after a response
+    /// was not stored for this reason.
     fn seconds(self) -> u64 {
         match self {
             Self::Uncacheable => UNCACHEABLE_SECONDS,
@@ -138,8 +141,9 @@ impl HttpProxy {
         self.cache.resumed.push_back((client, Grant::Retry));
     }
 
-    /// Ends the fetch of a request that fails before its response. Returns `true` if no error response
-    /// is needed, because the client has got a stale response, or there is no client.
+    /// Handles a request that fails before the backend's response for the cache has arrived.
+    /// Returns `true` if no error response is needed, because the client got a stale cached
+    /// response or there is no client.
     pub(in crate::proxy) fn cache_error(&mut self, id: ExchangeId, error: ProxyError) -> bool {
         let (Some(exchange), now) = (self.exchanges.get(id), self.now.mono) else { return false };
         let is_fill = exchange.downstream == Downstream::CacheFill;
@@ -287,7 +291,7 @@ impl ShardCache {
         })
     }
 
-    /// Ends a fetch whose response is not stored.
+    /// Ends a backend fetch for the cache whose response turned out not to be storable.
     fn pass_unstored(
         &mut self,
         state: &State,
@@ -333,7 +337,8 @@ impl ShardCache {
         self.report_change(state.request.url_hash);
     }
 
-    /// Resumes the requests that wait for a fetch.
+    /// Ends a backend fetch for the cache, and resumes the requests that were waiting for it
+    /// (request collapsing). `grant` tells them how to continue.
     fn end_fetch(&mut self, state: &State, fetch: &Fetch, grant: Grant, now: Nanos) {
         if let Some(stale) = state.entry.as_ref().filter(|_| fetch.is_background) {
             stale.object.state.allow_refresh(now.after(REFRESH_INTERVAL));
@@ -360,8 +365,8 @@ impl ShardCache {
         }
     }
 
-    /// Passes a fetch claim on to the waiting requests, when the request that was granted the claim
-    /// cannot use it.
+    /// Called when a request was chosen to fetch a missing response on behalf of others, but cannot
+    /// do so. Passes that task on to the requests that wait for the same response.
     pub(super) fn decline(&mut self, grant: &Grant) {
         if let Grant::Fetch { url_hash, claim } = *grant {
             self.tell_home(url_hash, Message::Release(claim, Grant::Retry));

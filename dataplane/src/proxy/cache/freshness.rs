@@ -11,7 +11,8 @@ use crate::proxy::date;
 /// but one client can provoke those with parts of its request that are not in the key.
 const DEFAULT_TTL_STATUSES: [u16; 8] = [200, 203, 204, 300, 301, 308, 404, 410];
 
-/// The credentials of a request, which restrict what it shares with other requests.
+/// Which credentials (such as cookies or `Authorization`) a request carries. They restrict which
+/// cached responses it may share with other requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Credentials {
     pub(super) has_cookie: bool,
@@ -116,8 +117,8 @@ impl Freshness {
         self.age_ms(now) < self.lifetime_ms
     }
 
-    /// Whether the response could serve other requests when it arrived. If not, collapsing requests
-    /// onto the next fetch is pointless too.
+    /// Whether the response was reusable without revalidation when it arrived. If not, it is
+    /// pointless for later requests to wait for each other's fetches (request collapsing).
     pub(super) fn is_shareable(&self) -> bool {
         self.reuse(&Directives::default(), self.received) != Reuse::AfterValidation
     }
@@ -168,7 +169,8 @@ fn is_storable<'a>(
         && headers.members(b"vary").all(|name| name != b"*" && !name.contains(&b'"'))
 }
 
-/// Whether a status depends on the request's preconditions or range, which are not in the key.
+/// Whether a response status depends on the request's preconditions or `Range` header, which are
+/// not part of the cache key.
 pub(super) fn is_conditional_status(status: u16) -> bool {
     matches!(status, 206 | 304 | 412 | 416)
 }

@@ -1,5 +1,5 @@
-//! The work of a URL's home shard: it indexes and evicts the responses, lets one request at a time
-//! fetch a missing one, and applies purges and invalidations.
+//! The work of a URL's home shard, the one that owns its cache entries: it indexes and evicts the
+//! responses, lets one request at a time fetch a missing one, and applies purges and invalidations.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,12 +20,13 @@ const MAX_VARIANTS: usize = 64;
 const EVICTION_STEP: usize = 32;
 const PURGE_STEP: Slot = 512;
 
-/// The stored responses and pending misses of the URLs for which this shard is the home shard.
+/// The stored responses and pending cache misses of the URLs that this shard owns.
 #[derive(Debug)]
 pub(super) struct Home {
     urls: HashedMap<Variants>,
     queues: Queues,
-    /// The requests that wait for each claimed fetch.
+    /// The requests that wait for each backend fetch in progress (request collapsing), keyed by the
+    /// fetch's hash.
     claims: HashedMap<Vec<(ShardId, ExchangeId)>>,
     last_version: u64,
     pub(super) purges: PurgeLog,
@@ -35,9 +36,10 @@ pub(super) struct Home {
 /// The responses of one URL.
 #[derive(Debug, Default)]
 struct Variants {
-    /// The version of `slots`, updated on each change. 0 means that the URL has no responses.
+    /// The version of the URL's list of cached responses, updated on each change. 0 means that the
+    /// URL has none.
     version: u64,
-    /// The slots of the URL's responses, oldest first.
+    /// The positions of the URL's responses in the eviction queues, oldest first.
     slots: Vec<Slot>,
     /// The shards that hold references to the URL's responses, and are notified of each change.
     holders: Vec<ShardId>,
@@ -70,7 +72,8 @@ impl Home {
         }
     }
 
-    /// Hides the responses of a URL that a newer one replaces, and those beyond the URL's limits.
+    /// Marks a URL's cached responses as removed if a newer one replaces them, or if they exceed
+    /// the URL's limits on count and size.
     fn remove_surplus(&mut self, url_hash: u64, max_bytes: usize) {
         let mut live: Vec<_> = self
             .objects(url_hash)
@@ -100,8 +103,8 @@ impl Home {
 }
 
 impl ShardCache {
-    /// Handles a cache miss from shard `from`. The first request for a claim fetches the response,
-    /// and later requests wait for that fetch.
+    /// Handles a cache miss from shard `from`, with request collapsing: the first request for a
+    /// response fetches it, and later ones wait for that fetch.
     pub(super) fn home_lookup(&mut self, from: ShardId, lookup: Lookup) {
         let Lookup { url_hash, version, claim, exchange } = lookup;
         let is_current = self.home.urls.get(&url_hash).map_or(0, |it| it.version) == version;
@@ -120,7 +123,8 @@ impl ShardCache {
         }
     }
 
-    /// Ends a claim, and resumes its waiters with `grant`.
+    /// Ends the backend fetch identified by `claim`, and resumes the requests that were waiting for
+    /// it (request collapsing). `grant` tells them how to continue.
     pub(super) fn home_release(&mut self, claim: u64, grant: &Grant) {
         for (shard, exchange) in self.home.claims.remove(&claim).unwrap_or_default() {
             self.post(shard, Message::Resume(exchange, grant.clone()));
@@ -165,8 +169,9 @@ impl ShardCache {
         self.settle(url_hash, false);
     }
 
-    /// Drops the dead responses of a URL and updates the sizes of the rest. Notifies the shards
-    /// that hold references if the list `has_grown` or shrinks.
+    /// Drops a URL's removed responses from the cache index and updates the sizes of the rest. If
+    /// any were dropped, or if `has_grown` says that one was added, sends the new list to the
+    /// shards that reference the URL.
     pub(super) fn settle(&mut self, url_hash: u64, has_grown: bool) {
         let (home, memory) = (&mut self.home, &self.shared.memory);
         let old_bytes = home.queues.bytes();
@@ -195,7 +200,8 @@ impl ShardCache {
         self.post(to, Message::Variants { url_hash, version, objects });
     }
 
-    /// Whether the cache exceeds its target size, and this home shard holds more than its share.
+    /// Whether the cache exceeds its target size, and the responses that this shard owns exceed its
+    /// share of that size.
     #[inline]
     pub(super) fn must_evict(&self) -> bool {
         let (own, memory) = (self.home.queues.bytes(), &self.shared.memory);
@@ -204,8 +210,8 @@ impl ShardCache {
             && own > memory.target() / usize::from(self.shards)
     }
 
-    /// Starts eviction after this home shard has grown. If this shard is within its share, the
-    /// other shards are asked to evict.
+    /// Starts eviction after this shard has stored more data. If this shard is within its share of
+    /// the cache, the other shards are asked to evict.
     pub(super) fn make_room(&mut self) {
         self.is_evicting = true;
         if self.shared.memory.is_above_target() && !self.must_evict() {
@@ -214,7 +220,7 @@ impl ShardCache {
         self.evict();
     }
 
-    /// Takes one step of eviction.
+    /// Evicts a bounded batch of cached responses.
     pub(super) fn evict(&mut self) {
         for _ in 0..EVICTION_STEP {
             self.is_evicting = self.must_evict();
@@ -240,7 +246,7 @@ impl ShardCache {
         !self.home.scans.is_empty()
     }
 
-    /// Takes one step of the oldest unfinished purge.
+    /// Continues the oldest unfinished cache purge for a bounded amount of work.
     pub(super) fn purge(&mut self) {
         self.take_purges();
         let Some(mut scan) = self.home.scans.pop_front() else { return };

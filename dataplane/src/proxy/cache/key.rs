@@ -40,8 +40,8 @@ const CREDENTIAL_HEADERS: [&str; 2] = ["authorization", "x-api-key"];
 #[derive(Debug)]
 pub(in crate::proxy) struct CacheRule {
     pub(super) config: config::Cache,
-    /// Identifies the rule with its backends and filters, so that its responses survive a reload
-    /// that changes none of these.
+    /// A hash of the route rule with its backends and filters, so that its cached responses survive
+    /// a reload that changes none of these.
     fingerprint: u64,
 }
 
@@ -195,7 +195,8 @@ impl CacheRequest {
             Directives::parse(fields.all(KnownHeader::CacheControl).map(|it| it.of(bytes)));
     }
 
-    /// Separates the responses of backends that have different filters.
+    /// Appends `group` to the cache key, so that backends with different filters do not share
+    /// cached responses.
     pub(super) fn push_backend_group(&mut self, group: usize) {
         self.key.extend_from_slice(&(group as u16).to_le_bytes());
     }
@@ -221,7 +222,8 @@ impl CacheRequest {
         self.key.extend_from_slice(value);
     }
 
-    /// Keeps the request's headers for `Vary` and for its preconditions, unless that is done.
+    /// Copies the request's headers for later evaluation of `Vary` and preconditions, unless they
+    /// are already copied.
     pub(super) fn copy_headers(&mut self, edited: EditedRequest<'_>) {
         if !self.headers.is_empty() {
             return;

@@ -21,8 +21,8 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
 use crate::proxy::phases::{Incoming, Next, Routed};
 
-/// Maximum number of times that a request waits for the home shard before it goes directly to the
-/// backend.
+/// Maximum number of times that one request waits after a cache miss, for the shard that owns its
+/// URL or for another request's fetch. After that it goes directly to the backend.
 const MAX_WAITS: u8 = 8;
 
 /// The result of a lookup.
@@ -96,6 +96,7 @@ impl HttpProxy {
 }
 
 impl Search<'_> {
+    /// Decides whether a request is served from the cache, waits, or goes to the backend.
     /// `is_eligible` says that the request has no body, and that the cache is in use.
     fn decide(&mut self, is_eligible: bool) -> Decision {
         let (head, fields) = (self.edited.request.head, self.edited.request.fields);
@@ -173,8 +174,8 @@ impl Search<'_> {
         self.miss()
     }
 
-    /// Selects the newest response that fits the request. Returns the reason for forwarding the
-    /// request if that response turns out unusable, or there is none.
+    /// Selects the newest cached response that matches the request. Returns the `Cache-Status`
+    /// forward reason to use if there is none, or if it turns out to be unusable.
     fn find(&mut self) -> Forward {
         let (request, mut forward) = (&mut self.state.request, Forward::UriMiss);
         let (invalidations, are_applied) =
@@ -211,7 +212,8 @@ impl Search<'_> {
         forward
     }
 
-    /// Adopts the response that the request was waiting for, if that response matches the request.
+    /// Serves the request from the cached response of the collapsed fetch that it waited for, if
+    /// that response matches the request.
     fn join(&mut self, object: Arc<Object>) -> bool {
         let (request, variant) = (&self.state.request, &mut self.cache.variant);
         request.write_variant(&object.vary, variant);
@@ -236,8 +238,8 @@ impl Search<'_> {
         Decision::Serve
     }
 
-    /// Handles a cache miss: the request waits for the home shard, unless no other request could
-    /// share its response.
+    /// Handles a cache miss: the request waits for the shard that owns its URL (request
+    /// collapsing), unless no other request could share its response.
     fn miss(&mut self) -> Decision {
         let directives = self.state.request.directives;
         let is_shareable =
@@ -276,7 +278,8 @@ impl Search<'_> {
         self.ask_home(Some(mix(mix(variant, stamp.purges), stamp.invalidations.into())))
     }
 
-    /// Reports the miss to the home, and continues at once if that is this shard.
+    /// Reports a cache miss to the shard that owns the URL, and continues at once if that is the
+    /// current shard.
     fn ask_home(&mut self, claim: Option<u64>) -> Decision {
         let url_hash = self.state.request.url_hash;
         self.state.waits += 1;
@@ -308,14 +311,16 @@ impl Search<'_> {
         Decision::Forward
     }
 
-    /// A hash of the key, and of the variant that [`Self::find`] has looked for.
+    /// A hash of the request's cache key and of its values for the `Vary` headers, as last computed
+    /// by [`Self::find`].
     fn variant_hash(&self) -> u64 {
         let tables = self.cache.tables();
         mix(tables.hash(&self.state.request.key), tables.hash(&self.cache.variant))
     }
 
-    /// The hash under which the request's key is marked as uncacheable. Depends on the credentials,
-    /// since authenticated users often get uncacheable responses where anonymous users do not.
+    /// The hash under which the request's cache key is marked as uncacheable. It includes the kind
+    /// of credentials, since authenticated users often get uncacheable responses where anonymous
+    /// users do not.
     fn mark(&self, variant_hash: u64) -> u64 {
         let credentials = self.state.request.credentials;
         mix(

@@ -11,9 +11,11 @@ pub(super) struct Memory {
     pub(super) limit: AtomicUsize,
     /// Bytes of all responses, including evicted ones that a client still reads.
     used: AtomicUsize,
-    /// The length of the longest body so far, for which eviction keeps room.
+    /// The length of the longest cached body so far. Eviction keeps enough memory free for a body
+    /// of this length.
     longest: AtomicUsize,
-    /// Bytes of the responses that are indexed by their home shards.
+    /// Bytes of the responses that are in the cache's index, excluding evicted ones that clients
+    /// still read.
     pub(super) stored: AtomicUsize,
     pub(super) entries: AtomicUsize,
     pub(super) evictions: AtomicU64,
@@ -48,7 +50,8 @@ impl Memory {
         Some(Reservation { memory: self.clone(), bytes })
     }
 
-    /// Reserves memory beyond the limit, for a response that clients are already reading.
+    /// Reserves cache memory even if that exceeds the limit, for a response that clients are
+    /// already reading.
     pub(super) fn overdraw(self: &Arc<Self>, bytes: usize) -> Reservation {
         self.used.fetch_add(bytes, Relaxed);
         Reservation { memory: self.clone(), bytes }

@@ -56,8 +56,8 @@ pub use status::CacheOutcome;
 /// A map whose keys are seeded hashes already.
 type HashedMap<V> = HashMap<u64, V, BuildHasherDefault<Remix>>;
 
-/// A hasher that remixes a precomputed hash, since all keys of one home shard have some bits in
-/// common.
+/// A hasher that remixes a precomputed hash, since all cache keys that one shard owns have some
+/// bits in common.
 #[derive(Default)]
 struct Remix(u64);
 

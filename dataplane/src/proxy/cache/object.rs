@@ -19,7 +19,7 @@ use super::state::Fetch;
 use crate::http::write::ResponseRewrite;
 use crate::http::{self, Fields, Framing, ResponseHead, Version};
 
-/// Estimated memory overhead of a stored response on its home shard.
+/// Estimated memory overhead of indexing one stored response on the shard that owns its URL.
 const HOME_OVERHEAD_BYTES: usize = 1_024;
 const SHARD_OVERHEAD_BYTES: usize = 256;
 const MAX_FREQUENCY: u8 = 3;
@@ -43,7 +43,8 @@ pub(super) struct Object {
     /// The header names in the response's `Vary`.
     pub(super) vary: Box<[u8]>,
     pub(super) variant: Box<[u8]>,
-    /// A hash of the key and the variant. A newer response with the same ID replaces this one.
+    /// A hash of the cache key and the request's values for the `Vary` headers. A newer response
+    /// with the same ID replaces this one.
     pub(super) id: u64,
     pub(super) rule: Arc<CacheRule>,
     pub(super) stamp: Stamp,
@@ -70,7 +71,8 @@ pub(super) struct Content {
 /// The mutable state of an [`Object`].
 #[derive(Debug, Default)]
 pub(super) struct ObjectState {
-    /// Recent hits, for eviction. The count saturates, so hits on a hot response do not write it.
+    /// The response's recent hit count, for S3-FIFO eviction. It saturates, so that hits on a hot
+    /// response stop writing to shared memory.
     pub(super) frequency: AtomicU8,
     is_removed: AtomicBool,
     /// Whether a newer response has been sent to the home shard.
@@ -216,7 +218,8 @@ impl ObjectState {
         self.is_removed.store(true, Release);
     }
 
-    /// Claims the background refresh of the response. Only one request succeeds.
+    /// Tries to become the one request that refreshes this stale response in the background.
+    /// Returns `false` if another request has already started a refresh.
     pub(super) fn claim_refresh(&self, now: Nanos) -> bool {
         let claim = |next: u64| (next <= now.0).then_some(u64::MAX);
         self.next_refresh.fetch_update(Relaxed, Relaxed, claim).is_ok()

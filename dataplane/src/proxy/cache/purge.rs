@@ -15,8 +15,8 @@ use super::object::Object;
 /// How long a purge waits for the shards.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-/// Number of purges that a shard remembers. A response whose request is older than all remembered
-/// purges is not stored.
+/// Number of recent cache purges that a shard remembers. A response whose request began before all
+/// of them is not stored, since a forgotten purge may cover it.
 const MAX_REMEMBERED: usize = 1_024;
 
 /// A selection of cached responses.
@@ -118,19 +118,19 @@ fn parse(text: &str) -> Result<(Vec<u8>, Option<Vec<u8>>), PurgeError> {
 /// A purge that is queued for all shards.
 #[derive(Debug, Default)]
 pub struct PurgeOrder {
-    /// The number of purges up to and including this one.
+    /// The purge's sequence number: the number of purges up to and including this one.
     pub(super) number: u64,
-    /// The responses to purge; `None` for the head of the list.
+    /// The responses to purge; `None` for the sentinel at the head of the list of purges.
     purge: Option<Purge>,
     next: OnceLock<Arc<PurgeOrder>>,
     finished_shards: AtomicUsize,
     removed: AtomicU64,
 }
 
-/// The end of the list of purges.
+/// The tail of the linked list of cache purges, to which new purges are appended.
 #[derive(Debug, Default)]
 pub(super) struct PurgeQueue {
-    /// The newest purge order. Locked by control threads, and by a shard only while it starts.
+    /// The newest cache purge. Locked by control threads, and by a shard only at its startup.
     last: Mutex<Arc<PurgeOrder>>,
     count: AtomicU64,
 }

@@ -9,20 +9,20 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::object::Object;
 
-/// The small queue's share of the stored bytes is one in this many.
+/// The small S3-FIFO queue's target size is the stored bytes divided by this number.
 const SMALL_SHARE: usize = 10;
-/// Number of evicted responses whose IDs are remembered.
+/// Size of S3-FIFO's ghost queue: the number of evicted responses whose IDs are remembered.
 const GHOSTS: usize = 1 << 14;
 
 /// The position of a response in [`Queues`]. It stays the same until the response is removed.
 pub(super) type Slot = u32;
 
-/// The responses of one home shard, in eviction order.
+/// The cached responses that one shard owns, in S3-FIFO eviction order.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     nodes: Vec<Option<Node>>,
     free: Vec<Slot>,
-    /// The small and the main queue.
+    /// The small and the main queue of S3-FIFO eviction.
     lists: [List; 2],
     ghosts: Vec<u64>,
 }
@@ -50,7 +50,7 @@ impl Queues {
         self.lists[0].bytes + self.lists[1].bytes
     }
 
-    /// An upper bound of the slots in use.
+    /// An exclusive upper bound of the positions in the eviction queues that hold responses.
     pub(super) fn end(&self) -> Slot {
         self.nodes.len() as Slot
     }

@@ -42,7 +42,7 @@ pub(in crate::proxy) struct Reader {
     copy: Option<Box<EncodedCopy>>,
 }
 
-/// The registration of a reader whose body is still being written.
+/// Registers a client as reading a cached body that is still being written.
 #[derive(Debug)]
 struct Follower {
     progress: Arc<Progress>,
@@ -87,7 +87,7 @@ impl SharedBytes for LocalBlock {
 }
 
 impl Drop for LocalBlock {
-    /// Frees the chain without recursion.
+    /// Frees the linked list of body blocks iteratively, since recursion could overflow the stack.
     fn drop(&mut self) {
         let mut next = self.next.take();
         while let Some(mut block) = next.and_then(Rc::into_inner) {
@@ -140,7 +140,8 @@ impl Reader {
         self.block.bytes().get(self.at..self.at + self.left? as usize)
     }
 
-    /// The progress of the body, if it was incomplete when the reader began.
+    /// The write progress of the cached body, if the body was still incomplete when this reader
+    /// began.
     pub(super) fn followed(&self) -> Option<&Arc<Progress>> {
         self.follower.as_ref().map(|follower| &follower.progress)
     }
@@ -149,7 +150,7 @@ impl Reader {
         self.follower.as_ref().is_some_and(|it| it.progress.has_left_behind(it.offset))
     }
 
-    /// Takes the next piece of at most `max` bytes.
+    /// Takes the next chunk of the cached body, of at most `max` bytes.
     pub(in crate::proxy) fn next(&mut self, max: usize) -> Piece {
         if self.left == Some(0) {
             return Piece::End;

@@ -25,45 +25,47 @@ pub struct CacheMessage(Message);
 
 #[derive(Debug)]
 pub(super) enum Message {
-    /// Reports a cache miss to the URL's home shard, which replies with [`Message::Resume`].
+    /// Reports a cache miss to the shard that owns the URL, which replies with [`Message::Resume`].
     Lookup(Lookup),
     /// Passes a new response to its home shard. The body may still be arriving. `validated` is the
     /// stored response whose body the new one has inherited.
     Store { object: Arc<Object>, validated: Option<Arc<Object>> },
-    /// Releases a fetch claim at its home shard. The [`Grant`] says how the waiting requests
-    /// continue.
+    /// Tells the shard that owns a URL that the backend fetch with this hash, for which other
+    /// requests may be waiting, has ended. The [`Grant`] says how they continue.
     Release(u64, Grant),
-    /// Notifies a URL's home shard that one of the URL's responses has grown, failed or been
+    /// Notifies the shard that owns a URL that one of the URL's responses has grown, failed or been
     /// removed.
     Changed(u64),
-    /// Asks a URL's home shard to remove the URL's responses.
+    /// Asks the shard that owns a URL to remove the URL's responses.
     Invalidate(u64),
     /// Asks a shard to evict responses if it holds more than its share of the cache.
     Evict,
     /// Replaces a shard's references to the responses of a URL.
     Variants { url_hash: u64, version: u64, objects: Vec<Arc<Object>> },
-    /// Resumes a request that was waiting for the URL's home shard.
+    /// Resumes a request that was waiting for the shard that owns its URL.
     Resume(ExchangeId, Grant),
     /// Notifies a shard that a body which it is reading has grown or ended.
     Progressed(Arc<Progress>),
 }
 
-/// A cache miss, as reported to the URL's home shard.
+/// A cache miss, as reported to the shard that owns the URL.
 #[derive(Debug)]
 pub(super) struct Lookup {
     pub(super) url_hash: u64,
-    /// The version of the URL's responses that the sender has searched.
+    /// The version of the URL's list of cached responses that the sender has searched, by which the
+    /// owning shard detects an outdated list.
     pub(super) version: u64,
-    /// A hash that is the same for all requests that one fetch can serve. `None` if the request
-    /// only asks for the current responses.
+    /// The request collapsing key: a hash that is the same for all requests that one backend fetch
+    /// can serve. `None` if the request only asks for the URL's current responses.
     pub(super) claim: Option<u64>,
     pub(super) exchange: ExchangeId,
 }
 
-/// How a request continues after waiting for its URL's home shard.
+/// How a request continues after a cache miss, as decided by the shard that owns its URL.
 #[derive(Clone, Debug)]
 pub(super) enum Grant {
-    /// The request fetches the response, and must release the claim.
+    /// The request fetches the response on behalf of all requests for it, and must then send
+    /// `Release` with `claim` to resume them.
     Fetch { url_hash: u64, claim: u64 },
     /// The request searches the cache again.
     Retry,
@@ -91,13 +93,15 @@ pub(super) struct LocalVariants {
 pub(super) struct Transfers {
     /// The exchanges that read each incomplete body, by the address of its [`Progress`].
     pub(super) followers: HashedMap<Vec<ExchangeId>>,
-    /// Bodies that this shard has written to in this turn.
+    /// Cached bodies that this shard has written to in this event loop iteration.
     pub(super) written: Vec<Arc<Progress>>,
     /// Incomplete bodies that have new data for their readers on this shard.
     pub(super) readable: Vec<Arc<Progress>>,
-    /// The number of exchanges without a client.
+    /// The number of cache fills: backend requests without a client, whose responses are being
+    /// written into the cache.
     pub(super) fills: usize,
-    /// Fills that each turn checks, since they may have to end or pause.
+    /// Cache fills (exchanges without a client) that each event loop iteration checks, since they
+    /// may have to end or pause.
     pub(super) watched: Vec<ExchangeId>,
     pub(super) next_poll: Option<Nanos>,
 }
@@ -162,13 +166,15 @@ impl ShardCache {
         }
     }
 
-    /// Sends a message to a URL's home shard. A message to this shard is handled immediately.
+    /// Sends a message to the shard that owns a URL. A message to the current shard is handled
+    /// immediately.
     pub(super) fn tell_home(&mut self, url_hash: u64, message: Message) {
         self.post(ShardId((stripe_of(url_hash) % usize::from(self.shards)) as u16), message);
         self.handle_own_messages();
     }
 
-    /// Notifies a URL's home shard that one of the URL's responses has changed in size or state.
+    /// Notifies the shard that owns a URL that one of the URL's responses has changed in size or
+    /// state.
     pub(in crate::proxy) fn report_change(&mut self, url_hash: u64) {
         self.tell_home(url_hash, Message::Changed(url_hash));
     }
@@ -229,7 +235,7 @@ impl ShardCache {
         self.home.purges.has_next()
     }
 
-    /// Whether the cache has work that waits for no event.
+    /// Whether the cache has work that can proceed without an I/O event.
     #[inline]
     pub(in crate::proxy) fn is_busy(&self) -> bool {
         !self.resumed.is_empty()
@@ -240,7 +246,8 @@ impl ShardCache {
             || self.has_new_purge()
     }
 
-    /// The time at which paused cache fills are next checked.
+    /// When to check next whether the readers of paused cache fills (backend responses being
+    /// written into the cache) have caught up.
     pub(in crate::proxy) fn next_poll(&self) -> Option<Nanos> {
         self.transfers.next_poll
     }

@@ -13,13 +13,13 @@ use crate::driver::Waker;
 
 /// The default memory limit of the response cache.
 const DEFAULT_CACHE_BYTES: usize = 256 << 20;
-/// Number of stripes into which URLs are hashed. Each stripe has one home shard and one
-/// invalidation counter.
+/// Number of groups (stripes) into which the response cache hashes URLs. Each has one owning shard
+/// and one invalidation counter.
 const STRIPES: usize = 1 << 14;
 /// Number of uncacheable keys that are remembered.
 const MARKS: usize = 1 << 16;
-/// The bits of a mark that hold its expiry, in seconds of the monotonic clock. The others hold the
-/// key's hash.
+/// The bits of an uncacheable-key marker that hold its expiry, in seconds of the monotonic clock.
+/// The other bits hold the key's hash.
 const EXPIRY_BITS: u64 = u32::MAX as u64;
 
 /// The response cache of a node.
@@ -38,16 +38,18 @@ pub(super) struct Tables {
     uncacheable: Box<[AtomicU64]>,
 }
 
-/// Counts the invalidations of a group of URLs by unsafe methods.
+/// The invalidation counters of one hash bucket of URLs in the response cache. An unsafe request,
+/// such as a POST, to any of those URLs increments them.
 #[derive(Debug, Default)]
 pub(super) struct Stripe {
     begun: AtomicU32,
-    /// Number of invalidations that the stripe's home shard has applied.
+    /// Number of cache invalidations for this hash bucket of URLs that the shard which owns them
+    /// has finished applying.
     done: AtomicU32,
 }
 
-/// The purge and invalidation counts at the start of a request. Later purges and invalidations may
-/// invalidate its response.
+/// The response cache's purge and invalidation counts when a request began. If they have grown by
+/// the time its response is stored, the response may already be invalid.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Stamp {
     pub(super) purges: u64,
@@ -85,7 +87,8 @@ impl ResponseCache {
         order.wait(wakers.len())
     }
 
-    /// Orders a purge without waiting for it. Each shard performs it from its next turn on.
+    /// Starts a cache purge without waiting for it. Each shard begins it in its next event loop
+    /// iteration.
     pub fn start_purge(&self, purge: Purge) -> Arc<PurgeOrder> {
         self.purges.push(purge)
     }
@@ -100,7 +103,7 @@ impl ResponseCache {
     }
 }
 
-/// The index of a URL's [`Stripe`].
+/// The index of the hash bucket ([`Stripe`]) that counts a URL's cache invalidations.
 pub(super) fn stripe_of(url_hash: u64) -> usize {
     url_hash as usize % STRIPES
 }
@@ -147,7 +150,8 @@ impl Tables {
 }
 
 impl Stripe {
-    /// The stripe's number of invalidations, and whether its home shard has applied all of them.
+    /// Returns how many cache invalidations (by POST, PUT and similar) have begun for the URLs in
+    /// this hash bucket, and whether all have finished removing the cached responses.
     #[inline]
     pub(super) fn invalidations(&self) -> (u32, bool) {
         let done = self.done.load(Acquire);
@@ -155,7 +159,8 @@ impl Stripe {
         (begun, begun == done)
     }
 
-    /// Hides the stripe's responses from all shards until [`Self::end_invalidation`].
+    /// Starts a cache invalidation: the cached responses of all URLs in this hash bucket are hidden
+    /// from all shards until [`Self::end_invalidation`].
     pub(super) fn begin_invalidation(&self) {
         self.begun.fetch_add(1, SeqCst);
     }

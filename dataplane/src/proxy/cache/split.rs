@@ -1,4 +1,5 @@
-//! Separates a client from the backend request that it has caused, and runs the remaining fill.
+//! Detaches a client from its backend request, which continues as a cache fill: an exchange without
+//! a client that writes the response into the cache.
 //!
 //! The fill keeps the exchange's ID, to which the backend's connection refers. The client moves to
 //! a new exchange.
@@ -17,14 +18,16 @@ use crate::proxy::downstream::Backlog;
 use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId};
 use crate::proxy::filter::Filtering;
 
-/// Fills of a shard above which none continues without a client that reads it.
+/// Number of cache fills (backend responses being written into the cache) per shard above which one
+/// is aborted as soon as no client reads it.
 const MAX_FILLS: usize = 256;
-/// The age of a request after which its fill does not continue without a client that reads it.
+/// Age of a request after which its response stops being fetched into the cache as soon as no
+/// client reads it.
 const MAX_UNREAD_AGE: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl HttpProxy {
-    /// Turns an exchange into a fill with this role. Returns the new exchange of its client, or
-    /// `None` if it had no client.
+    /// Detaches a backend request from its client, so that it continues only for the cache, in the
+    /// given `role`. Returns the client's new exchange, or `None` if it had no client.
     pub(super) fn split(&mut self, id: ExchangeId, role: Role) -> Option<ExchangeId> {
         let exchange = self.exchanges.get(id)?;
         if matches!(role, Role::Discard) {
@@ -54,8 +57,8 @@ impl HttpProxy {
         Some(new)
     }
 
-    /// Keeps the fetch of a disconnecting client running for the other waiting requests. Returns
-    /// the exchange that the caller must end.
+    /// When a client disconnects, keeps its backend fetch running for the other requests that wait
+    /// for the same response. Returns the exchange that the caller must end.
     #[inline]
     pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
         let has_room = self.cache.transfers.fills < MAX_FILLS;
@@ -63,8 +66,8 @@ impl HttpProxy {
         self.take_fetch(id, is_wanted).and_then(|role| self.split(id, role)).unwrap_or(id)
     }
 
-    /// Continues after a request's head has been written for its backend. The client of a background
-    /// refresh gets the stale response now.
+    /// Called after a request's head has been written for the backend. If the request is a
+    /// background refresh (`stale-while-revalidate`), its client gets the stale response now.
     #[inline]
     pub(in crate::proxy) fn fetch_sent(&mut self, id: ExchangeId, head: &[u8]) {
         if let Some(role) = self.take_fetch(id, |fetch| fetch.is_background) {
@@ -84,7 +87,7 @@ impl HttpProxy {
         matches!(&state.role, Role::Fetch(fetch) if is_wanted(fetch)).then(|| take(&mut state.role))
     }
 
-    /// Writes a piece of a fill's body into the cache.
+    /// Writes a chunk of a backend's response body into the cache.
     pub(in crate::proxy) fn fill_data(&mut self, id: ExchangeId, data: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let is_old = self.now.mono.since(exchange.deadlines.started) > MAX_UNREAD_AGE;
@@ -109,7 +112,7 @@ impl HttpProxy {
         }
     }
 
-    /// Completes a fill's body.
+    /// Marks the response body that an exchange writes into the cache as complete.
     pub(in crate::proxy) fn fill_end(&mut self, id: ExchangeId) {
         let Some(state) = self.exchanges.get(id).and_then(Exchange::cache_state) else { return };
         if let Role::Fill(writer) = take(&mut state.role) {
@@ -127,15 +130,15 @@ impl HttpProxy {
         }
     }
 
-    /// The backlog of a cache fill. Non-zero only while its oversized body is far ahead of all
-    /// readers.
+    /// The backpressure on a backend whose response is being written into the cache. Non-zero only
+    /// while a body that is too large to store is far ahead of all its readers.
     pub(in crate::proxy) fn fill_backlog(&self, id: ExchangeId) -> Backlog {
         let is_full = self.fill_progress(id).is_some_and(Progress::is_ahead);
         Backlog { bytes: is_full.into(), is_full }
     }
 
-    /// Ends a cache fill. The result is reported only to the circuit breaker, since the client's
-    /// request was logged separately.
+    /// Ends a backend request that was only filling the cache. Its result is reported only to the
+    /// circuit breaker, since the client's request was logged separately.
     pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
         let Some(Exchange { attempt, .. }) = self.exchanges.peek(id) else { return };
         self.cache.transfers.fills -= 1;
@@ -149,7 +152,8 @@ impl HttpProxy {
     }
 }
 
-/// Moves the backend attempt from `client` to `fill`, including the state needed for a retry.
+/// Moves the backend attempt, including the state needed for a retry, from the client's exchange to
+/// the exchange `fill`, which writes the response into the cache.
 fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
     fill.attempt = take(&mut client.attempt);
     fill.routing.ticket = client.routing.ticket.take();

@@ -32,9 +32,10 @@ pub(in crate::proxy) struct State {
     pub(super) role: Role,
     /// The stored response that the request gets, validates, or falls back on.
     pub(super) entry: Option<Rc<Entry>>,
-    /// The reply from the URL's home shard, until the request has processed it.
+    /// How the request continues after a cache miss, as decided by the shard that owns its URL.
+    /// Cleared once the request has acted on it.
     pub(super) grant: Option<Grant>,
-    /// Number of times that the request has waited for its URL's home shard.
+    /// Number of times that the request has waited for the shard that owns its URL's cache entries.
     pub(super) waits: u8,
     /// Whether a fetch that the request has waited for has failed.
     pub(super) has_seen_failure: bool,
@@ -66,9 +67,11 @@ pub(super) struct Fetch {
     pub(super) rule: Arc<CacheRule>,
     pub(super) stamp: Stamp,
     pub(super) started: Nanos,
-    /// The fetch claim held at the URL's home shard, for which other requests may wait.
+    /// The request collapsing key of this backend fetch, if other requests may be waiting for its
+    /// response.
     pub(super) claim: Option<u64>,
-    /// Whether the cache's validators replace the client's preconditions and range.
+    /// Whether the client's preconditions and `Range` header were removed from the backend request,
+    /// and replaced by the cached response's validators, if any.
     pub(super) is_unconditional: bool,
     /// Whether the client gets the stale response at once (`stale-while-revalidate`).
     pub(super) is_background: bool,
@@ -91,8 +94,8 @@ impl State {
         Self { request, ..Self::default() }
     }
 
-    /// Whether the request must be sent again if its response is not stored, since the backend does
-    /// not get the client's range.
+    /// Whether the request must be sent again if its response turns out to be uncacheable, because
+    /// the cache removed the client's `Range` header from it.
     pub(super) fn may_repeat(&self) -> bool {
         matches!(&self.role, Role::Fetch(fetch) if fetch.lacks_range(&self.request))
     }

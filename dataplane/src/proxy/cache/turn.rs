@@ -1,4 +1,4 @@
-//! The cache's work in each turn of the event loop.
+//! The response cache's work in each event loop iteration.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// Maximum number of waiting requests that are resumed in one event loop turn.
+/// Maximum number of requests waiting for the cache that are resumed in one event loop iteration.
 const MAX_RESUMED_PER_TURN: usize = 64;
-/// How often a paused fill checks whether its readers, on any shard, have caught up.
+/// How often a backend response that is being written into the cache, and is paused, checks whether
+/// the clients that read it on any shard have caught up.
 const POLL_INTERVAL: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 
 fn address(progress: &Arc<Progress>) -> u64 {
@@ -90,8 +91,8 @@ impl HttpProxy {
         }
     }
 
-    /// Ends the cache fills whose bodies are no longer needed, and resumes the fills whose readers
-    /// have caught up.
+    /// Aborts the backend responses being written into the cache that are no longer needed, and
+    /// resumes paused ones whose readers have caught up.
     fn watch_fills<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.cache.transfers.next_poll = None;
         for id in take(&mut self.cache.transfers.watched) {

@@ -26,7 +26,7 @@ pub(in crate::proxy) struct Deadlines {
     /// Deadline of the current attempt. Extended by the time spent waiting for the client.
     pub(in crate::proxy) attempt: Nanos,
     pub(in crate::proxy) attempt_timeout: Nanos,
-    /// How long after `last_progress` the backend counts as stalled.
+    /// How long the backend may go without making progress before it counts as stalled.
     pub(in crate::proxy) idle_timeout: Nanos,
     pub(in crate::proxy) last_progress: Nanos,
     /// When the proxy began to wait for more of the request body, having forwarded all of it so

@@ -113,8 +113,9 @@ pub(super) struct HeadInfo {
     pub(super) accepts_trailers: bool,
 }
 
-/// The part of an HTTP/2 request that arrived while the exchange was waiting. The stream's window
-/// bounds it. An HTTP/1 client keeps such bytes in its input instead.
+/// The part of an HTTP/2 request body that arrived before the request could be forwarded. The
+/// stream's flow-control window bounds it. For an HTTP/1 client, such bytes stay in the
+/// connection's input buffer instead.
 #[derive(Debug, Default)]
 pub(super) struct EarlyBody {
     pub(super) data: Vec<u8>,
@@ -125,13 +126,14 @@ pub(super) struct EarlyBody {
 /// A request's progress through routing, rate limits and filters.
 #[derive(Debug, Default)]
 pub(super) struct Routing {
-    /// The generation of the configuration, and the matching rule in it.
+    /// The version (generation) of the configuration, and the rule in it that matched the request.
     pub(super) matched: Option<(u64, RuleId)>,
     pub(super) auth: Option<Box<Authentication>>,
     pub(super) filters: Option<Box<Filtering>>,
     /// The request's permit under its Service's `maxParallelRequests`.
     pub(super) ticket: Option<Ticket>,
-    /// How many rate limits of the rule have been checked, and in which generation.
+    /// How many of the rule's rate limits have been checked so far. Valid for the configuration
+    /// version in `limits_generation`.
     pub(super) limits_checked: usize,
     pub(super) limits_generation: u64,
     /// Rate limit tokens that the request has reserved. They are returned when the request ends.
@@ -143,11 +145,13 @@ pub(super) struct Routing {
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
     pub(super) wait: Option<Wait>,
     pub(super) held_head: Vec<u8>,
-    /// Whether another shard has already been asked for an idle connection.
+    /// Whether another shard has already been asked for an idle backend connection for this
+    /// request.
     pub(super) has_borrowed: bool,
     /// The exchange of the mirrored request, while it collects the request body.
     pub(super) mirror: Option<ExchangeId>,
-    /// A call to `--rls` that waits for a limit check.
+    /// The state of a call to Envoy's rate limit service API (`--rls`) while it waits for a limit
+    /// check.
     pub(super) rls_call: Option<Box<RlsCall>>,
 }
 
@@ -164,10 +168,10 @@ pub(super) enum Wait {
     Delay(Nanos),
     /// Waiting for a job or subrequest that a filter has started.
     Filter,
-    /// Waiting for the response cache's home shard, or for another request's response.
+    /// Waiting for the shard that owns the URL's cache entries, or for another request's response.
     Cache,
-    /// Waiting for the retry backoff to end. The request is in the replay buffer, not in
-    /// `held_head`.
+    /// Waiting for the retry backoff to end. Meanwhile the request is kept in the retry buffer, not
+    /// in `held_head`.
     Backoff(Nanos),
     /// Waiting for the rest of the gRPC request message of a call to `--rls`.
     RlsRequest { is_health_check: bool },
@@ -193,7 +197,8 @@ pub(super) struct Attempt {
     /// Whether the circuit breaker counts the attempt as a failure. `None` if the backend is not to
     /// blame.
     pub(super) has_failed: Option<bool>,
-    /// Whether the request itself may cause a failure, which then counts against no endpoint or breaker.
+    /// Whether the request itself may make a healthy backend fail, as one with a very large head
+    /// can. Its failure then counts against neither the endpoint nor the circuit breaker.
     pub(super) is_exempt: bool,
     /// Whether the destination's sidecar has reported that its local application refused the
     /// connection.
@@ -300,7 +305,8 @@ impl Exchange {
         }
     }
 
-    /// Starts a new interval in which the client must send a minimum of body bytes.
+    /// Starts a new interval for checking that the client sends the request body at the minimum
+    /// rate.
     pub(super) fn restart_body_check(&mut self, now: Nanos) {
         (self.deadlines.body_checked_at, self.deadlines.body_checked_bytes) =
             (now, self.request.body_bytes);

@@ -40,9 +40,9 @@ impl Replay {
         self.push_queued_body(buffers, bytes, 0);
     }
 
-    /// Appends body bytes like [`Self::push_body`], but the last `unsent` bytes do not count
-    /// towards the limit. A backend that refuses a stream grants it no window, so its upload can be
-    /// of any size.
+    /// Appends body bytes to the retry buffer like [`Self::push_body`], but the last `unsent`
+    /// bytes, which still wait for HTTP/2 flow control, do not count towards its limit. A refused
+    /// stream gets no window, so its request stays retryable whatever its body size.
     #[inline]
     pub(in crate::proxy) fn push_queued_body(
         &mut self,

@@ -30,7 +30,7 @@ pub struct ExplainedRequest<'a> {
     pub client: IpAddr,
     /// The current Unix time, for the validity of tokens.
     pub unix_us: u64,
-    /// Reads a bucket without taking a token.
+    /// Reads the state of the named rate limit bucket without taking a token.
     pub read_bucket: &'a dyn Fn(&[u8]) -> Option<Outcome>,
 }
 
@@ -67,7 +67,8 @@ struct Walk<'a> {
     fields: Fields,
     query: route::Request<'a>,
     identity: Identity,
-    /// Whether a forward authentication service would name the consumer.
+    /// Whether the consumer's name is unknown, because it would come from a forward authentication
+    /// service, which `explain` does not call.
     is_consumer_unknown: bool,
     explanation: Explanation,
 }

@@ -16,8 +16,8 @@ const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
 
 impl Walk<'_> {
-    /// Explains the `authenticate` phase. Returns whether the request is a CORS preflight that
-    /// needs no credentials.
+    /// Explains the decisions of the rule's AuthPolicies. Returns whether the request is a CORS
+    /// preflight that needs no credentials.
     pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
         let Some(auth) = self.served.auth(rule) else {
             self.step("authentication", "no AuthPolicy");
@@ -173,7 +173,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether a limit would admit the request now, and why.
+    /// Whether a rate limit would admit the request now, and why.
     fn decide_limit(&self, rule: RuleId, id: LimitId) -> (bool, String) {
         let (served, address) = (self.served, Address::of(self.request.client));
         let (limit, plan) = (served.config.limit(id), served.limit_plans[id.0 as usize].as_ref());

@@ -25,7 +25,7 @@ use crate::driver::Driver;
 use open_file::Version;
 use workers::{Done, Job, LookupRequest, Workers};
 
-/// How long a lookup is reused, and so how long a changed file can go unnoticed.
+/// How long a static file lookup is cached, and so how long a changed file can go unnoticed.
 const VALIDITY: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
 /// How long an expired cache entry is still served while one request refreshes it.
 const STALE_VALIDITY: Nanos = Nanos::SECOND;
@@ -44,12 +44,13 @@ pub(super) enum Lookup {
     /// A directory without an index file.
     Directory,
     Missing,
-    /// A path that is never served, and for which no fallback file is used.
+    /// A path that is never served. Unlike for a missing file, the fallback file is not served in
+    /// its place.
     Hidden,
     Failed(ProxyError),
 }
 
-/// A file with its precompressed siblings.
+/// A static file with its precompressed variants, such as `.gz` or `.br`.
 #[derive(Debug)]
 pub(super) struct Asset {
     pub(super) media_type: &'static str,
@@ -59,7 +60,7 @@ pub(super) struct Asset {
     pub(super) encoded: Vec<Representation>,
 }
 
-/// One file of an [`Asset`].
+/// One encoding of an [`Asset`]: the original file or a precompressed variant.
 #[derive(Debug)]
 pub(super) struct Representation {
     pub(super) encoding: Option<Encoding>,
@@ -186,7 +187,8 @@ impl Files {
         }
     }
 
-    /// Registers the descriptors of an asset. A file that is open already keeps its descriptor.
+    /// Registers a static file's open descriptors in the file cache. A file that is already open
+    /// keeps its existing descriptor.
     fn adopt(&mut self, mut asset: Asset) -> Lookup {
         for representation in asset.encoded.iter_mut().chain([&mut asset.identity]) {
             let Content::File(file) = &mut representation.content else { continue };

@@ -35,8 +35,8 @@ const MAX_RESOLVE_ATTEMPTS: usize = 8;
 /// The directory of a StaticFiles filter.
 #[derive(Debug)]
 pub(in crate::proxy) struct Root {
-    /// Process-wide unique ID of this root. It is part of cache keys, so that no entry outlives the
-    /// settings that it depends on.
+    /// Process-wide unique ID of this StaticFiles root directory. It is part of file cache keys, so
+    /// that no entry outlives the filter settings that it depends on.
     pub(super) id: u64,
     path: PathBuf,
     index: Vec<String>,
@@ -53,8 +53,8 @@ impl Root {
         Self { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), path, index, policy }
     }
 
-    /// Finds a file, or the index file of a directory. The root is opened each time, since it may be
-    /// a link to the current release.
+    /// Finds a static file, or the index file of a directory. The root directory is reopened each
+    /// time, since it may be a symlink that each deployment repoints.
     pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(&self.path, flags, Mode::empty()).map_err(failure)?;

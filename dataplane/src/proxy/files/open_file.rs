@@ -12,7 +12,7 @@ use rustix::io::{ReadWriteFlags, preadv2};
 use super::changes::Watch;
 use crate::proxy::error::ProxyError;
 
-/// Number of blocks that are sampled for a file's fingerprint.
+/// Number of blocks of a file that are hashed to detect that it was overwritten.
 const SAMPLES: u64 = 8;
 const SAMPLE_BYTES: usize = 4 << 10;
 
@@ -21,7 +21,8 @@ const SAMPLE_BYTES: usize = 4 << 10;
 pub(in crate::proxy) struct OpenFile {
     file: File,
     pub(super) version: Version,
-    /// A hash of samples of the content, which tells an append or a rename from an overwrite.
+    /// A hash of sampled blocks of the content, which distinguishes an overwrite from an append or
+    /// a rename.
     fingerprint: Option<u64>,
     watch: Option<Watch>,
     /// Whether the file is on a tmpfs, which has no disk and may not support `RWF_NOWAIT`.
@@ -73,15 +74,16 @@ impl OpenFile {
         preadv2(&self.file, &mut [IoSliceMut::new(buffer)], offset, flags).ok().filter(|n| *n > 0)
     }
 
-    /// Whether `len` bytes are probably in the page cache. Pages are read ahead and evicted in
-    /// order, so the first and the last one stand for those between them.
+    /// Whether `len` bytes at `offset` are probably in the page cache. Only the first and the last
+    /// page are checked, since pages are read ahead and evicted in order.
     pub(in crate::proxy) fn is_cached(&self, offset: u64, len: usize) -> bool {
         let has = |offset| self.read_cached(offset, &mut [0]).is_some();
         self.is_in_memory || has(offset) && has(offset + len as u64 - 1)
     }
 
-    /// Whether the file or its inode has changed since it was opened. A file thread must then read
-    /// the last piece of a response. Does no disk or network I/O.
+    /// Whether the file or its inode has changed since it was opened. If so, the response's last
+    /// chunk must be read on a file thread, which checks whether the content was overwritten. Does
+    /// no disk or network I/O.
     pub(in crate::proxy) fn is_modified(&self) -> bool {
         self.current_version() != self.version
     }

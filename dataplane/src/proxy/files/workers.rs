@@ -19,8 +19,8 @@ use crate::proxy::exchange::ExchangeId;
 
 /// Maximum file threads per shard. With several, one slow file does not block all others.
 const MAX_THREADS: usize = 4;
-/// Maximum jobs per file thread whose completions the shard has not collected. Also the size of
-/// both rings.
+/// Maximum number of jobs per file I/O thread whose results the shard has not collected. Also the
+/// capacity of its job and result rings.
 const MAX_OUTSTANDING: usize = 16;
 
 /// Blocking work for a file thread.
@@ -42,7 +42,7 @@ pub(super) enum Job {
 pub(super) struct LookupRequest {
     pub(super) exchange: ExchangeId,
     pub(super) root: Arc<Root>,
-    /// The cache key: the root's ID, and then the name.
+    /// The file cache key: the ID of the StaticFiles root directory, followed by the file name.
     pub(super) key: Box<[u8]>,
     pub(super) started: Nanos,
 }

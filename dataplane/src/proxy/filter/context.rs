@@ -29,7 +29,7 @@ pub(in crate::proxy) struct Request<'a> {
     pub(in crate::proxy) client_address: &'a [u8],
     /// The names in the client's certificate.
     pub(in crate::proxy) identities: &'a [Box<str>],
-    /// The result of the AuthPolicies.
+    /// The client's identity as established by the AuthPolicies.
     pub(in crate::proxy) identity: &'a Identity,
     /// The route's `namespace/name`.
     pub(in crate::proxy) route: &'a [u8],
@@ -37,7 +37,7 @@ pub(in crate::proxy) struct Request<'a> {
     pub(in crate::proxy) id: &'a [u8],
 }
 
-/// The argument of the request hooks.
+/// The context passed to a filter's request hooks.
 pub(in crate::proxy) struct RequestContext<'a> {
     pub(in crate::proxy) request: Request<'a>,
     pub(in crate::proxy) state: &'a mut FilterState,
@@ -48,7 +48,8 @@ pub(in crate::proxy) struct RequestContext<'a> {
     /// The request's exchange, to which the results of its jobs are delivered.
     pub(in crate::proxy) exchange: ExchangeId,
     pub(in crate::proxy) now: Now,
-    /// Whether the request has just waited for a [`super::Verdict::Delay`].
+    /// Whether the filter is being called again after the delay that it requested with
+    /// [`super::Verdict::Delay`].
     pub(in crate::proxy) is_delayed: bool,
 }
 
@@ -64,11 +65,11 @@ pub(in crate::proxy) enum Origin<'a> {
     Proxy,
 }
 
-/// The argument of the response hooks.
+/// The context passed to a filter's response hooks.
 pub(in crate::proxy) struct ResponseContext<'a> {
     pub(in crate::proxy) status: u16,
     pub(in crate::proxy) origin: Origin<'a>,
-    /// The length of the body, if it is known. For HEAD, that of the body of a GET.
+    /// The length of the response body, if known. For HEAD, the length that a GET would return.
     pub(in crate::proxy) length: Option<u64>,
     pub(in crate::proxy) state: &'a mut FilterState,
     pub(in crate::proxy) services: &'a mut Services,

@@ -59,7 +59,8 @@ impl HeaderEdits {
         }
     }
 
-    /// Appends a header of a forward authentication service, in place of one that the proxy generates.
+    /// Appends a header supplied by a forward authentication service, replacing any client-supplied
+    /// or proxy-generated header of that name.
     pub(in crate::proxy) fn add_trusted(&mut self, name: &[u8], value: &[u8]) {
         let name = str::from_utf8(name).unwrap_or_default();
         self.remove_original(name);

@@ -74,7 +74,8 @@ impl HeaderTemplate {
     }
 }
 
-/// Removes the request headers with an underscore, which CGI-style backends take for a dash.
+/// Removes request headers whose names contain an underscore, which CGI-style backends treat as a
+/// dash.
 pub(super) fn drop_underscores(cx: &mut RequestContext<'_>) -> Verdict {
     let names = cx.request.fields.iter().map(|field| field.name.of(cx.request.bytes));
     for name in names.filter(|name| name.contains(&b'_')) {

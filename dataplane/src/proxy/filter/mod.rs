@@ -52,8 +52,8 @@ use super::error::ProxyError;
 pub(super) enum Filter {
     /// Placeholder for a filter that could not be built. Fails every request with this error.
     Invalid(ProxyError),
-    /// The Cache filter. It has no hooks: the `cache` phase runs after all filters, and sees the
-    /// request with their changes.
+    /// The Cache filter. It has no hooks, because the cache lookup runs after all other filters,
+    /// and so sees the request with their changes.
     Cache(Arc<CacheRule>),
     Compression(compression::Compression),
     Cors(cors::Cors),
@@ -75,9 +75,11 @@ pub(super) enum Filter {
 #[derive(Debug)]
 pub(super) enum Verdict {
     Continue,
-    /// Continues if the AccessPolicies also allow the path that the filter has written.
+    /// The filter has rewritten the path. The request continues only if the AccessPolicies also
+    /// allow the new path.
     CheckPath,
-    /// Calls the filter again if the AccessPolicies allow [`FilterState::file_path`].
+    /// Checks the AccessPolicies for a static file's alternative path ([`FilterState::file_path`]),
+    /// such as that of an index file, and calls the filter again if they allow it.
     CheckFile,
     /// Responds with a status and a body. The headers are in [`FilterState::response`].
     Respond(u16, Option<Source>),

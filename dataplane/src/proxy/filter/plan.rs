@@ -25,7 +25,8 @@ use crate::proxy::policy::session::{SessionKey, SessionPlan};
 pub(crate) struct FilterPlan {
     pub(crate) access: Vec<Access>,
     pub(in crate::proxy) auth: RuleAuth,
-    /// Whether the plan has anything besides access policies.
+    /// Whether the rule or one of its backends has filters, or the rule has a retry policy or
+    /// forward authentication.
     pub(in crate::proxy) has_filters: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(in crate::proxy) has_cache: bool,
@@ -33,7 +34,8 @@ pub(crate) struct FilterPlan {
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
     filters: Vec<Filter>,
-    /// The backends with a nonzero weight. Empty if the backend can be chosen after the filters.
+    /// The rule's backends that have a nonzero weight. Empty if the backend need not be chosen
+    /// before the filters run.
     backends: Vec<BackendPlan>,
 }
 
@@ -41,12 +43,13 @@ pub(crate) struct FilterPlan {
 struct BackendPlan {
     /// The backend's ID, or `None` for an unresolved reference.
     id: Option<BackendId>,
-    /// The position of the first backend of the rule that has the same filters.
+    /// An ID shared by the rule's backends that have identical filters: the index of the first of
+    /// them.
     group: usize,
     filters: Vec<Filter>,
 }
 
-/// The parts of a generation that its filters are built from.
+/// The parts of a configuration from which its filters are built.
 pub(in crate::proxy) struct PlanInputs<'a> {
     pub(in crate::proxy) rule: RuleView<'a>,
     pub(in crate::proxy) members: &'a Members,
@@ -62,7 +65,7 @@ pub(in crate::proxy) struct PlanInputs<'a> {
 #[derive(Debug)]
 pub(in crate::proxy) struct Filtering {
     pub(in crate::proxy) plan: Arc<FilterPlan>,
-    /// The position of the chosen backend in its rule, if the plan needed it early.
+    /// The index of the chosen backend in its rule, if it had to be chosen before the filters ran.
     pub(in crate::proxy) backend: Option<usize>,
     /// How many filters the request has passed.
     pub(in crate::proxy) passed: usize,
@@ -72,7 +75,7 @@ pub(in crate::proxy) struct Filtering {
 }
 
 impl PlanInputs<'_> {
-    /// Checks a file or directory that a filter names.
+    /// Checks that the path policy allows a file or directory that a filter names.
     pub(super) fn check_path(&mut self, path: &str) -> Result<(), ProxyError> {
         self.paths.check(Path::new(path)).map_err(|reason| {
             self.report(format_args!("cannot serve {path}: {reason}"));
@@ -149,7 +152,8 @@ impl FilterPlan {
             .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })
     }
 
-    /// A number that is the same for all backends with the same filters.
+    /// An ID for the filter set of the backend at this position. Backends of the rule with
+    /// identical filters share it.
     pub(in crate::proxy) fn backend_group(&self, backend: Option<usize>) -> usize {
         backend.and_then(|position| self.backends.get(position)).map_or(0, |it| it.group)
     }
@@ -178,7 +182,7 @@ impl FilterPlan {
         self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
     }
 
-    /// The body for a response from the first filter that replaces it.
+    /// The replacement body for a response, from the first filter that provides one.
     pub(in crate::proxy) fn replace_response(
         &self,
         backend: Option<usize>,
@@ -214,7 +218,8 @@ impl Filtering {
         Self { plan, backend, passed: 0, state: FilterState::default(), stream: None }
     }
 
-    /// Whether the backend at this position would get the same request as the chosen one.
+    /// Whether the rule's backend at `position` has the same filters as the chosen backend, and so
+    /// would get an identical request.
     pub(in crate::proxy) fn has_same_filters(&self, position: usize) -> bool {
         let group = |position: usize| self.plan.backends.get(position).map(|it| it.group);
         self.backend.is_none_or(|own| group(own) == group(position))

@@ -104,8 +104,8 @@ impl RegexRewrite {
     }
 }
 
-/// Normalizes a rewritten path in place. Returns `false` if it is invalid, or if its pieces have
-/// formed a dot segment, which would leave the directory that the replacement names.
+/// Normalizes a rewritten path in place. Returns `false` if it is invalid, or if the rewrite has
+/// produced a dot segment, which could escape the directory that the replacement names.
 fn normalize(path: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
     let segments = |path: &[u8]| path.iter().filter(|byte| **byte == b'/').count();
     let normalized = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));

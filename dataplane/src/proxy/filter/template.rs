@@ -51,7 +51,7 @@ pub(super) fn end_authority(url: &mut Vec<u8>, next: &[u8]) {
 struct Writer<'a> {
     out: &'a mut Vec<u8>,
     syntax: Syntax,
-    /// Whether the value is a part of a URL, whose percent signs are escapes already.
+    /// Whether the variable's value comes from a URL, and so is already percent-encoded.
     is_encoded: bool,
 }
 

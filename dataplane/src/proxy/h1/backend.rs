@@ -97,7 +97,8 @@ impl BackendConn {
         matches!(self.state, State::Connecting(_))
     }
 
-    /// Appends the head that `write` produces, and starts `replay` with a copy of it.
+    /// Appends the request head that `write` produces to the connection's output, and starts the
+    /// retry buffer `replay` with a copy of it.
     #[inline]
     pub(in crate::proxy) fn write_head(
         &mut self,
@@ -112,7 +113,8 @@ impl BackendConn {
         }
     }
 
-    /// Appends the output of `write`, and adds a copy of it to `replay`.
+    /// Appends the body bytes that `write` produces to the connection's output, and copies them to
+    /// the retry buffer `replay`.
     pub(in crate::proxy) fn write_body(
         &mut self,
         io: &mut Io,

@@ -64,7 +64,8 @@ impl HttpProxy {
         self.requeue_output(upstream, unsent);
     }
 
-    /// Moves an unsent request to a new connection, because its pooled one has unsolicited bytes.
+    /// Moves a request that has not been sent yet to a new backend connection, because the pooled
+    /// connection chosen for it has received unsolicited bytes.
     #[cold]
     pub(super) fn replace_h1_backend<D: Driver>(
         &mut self,

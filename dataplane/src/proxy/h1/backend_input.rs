@@ -14,9 +14,9 @@ use crate::shard::Context;
 
 /// Minimum body length for bulk mode, which receives into one large buffer at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
-/// Minimum response length at which the socket is checked for extra bytes after the response. A
-/// response this long may end exactly at the end of a receive buffer or a splice, which hides the
-/// extra bytes. Half a buffer leaves room for TLS overhead.
+/// Minimum response length at which the backend's socket is checked for unexpected extra bytes
+/// before the connection is reused. Such a response may end exactly at the end of a read or splice,
+/// which would hide extra bytes. The value is half a receive buffer, to allow for TLS overhead.
 const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
 
 /// The result of parsing the available bytes of a response.

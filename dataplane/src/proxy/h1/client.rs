@@ -72,7 +72,7 @@ pub(super) struct ClientInput {
     pub(super) scan: Scan,
     /// Whether the client has sent EOF.
     pub(super) has_ended: bool,
-    /// Whether, during parsing, more bytes follow the current head.
+    /// Whether more received bytes follow the request head that is being parsed.
     pub(super) has_more: bool,
     /// Whether a request head is partly received, so that `headTimeout` applies.
     pub(super) is_within_head: bool,
@@ -221,7 +221,8 @@ impl ClientConn {
         self.await_reading(io, now);
     }
 
-    /// Arms the timer that checks the read progress of a client that only has output left.
+    /// Arms the timer that checks whether a client that only has output left to receive is still
+    /// reading it.
     pub(super) fn await_reading(&mut self, io: &mut Io, now: Nanos) {
         let timeout =
             if self.input.has_ended { HALF_CLOSED_SEND_TIMEOUT } else { MAX_CHECK_INTERVAL };

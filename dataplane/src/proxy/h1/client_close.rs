@@ -102,7 +102,8 @@ impl HttpProxy {
         }
     }
 
-    /// Resets a client once the kernel has delivered the data before the error.
+    /// Sends a TCP reset to a client once it has acknowledged the response data already sent, or
+    /// the send timeout has expired.
     fn reset_when_drained<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(client) = self.h1.clients.get(key) else { return };
         let deadline = client.out.send.since().after(self.settings.send_timeout);
@@ -159,7 +160,8 @@ impl HttpProxy {
         }
     }
 
-    /// Resets both sides of open tunnels, and clients whose response ends only with the connection.
+    /// Resets both sides of open tunnels, and clients with an unfinished close-delimited response,
+    /// since they would mistake an EOF for a complete transfer.
     pub(in crate::proxy) fn reset_cut_off_h1(&self, driver: &mut impl Driver) {
         for client in self.h1.clients.iter() {
             if client.is_cut_off() || matches!(client.stage, Stage::Tunnel(_)) {

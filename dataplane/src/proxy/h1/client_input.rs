@@ -11,7 +11,8 @@ use crate::proxy::input::{BodyData, Input, Located};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// Maximum number of one client's pipelined requests started before other clients get their turn.
+/// Maximum number of one client's pipelined requests started per event loop iteration, so that
+/// other clients are not starved.
 const MAX_PIPELINED_PER_TURN: usize = 32;
 /// Bytes of pipelined input that may be buffered behind the current request, in addition to one
 /// head of the maximum size.
@@ -228,7 +229,8 @@ impl HttpProxy {
         }
     }
 
-    /// Sets the timer for an incomplete head, and pauses or resumes the client.
+    /// After a client's input has been parsed, sets the timeout for an incomplete request head, and
+    /// pauses or resumes reading from the client.
     fn after_parsing<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, credit: usize) {
         let now = self.now.mono;
         let Some(client) = self.h1.clients.get(key) else { return };

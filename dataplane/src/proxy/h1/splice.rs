@@ -159,7 +159,8 @@ impl HttpProxy {
         }
     }
 
-    /// The exchange and the backend for a client's next bytes, and how many of them may be spliced.
+    /// Returns the exchange and the backend connection to which a client's next bytes can be
+    /// spliced, and the maximum number of bytes. `None` if they cannot be spliced.
     fn client_splice(
         &self,
         driver: &impl Driver,
@@ -178,7 +179,8 @@ impl HttpProxy {
         Some((id, self.upload_target(driver, id).filter(|_| max > 0)?, max as usize))
     }
 
-    /// Counts a buffer that one side of a tunnel has sent.
+    /// Records that `len` bytes were received from one side of a tunnel, to decide whether that
+    /// direction switches to splicing.
     pub(super) fn note_tunnel_buffer<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

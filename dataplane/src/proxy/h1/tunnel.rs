@@ -115,7 +115,8 @@ impl HttpProxy {
         self.exchanges.set_timer(id, at);
     }
 
-    /// Schedules another check while data is unacknowledged. A quiet tunnel has TCP keep-alive.
+    /// Schedules another dead-peer check while a tunnel has unacknowledged data. An idle tunnel
+    /// needs none, since TCP keep-alive covers it.
     pub(in crate::proxy) fn watch_unacknowledged_tunnel(
         &mut self,
         driver: &impl Driver,

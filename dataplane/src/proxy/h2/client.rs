@@ -20,7 +20,8 @@ use crate::shard::Context;
 /// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
 
-/// Open streams of a client above which HTTP/1 backends are read one buffer at a time.
+/// Number of open streams of an HTTP/2 client above which the HTTP/1 backends that serve it are
+/// read one buffer at a time, to bound memory.
 const MAX_READ_AHEAD_STREAMS: usize = 24;
 
 impl HttpProxy {
@@ -192,8 +193,9 @@ impl HttpProxy {
         }
     }
 
-    /// Bounds the memory of a client with many streams and closed windows. A multishot receive
-    /// would otherwise empty each backend's socket buffer before a pause takes effect.
+    /// Makes an HTTP/1 backend connection receive one buffer at a time if its HTTP/2 client has
+    /// many open streams, to bound memory. A multishot receive would drain each backend's socket
+    /// buffer before a pause takes effect, even if the client is not reading.
     #[inline]
     pub(in crate::proxy) fn limit_read_ahead<D: Driver>(
         &mut self,

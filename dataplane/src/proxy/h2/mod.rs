@@ -127,7 +127,7 @@ impl Connections {
         self.table.peek(key).map_or(0, |conn| conn.codec.backlog(stream))
     }
 
-    /// Continues a client's stream in another exchange.
+    /// Reassigns a client's HTTP/2 stream to the exchange `id`.
     pub(super) fn attach(&mut self, key: ConnKey, stream: StreamId, id: ExchangeId) {
         if let Some(conn) = self.table.get(key) {
             conn.codec.attach(stream, id);

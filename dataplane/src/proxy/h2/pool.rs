@@ -26,15 +26,17 @@ const MAX_UNSENT_BYTES: usize = 1 << 20;
 /// The concurrent stream limit assumed for an endpoint before its first SETTINGS (RFC 9113 section
 /// 6.5.2).
 const ASSUMED_STREAMS: usize = 100;
-/// A connection is replaced after this many cancelled requests within [`RESET_WINDOW`]. Backends
-/// close connections with many resets, which would hit the requests of other clients.
+/// An HTTP/2 backend connection is replaced after this many cancelled requests within
+/// [`RESET_WINDOW`]. Backends close connections with many stream resets, which would fail other
+/// clients' requests.
 const MAX_RESETS: u32 = 100;
 const RESET_WINDOW: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// A connection is replaced if a request is cancelled after the backend has been silent this long.
-/// The backend may have vanished, which TCP would take minutes to notice.
+/// An HTTP/2 backend connection is replaced if a request is cancelled after the backend has been
+/// silent this long. The backend may have vanished, which TCP would take minutes to notice.
 const MAX_SILENCE: Nanos = Nanos::SECOND;
 
-/// The HTTP/2 backend connections that accept new requests, indexed by endpoint slot.
+/// The HTTP/2 backend connections that accept new requests, indexed by the endpoint's node-wide
+/// number (slot).
 #[derive(Debug, Default)]
 pub(super) struct Pool(Vec<EndpointConns>);
 
@@ -49,7 +51,8 @@ struct EndpointConns {
 #[derive(Debug)]
 pub(super) struct BackendSide {
     pub(super) target: Target,
-    /// Keeps the endpoint's slot from being given to another endpoint.
+    /// Holds the endpoint's shared state, so that its node-wide number (slot) is not reassigned to
+    /// another endpoint.
     _endpoint: Option<Arc<EndpointState>>,
     pub(super) is_connected: bool,
     /// Whether the connection has left the pool, and closes after its last stream.

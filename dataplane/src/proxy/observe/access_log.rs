@@ -24,11 +24,11 @@ use super::access_writer::{LineBatch, LogSender};
 use crate::http::Version;
 use crate::http::write::{PAIRS, decimal};
 
-/// Size at which a batch is sent to the writer.
+/// Size at which a batch of access log lines is sent to the writer thread.
 const BATCH_BYTES: usize = 128 << 10;
-/// Maximum time that a line waits in a batch.
+/// Maximum time that an access log line is buffered before it is sent to the writer thread.
 pub(crate) const MAX_LINE_AGE: Nanos = Nanos(100_000_000);
-/// How long a stopping shard waits for queue space for its last batch.
+/// How long a stopping shard waits for queue space for its last batch of access log lines.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum logged length of a request value. Longer values are truncated and end in `...`.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -41,7 +41,7 @@ pub(crate) struct AccessLog {
     /// When the first line of the batch was added.
     since: Nanos,
     max_age: Nanos,
-    /// Cached line prefix with the timestamp of `second`.
+    /// The cached start of an access log line, with the timestamp of the current second.
     stamp: Vec<u8>,
     second: Option<u64>,
 }
@@ -58,7 +58,7 @@ impl AccessLog {
         self.sender.is_some()
     }
 
-    /// Writes the request part of a line.
+    /// Starts an access log line with the fields of the request.
     pub(crate) fn begin(&mut self, line: &mut Vec<u8>, request: &RequestFields<'_>) {
         let second = request.wall_us / 1_000_000;
         if self.second.replace(second) != Some(second) {
@@ -208,7 +208,7 @@ pub(crate) fn main_identity(identities: &[Box<str>]) -> Option<&str> {
     identities.iter().find(|name| name.contains(':')).or(identities.first()).map(|name| &**name)
 }
 
-/// Writes the response part of a line.
+/// Completes an access log line with the fields of the response.
 fn finish(line: &mut Vec<u8>, outcome: &ResponseFields<'_>) {
     number(line, b",\"status\":", outcome.status.into());
     if let Some(code) = outcome.grpc_status {
@@ -244,7 +244,7 @@ pub(crate) struct ConnectionEnd<'a> {
     pub(crate) cause: &'a str,
 }
 
-/// Writes the first part of a connection's line.
+/// Starts a TCP connection's access log line with the fields known at accept.
 pub(crate) fn begin_connection(line: &mut Vec<u8>, it: &Connection<'_>) {
     number(line, b"{\"time\":", it.wall_us / 1_000_000);
     line.push(b'.');
@@ -260,7 +260,7 @@ pub(crate) fn begin_connection(line: &mut Vec<u8>, it: &Connection<'_>) {
     line.push(b'"');
 }
 
-/// Writes the rest of a connection's line.
+/// Completes a TCP connection's access log line with the fields known at close.
 pub(crate) fn finish_connection(line: &mut Vec<u8>, end: &ConnectionEnd<'_>) {
     number(line, b",\"bytes_in\":", end.bytes_in);
     number(line, b",\"bytes_out\":", end.bytes_out);
@@ -269,7 +269,7 @@ pub(crate) fn finish_connection(line: &mut Vec<u8>, end: &ConnectionEnd<'_>) {
     finish_with(line, end.endpoint, end.cause);
 }
 
-/// Ends a line with the endpoint, if any, and the cause.
+/// Ends an access log line with the backend endpoint, if any, and the `cause` field.
 fn finish_with(line: &mut Vec<u8>, endpoint: &[u8], cause: &str) {
     if !endpoint.is_empty() {
         put(line, b",\"endpoint\":\"");

@@ -23,10 +23,10 @@ use crate::driver::EventFd;
 
 const LOG_TARGET: &str = "dataplane::proxy::access_writer";
 
-/// Maximum queued batches per shard, about 2 MB.
+/// Maximum number of log batches that one shard may queue for the writer thread, about 2 MB.
 const MAX_QUEUED_BATCHES: usize = 16;
 
-/// A batch of whole lines.
+/// A batch of complete log lines.
 #[derive(Debug, Default)]
 pub(crate) struct LineBatch {
     pub(crate) bytes: Vec<u8>,
@@ -132,14 +132,14 @@ impl LogSink for File {
     }
 }
 
-/// The writer's end of one shard's lines.
+/// The log writer's end of the channel from one shard.
 struct ShardLink {
     from: Receiver<LineBatch>,
     back: Sender<LineBatch>,
     failed: Arc<AtomicU64>,
 }
 
-/// Writes the batches of all shards. Runs on its own thread.
+/// Writes the log batches of all shards. Runs on its own thread.
 pub struct Writer {
     shards: Vec<ShardLink>,
     parker: Parker,

@@ -20,7 +20,8 @@ use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::peer::Peer;
 use crate::telemetry::ProxyStats;
 
-/// An AccessPolicy, as an index into the list of a rule's plan.
+/// A reference to an AccessPolicy: the precomputed filters and policies of a rule, and the policy's
+/// index among them.
 pub(in crate::proxy) type PolicyRef = (Arc<FilterPlan>, usize);
 
 /// The log line and the span of a request. Their first parts are written while the request head is
@@ -118,7 +119,8 @@ impl HttpProxy {
         }
     }
 
-    /// Logs a request without its query, since no rule has said which parameters are secret.
+    /// Starts a request's log record without its query string. Used before routing, since the query
+    /// parameters to redact are only known once a rule has matched.
     pub(in crate::proxy) fn record_without_query(&mut self, id: ExchangeId, path: &[u8]) {
         if let Some(exchange) = self.exchanges.get(id) {
             access_log::replace_path(&mut exchange.record.line, path);

@@ -1,6 +1,6 @@
 //! Request counts and duration histograms per route and per Service.
 //!
-//! The counters survive configuration changes. Each shard has its own set, since every request
+//! The counters survive configuration changes. Each shard has its own copy, since every request
 //! writes them. A request that spans a configuration change is counted only in the node's totals.
 
 #![forbid(unsafe_code)]
@@ -87,7 +87,7 @@ pub(crate) struct CountRegistry {
     limits: HashMap<String, Arc<[LimitCounts]>>,
 }
 
-/// The request counters of one configuration generation.
+/// The per-route and per-Service request counters of one version of the configuration.
 #[derive(Debug, Default)]
 pub(crate) struct RequestCounts {
     /// The counters of each rule's route.
@@ -97,7 +97,8 @@ pub(crate) struct RequestCounts {
 }
 
 impl CountRegistry {
-    /// Returns the counters for a configuration, and drops those that no generation uses.
+    /// Returns the request counters for a new configuration, and drops those that no configuration
+    /// uses any more.
     pub(crate) fn follow(&mut self, config: &CompiledConfig, shards: usize) -> RequestCounts {
         let rules = (0..config.rules()).map(|n| config.rule(RuleId(n)).route());
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)).name());

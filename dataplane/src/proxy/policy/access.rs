@@ -22,8 +22,8 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
-    /// Only the policies that list the path explicitly. Other policies are meant for the paths that
-    /// clients request.
+    /// Only the AccessPolicies that name the path explicitly. Other policies are meant for the
+    /// paths that clients request, not for alternative paths of the same file.
     NamingPath,
 }
 
@@ -52,9 +52,9 @@ impl HttpProxy {
         Ok(())
     }
 
-    /// Checks the AccessPolicies for `path`, which the backend receives instead of the routed path.
-    /// Rejects the request if the client could not have requested `path` from that backend
-    /// directly.
+    /// Checks the AccessPolicies for a rewritten path, which the backend receives instead of the
+    /// routed one. Rejects the request if the client could not have requested that path from the
+    /// backend directly.
     pub(in crate::proxy) fn check_other_path(
         &mut self,
         routed: &Routed<'_>,
@@ -63,7 +63,8 @@ impl HttpProxy {
         self.check_path(routed, original, Scope::All)
     }
 
-    /// Rejects a request for a file that a policy protects under its other path `original`.
+    /// Rejects a request for a static file if an AccessPolicy denies the file's alternative path
+    /// `original`, such as a directory's index file.
     pub(in crate::proxy) fn check_file_path(
         &mut self,
         routed: &Routed<'_>,
@@ -72,8 +73,9 @@ impl HttpProxy {
         self.check_path(routed, original, Scope::NamingPath)
     }
 
-    /// Checks a path that the client has not sent. `own_scope` applies if the request's own rule
-    /// also matches that path.
+    /// Checks the AccessPolicies for a path other than the one that the client sent, such as a
+    /// rewritten one. If the request's own rule also matches that path, `own_scope` selects which
+    /// of its policies apply.
     fn check_path(
         &mut self,
         routed: &Routed<'_>,
@@ -185,8 +187,8 @@ fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
 }
 
 impl ActiveConfig {
-    /// Whether two rules may serve the same resources: they share a backend or a backend's first
-    /// endpoint, or both serve files.
+    /// Whether two rules may serve the same resources, so that one could be used to bypass the
+    /// other's policies: they share a backend or a backend's first endpoint, or both serve files.
     fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
         let backends = |rule| self.config.rule(rule).backends().flatten();
         let addresses = |id| self.members(id).map(|place| self.endpoints[place as usize].address);

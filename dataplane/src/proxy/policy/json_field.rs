@@ -20,7 +20,8 @@ pub(super) struct JsonField {
 /// A position in a line of an event stream (HTML section 9.2.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Line {
-    /// In the field name, of which this many bytes match [`DATA_FIELD`] so far.
+    /// Inside the field name of a server-sent event line, of which this many bytes match
+    /// [`DATA_FIELD`] so far.
     Name(usize),
     Data,
     OtherField,
@@ -47,7 +48,7 @@ enum Token {
     /// Inside a string. `matched` counts the bytes of a member name that match the path's segment,
     /// and is `None` for any other string.
     Text { matched: Option<usize>, is_escaped: bool },
-    /// The number at the end of the path.
+    /// Inside the number that is the value of the wanted JSON field. Holds its text so far.
     Number { text: [u8; MAX_NUMBER_BYTES], len: usize, is_quoted: bool },
 }
 
@@ -69,7 +70,7 @@ impl JsonField {
         self.value
     }
 
-    /// Reads the next piece of the body.
+    /// Scans the next chunk of the body for the number at `path`.
     pub(super) fn read(&mut self, path: &[String], mut data: &[u8]) {
         while let Some((&byte, rest)) = data.split_first() {
             data = rest;
@@ -86,7 +87,8 @@ impl JsonField {
         }
     }
 
-    /// Follows the lines of an event stream, and returns whether `byte` belongs to a document.
+    /// Tracks the line structure of a server-sent event stream, and returns whether `byte` belongs
+    /// to a JSON document.
     fn is_json(&mut self, byte: u8) -> bool {
         let Some(line) = &mut self.line else { return true };
         let before = *line;
@@ -110,7 +112,7 @@ impl JsonField {
 }
 
 impl Document {
-    /// Reads one byte, and returns the number at the path if the byte ends it.
+    /// Scans one byte of JSON, and returns the number at `path` if this byte ends it.
     fn read(&mut self, path: &[String], byte: u8) -> Option<u32> {
         let name = || path.get(self.depth.wrapping_sub(1)).map_or(&[][..], String::as_bytes);
         let mut found = None;

@@ -15,7 +15,8 @@ use super::managed_limits::Releases;
 use crate::http::{Fields, KnownHeader};
 use crate::proxy::exchange::Exchange;
 
-/// The limits of one request that wait for its response.
+/// The `chargeAfter` rate limits of one request, which are charged once its response reports the
+/// cost.
 #[derive(Debug)]
 pub(in crate::proxy) struct LateCharges {
     pending: Vec<PendingCharge>,
@@ -32,8 +33,8 @@ struct PendingCharge {
 }
 
 impl Exchange {
-    /// Whether a limit needs to see the response's body, which rules out splicing and compression by
-    /// the backend.
+    /// Whether a `chargeAfter` rate limit reads its cost from the response body, which rules out
+    /// splicing and compression by the backend.
     #[inline]
     pub(in crate::proxy) fn reads_response_body(&self) -> bool {
         let mut pending = self.routing.late_charges.iter().flat_map(|charges| &charges.pending);
@@ -78,7 +79,7 @@ impl LateCharges {
         });
     }
 
-    /// Reads the final head of the backend's response.
+    /// Scans the backend's final response head for the costs of `chargeAfter` limits.
     pub(in crate::proxy) fn read_head(&mut self, fields: &Fields, bytes: &[u8]) {
         const EVENT_STREAM: &[u8] = b"text/event-stream";
         let is_event_stream = fields.all(KnownHeader::ContentType).any(|value| {
@@ -96,7 +97,7 @@ impl LateCharges {
         });
     }
 
-    /// Reads a piece of the response's body.
+    /// Scans a chunk of the response body for the costs of `chargeAfter` limits.
     pub(in crate::proxy) fn read_body(&mut self, data: &[u8]) {
         let mut read = |data: &[u8]| {
             for PendingCharge { source, body, .. } in &mut self.pending {
@@ -115,7 +116,8 @@ impl LateCharges {
         }
     }
 
-    /// Reads the response's trailer section, and submits all charges.
+    /// Reads the costs of `chargeAfter` rate limits from the response's trailers, and charges all
+    /// limits whose cost is known.
     pub(in crate::proxy) fn finish(mut self, trailers: &[u8]) {
         self.charge_headers(|name| {
             trailers.split(|byte| *byte == b'\n').find_map(|line| {
@@ -125,7 +127,8 @@ impl LateCharges {
         });
     }
 
-    /// Charges each limit for whose header `tokens_in` returns a token count.
+    /// Charges each `chargeAfter` rate limit that takes its cost from a header, if `tokens_in`
+    /// returns a token count for that header's name.
     fn charge_headers(&mut self, tokens_in: impl Fn(&[u8]) -> Option<u32>) {
         self.pending.retain_mut(|PendingCharge { bucket, source, .. }| {
             let LateCharge::Header(name) = &**source else { return true };

@@ -69,7 +69,8 @@ pub(crate) fn quota_window(tokens: u64, period: Nanos) -> (u64, u64) {
     (u64::try_from(tokens).unwrap_or(u64::MAX), seconds)
 }
 
-/// The constant prefix of a limit's response headers, up to the remaining count.
+/// The constant prefix of a limit's `RateLimit-Policy` and `RateLimit` headers, up to the remaining
+/// token count.
 pub(crate) fn constant_fields(name: &str, window: (u64, u64)) -> Box<[u8]> {
     let mut out = Vec::new();
     write_constant(&mut out, name, window);
@@ -86,8 +87,8 @@ pub(crate) fn write_constant(out: &mut Vec<u8>, name: &str, (quota, window): (u6
     out.extend_from_slice(b";r=");
 }
 
-/// Appends the headers for one limit. `t` is the time until the next token, not until the bucket is
-/// full.
+/// Appends the rate-limit response headers for one limit. The `t` parameter of `RateLimit` is the
+/// time until the next token, not until the bucket is full.
 pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], status: LimitStatus) {
     let reset = if status.limited { status.retry_after } else { Some(status.more_after) };
     out.extend_from_slice(constant);

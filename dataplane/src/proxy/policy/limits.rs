@@ -49,7 +49,7 @@ use crate::shard::Context;
 /// Maximum length of a key value in a bucket name. Longer values are truncated and hashed.
 const VALUE: usize = 128;
 
-/// The key value used for a repeated header or query parameter.
+/// The value that a rate limit key gets for a header or query parameter that occurs more than once.
 const SEVERAL: &[u8] = b",";
 
 /// A limit check for the shard that owns the bucket.
@@ -68,7 +68,8 @@ pub(in crate::proxy) struct RemoteLimitCheck {
 pub(in crate::proxy) enum LimitReply {
     /// The decision of the shard that owns a plain token bucket.
     Shard(ThrottleReply),
-    /// The decision of the limit service on a managed limit.
+    /// The decision of the node's rate limit thread, which keeps the buckets of limits that are not
+    /// plain node-local token buckets.
     Managed(Outcome),
 }
 
@@ -88,7 +89,7 @@ pub(crate) struct PendingLimitChecks {
     pub(in crate::proxy) releases: Releases,
 }
 
-/// This shard's limiter, and the means to find the shard that owns a bucket.
+/// This shard's rate limiter, and the mapping from each bucket to the shard that owns it.
 pub(crate) struct Buckets<'a> {
     pub(crate) limiter: &'a mut Limiter,
     pub(crate) hasher: Hasher,
@@ -254,7 +255,7 @@ fn note_reply(
     }
 }
 
-/// Whether all requests of a connection take from the same bucket of a limit.
+/// Whether all requests of a connection use the same bucket of a rate limit.
 fn has_one_bucket(limit: LimitView<'_>) -> bool {
     limit.keys().all(|key| matches!(key, KeyPart::ClientAddress { .. }))
 }
@@ -292,7 +293,8 @@ pub(in crate::proxy) fn write_bucket_name(
 }
 
 impl PendingLimitChecks {
-    /// Keeps CL.THROTTLE's reply until the events of the event loop iteration have been handled.
+    /// Queues another shard's CL.THROTTLE reply for an exchange, until this event loop iteration's
+    /// events have been handled.
     pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
         self.replies.push((
             id,
@@ -321,7 +323,7 @@ impl PendingLimitChecks {
     }
 }
 
-/// The request attributes from which key values are taken.
+/// The request attributes from which the values of a rate limit key are taken.
 pub(crate) struct KeySource<'a> {
     pub(crate) ip: IpAddr,
     /// The client's IP address as text.
@@ -333,7 +335,7 @@ pub(crate) struct KeySource<'a> {
     pub(crate) query: &'a [u8],
     /// The client connection, which provides the names in the client's certificate.
     pub(in crate::proxy) peer: Option<&'a Peer>,
-    /// The result of the AuthPolicies.
+    /// The client's identity as established by the AuthPolicies.
     pub(crate) identity: &'a Identity,
 }
 
@@ -424,7 +426,7 @@ fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &F
     }
 }
 
-/// The bucket that a request with these values of a limit's key would use.
+/// The name of the rate limit bucket that a request with these key values would use.
 pub(in crate::proxy) fn bucket_name<'a>(
     limit: &[u8],
     values: impl Iterator<Item = (KeyPart<'a>, &'a String)>,
@@ -482,7 +484,8 @@ fn address(out: &mut Vec<u8>, ip: IpAddr, v4: u8, v6: u8) {
     plain(out, &text[..len]);
 }
 
-/// Adds a normalized path. Repeated slashes count as one, since most backends merge them.
+/// Appends a normalized path to a rate limit bucket's name. Repeated slashes count as one, since
+/// most backends merge them.
 fn path(out: &mut Vec<u8>, path: &[u8]) {
     if !path.windows(2).any(|pair| pair == b"//") {
         return escaped(out, path);

@@ -15,10 +15,11 @@ use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 
-/// A bucket's name, and the operation that releases its slot.
+/// A rate limit bucket's name, and the operation that returns a token or a concurrency slot to it.
 type Release = (Vec<u8>, Operation);
 
-/// Token and slot releases that wait to be sent to the limit service.
+/// Queued operations that return rate limit tokens and concurrency slots, waiting to be sent to the
+/// node's rate limit thread.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
@@ -36,21 +37,23 @@ impl Releases {
     }
 }
 
-/// Tokens of one request that are returned on drop. Reservations form a linked list.
+/// The rate limit tokens that one request has taken, which are returned on drop unless they were
+/// committed. A request's reservations form a linked list.
 #[derive(Debug)]
 pub(in crate::proxy) struct Reservation {
     bucket: Vec<u8>,
     /// The operation that returns the tokens; `None` once they are spent for good.
     release: Option<Operation>,
-    /// Whether this reserves a concurrency slot, which is returned even after the request was
-    /// admitted.
+    /// Whether this reserves a slot of a concurrency limit. Unlike tokens, a slot is returned even
+    /// after the request was admitted.
     is_slot: bool,
     releases: Releases,
     earlier: Option<Box<Reservation>>,
 }
 
 impl Reservation {
-    /// Marks the tokens as spent, once the request has passed all its limits.
+    /// Marks the reserved rate limit tokens as spent, once the request has passed all its limits.
+    /// Concurrency slots are still returned on drop.
     pub(in crate::proxy) fn commit(&mut self) {
         self.release = self.release.filter(|_| self.is_slot);
         self.earlier.iter_mut().for_each(|earlier| earlier.commit());

@@ -26,7 +26,8 @@ use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
-/// How often a shard polls for permits that other shards have released.
+/// How often a shard with queued requests polls for `maxParallelRequests` permits that other shards
+/// have released.
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 /// Maximum number of queued requests admitted or timed out per event loop iteration.
 const PER_TURN: usize = 32;
@@ -37,7 +38,7 @@ struct PendingRequest {
     number: QueueNumber,
 
     exchange: ExchangeId,
-    /// The rule and backend, valid in `generation`.
+    /// The request's rule and backend. The IDs are valid in the configuration version `generation`.
     to: (RuleId, BackendId),
     key: u64,
     generation: u64,
@@ -48,7 +49,7 @@ struct PendingRequest {
 #[derive(Debug)]
 struct ServiceQueue {
     breaker: Arc<Breaker>,
-    /// The Service's `maxParallelRequests` in `generation`.
+    /// The Service's `maxParallelRequests` in the configuration version `generation`.
     max: u32,
     generation: u64,
     requests: VecDeque<PendingRequest>,
@@ -126,8 +127,9 @@ impl PendingRequests {
         self.queues.iter_mut().find_map(|queue| queue.next(served, now))
     }
 
-    /// Schedules the next poll. Permits released on this shard are seen immediately, but other
-    /// shards send no notification.
+    /// Schedules the next poll of the queues. With a single shard (`is_alone`), only timeouts need
+    /// one. Otherwise the queues are polled periodically, since other shards release permits
+    /// without a notification.
     fn plan(&mut self, now: Nanos, is_alone: bool) {
         self.queues.retain(|queue| !queue.requests.is_empty());
         let until =
@@ -178,12 +180,13 @@ impl ActiveConfig {
 }
 
 impl HttpProxy {
-    /// Whether any request waits for its service.
+    /// Whether any request is queued for a permit under its Service's `maxParallelRequests`.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending_requests.queues.is_empty()
     }
 
-    /// Resumes the queued requests whose turn has come, and rejects those that have timed out.
+    /// Resumes the queued requests for which a permit is available, and rejects those that have
+    /// timed out.
     pub(crate) fn admit_pending<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.pending_requests.queues.is_empty() {
             return;
@@ -202,7 +205,7 @@ impl HttpProxy {
         self.stats.pending_requests.set(self.pending_requests.len() as u64);
     }
 
-    /// Decides how an admitted request resumes.
+    /// Decides how a queued request resumes once it has a `maxParallelRequests` permit.
     fn next_step(&mut self, request: &PendingRequest) -> Result<Resume, ProxyError> {
         let served = self.served.get();
         if served.config.generation() != request.generation {

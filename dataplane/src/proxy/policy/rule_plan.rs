@@ -17,7 +17,7 @@ use crate::proxy::backend::target::Target;
 use crate::proxy::exchange::RuleTimeouts;
 use crate::proxy::filter::FilterPlan;
 
-/// How a request of a rule finds its endpoint.
+/// A rule's precomputed backend or endpoint, which lets its requests skip backend selection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shortcut {
     /// All requests go to this endpoint, regardless of its load and health.
@@ -41,7 +41,8 @@ pub(crate) struct RulePlan {
 }
 
 impl RulePlan {
-    /// A plan without shortcuts.
+    /// Creates a rule's precomputed data, except for its fixed backend or endpoint, which
+    /// `with_shortcuts` fills in later.
     pub(crate) fn new(
         timeouts: Timeouts,
         response_timeout: Nanos,
@@ -70,7 +71,8 @@ impl ActiveConfig {
         self.rule_plans[rule.0 as usize].filters.as_ref().map(|filters| &filters.options)
     }
 
-    /// Computes the shortcuts of all rules. The rest of the configuration must be complete.
+    /// Precomputes the fixed backend or endpoint of each rule that has one. The rest of the
+    /// configuration must be complete.
     pub(crate) fn with_shortcuts(mut self) -> Self {
         let shortcuts = (0..self.config.rules()).map(|n| self.shortcut(RuleId(n)));
         let shortcuts: Vec<_> = shortcuts.collect();

@@ -21,11 +21,12 @@ use crate::proxy::backend::target::{AddressText, Target};
 use crate::proxy::filter::{PlanInputs, Request};
 use crate::proxy::observe::request_id::digits;
 
-/// A token with an idle timeout is renewed after this fraction of the timeout.
+/// Number of times that a session token is renewed per idle timeout: it is renewed once its age
+/// exceeds the timeout divided by this number.
 const RENEWALS_PER_IDLE_TIMEOUT: u64 = 8;
 
-/// The secret that signs session tokens. With the empty default, signatures depend only on public
-/// names.
+/// The secret that signs session persistence tokens. If it is empty (the default), signatures
+/// depend only on public names, and so can be forged.
 #[derive(Clone, Default)]
 pub struct SessionKey(pub Vec<u8>);
 
@@ -52,14 +53,14 @@ struct SessionEndpoint {
     /// The position of the endpoint's backend in the rule.
     position: usize,
     backend: BackendId,
-    /// The index into the generation's endpoints.
+    /// The endpoint's index in the active configuration's endpoint list.
     place: u32,
 }
 
 /// The session of one request.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Session {
-    /// The valid token of the request, and its endpoint.
+    /// The request's valid session persistence token, and the endpoint that it names.
     resumed: Option<(Token, Target)>,
     is_https: bool,
 }
@@ -173,7 +174,8 @@ impl SessionPlan {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Appends a header that deletes the request's cookie, so that its client gets another backend.
+    /// Appends a header that deletes the client's session persistence cookie, so that its next
+    /// request can get another backend.
     pub(in crate::proxy) fn write_expiry(&self, session: &Session, out: &mut Vec<u8>) {
         if session.resumed.is_some() && !self.config.is_header {
             out.extend_from_slice(b"Set-Cookie: ");
@@ -215,7 +217,8 @@ impl SessionPlan {
         (difference == 0).then_some(token)
     }
 
-    /// A keyed hash. Callers publish at most half of it, which rules out length extension.
+    /// Computes a keyed SHA-256 hash for session tokens. Callers expose at most half of it, which
+    /// rules out length extension attacks.
     fn mac(&self, purpose: u8, data: &[u8]) -> [u64; 4] {
         let hash = Sha256::new().chain_update(self.key).chain_update([purpose]).chain_update(data);
         words(hash.finalize().into())

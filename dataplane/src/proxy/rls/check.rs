@@ -44,8 +44,8 @@ impl RlsCall {
         self.request.descriptors.get(self.response.statuses.len())
     }
 
-    /// Number of tokens to take for `descriptor`. As on a route, it is 0 once an earlier limit has
-    /// rejected the call.
+    /// Number of tokens to take for `descriptor`. It is 0 once an earlier rate limit has rejected
+    /// the call, just as a route stops at the first rejection.
     fn hits(&self, descriptor: &Descriptor) -> u64 {
         if self.response.overall_code == OVER_LIMIT { 0 } else { self.requested_hits(descriptor) }
     }
@@ -128,8 +128,9 @@ impl HttpProxy {
         }
     }
 
-    /// Charges a rejected descriptor's hits anyway, if its limit allows an overdraft. Envoy sends
-    /// several hits to charge for a response that it has already delivered.
+    /// Charges the hits of a rejected descriptor anyway, if there are several and the rate limit
+    /// may go into debt. Envoy sends several hits to account for the cost of a response that it has
+    /// already delivered.
     fn charge_overdraft(&self, limiter: &mut Limiter, descriptor: &Descriptor, hits: u64) {
         let served = self.served.get();
         if hits > 1
@@ -172,8 +173,8 @@ impl HttpProxy {
         Ok(outcome.map_or(Check::Pending, |outcome| Check::Decided(LimitReply::Managed(outcome))))
     }
 
-    /// The status of a descriptor, and the seconds after which a rejected request may succeed.
-    /// A probe, which takes no tokens, is rejected if none is left.
+    /// The status of a descriptor, and the seconds after which a rejected request may succeed. A
+    /// check with zero hits takes no tokens, but is still rejected if none is left.
     fn descriptor_status(
         &mut self,
         descriptor: &Descriptor,

@@ -56,8 +56,8 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// Handles a piece of a request body, and processes the call if that completes an `--rls`
-    /// request.
+    /// Handles a chunk of a request body, and processes the call if that completes a request to the
+    /// rate limit service (`--rls`).
     #[inline]
     pub(super) fn continue_rls_request<D: Driver>(
         &mut self,

@@ -91,7 +91,8 @@ impl TcpProxy {
         self.reset_when_drained(cx, relay, side);
     }
 
-    /// Passes on the reset of `broken` once the kernel has delivered the data before it.
+    /// Resets the other side of a relay whose side `broken` was reset, once the kernel has
+    /// delivered the data that preceded the reset.
     pub(super) fn reset_when_drained<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -251,7 +252,7 @@ impl TcpProxy {
         }
     }
 
-    /// Closes the connection to the endpoint, if there is one.
+    /// Closes the TCP relay's connection to its backend endpoint, if there is one.
     pub(super) fn drop_server<D: Driver>(&mut self, cx: &mut Context<'_, D>, relay: &mut Relay) {
         if !std::mem::take(&mut relay.has_server) {
             return;

@@ -156,8 +156,8 @@ impl TcpProxy {
         target.map(|target| self.as_relayed(target)).ok_or(CloseReason::NoEndpoint)
     }
 
-    /// Decides whether the relay uses TLS. An endpoint with TLS for HTTP may still get TCP bytes
-    /// unchanged.
+    /// Returns `target` with `uses_tls` set for a TCP relay. An endpoint's TLS settings may apply
+    /// only to HTTP, in which case the relay forwards bytes without adding TLS.
     fn as_relayed(&self, target: Target) -> Target {
         let uses_tls = match self.served.get().find(&target) {
             Some(endpoint) => endpoint.tls.as_ref().is_some_and(UpstreamTls::secures_tcp),

@@ -136,7 +136,8 @@ impl TcpProxy {
         self.caught_up(cx, relay, side);
     }
 
-    /// After `side` has read output: resumes the other side, or propagates a pending EOF or reset.
+    /// Called after the peer on `side` of a TCP relay has consumed output. Resumes reading from the
+    /// other side, or propagates a pending EOF or reset.
     fn caught_up<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut relay: Box<Relay>, side: Side) {
         let (end, other) = relay.sides(side);
         let pending = end.out.pending();

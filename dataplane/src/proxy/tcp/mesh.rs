@@ -16,8 +16,9 @@ use crate::proxy::{Direction, ListenerRole, ProxyError};
 use crate::shard::{Context, Owner, Service};
 
 impl TcpProxy {
-    /// Resets the connections of a sidecar's inbound ports that have changed from TCP to HTTP. A caller
-    /// that has seen the change first may have pooled one, whose requests would bypass all policies.
+    /// Resets the TCP relays on a sidecar's inbound ports whose protocol has changed from TCP to
+    /// HTTP. A calling sidecar that saw the change first may have pooled such a connection, and its
+    /// HTTP requests would bypass all policies.
     pub(super) fn reset_relays_of_http_ports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let served = self.served.get();
         let inbound = served.listeners().filter_map(|(listener, _)| match listener.service {
@@ -101,7 +102,8 @@ impl TcpProxy {
         Err(CloseReason::Denied)
     }
 
-    /// Replaces the placeholder endpoint of a listener that forwards to the original destination.
+    /// For a listener that forwards to the original destination, replaces the placeholder endpoint
+    /// with the address that the client dialled.
     pub(super) fn redirect(
         &self,
         relay: &mut Relay,

@@ -86,7 +86,7 @@ pub(crate) struct TcpProxy {
 }
 
 impl TcpProxy {
-    /// A proxy without connections, on the thread of its shard.
+    /// Creates a TCP proxy without connections. Call it on the thread of its shard.
     pub(crate) fn new(setup: Setup, now: Now) -> Self {
         Self {
             relays: Table::default(),
@@ -151,7 +151,7 @@ impl TcpProxy {
         self.due = due;
     }
 
-    /// Sets the relay's timer to fire after `span`.
+    /// Sets the relay's timer to fire after the duration `span`.
     fn alarm(&mut self, relay: &mut Relay, span: Nanos) {
         let (key, at) = (relay.client.key, self.now.mono.after(span));
         relay.alarm.set(&mut self.wheel, key, at);

@@ -50,7 +50,8 @@ pub(super) struct Relay {
     pub(super) preface: Vec<u8>,
     /// The client's details, kept until its TLS handshake completes and an endpoint is selected.
     pub(super) accepted: Option<Box<AcceptedClient>>,
-    /// The side whose reset is passed on once the other side's send queue has drained.
+    /// The side of the relay that was reset, while the reset waits to be propagated until the other
+    /// side's send queue has drained.
     pub(super) pending_reset: Option<Side>,
     pub(super) tries: u8,
     /// Whether the target is the client's original destination, which rules out failover.

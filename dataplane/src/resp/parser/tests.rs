@@ -7,7 +7,8 @@ use super::*;
 const LIMITS: ParserLimits =
     ParserLimits { args: 1 << 20, bulk: 512 << 20, large: u32::MAX, unauthenticated: false };
 
-/// All requests in `input`, fed in pieces that end at `cuts`; arguments joined by `|`.
+/// Parses all requests in `input`, fed in chunks that end at the offsets `cuts`. Each request's
+/// arguments are joined by `|`.
 fn parse(input: &[u8], cuts: &[usize], limits: ParserLimits) -> Vec<String> {
     let (mut parser, mut spans, mut seen) = (Parser::new(), Vec::new(), Vec::new());
     let mut ends: Vec<usize> = cuts.iter().map(|cut| cut % (input.len() + 1)).collect();

@@ -62,19 +62,21 @@ impl WaitEnd {
 pub(super) enum Waiter {
     /// A command that executes on this shard.
     Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
-    /// A multi-shard command that another shard runs. That shard is notified when a key may have
-    /// data.
+    /// A blocking command with keys on several shards, which the client's shard runs. That shard is
+    /// notified when a key may have data.
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
-        /// Whether the client's first attempt has locked its keys on this shard. Until then no slot
-        /// is reserved for the client, since that attempt could itself wait for the reservation.
+        /// Whether the first attempt of the client's multi-shard blocking command has locked its
+        /// keys on this shard. Until then, no hash slot is reserved for the client when data
+        /// arrives, since that attempt would deadlock on its own reservation.
         has_locked: bool,
         reservation: Option<ReservationId>,
     },
 }
 
-/// Whether a blocked XREADGROUP on `key` would end now. `min_idle` is its CLAIM option.
+/// Whether a blocked XREADGROUP on `key` would have entries to return now. `min_idle` is its CLAIM
+/// option.
 fn wakes_group_reader<D: Driver>(
     cx: &mut Context<'_, D>,
     db: DbId,
@@ -139,7 +141,8 @@ impl BlockedClients {
         !self.ends.is_empty()
     }
 
-    /// Records that an operation of `client` has been granted its lock on this shard.
+    /// Records that a multi-shard command of `client` has been granted its hash slot locks on this
+    /// shard.
     pub(in crate::resp_server) fn note_lock(&mut self, client: RemoteConn) {
         let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
         if let Some((_, Waiter::Elsewhere { has_locked, .. })) = waiter {
@@ -205,8 +208,9 @@ impl RespServer {
         self.enqueue(cx, (client, number), db, keys, Waiter::Command { reply_to, command, timer });
     }
 
-    /// Queues a multi-shard blocking command on its keys that this shard owns. The command has a
-    /// queue `number` if it was already waiting before keys were rebalanced between shards.
+    /// Adds a blocking command whose keys span several shards to the wait queues of the keys that
+    /// this shard owns. `number` is its earlier queue position, if it was already waiting before
+    /// keys were rebalanced between shards.
     pub(in crate::resp_server) fn await_keys<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -284,7 +288,8 @@ impl RespServer {
         Some(waiter)
     }
 
-    /// Serves the clients that are blocked on changed keys, ignoring the lock of `holder`.
+    /// Serves the clients that are blocked on keys that have changed. Hash slots locked by the
+    /// multi-shard operation `holder` count as unlocked.
     pub(in crate::resp_server) fn serve_blocked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -302,8 +307,8 @@ impl RespServer {
         locked.into_iter().for_each(|key| cx.shard.store.watches.make_ready(key));
     }
 
-    /// Serves the clients blocked on `key` in arrival order. Returns `false` if an operation has
-    /// locked a slot that one of them needs.
+    /// Serves the clients blocked on `key` in arrival order. Returns `false` if a multi-shard
+    /// operation has locked a hash slot that one of them needs.
     fn serve_key<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -372,7 +377,8 @@ impl RespServer {
         true
     }
 
-    /// Whether the slot of `key` is pinned, or locked by an operation other than `holder`.
+    /// Whether the hash slot of `key` is in use by a running script, or locked by an operation
+    /// other than `holder`.
     fn is_held<D: Driver>(&self, cx: &Context<'_, D>, key: &[u8], holder: Option<OpId>) -> bool {
         let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
         // A script that has begun under the lock of `holder` has pinned its slots.
@@ -414,8 +420,9 @@ impl RespServer {
         }
     }
 
-    /// Notifies a multi-shard waiter that a key has data, and reserves its slots until it has
-    /// retried.
+    /// Notifies a client that is blocked on keys of several shards that a key here has data.
+    /// Reserves its hash slots until it has retried its command, so that no later command takes the
+    /// data first.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
         if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation })) =
             self.blocked.queue.get_mut(number)
@@ -445,7 +452,8 @@ impl RespServer {
         }
     }
 
-    /// Serves the next waiters after a notified multi-shard waiter has found no data.
+    /// Serves the next blocked clients, after a client that is blocked on several shards was
+    /// notified of data but found none.
     pub(in crate::resp_server) fn offer_declined<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -465,7 +473,7 @@ impl RespServer {
         }
     }
 
-    /// Removes a multi-shard waiter from this shard's wait queue.
+    /// Removes a client that is blocked on keys of several shards from this shard's wait queues.
     pub(in crate::resp_server) fn cancel_await<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -495,7 +503,7 @@ impl RespServer {
         true
     }
 
-    /// Redirects the clients that wait for keys in slots which this shard no longer executes.
+    /// Redirects the blocked clients whose keys are in hash slots that this node no longer serves.
     pub(in crate::resp_server) fn redirect_blocked<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let mut waiting: Vec<(u64, RemoteConn)> =
             self.blocked.numbers.iter().map(|(client, n)| (*n, *client)).collect();
@@ -516,7 +524,8 @@ impl RespServer {
         }
     }
 
-    /// Applies the queued requests to end a wait, except for commands that have not run yet.
+    /// Applies the queued requests to unblock clients. A request stays queued if the client's
+    /// command still waits for a lock.
     pub(in crate::resp_server) fn end_waits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (client, seq, end) in std::mem::take(&mut self.blocked.ends) {
             let number = self.blocked.numbers.get(&client);

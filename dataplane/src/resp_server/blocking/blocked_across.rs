@@ -49,18 +49,20 @@ pub(in crate::resp_server) struct WaitAcross {
     homes: Vec<ShardId>,
     /// Whether an attempt to execute the command is in progress.
     running: bool,
-    /// Whether a shard has signaled new data during the current attempt, so that another attempt is
-    /// needed.
+    /// Whether a shard has signaled new data while the blocked command was being retried, so that
+    /// it must be retried again.
     again: bool,
-    /// Whether a shard that has signaled data holds back its other waiters until this command takes
-    /// or declines the data.
+    /// Whether a shard has notified this command of data, and holds back its other blocked clients
+    /// until this command has retried.
     offered: bool,
-    /// Set if the wait ended during an attempt. Applies unless the attempt finds data.
+    /// Set if a timeout, CLIENT UNBLOCK or a disconnect ended the wait while the command was being
+    /// retried. Takes effect unless that retry finds data.
     end: Option<WaitEnd>,
 }
 
 impl WaitAcross {
-    /// Creates the state of a command whose first attempt has started.
+    /// Creates the state of a multi-shard blocking command whose first execution attempt has
+    /// started.
     pub(in crate::resp_server) fn new(
         spec: &'static CommandSpec,
         args: OwnedArgs,
@@ -84,7 +86,8 @@ impl WaitAcross {
         }
     }
 
-    /// Creates the state of a command that was blocked on one shard until its keys were separated.
+    /// Creates the state of a command that was blocked on one shard, until a rebalance spread its
+    /// keys over several shards.
     pub(super) fn resumed(command: BlockedCommand, number: u64) -> Self {
         let BlockedCommand { spec, args, db, until, silent, .. } = command;
         Self { number, running: false, ..Self::new(spec, args, db, until, silent) }
@@ -157,7 +160,8 @@ impl RespServer {
         }
     }
 
-    /// Retries the blocked command of a local client after an offer from a home shard.
+    /// Retries a local client's blocked command after a shard that owns one of its keys has
+    /// signaled new data.
     pub(in crate::resp_server) fn keys_offered<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -207,8 +211,8 @@ impl RespServer {
         self.conns.put(conn);
     }
 
-    /// Handles the reply of an attempt. Returns `false` if it found no data and the client stays
-    /// blocked.
+    /// Handles the reply from one attempt to execute a multi-shard blocking command. Returns
+    /// `false` if it found no data and the client stays blocked.
     pub(in crate::resp_server) fn settle_wait<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -251,7 +255,8 @@ impl RespServer {
         true
     }
 
-    /// Removes a client from the wait queues of all home shards, and cancels its timer.
+    /// Removes a blocked client from the wait queues of all shards that own its keys, and cancels
+    /// its timer.
     pub(in crate::resp_server) fn leave_wait_queues<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

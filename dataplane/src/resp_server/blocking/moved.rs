@@ -146,7 +146,8 @@ impl RespServer {
         self.put_back(cx, conn);
     }
 
-    /// Queues a command that a client of the shard `from` has blocked on this shard's new keys.
+    /// Adds a blocked command to this shard's wait queue after a rebalance has moved its keys here.
+    /// Its client is on the shard `from`.
     pub(in crate::resp_server) fn adopt_waiter<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

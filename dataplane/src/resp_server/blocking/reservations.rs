@@ -1,7 +1,8 @@
 //! Lets blocked clients get a new element before later commands can take it.
 //!
-//! Three things could overtake them: the next holder of a lock, commands that arrive while a client
-//! blocked on several shards fetches its element, and later requests of the same pipeline.
+//! Three things could overtake them: the next holder of a hash slot lock, commands that arrive
+//! while a client blocked on several shards fetches its element, and later requests of the same
+//! pipeline.
 
 #![forbid(unsafe_code)]
 
@@ -37,8 +38,8 @@ impl WaiterCounts {
     }
 }
 
-/// Whether a command could take or see an element that belongs to a blocked client. It must then stay
-/// out of a pipeline, which serves blocked clients only at its end.
+/// Whether a command could take or see an element that a blocked client should get first. Such a
+/// command must not join a multi-shard pipeline, which serves blocked clients only when it ends.
 pub(in crate::resp_server) fn may_overtake_waiter(
     spec: &CommandSpec,
     node: &[Arc<ShardHandle>],
@@ -54,7 +55,8 @@ pub(in crate::resp_server) fn may_overtake_waiter(
 }
 
 impl RespServer {
-    /// Serves blocked clients while `holder` still has its lock but is not using it.
+    /// Serves blocked clients while the multi-shard operation `holder` still has its hash slot
+    /// locks but is not using them, so that the next lock holder cannot take their elements.
     pub(in crate::resp_server) fn serve_under_lock<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -65,8 +67,8 @@ impl RespServer {
         }
     }
 
-    /// Releases the slots reserved for a blocked client, after letting the next blocked client
-    /// reserve them.
+    /// Releases the hash slots that were reserved so that a blocked client could fetch new data.
+    /// The next blocked client gets to reserve them first.
     pub(in crate::resp_server) fn end_reservation<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -34,32 +34,40 @@ use crate::shard::{Outstanding, Owner};
 /// The locks, operations and queues through which a shard cooperates with other shards.
 pub(in crate::resp_server) struct CrossShard {
     me: ShardId,
-    /// The locks that operations hold on this shard.
+    /// The hash slot locks that multi-shard operations hold on this shard.
     pub(in crate::resp_server) home: Participant,
-    /// Single commands that wait for locks.
+    /// Single-shard commands that wait for hash slot locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
     /// Reads that wait on a replica.
     pub(in crate::resp_server) reads: ReadQueues,
-    /// Operations that this shard coordinates. They are boxed, since the map moves its values.
+    /// The multi-shard operations that this shard coordinates. They are boxed, since the map moves
+    /// its values.
     pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
-    /// Empty pipelines, kept for reuse.
+    /// Empty buffers for multi-shard pipelines (a client's pipelined writes run as one operation),
+    /// kept for reuse.
     pub(in crate::resp_server) spare_pipelines: Vec<Pipeline>,
     /// Blocked commands of local clients whose keys belong to several shards.
     pub(in crate::resp_server) waits: HashMap<ConnKey, WaitAcross>,
-    /// Clients in `waits` that were notified of new data, and whose commands must be retried.
+    /// Local clients blocked on keys of several shards that were notified of new data, and whose
+    /// commands must be retried.
     pub(in crate::resp_server) offers: VecDeque<ConnKey>,
-    /// Slot reservations whose blocked clients have been served or have disconnected.
+    /// Hash slot reservations to release, because the blocked clients that they were made for have
+    /// been served or have disconnected.
     pub(in crate::resp_server) ended_reservations: Vec<ReservationId>,
     pub(in crate::resp_server) next_operation: u64,
-    /// Unprocessed steps of the operations, by operation number.
+    /// Pending state machine steps of the multi-shard operations that this shard coordinates, by
+    /// operation number.
     pub(in crate::resp_server) steps: VecDeque<(u64, Step)>,
-    /// Tasks of local operations that run on this shard.
+    /// The parts (tasks) of this shard's own multi-shard operations that run on this shard.
     pub(in crate::resp_server) own_tasks: VecDeque<ShardTask>,
-    /// Tasks for other shards. They are sent once no batch references their arguments.
+    /// Parts of multi-shard operations that are to be sent to other shards, once no batch of parsed
+    /// requests references their arguments.
     pub(in crate::resp_server) departing: Vec<(ShardId, ShardTask)>,
-    /// Results of `own_tasks`, by operation number.
+    /// Results of the parts of this shard's own multi-shard operations that ran on this shard, by
+    /// operation number.
     pub(in crate::resp_server) local_replies: VecDeque<(u64, TaskReply)>,
-    /// Incremental tasks that need more steps.
+    /// Unfinished parts of multi-shard operations that run in steps over several event loop
+    /// iterations.
     pub(in crate::resp_server) running: VecDeque<RunningTask>,
     /// Command batches from other shards that still lack replies.
     pub(in crate::resp_server) remote_batches: Vec<RemoteBatch>,
@@ -67,26 +75,30 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) forwarded: usize,
     /// Stand-in session for executing the commands of other shards' clients.
     pub(in crate::resp_server) remote_session: Session,
-    /// Local operations that may run scripts and are not yet busy, by ascending start time.
+    /// The IDs and start times of this shard's operations that may run scripts and have not yet
+    /// exceeded `busy-reply-threshold`, oldest first.
     pub(in crate::resp_server) scripts: Vec<(u64, Nanos)>,
     /// Scripts that have exceeded `busy-reply-threshold`. Commands for their slots get a BUSY error
     /// instead of waiting.
     pub(in crate::resp_server) busy: Vec<BusyScript>,
-    /// The lock request of a snapshot that waits for a slot.
+    /// The lock request with which a snapshot waits for a hash slot, if any.
     pub(in crate::resp_server) snapshot: Option<OpId>,
     /// Connections whose queued requests can continue.
     pub(in crate::resp_server) runnable: Vec<ConnKey>,
-    /// Connections that wait for a free command batch.
+    /// Connections that wait to forward commands because too many command batches to another shard
+    /// are in flight.
     pub(in crate::resp_server) needs_credit: Vec<ConnKey>,
     /// When a single-shard node next checks whether it can drop this state.
     pub(in crate::resp_server) next_unused_check: Nanos,
 }
 
-/// Interval at which a single-shard node checks whether it can drop its [`CrossShard`]. The first
-/// check is delayed too, since another long script may follow soon.
+/// Interval at which a single-shard node checks whether it can drop its locking state
+/// ([`CrossShard`]), which it needs only for work such as long scripts. The first check is delayed
+/// too, since another long script may follow soon.
 pub(in crate::resp_server) const CHECK_UNUSED_EVERY: Nanos = Nanos::SECOND;
 
-/// Maximum number of pooled pipelines, roughly the number that run concurrently.
+/// Maximum number of pooled buffers for multi-shard pipelines, roughly the number that run
+/// concurrently.
 const SPARE_PIPELINES: usize = 32;
 
 impl CrossShard {
@@ -185,7 +197,7 @@ impl CrossShard {
         }
     }
 
-    /// Whether a busy script has locked `slot`.
+    /// Whether a script that has exceeded `busy-reply-threshold` has locked the hash slot `slot`.
     pub(in crate::resp_server) fn is_busy_with(&self, slot: SlotId) -> bool {
         is_busy_with(&self.busy, slot)
     }
@@ -196,7 +208,7 @@ impl CrossShard {
         self.lock_queue.wait(&mut self.home, op, client, waiting);
     }
 
-    /// Allocates an ID for an operation, or for the lock request of a single command.
+    /// Allocates an ID for a multi-shard operation, or for the lock request of a single command.
     pub(in crate::resp_server) fn next_op(&mut self) -> OpId {
         let op = OpId { shard: self.me, number: self.next_operation };
         self.next_operation += 1;
@@ -228,9 +240,10 @@ pub(in crate::resp_server) struct StartedOperation {
     pub(in crate::resp_server) conn: ConnKey,
     /// Whether the reply is suppressed by CLIENT REPLY.
     pub(in crate::resp_server) silent: bool,
-    /// The commands that the operation counts as in statistics.
+    /// The commands under which the operation is counted in the command statistics.
     pub(in crate::resp_server) specs: Vec<&'static CommandSpec>,
-    /// Keys that the operation watches, to be unwatched if the client disconnects.
+    /// Keys that the operation is adding to the client's WATCH list, to be unwatched if the client
+    /// disconnects.
     pub(in crate::resp_server) watch: Vec<(DbId, Box<[u8]>)>,
     /// Measures the duration, if the operation is a single command.
     pub(in crate::resp_server) timer: Option<OperationTimer>,
@@ -243,21 +256,22 @@ pub(in crate::resp_server) struct RemoteBatch {
     pub(in crate::resp_server) reply: Reply,
 }
 
-/// Maximum number of a connection's requests that wait for locks before all further ones are
-/// queued. Requests already in a batch may exceed it.
+/// Number of a connection's requests that may wait for hash slot locks before all its further
+/// requests are held back. Requests already sent to another shard may exceed it.
 const MAX_DEFERRED: i32 = 64;
 
 /// A connection's requests that other shards have not answered yet.
 ///
 /// Reads may be in flight on several shards at once. A write waits until nothing is in flight on
-/// other shards, and requests for other shards wait for a write. So an observer who sees a client's
-/// later write also sees its earlier ones. All requests wait while too many wait for locks.
+/// other shards, and requests for other shards wait for a write in flight. So anyone who sees a
+/// client's later write also sees its earlier ones. If too many requests are waiting for locks, all
+/// further ones are held back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::resp_server) struct InFlight {
     count: u32,
     writes: u32,
-    /// Number of requests known to wait for a lock. Temporarily negative if a reply arrives before
-    /// the batch that reports the wait.
+    /// Number of the connection's requests known to wait for a lock on another shard. Temporarily
+    /// negative if a request's reply arrives before the notice that it was waiting.
     late: i32,
     at: u16,
     mixed: bool,
@@ -292,7 +306,7 @@ impl InFlight {
         self.late += 1;
     }
 
-    /// Records that a deferred request is about to complete.
+    /// Records that a request which had to wait for a lock is about to complete.
     pub(in crate::resp_server) fn deferred_done(&mut self) {
         self.late -= 1;
     }

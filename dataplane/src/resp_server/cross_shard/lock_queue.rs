@@ -91,7 +91,8 @@ impl LockQueue {
         self.count > 0 && self.lines.contains_key(&client)
     }
 
-    /// Queues a command. If it is the client's first, requests its slots as `op`.
+    /// Queues a command that waits for locks. If it is the client's only queued command, requests
+    /// the locks of its hash slots under the ID `op`.
     pub(in crate::resp_server) fn wait(
         &mut self,
         home: &mut Participant,
@@ -107,7 +108,8 @@ impl LockQueue {
         }
     }
 
-    /// Requests the slot locks of the client's first queued command, under the ID `op`.
+    /// Requests the hash slot locks of the client's first queued command, under the lock request ID
+    /// `op`.
     pub(in crate::resp_server) fn ask(
         &mut self,
         home: &mut Participant,
@@ -135,8 +137,9 @@ impl LockQueue {
         Some((client, self.lines.get(&client)?.front()?.slots.clone()))
     }
 
-    /// Removes one head-of-queue command that needs a slot matching `wants`. Also returns the
-    /// grants that result from cancelling its lock request.
+    /// Removes one client's first queued command if it needs a hash slot for which `wants` is true,
+    /// and cancels its lock request. Also returns the lock requests of others that are granted as a
+    /// result.
     pub(in crate::resp_server) fn withdraw(
         &mut self,
         home: &mut Participant,
@@ -164,7 +167,8 @@ impl LockQueue {
         Some((client, waiting, home.release(op)))
     }
 
-    /// Pops the client's next command if all its slots are in `own` or unlocked.
+    /// Pops the client's next queued command if each of its hash slots is unlocked or in `own`, the
+    /// slots whose locks the caller holds.
     pub(in crate::resp_server) fn next(
         &mut self,
         home: &Participant,

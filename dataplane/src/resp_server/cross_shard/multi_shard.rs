@@ -25,10 +25,10 @@ use crate::resp_server::output::pubsub::{key_of, number_of};
 use crate::shard::Context;
 use crate::shard::message::Message;
 
-/// Maximum number of steps of incremental tasks per event loop iteration.
+/// Maximum number of steps of long, incrementally executed tasks per event loop iteration.
 const LONG_STEPS: usize = 8;
-/// Number of parts from which an operation counts as large: it leaves megabytes of free memory in
-/// the allocator.
+/// Number of per-shard parts from which a multi-shard operation counts as large. Such an operation
+/// leaves megabytes of freed memory in the allocator when it ends.
 const MANY_PARTS: usize = 4_096;
 
 impl RespServer {
@@ -91,7 +91,8 @@ impl RespServer {
         }
     }
 
-    /// Passes a shard's task result to the local operation `number`.
+    /// Passes the result of one shard's part of a multi-shard operation to that operation,
+    /// `number`, which this shard coordinates.
     pub(in crate::resp_server) fn answered(
         &mut self,
         from: ShardId,
@@ -104,7 +105,8 @@ impl RespServer {
         cross.steps.push_back((number, step));
     }
 
-    /// Runs a task on this shard, or queues it until its lock is granted.
+    /// Runs this shard's part of a multi-shard operation, or queues it until its hash slot locks
+    /// are granted.
     pub(in crate::resp_server) fn task_arrived<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -116,7 +118,8 @@ impl RespServer {
         }
     }
 
-    /// Runs one step of a task, and then any work that its lock release unblocks.
+    /// Runs one step of this shard's part of a multi-shard operation, and then any work that is
+    /// unblocked if it releases its locks.
     fn run_task<D: Driver>(&mut self, cx: &mut Context<'_, D>, first: RunningTask) {
         let ended = self.step_task(cx, first);
         self.run_granted(cx, Vec::new(), ended);
@@ -131,7 +134,8 @@ impl RespServer {
         self.run_granted(cx, Vec::new(), Some(op));
     }
 
-    /// Releases the lock of `ended`, then runs `ready` from the back, including further grants.
+    /// Releases the lock of the operation `ended`, if any. Then runs the work in `ready`, whose
+    /// locks have been granted, last element first, and any work that further releases unblock.
     pub(in crate::resp_server) fn run_granted<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -168,7 +172,8 @@ impl RespServer {
         }
     }
 
-    /// Runs one step of a task. Returns the operation whose lock is to be released, if any.
+    /// Runs one step of this shard's part of a multi-shard operation. Returns the operation whose
+    /// locks are to be released, if any.
     fn step_task<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -194,7 +199,8 @@ impl RespServer {
         release.then_some(op)
     }
 
-    /// Sends a task's result to the coordinator of `op`.
+    /// Sends the result of this shard's part of the multi-shard operation `op` to the shard that
+    /// coordinates it.
     pub(in crate::resp_server) fn answer_task<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -230,7 +236,7 @@ impl RespServer {
         }
     }
 
-    /// Runs one step of up to `LONG_STEPS` incremental tasks.
+    /// Runs one step each of up to `LONG_STEPS` long-running parts of multi-shard operations.
     pub(in crate::resp_server) fn step_tasks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let steps = self.cross.as_ref().map_or(0, |cross| cross.running.len().min(LONG_STEPS));
         for _ in 0..steps {
@@ -241,7 +247,7 @@ impl RespServer {
         self.advance(cx);
     }
 
-    /// Completes a local operation and replies to its client.
+    /// Completes a multi-shard operation that this shard coordinates, and replies to its client.
     fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, started: StartedOperation) {
         let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } =
             started;
@@ -323,7 +329,8 @@ impl RespServer {
         })
     }
 
-    /// Forwards slow-log entries: to the client's shard for its address and name, then to shard 0.
+    /// Forwards SLOWLOG entries: first to the client's shard, which adds the client's address and
+    /// name, then to shard 0, which keeps the log.
     fn forward_slow_log<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for mut slow in std::mem::take(&mut cx.shard.effects.slow) {
             let mut to = ShardId(0);

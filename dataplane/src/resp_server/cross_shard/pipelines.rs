@@ -27,13 +27,15 @@ use crate::shard::{Context, ShardHandle};
 
 /// How to execute the first requests in a connection's queue.
 pub(in crate::resp_server) enum Lookahead {
-    /// Execute the requests as one pipeline operation. Holds the owning shard of each request.
+    /// Execute the requests together as one multi-shard operation. Holds the owning shard of each
+    /// request.
     Pipeline(Vec<ShardId>),
     /// Execute at least this many requests individually.
     Single(usize),
 }
 
-/// Whether the first entry is a remote write that a later request for another shard would wait for.
+/// Whether the first request is a write for another shard that a later request for a different
+/// shard would have to wait for, so that grouping them into one operation saves round trips.
 fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
     let [entry, behind @ ..] = entries else { return false };
     let home = entry.home(shard.partition);
@@ -47,7 +49,8 @@ fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
         && behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
 }
 
-/// The home shard of a request, if it has exactly one and may be part of a pipeline operation.
+/// The shard that owns all keys of a request, if there is exactly one and the request may be part
+/// of a multi-shard pipeline.
 fn single_home(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
@@ -80,7 +83,8 @@ fn single_home(
     }
 }
 
-/// Decides how to execute a connection's queued requests. During a pause they run individually.
+/// Decides whether a connection's queued requests execute as one multi-shard pipeline or
+/// individually. During CLIENT PAUSE they run individually.
 pub(in crate::resp_server) fn look_ahead(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
@@ -113,7 +117,8 @@ pub(in crate::resp_server) fn look_ahead(
 }
 
 impl RespServer {
-    /// Whether the connection's requests may have to wait, so that they must run individually.
+    /// Whether the connection's requests may be held back by CLIENT PAUSE or a key rebalance, so
+    /// that they must run individually instead of as a multi-shard pipeline.
     pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
         self.pause.is_some()
             || self.is_rebalancing()
@@ -121,8 +126,9 @@ impl RespServer {
             || shard.lacks_port_slots(&conn.session)
     }
 
-    /// Starts a pipeline operation with the leading `entries` if they need one, and returns how
-    /// many it took. `unread` is the connection's unread input.
+    /// Groups the leading `entries` into one multi-shard pipeline operation if that saves round
+    /// trips between shards, and returns how many it took. `unread` is the connection's buffered
+    /// input.
     pub(in crate::resp_server) fn pipeline_received<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -159,7 +165,8 @@ impl RespServer {
         taken
     }
 
-    /// Starts a pipeline operation with the first queued requests, one for each of `homes`.
+    /// Starts a multi-shard pipeline operation with a connection's first queued requests. `homes`
+    /// holds the owning shard of each.
     pub(in crate::resp_server) fn pipeline_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

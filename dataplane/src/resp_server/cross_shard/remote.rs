@@ -29,7 +29,7 @@ use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{self, CommandBatch, REPLY_BYTES_MAX, ReplyEnd, ReplyTo};
 
-/// The placeholder connection of remote requests.
+/// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
 
 impl RespServer {
@@ -166,8 +166,8 @@ impl RespServer {
         }
     }
 
-    /// Resumes the connections that waited for a free command batch, after another shard has
-    /// returned one.
+    /// Resumes the connections that were waiting to forward commands because too many batches were
+    /// in flight, after another shard has returned one.
     pub(crate) fn batch_returned(&mut self) {
         let Some(cross) = &mut self.cross else { return };
         if fault::is_active("waiting_for_batch_forgotten") {
@@ -213,14 +213,16 @@ impl RespServer {
         }
     }
 
-    /// Records that a forwarded command's reply will arrive separately from its batch.
+    /// Records that a command forwarded to another shard has to wait there, so that its reply will
+    /// arrive in a separate message.
     pub(in crate::resp_server) fn reply_deferred(&mut self, conn: ConnKey) {
         if let Some(conn) = self.conns.get(conn) {
             conn.in_flight.deferred();
         }
     }
 
-    /// Delivers a deferred reply.
+    /// Delivers the reply of a forwarded command that had to wait on its shard, and so arrived in a
+    /// separate message.
     pub(in crate::resp_server) fn fill_late(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
         if let Some(conn) = self.conns.get(reply_to.conn) {
             conn.in_flight.deferred_done();
@@ -283,8 +285,8 @@ impl RespServer {
         }
     }
 
-    /// Runs the queued command that was granted the lock `op`, and its client's following commands
-    /// that need no other locks. The caller releases the lock.
+    /// Runs the queued command whose lock request `op` was granted, and its client's following
+    /// commands that need no other hash slot locks. The caller releases the locks.
     pub(in crate::resp_server) fn run_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -295,7 +297,8 @@ impl RespServer {
         self.run_lock_queue(cx, client, Some(op), &own);
     }
 
-    /// Runs a client's queued commands while they need only `own` or unlocked slots.
+    /// Runs a client's commands that wait for locks, as long as each of their hash slots is
+    /// unlocked or in `own`, the slots whose locks the caller holds.
     pub(in crate::resp_server) fn run_lock_queue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

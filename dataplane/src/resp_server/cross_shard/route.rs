@@ -1,5 +1,5 @@
-//! Routes each request on a multi-shard node: executes it locally, forwards it to its home shard,
-//! starts a multi-shard operation, or queues it behind earlier requests.
+//! Routes each request on a multi-shard node: executes it locally, forwards it to the shard that
+//! owns its key, starts a multi-shard operation, or queues it behind earlier requests.
 //!
 //! This module keeps a connection's requests in order. `shards::command::command_target` chooses
 //! the shard.
@@ -42,7 +42,8 @@ use crate::shard::{Context, RequestParts, ShardHandle};
 pub(in crate::resp_server) enum Routed {
     /// The request was executed on this shard.
     Done(Flow),
-    /// The request was forwarded or deferred. Later requests may proceed.
+    /// The request was forwarded to another shard, or queued for a lock. Later requests may
+    /// proceed.
     Remote,
     /// The request started a multi-shard operation, which the connection waits for.
     Operation,
@@ -72,7 +73,8 @@ impl Request<'_> {
     }
 }
 
-/// The state needed to route one request. The connection is out of the table meanwhile.
+/// The state needed to route one request. Meanwhile the connection is taken out of the shard's
+/// connection table.
 struct RequestContext<'a, D> {
     shard: &'a mut Shard,
     /// The channels to other shards; `None` on a single-shard node.
@@ -369,7 +371,8 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Remote
     }
 
-    /// Whether a busy function has locked all keys and BUSY can be replied immediately.
+    /// Whether a Redis function (FCALL) that has exceeded `busy-reply-threshold` holds all keys, so
+    /// that the request can get a BUSY error immediately.
     fn is_behind_busy_function(&self) -> bool {
         let session = &self.conn.session;
         self.cross.busy.iter().any(|script| script.is_function && script.slots == LockRequest::All)
@@ -385,7 +388,8 @@ impl<D: Driver> RequestContext<'_, D> {
         Routed::Done(dispatch(shard, session, node, spec, &request.args, *now, out))
     }
 
-    /// Executes a local command while locks exist, or queues it if its slots are locked.
+    /// Executes a command on this shard while some hash slots are locked, or queues it if it needs
+    /// one of them.
     fn here_unless_locked(&mut self, spec: &'static CommandSpec, request: &Request<'_>) -> Routed {
         let whole = needs_whole_shard(self.shard, &self.conn.session, spec, &request.args);
         let client = RemoteConn { shard: self.shard.id, conn: self.conn.key };
@@ -560,7 +564,8 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 }
 
-/// Records a command that is not dispatched here, for CLIENT LIST, MONITOR and tracking.
+/// Records a command for CLIENT LIST, MONITOR and client tracking when it is not executed through
+/// this shard's normal command dispatch, as when it is forwarded.
 pub(in crate::resp_server) fn note_command(
     shard: &mut Shard,
     session: &mut Session,

@@ -1,7 +1,8 @@
-//! Requests that are parsed in one turn and executed as a batch.
+//! Requests that are parsed in one event loop iteration and executed as a batch.
 //!
-//! Batching allows prefetching: first the hash index cache lines of a chunk of requests, then their
-//! entries, and then the commands run. At 4 million keys this halves the cost of a GET.
+//! Batching allows CPU cache prefetching: for each chunk of requests, first the keys' hash table
+//! buckets are prefetched, then their entries, and then the commands run. At 4 million keys this
+//! halves the cost of a GET.
 
 #![forbid(unsafe_code)]
 
@@ -20,8 +21,9 @@ pub(in crate::resp_server) const BATCH_MAX: usize = 128;
 /// Number of requests after which replies are flushed, even in the middle of an event loop
 /// iteration.
 pub(in crate::resp_server) const REQUESTS_PER_FLUSH: u64 = 1_024;
-/// Requests prefetched at a time. Measured cost of a GET at 4 million keys, in us, by chunk size:
-/// 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228, 64: 0.230.
+/// Number of requests whose keys are prefetched into the CPU cache at a time. Measured cost of a
+/// GET at 4 million keys, in us, by this number: 0: 0.52, 4: 0.30, 8: 0.25, 16: 0.235, 32: 0.228,
+/// 64: 0.230.
 pub(in crate::resp_server) const CHUNK: usize = 32;
 
 /// The location of a request's bytes.
@@ -31,23 +33,24 @@ pub(in crate::resp_server) enum Source {
     Borrowed(RecvBuffer),
     /// The request is in the connection's buffered input.
     Unread,
-    /// The request is at this index of [`Batch::unquoted`].
+    /// The request is an inline (space-separated) command with quotes. Its arguments, with quotes
+    /// and escapes resolved, were copied to this index of [`Batch::unquoted`].
     Unquoted(u32),
     /// The request is in a batch from another shard.
     Remote(u32),
 }
 
-/// One parsed request. Kept small, since a batch is traversed three times. Data shared by the
-/// requests of a connection is in [`RequestOrigin`].
+/// One parsed Redis request in the batch to execute. Kept small, since the batch is traversed three
+/// times. Data shared by the requests of a connection is in [`RequestOrigin`].
 #[derive(Clone, Copy, Debug)]
 pub(in crate::resp_server) struct BatchEntry {
     /// The command, or `None` if the name is unknown.
     pub(in crate::resp_server) spec: Option<&'static CommandSpec>,
     /// Hash of the first key.
     pub(in crate::resp_server) at: KeyHash,
-    /// Location of the key's entry, set by the prefetch.
+    /// The location of the key's entry in the store, found while prefetching it.
     pub(in crate::resp_server) hint: EntryHint,
-    /// Index into [`Batch::origins`].
+    /// Index into [`Batch::origins`] of the connection and buffer that the request came from.
     pub(in crate::resp_server) origin: u32,
     pub(in crate::resp_server) first_span: u32,
     pub(in crate::resp_server) spans: u32,
@@ -181,7 +184,7 @@ pub(in crate::resp_server) struct Batch {
     pub(in crate::resp_server) unquoted: Vec<Vec<u8>>,
     pub(in crate::resp_server) blobs: Vec<Vec<(u32, Blob)>>,
     pub(in crate::resp_server) faults: Vec<Fault>,
-    /// Connections whose unread buffers are referenced by requests in this batch.
+    /// Connections whose buffered input is referenced by requests in this batch.
     pub(in crate::resp_server) from_unread: Vec<ConnKey>,
     /// Requests that exceed the threshold of the large-request log.
     pub(in crate::resp_server) large_requests: Vec<SlowCommand>,

@@ -21,7 +21,8 @@ pub(in crate::resp_server) struct EvictionProgress {
 }
 
 impl EvictionProgress {
-    /// Whether eviction lags behind writes, so that a connection must pause after each write.
+    /// Whether eviction lags behind writes, so that a connection must pause after each write until
+    /// it catches up.
     pub(in crate::resp_server) fn is_behind(&self) -> bool {
         self.resume_below.is_some()
     }

@@ -27,7 +27,7 @@ fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
     &mut queue[n * CHUNK..end]
 }
 
-/// Whether a key belongs to this shard, and so is worth prefetching.
+/// Whether a request's first key belongs to this shard, and so is worth prefetching.
 #[inline]
 fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
     entry.home(shard.partition) == shard.id
@@ -70,8 +70,9 @@ impl RespServer {
         self.advance(cx);
     }
 
-    /// Executes a batch as a three-stage pipeline: while one chunk runs, the entries of the next
-    /// and the hash index cache lines of the one after that are prefetched.
+    /// Executes a batch of Redis requests in chunks, with CPU cache prefetching: while one chunk
+    /// runs, the key entries of the next chunk and the hash table buckets of the one after that are
+    /// prefetched.
     fn execute_chunks<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -94,7 +95,8 @@ impl RespServer {
         }
     }
 
-    /// Executes the requests from `at` to `end`, or slightly beyond. Returns the next index.
+    /// Executes the batch's requests from index `at` to `end`, or slightly beyond. Returns the
+    /// index of the next request.
     fn execute_until<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -123,8 +125,8 @@ impl RespServer {
         at
     }
 
-    /// Counts the leading requests of one local client that need no routing, because this shard owns all
-    /// keys and nothing is locked, held or in flight.
+    /// Counts the leading requests of one local client that can run directly, because this shard
+    /// owns all their keys and no lock, pause or request on another shard can delay them.
     #[inline]
     fn direct_requests(&self, shard: &Shard, batch: &Batch, entries: &[BatchEntry]) -> usize {
         let is_undisturbed = shard.partition.owns_all_keys(shard.id)
@@ -179,7 +181,7 @@ impl RespServer {
         }
     }
 
-    /// Drops the unread bytes whose requests have been executed.
+    /// Drops the part of a connection's buffered input whose requests have been executed.
     fn forget_executed(&mut self, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         let consumed = std::mem::take(&mut conn.consumed);
@@ -242,7 +244,7 @@ impl RespServer {
     }
 
     /// Executes or forwards one client's leading requests on a multi-shard node. Returns how many
-    /// were taken: at most `max`, unless they form a pipeline operation.
+    /// were taken: at most `max`, unless they are grouped into one multi-shard operation.
     fn execute_anywhere<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -301,7 +303,7 @@ impl RespServer {
         conn.closing = Some(fault.reason());
     }
 
-    /// Applies a command's [`Flow`] to its connection.
+    /// Applies a command's effect on its connection ([`Flow`]), such as blocking or closing it.
     pub(super) fn apply_flow<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -340,7 +342,8 @@ impl RespServer {
         conn.parse_later(&mut self.waiting);
     }
 
-    /// Runs one step of up to `LONG_STEPS` incremental operations, round-robin.
+    /// Runs one step each of up to `LONG_STEPS` long commands that span several event loop
+    /// iterations, round-robin.
     pub(super) fn step_long<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..self.long.len().min(LONG_STEPS) {
             let Some(key) = self.long.pop_front() else { return };

@@ -31,7 +31,8 @@ pub(in crate::resp_server) struct Node {
     shards: Vec<Arc<ShardStats>>,
 }
 
-/// A command's view of the node. The calling connection is not in `conns`.
+/// A Redis command's view of the node: its settings, statistics and other clients. The calling
+/// connection is not in `conns`, because it is taken out of the table while its command runs.
 pub(in crate::resp_server) struct NodeView<'a, D> {
     node: &'a Node,
     conns: &'a Table<Conn>,

@@ -16,7 +16,7 @@ use crate::resp_server::cross_shard::route::Request;
 use crate::resp_server::timers::Timer;
 use crate::shard::Context;
 
-/// Whether a request has to wait until a pause is over.
+/// Whether a request has to wait until a CLIENT PAUSE is over.
 #[cold]
 pub(in crate::resp_server) fn waits_for_pause(
     shard: &mut Shard,
@@ -30,7 +30,7 @@ pub(in crate::resp_server) fn waits_for_pause(
 }
 
 impl RespServer {
-    /// Checks whether the pause has been changed by another shard or has expired.
+    /// Checks whether another shard has changed the CLIENT PAUSE, or whether it has expired.
     #[inline]
     pub(in crate::resp_server) fn check_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.pause != cx.shard.pause.at(cx.now) {
@@ -38,7 +38,7 @@ impl RespServer {
         }
     }
 
-    /// Handles the start, change or end of a pause.
+    /// Handles the start, change or end of a CLIENT PAUSE.
     pub(in crate::resp_server) fn follow_pause<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (me, now) = (cx.shard.id, cx.now);
         self.pause = cx.shard.pause.at(now);

@@ -89,7 +89,8 @@ impl RespServer {
             || self.cross.as_ref().is_some_and(|it| !it.scripts.is_empty() || !it.busy.is_empty())
     }
 
-    /// Whether `op` is the lock of a suspended script, which releases it when it ends.
+    /// Whether the lock ID `op` belongs to a suspended script, which releases its locks when it
+    /// ends.
     pub(in crate::resp_server) fn is_script(&self, op: OpId) -> bool {
         self.scripts.iter().any(|script| script.op == op)
     }
@@ -130,7 +131,8 @@ impl RespServer {
         }
     }
 
-    /// Replies BUSY to the commands and tasks that wait for a busy script's slots.
+    /// Replies BUSY to the commands that wait for hash slots locked by a script that has exceeded
+    /// `busy-reply-threshold`.
     fn refuse_waiting<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some(CrossShard { home, lock_queue, busy, .. }) = &mut self.cross
             && !busy.is_empty()
@@ -152,7 +154,8 @@ impl RespServer {
         }
     }
 
-    /// Notifies the locked shards when a local multi-shard script exceeds `busy-reply-threshold`.
+    /// When a multi-shard script that this shard coordinates exceeds `busy-reply-threshold`,
+    /// notifies the shards on which it holds locks.
     fn note_busy_operations<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(CrossShard { scripts, operations, busy, .. }) = &mut self.cross else { return };
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);

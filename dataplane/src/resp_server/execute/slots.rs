@@ -1,8 +1,9 @@
-//! Handles clients while slots change owner: commands are held, drained, and then redirected.
+//! Handles clients while hash slots move to another node: commands are held, drained, and then
+//! redirected.
 //!
-//! A shard applies a new slot plan in two steps. It waits for the operations that its clients began
-//! earlier. Then it locks the slots for a moment, so that no script or transaction is halfway
-//! through them.
+//! A shard applies a new slot plan (the slots to serve, hold back or discard) in two steps. It
+//! waits for the operations that its clients began earlier. Then it locks the slots for a moment,
+//! so that no script or transaction is halfway through them.
 
 #![forbid(unsafe_code)]
 
@@ -18,21 +19,25 @@ use crate::resp_server::conn::Reason;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 
-/// This shard's progress towards the latest [`SlotPlan`].
+/// This shard's progress in applying the latest [`SlotPlan`], which says which hash slots to serve,
+/// hold back or discard.
 #[derive(Default)]
 pub(in crate::resp_server) struct SlotChange {
-    /// A copy of the shard's topology, for rewriting redirects in remote replies.
+    /// A copy of the Redis Cluster topology, for rewriting the redirects in replies from other
+    /// shards.
     pub(in crate::resp_server) topology: Option<Arc<ClusterTopology>>,
-    /// The slots that were admitted or held at the last routing change.
+    /// The hash slots whose commands were executed or held back, rather than redirected, as of the
+    /// last routing change.
     kept: StripeSet,
     generation: u64,
     plan: SlotPlan,
-    /// Number of the first operation started under the current slot plan. Operations with lower
-    /// numbers began earlier.
+    /// ID of the first multi-shard operation started since the latest change of hash slot
+    /// ownership. Operations with lower IDs began before it.
     first_new_operation: u64,
-    /// The pending lock request for the current slot plan.
+    /// The pending request to lock the hash slots affected by the latest ownership change.
     lock: Option<OpId>,
-    /// Lock requests of earlier slot plans, which are released as soon as they are granted.
+    /// Lock requests for superseded changes of hash slot ownership. They are released as soon as
+    /// they are granted.
     outdated_locks: Vec<OpId>,
     is_reached: bool,
 }
@@ -65,7 +70,8 @@ impl RespServer {
         }
     }
 
-    /// Takes the next step in applying a slot plan. Returns `true` once this shard has applied it.
+    /// Takes the next step in applying a change of the hash slots that this node serves. Returns
+    /// `true` once this shard has applied it.
     pub(crate) fn follow_slot_plan<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -116,7 +122,8 @@ impl RespServer {
         }
     }
 
-    /// Handles a granted lock if it belongs to a slot plan. The caller releases it.
+    /// Handles a granted lock if it was requested for a change of hash slot ownership. The caller
+    /// releases the lock.
     pub(in crate::resp_server) fn slot_lock_granted<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -16,7 +16,8 @@ use crate::resp_server::RespServer;
 use crate::resp_server::conn::Reason;
 use crate::shard::Context;
 
-/// Unexecuted bytes after which a waiting connection gets backpressure.
+/// Number of received but unexecuted bytes above which a connection whose commands are waiting gets
+/// backpressure.
 pub(in crate::resp_server) const UNREAD_CREDIT: usize = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -25,7 +26,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub(in crate::resp_server) struct Backlog(Option<Box<Chunks>>);
 
-/// The chunks of a backlog. Boxed, since idle connections have none.
+/// The chunks of received bytes that a connection has not parsed yet. Boxed, since idle connections
+/// have none.
 #[derive(Default)]
 struct Chunks {
     queue: VecDeque<Vec<u8>>,

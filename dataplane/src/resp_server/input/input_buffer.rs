@@ -20,7 +20,8 @@ use crate::resp::Parser;
 #[derive(Default)]
 pub(in crate::resp_server) struct Input {
     pub(in crate::resp_server) parser: Parser,
-    /// The parser state of a memcached client, which uses only the position of `parser`.
+    /// The parser state of a memcached client. For such a client, the RESP `parser` only tracks the
+    /// position in the input.
     pub(in crate::resp_server) memcached: Framer,
     /// Arguments of the incomplete request, as spans into `unread`.
     pub(in crate::resp_server) spans: Vec<Span>,

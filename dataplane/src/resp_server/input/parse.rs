@@ -26,7 +26,8 @@ pub(in crate::resp_server) struct RequestParser<'a> {
     pub(in crate::resp_server) blobs: &'a BlobSource,
     pub(in crate::resp_server) pool: &'a mut Pool,
     pub(in crate::resp_server) shard: &'a Shard,
-    /// Collects connections that write while the journal is behind. `None` if it is not behind.
+    /// Collects the connections that write while the journal's disk writes are lagging. `None` if
+    /// they are not lagging.
     pub(in crate::resp_server) awaiting_journal: Option<&'a mut Vec<ConnKey>>,
 }
 

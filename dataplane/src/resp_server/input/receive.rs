@@ -101,7 +101,8 @@ impl RespServer {
         Ok(())
     }
 
-    /// Appends received bytes to the buffered input, and parses them if the connection is open.
+    /// Appends received bytes to the buffered input, and parses them unless the connection's
+    /// parsing is suspended.
     fn more_unread<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -125,7 +126,8 @@ impl RespServer {
         self.after_append(cx, key)
     }
 
-    /// Parses the bytes that were just added to the input, if the connection is open.
+    /// Parses the bytes that were just added to the input, unless the connection's parsing is
+    /// suspended.
     pub(in crate::resp_server) fn after_append<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -144,8 +146,8 @@ impl RespServer {
         Ok(())
     }
 
-    /// Moves one chunk of the backlog to the parser, which gets it in the next event loop
-    /// iteration.
+    /// Moves one chunk of a connection's unparsed backlog into its input buffer, to be parsed in
+    /// the next event loop iteration.
     fn refill<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         // Set first, so that the connection does not end while the batch runs.
         if let Some(conn) = self.conns.get(key) {

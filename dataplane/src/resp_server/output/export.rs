@@ -28,13 +28,13 @@ const REPLY_BYTES: usize = 128 << 10;
 /// Pending client output above which an export stops reading chunks.
 const MAX_PENDING_BYTES: usize = 1 << 20;
 
-/// The export of one connection.
+/// The state of one connection's RDB export (SYNC or CL.EXPORT).
 pub(in crate::resp_server) struct Export {
     framing: ExportFraming,
-    /// Shards whose dumps have more chunks. The first one is read next.
+    /// The shards that have more keys to contribute to the RDB export. The first one is read next.
     shards: VecDeque<ShardId>,
-    /// The envelope of the RDB file; `None` before the dumps have begun, and after their last
-    /// chunk.
+    /// The writer of the RDB file's header and trailer; `None` before the shards begin to dump
+    /// their keys, and after their last chunk.
     envelope: Option<Envelope>,
     unsent: Vec<u8>,
     /// The random EOF mark of a SYNC transfer: 40 characters.
@@ -46,7 +46,7 @@ pub(in crate::resp_server) fn is_export(spec: &CommandSpec) -> bool {
     matches!(spec.name, "sync" | "cl.export")
 }
 
-/// Abandons the dumps of `client` on all shards.
+/// Stops dumping keys for the RDB export of `client`, on all shards.
 pub(in crate::resp_server) fn end_dumps<D: Driver>(cx: &mut Context<'_, D>, client: ClientId) {
     cx.shard.store.end_dump(client);
     let me = cx.shard.id;
@@ -62,7 +62,7 @@ fn post<D: Driver>(cx: &mut Context<'_, D>, to: ShardId, message: Message) {
 }
 
 impl RespServer {
-    /// Begins an export, or continues one with its next reply.
+    /// Begins an RDB export (SYNC or CL.EXPORT), or continues one with its next reply.
     pub(in crate::resp_server) fn export<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -126,8 +126,8 @@ impl RespServer {
         cross.steps.push_back((id.number, step));
     }
 
-    /// Continues an export after the operation that starts its dumps. `conn` is `None` if the
-    /// client has disconnected.
+    /// Continues an RDB export once all shards have begun to dump their keys. `conn` is `None` if
+    /// the client has disconnected.
     pub(in crate::resp_server) fn dump_started<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -156,13 +156,13 @@ impl RespServer {
         self.conns.put(conn);
     }
 
-    /// Whether an export can read a chunk without waiting for its client.
+    /// Whether some RDB export can read its next chunk without waiting for its client.
     pub(in crate::resp_server) fn can_export(&self) -> bool {
         let mut conns = self.exports.iter().filter_map(|key| self.conns.peek(*key));
         conns.any(|conn| conn.pending_output() <= MAX_PENDING_BYTES)
     }
 
-    /// Reads or requests one chunk for each export.
+    /// Reads or requests one chunk of keys for each RDB export in progress.
     pub(in crate::resp_server) fn step_exports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for key in std::mem::take(&mut self.exports) {
             let Some(conn) = self.conns.peek(key) else { continue };

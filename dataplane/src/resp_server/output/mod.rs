@@ -27,9 +27,10 @@ pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
 /// Stall detection for a client that is above its output limit.
 #[derive(Debug, Default)]
 pub(super) struct OutputStall {
-    /// Whether the client reads nothing, perhaps because it is still sending its pipeline.
+    /// Whether the client has stopped reading its replies, perhaps because it is still sending a
+    /// long pipeline.
     pub(super) is_stalled: bool,
-    /// When the limit was exceeded, or the client last sent a substantial part of its pipeline.
+    /// When the client exceeded its output limit, or last sent a substantial part of its pipeline.
     pub(super) last_progress: Nanos,
 }
 
@@ -213,7 +214,8 @@ impl RespServer {
         }
     }
 
-    /// Continues parsing, and receiving unless a backlog has to be executed first.
+    /// Resumes parsing a client's requests. Also resumes receiving, unless buffered input has to be
+    /// executed first.
     pub(super) fn resume<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
         if conn.input.backlog.is_empty() || conn.closing.is_some() {

@@ -153,8 +153,8 @@ impl RespServer {
         }
     }
 
-    /// Sends a message after the replies that the client is still owed. An invalidation must not
-    /// overtake the value that it invalidates.
+    /// Sends a push message to a client after all replies that it is still owed, since an
+    /// invalidation must not arrive before the value that it invalidates.
     fn push(&mut self, connection: u64, message: &Reply) {
         let conn = self.conns.get(key_of(connection));
         let Some(conn) = conn.filter(|conn| conn.closing.is_none()) else { return };

@@ -1,7 +1,7 @@
 //! Delivers Pub/Sub messages to subscribed connections.
 //!
-//! The channel's home shard sends a message once to each shard with subscribers. That shard encodes
-//! it once per protocol version, however many subscribers it has.
+//! The shard that owns a channel sends a message once to each shard with subscribers. That shard
+//! encodes it once per protocol version, however many subscribers it has.
 
 #![forbid(unsafe_code)]
 

@@ -6,12 +6,15 @@ const WINDOW: Nanos = Nanos(Nanos::SECOND.0 / 4);
 const MINUTE: usize = 240;
 const FLOOD: f64 = 1e9;
 
-/// Commands per second that a node carries with these numbers of key and connection shards.
+/// A workload model: the commands per second that a node sustains, given the numbers of shards that
+/// own keys and that serve connections.
 type Capacity = fn(f64, f64) -> f64;
 
-/// A workload of single-key commands in deep pipelines, which only more key shards speed up.
+/// A workload of single-key commands in deep pipelines, which speeds up only when more shards own
+/// keys.
 const PIPELINES: Capacity = |keys, _| 100.0 * keys;
-/// A workload of multi-key commands: socket I/O dominates, and more key shards add round trips.
+/// A workload of multi-key commands: socket I/O dominates, and spreading keys over more shards adds
+/// round trips.
 const MULTI_KEY: Capacity =
     |keys, connections| if keys > 1.0 { 60.0 } else { 100.0 * connections.min(4.0) };
 /// A workload in which the clients are the bottleneck, so that more shards do not help.
@@ -25,14 +28,15 @@ struct Node {
 }
 
 impl Node {
-    /// A node whose key shards range from 1 to `max_key_shards`.
+    /// Creates a simulated node with `shards` shards, of which 1 to `max_key_shards` may own keys.
     fn new(max_key_shards: u16, shards: u16) -> Self {
         let min = Level { key_shards: 1, connection_shards: 1 };
         let max = Level { key_shards: max_key_shards, connection_shards: shards };
         Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0, idle: None }
     }
 
-    /// Offers `demand`, and returns the key and connection shards after each window.
+    /// Simulates `windows` measurement windows at a load of `demand` commands per second. Returns
+    /// the numbers of shards that own keys and serve connections after each.
     fn run(&mut self, windows: usize, demand: f64, capacity: Capacity) -> Vec<(u16, u16)> {
         let window = |_| {
             let Level { key_shards, connection_shards } = self.scaler.level();

@@ -60,8 +60,9 @@ async fn open(path: &Path) -> io::Result<Rc<DmaFile>> {
     file.map(Rc::new).map_err(io::Error::from)
 }
 
-/// Checks everything that glommio reads from a device's sysfs directory, because it panics on any
-/// error. It always reads minor number 0, which can be a partition without these files.
+/// Checks the files that glommio reads from a block device's sysfs directory, because glommio
+/// panics on any error there. It always uses the device's minor number 0, which can be a partition
+/// that lacks these files.
 fn check_device(device: &Path) -> io::Result<()> {
     const NUMBERS: [&str; 7] = [
         "rotational",

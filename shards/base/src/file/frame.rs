@@ -65,7 +65,8 @@ pub struct FrameHead {
     pub sequence: u64,
     /// Sequence number of the last frame known to be durable when this frame was written.
     pub synced: u64,
-    /// Position of the first batch that starts in the payload, or of the next batch if none does.
+    /// Journal position of the first batch that starts in the frame's payload, or of the next batch
+    /// if none does.
     pub position: Position,
     /// Payload offset of the batch at `position`, or the payload length if no batch starts in this
     /// frame.
@@ -100,8 +101,8 @@ impl FrameHead {
         sound.then_some((Self { len, sequence, synced, position, batch_at }, payload_sum))
     }
 
-    /// Derives the file's salt from a frame header. The result is correct only if the header is
-    /// intact.
+    /// Derives the file's salt (the seed of its checksums) from a frame header. The result is
+    /// correct only if the header is intact.
     pub fn salt(bytes: &[u8]) -> Option<Salt> {
         let (head, sum) = bytes.first_chunk::<FRAME_HEAD_BYTES>()?.split_last_chunk()?;
         Some(Salt::behind(head, u32::from_le_bytes(*sum)))

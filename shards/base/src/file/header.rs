@@ -55,11 +55,11 @@ pub struct FileHeader {
     pub node: NodeId,
     /// Random seed of this file's checksums. In the identity file, it is the seed of the key hash.
     pub salt: u64,
-    /// For a segment: the sequence number of its first frame. Frames from this number on in earlier
-    /// segments are invalid.
+    /// For a log segment: the sequence number of its first frame. If an earlier segment has frames
+    /// with this or a higher number, they are invalid.
     pub first_frame: u64,
-    /// For a segment: the position of its first batch. Batches from this position on in earlier
-    /// segments are invalid.
+    /// For a log segment: the journal position of its first batch. If an earlier segment has
+    /// batches at this or a later position, they are invalid.
     pub first_position: Position,
     /// Creation time of the file.
     pub created: UnixMs,

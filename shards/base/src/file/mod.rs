@@ -15,7 +15,8 @@ pub use scan::{Scan, ScanEnd, Scanned};
 /// Block size of all file I/O. Direct I/O requires whole blocks.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// The sequence number of a batch in the journal, counted from 1. 0 precedes all batches.
+/// The sequence number of a batch of changes in the journal, counted from 1. 0 precedes all
+/// batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 

@@ -48,7 +48,8 @@ pub struct Scan<'a> {
     at: usize,
     salt: Salt,
     next: u64,
-    /// First frame number of the next segment. Frames from there on are invalid in this one.
+    /// Number of the first frame of the next segment, if any. Frames of this segment with that or a
+    /// higher number are invalid.
     end: Option<u64>,
 }
 

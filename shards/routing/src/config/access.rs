@@ -1,4 +1,5 @@
-//! AccessPolicy rules and their evaluation. The types are stored unchanged in the archive.
+//! AccessPolicy rules and their evaluation. The types are stored unchanged in the compiled
+//! configuration (an rkyv archive).
 
 #![forbid(unsafe_code)]
 
@@ -56,7 +57,7 @@ pub struct Caller<'a> {
     pub ip: IpAddr,
     /// The DNS names, URIs and mail addresses in the client's certificate.
     pub identities: &'a [Box<str>],
-    /// The result of the AuthPolicies.
+    /// The client's identity as established by the AuthPolicies.
     pub identity: &'a Identity,
     /// The request method.
     pub method: &'a [u8],
@@ -114,7 +115,8 @@ impl Access {
             .map_or(self.allows_others, |position| self.rules[position].allows)
     }
 
-    /// The position of the rule that decides about a request, unless the default action does.
+    /// The index of the first policy rule that matches a request. `None` if none does, so that the
+    /// default action applies.
     pub fn matching_rule(&self, caller: &Caller<'_>) -> Option<usize> {
         self.rules.iter().position(|rule| rule.fits(caller))
     }
@@ -124,7 +126,7 @@ impl Access {
         self.rules.iter().any(|rule| !rule.consumers.is_empty() || !rule.claims.is_empty())
     }
 
-    /// Whether `path` is below one of the paths that the policy's rules name.
+    /// Whether `path` equals or lies under one of the path prefixes in the policy's rules.
     pub fn names_path(&self, path: &[u8]) -> bool {
         let mut prefixes = self.rules.iter().flat_map(|rule| &rule.paths);
         prefixes.any(|prefix| is_below(path, prefix.as_bytes()))
@@ -160,7 +162,8 @@ impl AccessRule {
     }
 }
 
-/// Whether `path` is `prefix` or below it. A byte equals its percent escape, except for the slash.
+/// Whether `path` equals `prefix` or lies under it. A percent-encoded byte matches the plain byte,
+/// except for `/`.
 pub fn is_below(mut path: &[u8], prefix: &[u8]) -> bool {
     fn next(text: &[u8]) -> Option<(u8, &[u8])> {
         match escaped(text).filter(|byte| *byte != b'/') {
@@ -180,7 +183,8 @@ pub fn is_below(mut path: &[u8], prefix: &[u8]) -> bool {
 
 /// Whether a name from a certificate matches a pattern in which `*` stands for any text.
 ///
-/// Both must be of the same kind, so that `*.example.com` matches no URI and no mail address.
+/// The name and the pattern must be of the same kind (DNS name, URI or email address), so that
+/// `*.example.com` matches only DNS names.
 fn identity_matches(pattern: &str, name: &str) -> bool {
     let kind = |text: &str| (text.contains(':'), text.contains('@') && !text.contains(':'));
     if kind(pattern) != kind(name) {

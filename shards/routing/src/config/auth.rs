@@ -1,6 +1,7 @@
-//! The settings of an AuthPolicy. The types are stored unchanged in the archive.
+//! The settings of an AuthPolicy. The types are stored unchanged in the compiled configuration (an
+//! rkyv archive).
 //!
-//! They only name Secrets, so a changed key needs no new routes.
+//! They refer to Secrets only by name, so a changed key does not require recompiling the routes.
 
 #![forbid(unsafe_code)]
 
@@ -33,7 +34,8 @@ pub struct Jwt {
     pub audiences: Vec<String>,
     /// Tolerance for `exp` and `nbf`, in microseconds.
     pub clock_skew_us: u64,
-    /// The claims in the access log. `None` for the claims that the rule's policies and filters use.
+    /// The token claims that are written to the access log. `None` logs the claims that the route
+    /// rule's policies and filters use.
     pub logged_claims: Option<Vec<String>>,
 }
 
@@ -87,7 +89,7 @@ pub struct Forward {
     pub passes_cookies: bool,
 }
 
-/// A piece of a URL that depends on the request.
+/// One part of a URL template: fixed text, or a value taken from the request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum UrlPart {
     /// Fixed text.

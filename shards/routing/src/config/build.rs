@@ -1,5 +1,5 @@
-//! Compiles a [`ConfigInput`] into the archive: numbers rows, interns strings and fills hash
-//! tables.
+//! Compiles a [`ConfigInput`] into an rkyv archive: numbers the table rows, interns strings and
+//! fills hash tables.
 //!
 //! The output is deterministic. Errors carry no source positions, because the caller has validated
 //! the documents before.
@@ -36,7 +36,7 @@ pub const MAX_CANDIDATES: usize = 1_000_000;
 pub enum BuildError {
     /// An index is out of range.
     Dangling(&'static str),
-    /// Two items of one kind have the same name.
+    /// Two items of one kind, such as two rate limits, have the same name.
     Twice(&'static str, String),
     /// Listeners on this port use different protocols.
     Protocols(u16),
@@ -46,7 +46,7 @@ pub enum BuildError {
     Rate(String, RateError),
     /// The backend weights of a rule sum to more than `u32::MAX`.
     Weights(String),
-    /// The configuration exceeds the size limits of the archive.
+    /// The configuration exceeds the size limits of the compiled format.
     TooLarge(String),
 }
 
@@ -239,8 +239,8 @@ impl Builder {
         Ok(())
     }
 
-    /// Adds the listeners, sorted by port and then by descending hostname specificity. Returns the
-    /// row of each.
+    /// Adds the listeners, sorted by port and then by descending hostname specificity. Returns each
+    /// one's index in the listener table.
     fn listeners(&mut self, drafts: &[input::Listener]) -> Result<Vec<u32>, BuildError> {
         let key = |n: usize| {
             let (kind, pattern) = pattern(drafts[n].hostname.as_deref());

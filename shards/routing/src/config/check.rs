@@ -1,4 +1,4 @@
-//! Validates that every index in the archive is in range.
+//! Validates that every index in a compiled configuration is in range.
 //!
 //! rkyv has already checked the layout. This ensures that reading never panics and every search
 //! terminates.

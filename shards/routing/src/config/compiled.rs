@@ -1,7 +1,7 @@
 //! The bytes of a compiled configuration, validated once and then read in place.
 //!
-//! Uses `unsafe` to access the archive without validating it each time. The only mutation sets the
-//! generation number in a private copy.
+//! Uses `unsafe` to access the rkyv archive without validating it each time. The only mutation sets
+//! the configuration's version number (generation) in a private copy.
 
 #![allow(unsafe_code)]
 
@@ -44,7 +44,7 @@ impl CompiledConfig {
         Self::from_bytes(bytes)
     }
 
-    /// A copy with another generation number.
+    /// Returns a copy of the configuration with another version number (generation).
     #[must_use]
     pub fn with_generation(&self, generation: u64) -> Self {
         let mut bytes = self.0.clone();
@@ -56,7 +56,7 @@ impl CompiledConfig {
         Self(bytes)
     }
 
-    /// The archive's bytes, as accepted by [`CompiledConfig::from_bytes`].
+    /// The serialized configuration, as accepted by [`CompiledConfig::from_bytes`].
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0

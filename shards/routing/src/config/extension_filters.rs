@@ -1,5 +1,5 @@
 //! The settings of the filters that Corelane adds to those of the Gateway API. The types are stored
-//! unchanged in the archive.
+//! unchanged in the compiled configuration (an rkyv archive).
 
 #![forbid(unsafe_code)]
 
@@ -42,8 +42,8 @@ pub struct Cache {
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
     pub ignored_query: IgnoredQuery,
-    /// Describes the rule's matches, so that a changed rule does not inherit stored responses. Set
-    /// when the configuration is compiled.
+    /// A description of the route rule's matches, so that a changed rule does not inherit cached
+    /// responses. Set when the configuration is compiled.
     pub rule_matches: String,
 }
 
@@ -142,13 +142,14 @@ pub struct RegexRewrite {
     pub pattern: String,
     /// The replacement for the matched part of the path. With `redirect`, it may be a URL.
     pub replacement: Template,
-    /// The query parameters that the replacement has after its `?`.
+    /// The part of the replacement after its `?`, which becomes the query string.
     pub query: Option<Template>,
-    /// Whether the request's own query parameters follow those of `query`.
+    /// Whether the request's original query parameters are kept, after those of the replacement.
     pub keeps_query: bool,
     /// Whether all matches are replaced, and not only the first one.
     pub replaces_all: bool,
-    /// The status with which the client is redirected to the result.
+    /// If set, the client is redirected to the rewritten URL with this status, instead of the
+    /// request being forwarded.
     pub redirect: Option<u16>,
 }
 

@@ -1,4 +1,5 @@
-//! The Gateway API filters of a rule, as plain values that are stored unchanged in the archive.
+//! The Gateway API filters of a rule, as plain values that are stored unchanged in the compiled
+//! configuration (an rkyv archive).
 //!
 //! The proxy builds its execution plan from them once per configuration.
 
@@ -45,7 +46,8 @@ pub enum Filter {
     Rewrite(Rewrite),
     /// The CORS filter, which handles cross-origin requests.
     Cors(Cors),
-    /// RequestMirror: the index of the backend, and the share of requests that is copied.
+    /// The RequestMirror filter: the index of the mirror backend, and the fraction of requests that
+    /// is copied to it.
     Mirror(u32, Share),
     /// An ExtensionRef to the HTTPFilter with this name. Unless the compiler replaces it with that
     /// filter, requests get 500.
@@ -79,7 +81,8 @@ impl Filters {
         self.list.iter_mut().chain(self.backends.iter_mut().flatten())
     }
 
-    /// A copy whose Cache filters know the matches of their rule.
+    /// Returns a copy in which each Cache filter records the rule's `matches`, so that a changed
+    /// rule does not inherit cached responses.
     pub(super) fn for_matches(&self, matches: &[super::input::Match]) -> Self {
         let mut filters = self.clone();
         for filter in filters.all_mut() {

@@ -1,4 +1,4 @@
-//! Immutable hash tables in the archive: open addressing, at most half full.
+//! Immutable hash tables in the compiled configuration: open addressing, at most half full.
 //!
 //! The hash is unseeded. That is safe because only the operator inserts keys, and a lookup of an
 //! attacker's key costs only a few probes.
@@ -55,7 +55,8 @@ pub(crate) fn build(hashes: &[u64]) -> Vec<HashEntry> {
     table
 }
 
-/// Looks up `hash`, and returns the row that satisfies the predicate `is`.
+/// Looks up `hash` in the table, and returns the index of the entry that satisfies the predicate
+/// `is`.
 pub(crate) fn find(
     table: &[ArchivedHashEntry],
     hash: u64,

@@ -12,10 +12,10 @@ pub use super::tables::{Announcement, Balance, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
 
-/// The complete input for one configuration generation.
+/// The complete input for compiling one version of the configuration.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigInput {
-    /// The generation number.
+    /// The configuration's version number.
     pub generation: u64,
     /// The listeners, in any order. Each pair of port and hostname occurs once.
     pub listeners: Vec<Listener>,
@@ -57,7 +57,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Number of match rows: one per match, hostname and listener.
+    /// Number of entries that the route adds to the compiled match table: one per combination of
+    /// match, hostname and listener.
     #[must_use]
     pub fn candidates(&self) -> usize {
         let matches: usize = self.rules.iter().map(|rule| rule.matches.len().max(1)).sum();
@@ -110,7 +111,8 @@ pub enum Path {
     Prefix(String),
     /// A regular expression that the whole path has to match.
     Pattern(String),
-    /// A regular expression that is tried after all prefixes except `/`.
+    /// Matches the path against a regular expression, with lower precedence than all path prefixes
+    /// except `/`.
     FallbackPattern(String),
 }
 
@@ -131,7 +133,8 @@ pub struct Backend {
     pub balance: Balance,
     /// Static endpoint addresses.
     pub endpoints: Vec<SocketAddr>,
-    /// DNS names and ports of further endpoints. Port 0 means that the port is resolved too.
+    /// DNS names and ports that resolve to further endpoints. Port 0 means that name resolution
+    /// also provides the port.
     pub names: Vec<(String, u16)>,
     /// The active health check, if any.
     pub health_check: Option<HealthCheck>,
@@ -141,7 +144,7 @@ pub struct Backend {
     pub queue: Option<RequestQueue>,
     /// The retry policy, in addition to the built-in retries.
     pub retry: Option<Retry>,
-    /// The PROXY protocol version for TCP routes, if any.
+    /// The version of the PROXY protocol header that TCP routes send to this backend, if any.
     pub announces: Option<Announcement>,
     /// The circuit breaker's settings, if any.
     pub trip: Option<Trip>,

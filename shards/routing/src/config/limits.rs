@@ -1,4 +1,5 @@
-//! Rate limit options beyond a plain token bucket. The types are stored unchanged in the archive.
+//! Rate limit options beyond a plain token bucket. The types are stored unchanged in the compiled
+//! configuration (an rkyv archive).
 
 #![forbid(unsafe_code)]
 
@@ -12,16 +13,16 @@ use super::input::Key;
 /// The algorithm of a rate limit (`algorithm` in the manifest).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
-    /// The algorithm `tokenBucket`.
+    /// A token bucket (`algorithm: tokenBucket`).
     #[default]
     TokenBucket,
-    /// The algorithm `slidingWindow`.
+    /// A sliding window counter (`algorithm: slidingWindow`).
     SlidingWindow,
-    /// The algorithm `slidingLog`.
+    /// A sliding window log (`algorithm: slidingLog`).
     SlidingLog,
-    /// The algorithm `fixedWindow`.
+    /// A fixed window counter (`algorithm: fixedWindow`).
     FixedWindow,
-    /// The algorithm `concurrency`.
+    /// A limit on concurrent requests (`algorithm: concurrency`).
     Concurrency,
 }
 
@@ -65,11 +66,11 @@ pub struct LimitOptions {
     pub scope: Scope,
     /// Boundaries of a fixed window, if they follow a calendar.
     pub calendar: Option<Calendar>,
-    /// Buckets with their own quotas.
+    /// Buckets whose quota differs from the limit's default.
     pub overrides: Vec<Override>,
     /// Whether rejections are only counted and logged.
     pub is_dry_run: bool,
-    /// Whether a rejected request returns its tokens.
+    /// Whether a request's tokens are returned to this limit if a later limit rejects the request.
     pub is_all_or_nothing: bool,
     /// Whether a request of any cost is admitted as long as the bucket has at least one token.
     pub has_overdraft: bool,
@@ -77,14 +78,15 @@ pub struct LimitOptions {
     pub plan: Plan,
 }
 
-/// The parts of a limit that depend on the request or its response.
+/// The conditions and costs of a rate limit that depend on the request or its response.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Conditions that a request must all meet for the limit to apply (`when`).
     pub conditions: Vec<Condition>,
     /// Methods whose cost differs from the limit's (`cost.byMethod`).
     pub method_costs: Vec<(String, u32)>,
-    /// Where a response reports a further cost (`chargeAfter`).
+    /// The response header or JSON field that reports an additional cost, which is charged
+    /// afterwards (`chargeAfter`).
     pub late_charge: Option<LateCharge>,
 }
 
@@ -97,7 +99,7 @@ pub enum Condition {
     OneOf(Key, Vec<String>),
 }
 
-/// The part of a response that holds its cost.
+/// The part of a response that reports the request's cost for a rate limit (`chargeAfter`).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum LateCharge {
     /// A header or trailer with this name.

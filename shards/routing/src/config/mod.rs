@@ -49,7 +49,7 @@ pub(crate) use tables::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortId(pub u32);
 
-/// Index of a route's rule. Like all IDs here, it is valid within one generation only.
+/// Index of a route's rule. Valid only within one version of the compiled configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleId(pub u32);
 

@@ -10,7 +10,8 @@ use std::fmt;
 
 use crate::route::path::{PathError, decode, normalize};
 
-/// Maximum segments of a route path. Each depth is one bit in a host's mask.
+/// Maximum number of segments in a route path, since each host has a 32-bit mask with one bit per
+/// path depth in use.
 pub const MAX_SEGMENTS: usize = 31;
 
 /// Maximum length of a route path, as in Gateway API.

@@ -1,7 +1,7 @@
-//! Typed, read-only views of the archive's rows.
+//! Typed, read-only views of the tables of a compiled configuration.
 //!
-//! IDs from the same generation are always valid. An ID from another generation may panic or return
-//! the wrong row, but is memory-safe.
+//! IDs from the same version of the configuration are always valid. An ID from another version may
+//! panic or return the wrong row, but is memory-safe.
 
 #![forbid(unsafe_code)]
 
@@ -103,13 +103,14 @@ impl ArchivedRange {
 }
 
 impl ArchivedConfig {
-    /// The generation number.
+    /// The configuration's version number.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation.to_native()
     }
 
-    /// Sockets to listen on, by number; `None` is the node's default HTTP port.
+    /// The ID and number of each port to listen on. The number `None` is the node's default HTTP
+    /// port.
     pub fn ports(&self) -> impl ExactSizeIterator<Item = (PortId, Option<u16>)> + '_ {
         (0..self.ports.len()).map(|n| (PortId(n as u32), self.number(PortId(n as u32))))
     }
@@ -299,8 +300,8 @@ impl<'a> RuleView<'a> {
         })
     }
 
-    /// Picks a backend row by weight. Returns [`NONE`] for an unresolved reference, and `None` if
-    /// no backend has a weight.
+    /// Picks a backend by weight, and returns its index in the backend table. Returns [`NONE`] for
+    /// an unresolved reference, and `None` if no backend has a weight.
     pub(crate) fn pick_backend(self, random: u64) -> Option<u32> {
         let backends = self.row.weighted_backends.of(&self.config.weighted_backends);
         backends.get(self.pick_position(random)?).map(|share| share.backend.to_native())
@@ -404,7 +405,7 @@ impl<'a> BackendView<'a> {
         statuses.iter().any(|one| one.to_native() == status)
     }
 
-    /// The PROXY protocol version for TCP routes, if any.
+    /// The version of the PROXY protocol header that TCP routes send to this backend, if any.
     #[must_use]
     pub fn announces(self) -> Option<Announcement> {
         self.row.announces.as_ref().map(|how| match how {
@@ -419,7 +420,8 @@ impl<'a> BackendView<'a> {
         self.row.retry_budget_percent.to_native()
     }
 
-    /// DNS names and ports of further endpoints. Port 0 means that the port is resolved too.
+    /// DNS names and ports that resolve to further endpoints. Port 0 means that name resolution
+    /// also provides the port.
     pub fn names(self) -> impl ExactSizeIterator<Item = (&'a str, u16)> + Clone + 'a {
         let names = self.row.names.of(&self.config.endpoint_names).iter();
         names.map(|one| (self.config.name(&one.name), one.port.to_native()))

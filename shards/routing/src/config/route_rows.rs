@@ -52,7 +52,8 @@ impl ArchivedConfig {
         })
     }
 
-    /// Matches that are shadowed by an equal match of another rule, each with that rule.
+    /// Lists the route matches that can never be reached because another rule has an equal match,
+    /// each with the ID of that other rule.
     pub fn unreached_rows(&self) -> impl Iterator<Item = (RouteRow<'_>, RuleId)> {
         let ports = self.ports_of_listeners();
         let shared = self.paths.iter().filter(|path| path.matches.len.to_native() > 1);

@@ -1,4 +1,4 @@
-//! The memory layout of the archive's tables.
+//! The memory layout of the compiled configuration's tables (an rkyv archive).
 //!
 //! `check` validates every row index before it is used. [`NONE`] is the null index.
 
@@ -11,14 +11,16 @@ use super::filters::Filters;
 /// The null row index.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// The range `start..start + len`: rows of a table, or bytes of the archive's string buffer.
+/// The range `start..start + len`: rows of a table, or bytes of the compiled configuration's string
+/// buffer.
 #[derive(Archive, Serialize, Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Range {
     pub(crate) start: u32,
     pub(crate) len: u32,
 }
 
-/// The root of the archive. Public only because its archived form must be public.
+/// The root of the compiled configuration, which is serialized with rkyv. Public only because its
+/// archived form must be public.
 #[derive(Archive, Serialize, Clone, Debug, Default)]
 #[expect(unreachable_pub, reason = "the archived form takes its visibility")]
 pub struct Config {
@@ -68,7 +70,7 @@ pub enum Protocol {
     /// HTTP/1.1 and HTTP/2.
     #[default]
     Http,
-    /// Opaque TCP. Its only route matches the prefix `/` of all hosts.
+    /// Opaque TCP. Such a port has a single route, stored as the path prefix `/` of all hosts.
     Tcp,
 }
 
@@ -97,7 +99,7 @@ pub(crate) struct Listener {
     pub(crate) name: Range,
     pub(crate) hostname: Range,
     pub(crate) kind: HostKind,
-    /// Row of the catch-all host, or [`NONE`].
+    /// Index of the listener's catch-all entry in the host table, or [`NONE`].
     pub(crate) any: u32,
     pub(crate) wildcard_lengths: Range,
 }
@@ -110,13 +112,16 @@ pub(crate) struct Host {
     pub(crate) kind: HostKind,
     /// Whether the host has any exact path.
     pub(crate) has_exact: bool,
-    /// Bit `n` is set if there is a path prefix with `n` segments.
+    /// Bitmask of the host's path prefix depths: bit `n` is set if it has a prefix with `n`
+    /// segments.
     pub(crate) depths: u32,
-    /// The path row of the prefix `/`, or [`NONE`].
+    /// Index of the host's prefix `/` in the path table, or [`NONE`].
     pub(crate) root: u32,
-    /// The path rows that are regular expressions, tried in reverse order.
+    /// The host's regular expression paths, as a range of the path table. They are tried in reverse
+    /// order.
     pub(crate) patterns: Range,
-    /// The next less specific host that covers this one (an earlier row), or [`NONE`].
+    /// The row of the next less specific host pattern that covers this one (always an earlier row),
+    /// or [`NONE`].
     pub(crate) parent: u32,
 }
 
@@ -131,13 +136,14 @@ pub(crate) enum PathKind {
     Pattern,
 }
 
-/// A path of one host.
+/// A path condition of one host in the routing table: an exact path, a prefix or a regular
+/// expression.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct PathEntry {
     pub(crate) host: u32,
     pub(crate) path: Range,
     pub(crate) kind: PathKind,
-    /// The next shorter prefix of the same host, an earlier row, or [`NONE`].
+    /// The row of the same host's next shorter path prefix (always an earlier row), or [`NONE`].
     pub(crate) parent: u32,
     /// Index of the path's regular expression, or [`NONE`].
     pub(crate) pattern: u32,
@@ -183,14 +189,15 @@ pub(crate) struct Rule {
     pub(crate) backend_ns: Option<u64>,
     pub(crate) weighted_backends: Range,
     pub(crate) limits: Range,
-    /// Row in `filters`, or [`NONE`].
+    /// Index of the rule's filters in the configuration's `filters` table, or [`NONE`].
     pub(crate) filters: u32,
 }
 
 /// A weighted backend. Those of weight 0 are not in the table.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct WeightedBackend {
-    /// Cumulative weight, including this backend. A rule's last one is the total.
+    /// Cumulative weight of the rule's backends up to and including this one. For the last backend,
+    /// it is the total weight.
     pub(crate) upto: u32,
     /// The backend's row, or [`NONE`] for an unresolved reference.
     pub(crate) backend: u32,
@@ -231,7 +238,8 @@ pub(crate) struct Backend {
     pub(crate) balance: Balance,
     pub(crate) members: Range,
     pub(crate) names: Range,
-    /// Row in `health_checks`, or [`NONE`].
+    /// Index of the backend's health check in the configuration's `health_checks` table, or
+    /// [`NONE`].
     pub(crate) health_check: u32,
     pub(crate) max_requests: Option<u32>,
     /// Maximum number of queued requests.
@@ -248,7 +256,8 @@ pub(crate) struct Backend {
     pub(crate) trip_open_ns: u64,
     /// The slow-start duration; 0 disables it.
     pub(crate) slow_start_ns: u64,
-    /// Row in `keys` for consistent hashing, or [`NONE`].
+    /// Index of the backend's consistent hashing key in the configuration's `keys` table, or
+    /// [`NONE`].
     pub(crate) hash_key: u32,
 }
 
@@ -275,7 +284,7 @@ pub(crate) struct Endpoint {
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct EndpointName {
     pub(crate) name: Range,
-    /// The port; 0 if it is resolved too.
+    /// The endpoints' port; 0 if name resolution also provides the port.
     pub(crate) port: u16,
 }
 

@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::route::rewrite::CapturePattern;
 
-/// The names of all variables, for errors and the reference.
+/// The names of all template variables, for error messages and the reference documentation.
 pub const VARIABLES: &str = "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, query, \
     method, path, route, host, port, scheme, search, request.uri or request.id";
 
@@ -16,7 +16,7 @@ pub const VARIABLES: &str = "client.address, client.identity, client.consumer, c
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Template(pub Vec<Part>);
 
-/// A piece of a [`Template`].
+/// One part of a [`Template`]: literal text, a capture group or a variable.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Part {
     /// Literal text.

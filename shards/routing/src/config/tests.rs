@@ -1,4 +1,4 @@
-//! Tests that the archive is deterministic, round-trips, and survives corruption.
+//! Tests that the compiled configuration is deterministic, round-trips, and survives corruption.
 
 use rkyv::util::AlignedVec;
 
@@ -19,7 +19,7 @@ fn filters() -> Filters {
     }
 }
 
-/// An input with an example of every table.
+/// A configuration input that fills every table of the compiled configuration.
 fn input() -> ConfigInput {
     let backend = |name: &str, balance, endpoints: &[&str]| Backend {
         name: name.into(),

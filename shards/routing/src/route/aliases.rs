@@ -8,11 +8,13 @@
 /// How a backend interprets a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alias {
-    /// Decodes delimiters and merges slashes, like nginx.
+    /// The backend decodes percent-encoded delimiters and merges repeated slashes, like nginx.
     Decoded,
-    /// Also removes `;parameters` from each segment, like servlet containers.
+    /// The backend decodes the path and also removes `;parameters` from each segment, like servlet
+    /// containers.
     WithoutParameters,
-    /// Removes the parameters before it decodes, so that `%2F` does not end them, like Tomcat.
+    /// The backend removes `;parameters` before it decodes the path, so that `%2F` does not end a
+    /// parameter, like Tomcat.
     WithoutRawParameters,
 }
 
@@ -29,7 +31,8 @@ impl Alias {
         }
     }
 
-    /// Replaces the content of `out` with this alias of `path`.
+    /// Replaces the content of `out` with the path to which a backend with this interpretation
+    /// resolves `path`.
     pub fn write(self, mut path: &[u8], out: &mut Vec<u8>) {
         out.clear();
         let mut in_parameters = false;

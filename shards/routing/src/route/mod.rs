@@ -111,7 +111,7 @@ pub fn find_with<H: Headers + ?Sized>(
     find_match(config, patterns, port, request, headers).map(|found| found.rule)
 }
 
-/// The result of a successful search.
+/// The result of a successful route lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteMatch {
     /// The rule that handles the request.
@@ -121,7 +121,8 @@ pub struct RouteMatch {
 }
 
 impl RouteMatch {
-    /// The configured path, prefix or expression that matched. `config` must be the searched one.
+    /// The configured path, prefix or regular expression that matched. `config` must be the
+    /// configuration that produced this match.
     #[must_use]
     pub fn path(self, config: &ArchivedConfig) -> &[u8] {
         match &config.text[self.path_start as usize..][..self.path_len as usize] {
@@ -146,7 +147,8 @@ pub fn find_match<H: Headers + ?Sized>(
     search::find(config, patterns, port, request, headers)
 }
 
-/// Whether `host` belongs to another listener of the port than the TLS server name does.
+/// Whether a request is misdirected (HTTP 421): `host` belongs to a different listener of the port
+/// than the TLS server name does.
 #[must_use]
 pub fn is_misdirected(
     config: &ArchivedConfig,

@@ -18,7 +18,8 @@
 pub enum PathError {
     /// The path has more `..` segments than segments before them.
     AboveRoot,
-    /// The path has `.` or `..` beside an encoded slash or backslash, or with a parameter.
+    /// The path has a `.` or `..` that only some servers would treat as a dot segment: next to an
+    /// encoded slash or backslash, or followed by a `;parameter`.
     HiddenDots,
 }
 

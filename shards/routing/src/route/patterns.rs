@@ -61,7 +61,8 @@ pub fn check_pattern(text: &str) -> Result<(), PatternError> {
     compile(text).map(drop)
 }
 
-/// Whether a pattern is valid only as RE2 reads it, so that older releases reject it.
+/// Whether a regular expression compiles only after translation from RE2 syntax, so that older
+/// releases reject it.
 pub fn needs_re2_syntax(text: &str) -> bool {
     build(text).is_err()
 }

@@ -65,7 +65,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Translates an escape whose backslash is consumed.
+    /// Translates an RE2 escape sequence whose backslash has been consumed.
     fn escape(&mut self) {
         let is_octal = |byte: &u8| (b'0'..=b'7').contains(byte);
         let digits = self.rest.bytes().take(3).take_while(is_octal).count();
@@ -91,7 +91,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Translates a class whose `[` is consumed. A `]` that comes first is a literal.
+    /// Translates an RE2 character class whose `[` has been consumed. A `]` that comes first is a
+    /// literal.
     fn class(&mut self) {
         self.out.push('[');
         self.copy("^");

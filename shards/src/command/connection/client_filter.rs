@@ -97,7 +97,7 @@ impl Condition<'_> {
         }
     }
 
-    /// Whether `later` replaces this condition.
+    /// Whether the filter `later`, given later in the same command, replaces this one.
     fn is_replaced_by(&self, later: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(later)
     }

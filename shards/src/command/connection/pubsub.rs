@@ -39,8 +39,8 @@ pub(crate) fn may_run_subscribed(session: &Session, spec: &CommandSpec) -> bool 
         || matches!(spec.name, "ping" | "quit")
 }
 
-/// Whether the command changes subscriptions. Its confirmation is sent like a message, even after
-/// `CLIENT REPLY OFF`.
+/// Whether the command subscribes or unsubscribes. Its confirmation is pushed like a Pub/Sub
+/// message, even after `CLIENT REPLY OFF`.
 pub fn is_confirmed(spec: &CommandSpec) -> bool {
     spec.flags.has(Flags::PUBSUB) && spec.flags.has(Flags::NOSCRIPT) || spec.name == "reset"
 }
@@ -59,7 +59,8 @@ pub(crate) fn topic_of(spec: &CommandSpec) -> Topic {
     }
 }
 
-/// The other shards that must know of a subscription.
+/// The other shards that must be told of a subscription: the one that owns the channel, or all of
+/// them for subscriptions that every shard tracks.
 fn homes(shard: &Shard, topic: Topic, name: &[u8]) -> impl Iterator<Item = ShardId> + use<> {
     let (me, home) = (shard.id, shard.partition.home(slot_of(name)));
     let everywhere = topic.is_known_everywhere(name);

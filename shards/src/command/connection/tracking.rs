@@ -117,8 +117,8 @@ fn check_prefixes(new: &[&[u8]], existing: &BTreeSet<Box<[u8]>>) -> Done {
     Ok(())
 }
 
-/// CLIENT TRACKING. With several shards, each one first runs this for a remote session, to search
-/// the redirect target.
+/// Executes CLIENT TRACKING. On a node with several shards, each shard first runs this on the
+/// client's behalf, only to report whether the REDIRECT target is one of its clients.
 pub(crate) fn tracking(c: &mut Context<'_>) -> Done {
     let options = parse(c)?;
     let has_target = options.redirect.is_none_or(|target| find_target(c, target));

@@ -12,7 +12,7 @@ use crate::store::Key;
 
 pub(super) const HEADER_BYTES: usize = 24;
 
-/// The operation of a request, without its quiet bit.
+/// The opcode of a memcached binary protocol request, ignoring whether it is the quiet variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Op {
     Get { returns_key: bool, touches: bool },
@@ -111,7 +111,8 @@ impl Request<'_> {
         Some(self.number(16, 8)).filter(|cas| *cas != 0)
     }
 
-    /// Appends a response up to its value, which the caller appends.
+    /// Appends the header, extras and key of a memcached binary response. The caller appends the
+    /// value.
     pub(super) fn begin_response(
         self,
         reply: &mut Reply,

@@ -40,7 +40,8 @@ impl Frame {
         Self::Owned(call.spec(), args.concat(), args.iter().map(span).collect())
     }
 
-    /// A call whose arguments are slices of `input`, in their order.
+    /// Frames the command `call` with the first `len` of `args` as its arguments, which must be
+    /// slices of `input`.
     #[inline]
     pub(super) fn borrowed(call: Call, input: &[u8], args: [&[u8]; 3], len: usize) -> Self {
         let spans = args.map(|arg| span(arg.as_ptr().addr() - input.as_ptr().addr(), arg.len()));
@@ -60,21 +61,23 @@ fn span(start: usize, len: usize) -> Span {
     Span { start: start as u32, len: len as u32 }
 }
 
-/// A request that takes several commands.
+/// The state of a memcached request that is executed as several internal commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Continuation {
     #[default]
     None,
     /// More keys of a retrieval command follow, and the whole line has arrived.
     Keys { has_cas: bool, exptime: Option<i32> },
-    /// The shards have updated their gauges for the `stats` request that comes next.
+    /// The first half of a `stats` request has made the shards update their gauges. The command
+    /// that replies comes next.
     Stats,
 }
 
 /// The framing state of one memcached connection.
 #[derive(Debug, Default)]
 pub struct Framer {
-    /// Bytes of a rejected value that are still to be discarded.
+    /// Number of input bytes that must still be discarded, because they belong to a value that was
+    /// too large.
     pub(super) skip: u32,
     pub(super) continuation: Continuation,
     has_detected_protocol: bool,
@@ -120,7 +123,8 @@ impl Framer {
         (*at, self.skip) = (*at + len, self.skip - len as u32);
     }
 
-    /// Frames `stats` as two commands, one per call. The second command consumes the request.
+    /// Frames a memcached `stats` request as two commands, one per call: the first updates the
+    /// shards' gauges, and the second replies and consumes the request.
     pub(super) fn stats(&mut self, args: &[&[u8]], at: &mut usize, start: usize) -> Frame {
         if std::mem::take(&mut self.continuation) == Continuation::Stats {
             return Frame::owned(Call::Stats, args);
@@ -221,7 +225,8 @@ impl Framer {
         self.next_key(input, at, name.len() == 4, exptime)
     }
 
-    /// Frames the key at `at`. A third argument marks the last key of the line.
+    /// Frames the key at offset `at` of a multi-key retrieval as a command of its own. The last
+    /// key's command gets a third argument that marks it as last.
     #[inline]
     fn next_key(
         &mut self,
@@ -281,7 +286,8 @@ impl Framer {
         }
     }
 
-    /// Frames the `set` whose value is a user name and a password.
+    /// Frames the `set` request with which a memcached text client authenticates. Its value holds a
+    /// user name and a password.
     fn credentials(&mut self, input: &[u8], at: &mut usize, start: usize, line: &[u8]) -> Frame {
         let Some(len) =
             tokens(line).nth(4).and_then(parse).filter(|len| *len <= MAX_CREDENTIALS_BYTES)
@@ -293,7 +299,8 @@ impl Framer {
     }
 }
 
-/// Takes a value and the two bytes after it. If they have not arrived, `at` returns to `start`.
+/// Takes a memcached value and its two-byte line terminator from the input. If they have not fully
+/// arrived, resets `at` to `start`.
 fn data_block<'a>(
     input: &'a [u8],
     at: &mut usize,
@@ -305,7 +312,8 @@ fn data_block<'a>(
     block.map(|block| block.split_at(len))
 }
 
-/// Frames a command with a key, which the `b` flag of a meta command has in base64.
+/// Frames a memcached command that has a key. Decodes the key from base64 if a meta command has the
+/// `b` flag.
 fn keyed(call: Call, input: &[u8], [line, key, value]: [&[u8]; 3]) -> Frame {
     if call == Call::Store || !tokens(line).skip(2).any(|flag| flag[0] == b'b') {
         return Frame::borrowed(call, input, [line, key, value], 3);

@@ -38,7 +38,7 @@ impl From<CommandError> for Failure {
     }
 }
 
-/// The storage commands.
+/// The mode of a memcached storage command, such as `set`, `add` or `append`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     Set,
@@ -49,7 +49,7 @@ pub(super) enum Mode {
 }
 
 impl Mode {
-    /// Whether the new value is joined with the old one.
+    /// Whether the new value is appended or prepended to the old one.
     pub(super) fn joins(self) -> bool {
         matches!(self, Self::Append | Self::Prepend)
     }
@@ -104,7 +104,8 @@ impl Context<'_> {
         self.shard.stats.memcached.of(stat).add(1);
     }
 
-    /// Converts an `exptime` of the protocol.
+    /// Converts a memcached `exptime`, which is relative seconds or a Unix time, to the item's
+    /// expiry.
     pub(super) fn item_expiry(&self, exptime: i64) -> Expiry {
         match exptime {
             0 => Expiry::Never,

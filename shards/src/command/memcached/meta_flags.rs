@@ -94,8 +94,8 @@ impl<'a> MetaFlags<'a> {
         self.token(b'M').map(|mode| mode[0])
     }
 
-    /// Appends the requested flags in their order. `O` and `k` are always returned, and the others
-    /// if they are in `returned`.
+    /// Appends the return flags of a memcached meta response, in request order. `O` (opaque) and
+    /// `k` (key) are always returned if requested, and the others only if they are in `returned`.
     pub(super) fn encode(self, returned: &[u8], item: &ItemInfo, now: Now, reply: &mut Reply) {
         let is_returned = |flag: &&[u8]| b"Ok".contains(&flag[0]) || returned.contains(&flag[0]);
         for flag in tokens(self.line).skip(self.skipped).filter(is_returned) {

@@ -45,8 +45,8 @@ fn has_noreply(line: &[u8]) -> bool {
     tokens(line).next_back() == Some(b"noreply") && !tokens(line).eq([&b"delete"[..], b"noreply"])
 }
 
-/// Whether the connection continues after an error that did not come from the request's handler.
-/// The connection closes if the client could mistake the error for the response to another request.
+/// Decides whether a memcached connection stays open after a command was rejected before it ran. It
+/// is closed if the client could mistake the error for the response to another request.
 pub(super) fn flow_after_rejection(protocol: Protocol, args: &Args<'_>) -> Flow {
     // Only the last key of a retrieval has a third argument.
     match protocol {

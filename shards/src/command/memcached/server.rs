@@ -170,7 +170,8 @@ fn general(c: &Context<'_>) -> Vec<(&'static str, String)> {
     numbers.map(|(name, number)| (name, number.to_string())).into_iter().chain(texts).collect()
 }
 
-/// `maxmemory`, or else the machine's memory, because dashboards divide by this number.
+/// The memory limit that memcached `stats` reports: `maxmemory` or, if that is 0, the machine's
+/// memory, because dashboards divide by this number.
 fn memory_limit(c: &Context<'_>) -> u64 {
     Some(c.shard.settings.maxmemory)
         .filter(|limit| *limit > 0)

@@ -8,7 +8,7 @@ use crate::session::Session;
 use crate::settings::MemcachedSettings;
 use crate::time::{Nanos, Now};
 
-/// The calls for `input`, if it arrives in pieces of `piece` bytes.
+/// The commands that `input` is framed into, if it arrives in chunks of `piece` bytes.
 fn calls(input: &[u8], piece: usize) -> Vec<String> {
     let settings = MemcachedSettings { max_item_bytes: 4, ..MemcachedSettings::default() };
     let mut session = Session::new(ClientId(1), true, Now { mono: Nanos(0), wall_us: 0 });

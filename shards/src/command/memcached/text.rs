@@ -1,4 +1,4 @@
-//! The classic commands of the text protocol.
+//! The classic (non-meta) commands of the memcached text protocol.
 
 use super::items::{Arithmetic, Failure, Mode, NewCas, Storage};
 use super::{BAD_FORMAT, MAX_KEY_BYTES, has_noreply, parse, tokens};
@@ -49,7 +49,8 @@ impl<'a> StorageLine<'a> {
 }
 
 impl Failure {
-    /// Appends the response of the classic commands.
+    /// Appends the response that a classic (non-meta) memcached text command gives for this
+    /// failure.
     pub(super) fn encode(&self, reply: &mut Reply) {
         reply.line(match self {
             Self::NotFound => "NOT_FOUND",
@@ -100,7 +101,8 @@ impl Context<'_> {
     }
 }
 
-/// Ends the response after the last key of a retrieval. An earlier key that fails counts as a miss.
+/// Ends a memcached retrieval response if this was the request's last key. A failure for an earlier
+/// key counts as a miss.
 #[inline]
 fn end_retrieval(c: &mut Context<'_>, outcome: Result<(), Failure>) -> Done {
     match outcome {

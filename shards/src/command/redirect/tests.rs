@@ -1,4 +1,5 @@
-//! Redirects, tested in process with a client of one cluster port of three.
+//! In-process tests of Redis Cluster redirects, with a client of one of three shards' cluster
+//! ports.
 
 use super::super::tests::Alone;
 use super::super::{Flow, NodeInfo, dispatch, lookup};

@@ -1,6 +1,6 @@
 //! The ACL command.
 //!
-//! SETUSER and DELUSER run on all shards under one lock, so all copies of the catalog stay equal.
+//! SETUSER and DELUSER run on all shards under one lock, so that every shard has the same users.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! ACL LOAD and ACL SAVE, and the users that `corelane redis-server` has in its files.
+//! ACL LOAD and ACL SAVE, and the users that `corelane redis-server` reads from its files.
 //!
-//! The catalog remembers each configured definition. A start therefore keeps changes of ACL SETUSER
-//! unless the `user` directive has changed since, and removes users whose directive is gone. An ACL
-//! file replaces all users, as in Redis.
+//! The node persists each `user` directive that it has applied. A restart therefore keeps changes
+//! made by ACL SETUSER unless the directive has changed since, and removes users whose directive is
+//! gone. An ACL file replaces all users, as in Redis.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -12,7 +12,8 @@ use crate::acl::file::ConfiguredUsers;
 use crate::command::{CommandError, Context, Shard};
 use crate::store::Section;
 
-/// Prefix of the names in [`Section::Setting`] that hold configured users.
+/// Name prefix of the stored entries in [`Section::Setting`] that record ACL users as a
+/// configuration file defined them.
 const CONFIGURED: &[u8] = b"user ";
 
 fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {

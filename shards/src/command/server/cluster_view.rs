@@ -55,10 +55,11 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
     groups.collect()
 }
 
-/// Lists the replica sets of a sharded cache. On cluster ports, each shard of a primary is a group
-/// of its own.
+/// Lists the replica sets of a sharded cache as Redis Cluster shards. On the per-shard cluster
+/// ports, each shard of a primary is listed separately.
 ///
-/// A node that would be missing, such as a spare, lists itself as a primary without slots.
+/// A node that would be missing from its own list, such as a spare, lists itself as a primary
+/// without slots.
 pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group> {
     let (map, kind) = (&topology.map, topology.port_kind(c.session));
     let ports =

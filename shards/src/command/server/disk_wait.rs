@@ -15,7 +15,8 @@ use super::replication::{ReplicaWait, deadline_at};
 pub(super) struct DiskWait {
     needs_local: bool,
     replicas: usize,
-    /// Number of journal samples when the command ran. The next sample covers the client's writes.
+    /// The shard's count of journal progress updates when WAITAOF ran. The journal position in the
+    /// next update includes the client's writes.
     samples: u64,
     position: Option<Position>,
 }

@@ -78,7 +78,8 @@ fn cluster(c: &Context<'_>, out: &mut String) {
     }
 }
 
-/// The port that INFO reports: the shard's own on a cluster port, otherwise the standalone one.
+/// The TCP port that INFO reports: this shard's Redis Cluster port if the client uses cluster mode,
+/// and otherwise the node's standalone Redis port.
 fn port(c: &Context<'_>) -> u16 {
     let (info, me) = (c.node.info(), usize::from(c.shard.id.0));
     let node = info.cluster.get(me).filter(|_| c.session.mode == ServerMode::Cluster);
@@ -238,8 +239,8 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "lazyfreed_objects", all);
 }
 
-/// The `rdb_*` fields describe snapshots, and the `aof_*` fields the journal, which each snapshot
-/// truncates.
+/// Writes the persistence section of INFO. The `rdb_*` fields describe snapshots, and the `aof_*`
+/// fields the journal, which each snapshot truncates.
 fn persistence(c: &Context<'_>, out: &mut String) {
     let (node, availability) = (&c.shard.persistence, c.shard.availability);
     let busy = u8::from(node.is_busy());
@@ -266,7 +267,7 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     line(out, "aof_last_write_status", status(refused));
 }
 
-/// The number of channels with subscribers that this shard owns.
+/// The number of Pub/Sub channels that this shard owns and that have subscribers.
 fn own_topics(c: &Context<'_>, topic: Topic) -> usize {
     let here = |name: &[u8]| c.shard.partition.home(slot_of(name)) == c.shard.id;
     c.shard.subscriptions.all(topic).filter(|(name, _)| here(name)).count()

@@ -12,8 +12,8 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// The fields that a shard measures, and whether they are summed across shards. The rest of MEMORY
-/// STATS is derived from them.
+/// The MEMORY STATS fields that each shard measures, and whether each is summed across shards. The
+/// other fields are derived from them.
 const OWN: [(&str, bool); 7] = [
     ("peak.allocated", true),
     ("total.allocated", true),

@@ -82,7 +82,8 @@ pub(crate) fn role(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The lines of `INFO replication`. Offsets count batches, not bytes.
+/// Writes the lines of `INFO replication`. Its replication offsets count journal batches, not
+/// bytes.
 pub(super) fn info(c: &Context<'_>, out: &mut String) {
     let topology = topology(c.shard);
     let mut line =
@@ -131,8 +132,8 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
 pub(crate) struct ReplicaWait {
     replicas: i64,
     pub(crate) deadline: Option<Nanos>,
-    /// Number of batches that the shard had ended when WAIT ran. The client's writes get a journal
-    /// position only when the next batch ends.
+    /// Number of write batches that the shard had completed when WAIT ran. The client's writes get
+    /// a journal position only when the next batch is completed.
     batch_ends: u64,
     position: Option<Position>,
     /// The state of a WAITAOF, which counts the copies on disk; `None` for WAIT.

@@ -1,8 +1,9 @@
-//! CONFIG REWRITE, and the settings that it has stored in the catalog.
+//! CONFIG REWRITE, and the settings that it has persisted alongside ACL users and function
+//! libraries.
 //!
-//! The command runs on the first shard, whose catalog is the one that is journaled and that
-//! snapshots contain. All shards apply the settings that they load or replicate to the node's
-//! published settings, so that none serves a client without them.
+//! The command runs on shard 0, whose copy of these definitions is the one that is journaled and
+//! written to snapshots. Every shard that loads or replicates such settings publishes them to the
+//! whole node, so that no shard serves a client without them.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -53,8 +54,8 @@ impl Shard {
         }
     }
 
-    /// Fails while a node of the replicated cache cannot read the records of stored settings, JSON,
-    /// memcached items and idempotent producers.
+    /// Fails while some node of the replicated cache runs an older release that cannot read the
+    /// journal records for stored settings, JSON, memcached items and idempotent stream producers.
     pub(in crate::command) fn check_new_formats(&self) -> Result<(), CommandError> {
         let Some(replication) = &self.replication else { return Ok(()) };
         if replication.topology.has_old_nodes {
@@ -68,14 +69,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether [`Shard::follow_stored_settings`] has work to do.
+    /// Whether settings stored by CONFIG REWRITE have changed or are outdated, so that
+    /// [`Shard::follow_stored_settings`] must run.
     #[inline]
     pub fn has_settings_to_follow(&self) -> bool {
         self.has_outdated_settings || !self.store.catalog.changed_settings.is_empty()
     }
 
-    /// Publishes the stored settings that have changed in the catalog. If `may_write` is set, also
-    /// removes the stored settings that a later change of the configuration document has
+    /// Publishes changes of the settings that CONFIG REWRITE has stored. If `may_write` is set,
+    /// also removes the stored settings that a later change of the configuration document has
     /// superseded.
     pub fn follow_stored_settings(&mut self, node: &mut dyn NodeApi, may_write: bool) {
         let may_write = may_write && self.id == ShardId(0) && self.check_writable().is_ok();

@@ -1,5 +1,5 @@
-//! Table entries of the commands that execute memcached requests. They have no container, so Redis
-//! clients cannot name them.
+//! Table entries of the internal commands that execute memcached requests. They are subcommands
+//! without a parent command, so Redis clients cannot call them.
 #![forbid(unsafe_code)]
 
 use super::command;
@@ -7,7 +7,8 @@ use crate::command::memcached::{binary, meta, server, text};
 use crate::command::spec::Handler;
 use crate::command::{COMMANDS, CommandSpec, Flags, Group, Keys, RequestPolicy, ResponsePolicy};
 
-/// The commands of [`ALL`], in its order.
+/// The internal commands that execute memcached requests, in the order of their table entries in
+/// [`ALL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::command) enum Call {
     Get,
@@ -67,7 +68,8 @@ const fn write(name: &'static str, handler: Handler) -> CommandSpec {
     entry(name, handler, &[Flags::WRITE, Flags::FAST], Keys::ONE).key_access(&["RW access update"])
 }
 
-/// The flags of commands that every client may run, and that no log shows.
+/// The flags of internal memcached commands that need no authentication, and that are hidden from
+/// MONITOR and SLOWLOG.
 const SILENT: &[Flags] = &[Flags::NO_AUTH, Flags::FAST, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG];
 
 pub(super) const ALL: &[CommandSpec] = &[

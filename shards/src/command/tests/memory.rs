@@ -82,7 +82,7 @@ fn two_shards(mib: u64, policy: EvictionPolicy) -> [Client; 2] {
     })
 }
 
-/// Runs a command on the first shard, and lets each shard that is woken evict.
+/// Runs a command on the first shard, and then runs eviction on each shard that was asked to evict.
 fn say_and_evict(shards: &mut [Client; 2], line: &str) -> String {
     let reply = shards[0].run_line(line);
     let now = shards[0].now;

@@ -88,7 +88,7 @@ fn the_journal_and_a_concurrent_snapshot_recreate_sketches_and_the_catalog() {
     }
 }
 
-/// Whether the first record of `chunk` is for `key`.
+/// Whether the first record of the snapshot chunk `chunk` is for `key`.
 fn walk_is_at(chunk: &Chunk, key: &[u8]) -> bool {
     let mut bytes = Vec::new();
     chunk.records.pieces(&mut |piece| bytes.extend_from_slice(piece));

@@ -9,7 +9,7 @@ use crate::limit::{Policies, Rate, Tokens};
 use crate::settings::Settings;
 use crate::time::Nanos;
 
-/// The cases of redis-cell's own test: a limit of 5, one a second.
+/// Runs the cases of redis-cell's own test: a burst of 5 that refills at one token per second.
 #[test]
 fn the_cases_of_redis_cell() {
     check(
@@ -121,8 +121,8 @@ fn a_named_bucket_follows_its_policy() {
     }
 }
 
-/// A model of redis-cell's algorithm and rounding: TAT and token interval in whole nanoseconds,
-/// remaining tokens from whole microseconds. A key expires at its TAT.
+/// A model of redis-cell's GCRA and its rounding: theoretical arrival time (TAT) and token interval
+/// in whole nanoseconds, remaining tokens from whole microseconds. A key expires at its TAT.
 struct Cell {
     tat: i64,
 }
@@ -151,7 +151,8 @@ impl Cell {
 }
 
 proptest! {
-    /// The replies are equal when the token interval and the clock are whole microseconds.
+    /// CL.THROTTLE's replies equal redis-cell's when the token interval and the clock are whole
+    /// microseconds.
     #[test]
     fn replies_are_those_of_redis_cell(
         burst in 0..12i64,

@@ -49,7 +49,7 @@ impl Field {
         Ok(Self { offset: c.bit_offset(offset)?, width: width as usize, is_signed })
     }
 
-    /// The length of a string that contains the field.
+    /// The minimum length in bytes of a string that contains the whole bit field.
     fn end(self) -> usize {
         (self.offset + self.width).div_ceil(8)
     }
@@ -77,7 +77,8 @@ impl Field {
         self.wrap(bits.fold(0, |value, bit| value << 1 | i128::from(bit)))
     }
 
-    /// The bytes from the field's first byte on, after `value` is written into them.
+    /// Returns a copy of the string's bytes from the bit field's first byte on, with `value`
+    /// written into the field.
     fn patched(self, bytes: &[u8], value: i128) -> [u8; 16] {
         let byte = |n| bytes.get(self.offset / 8 + n).copied().unwrap_or(0);
         let window = u128::from_be_bytes(std::array::from_fn(byte));

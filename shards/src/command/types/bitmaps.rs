@@ -29,8 +29,9 @@ impl Context<'_> {
         Ok(found.map(Value::bytes))
     }
 
-    /// Refuses to pad a string to `len` bytes if it would exceed `maxmemory` all by itself.
-    /// Small steps are left to the usual check, which scripts and transactions may bypass.
+    /// Fails if padding a string to `len` bytes would by itself exceed `maxmemory`. Growth of up to
+    /// 1 MiB always passes, and is subject only to the usual `maxmemory` check, which scripts and
+    /// transactions may bypass.
     pub(super) fn check_growth(&mut self, key: Key<'_>, len: usize) -> Done {
         const UNCHECKED_GROWTH_BYTES: usize = 1 << 20;
         let limit = self.shard.settings.maxmemory;

@@ -68,7 +68,8 @@ pub fn awaited_kind(spec: &CommandSpec) -> Kind {
     }
 }
 
-/// Indexes of the keys that a blocking command waits for. A move waits only for its source.
+/// Argument indexes of the keys that a blocking command waits for. BLMOVE and its variants wait
+/// only for the source key.
 pub fn awaited_keys(spec: &'static CommandSpec, args: &Args<'_>) -> impl Iterator<Item = usize> {
     let moves = spec.flags.has(Flags::DENYOOM);
     spec.keys.of(args).take(if moves { 1 } else { usize::MAX })

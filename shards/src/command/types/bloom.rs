@@ -24,8 +24,8 @@ impl From<BloomError> for CommandError {
     }
 }
 
-/// Maximum size of a Bloom filter or Count-Min sketch. One that exceeds `maxmemory` would evict all
-/// keys.
+/// Maximum size in bytes of a Bloom filter or Count-Min sketch. It depends on `maxmemory`, because
+/// a larger value would evict all other keys.
 pub(super) fn max_bytes(c: &Context<'_>) -> usize {
     match c.shard.settings.maxmemory {
         0 => MAX_SKETCH_BYTES,
@@ -104,7 +104,8 @@ fn add_item(
     Ok(true)
 }
 
-/// Adds the arguments from `first` on. A missing filter is created if there are `options`.
+/// Adds the command's arguments from index `first` on to the Bloom filter. A missing filter is
+/// created if `options` are given.
 fn add_items(c: &mut Context<'_>, first: usize, options: Option<Options>) -> Done {
     let (key, args, max_bytes, name) = (c.key(1), *c.args, max_bytes(c), c.spec.name);
     let has_changed = c.change_and_reply(key, |bloom: &mut Change<'_, Bloom>, reply| {

@@ -13,8 +13,8 @@ use crate::store::{Change, Collection, Key, View};
 
 use crate::command::{CommandError, Context};
 
-/// Maximum members returned for a negative count, which allows repeats. Equals the argument limit
-/// of a request.
+/// Maximum number of members that HRANDFIELD, SRANDMEMBER and ZRANDMEMBER return for a negative
+/// count, which allows repeats. Equals the limit on a request's arguments.
 const MAX_REPEATED: u64 = 1 << 20;
 
 impl Context<'_> {
@@ -69,7 +69,8 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Borrows the collections of several keys at once, after [`Context::expect`] has checked them.
+    /// Borrows the collections of the keys at the argument indexes `keys`, after
+    /// [`Context::expect`] has checked their types. A missing key yields `None`.
     pub(crate) fn views<T: Collection>(&self, keys: Range<usize>) -> Vec<Option<View<'_, T>>> {
         let (store, db, now) = (&self.shard.store, self.session.db, self.now);
         keys.map(|n| store.peek(db, self.key(n), now)).collect()
@@ -211,7 +212,7 @@ impl Pick {
         }
     }
 
-    /// Picks ranks from a collection of `len` members.
+    /// Picks random zero-based positions in a collection of `len` members.
     pub(crate) fn ranks(self, len: usize, mut rng: Rng) -> Vec<usize> {
         match self {
             _ if len == 0 => Vec::new(),

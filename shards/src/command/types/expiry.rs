@@ -21,7 +21,8 @@ pub(crate) enum ExpiryOption {
 }
 
 impl ExpiryOption {
-    /// Returns the constructor for `word` if it is EX, PX, EXAT or PXAT.
+    /// If `word` is EX, PX, EXAT or PXAT, returns the constructor of that option, which takes the
+    /// index of its value argument.
     pub(crate) fn of(word: &[u8]) -> Option<fn(usize) -> Self> {
         type Named = (&'static [u8], fn(usize) -> ExpiryOption);
         let options: [Named; 4] = [
@@ -33,14 +34,15 @@ impl ExpiryOption {
         options.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name)).map(|(_, make)| make)
     }
 
-    /// Whether this option may follow `earlier`. Only the same option may repeat, and the last one
-    /// wins.
+    /// Whether this expiry option may follow the option `earlier` in one command. Only the same
+    /// option may repeat, and the last one wins.
     pub(crate) fn may_follow(self, earlier: Option<Self>) -> bool {
         earlier.is_none_or(|earlier| discriminant(&earlier) == discriminant(&self))
     }
 }
 
-/// Parses an EX, PX, EXAT or PXAT option into an absolute time. Its value must be at least `least`.
+/// Parses an EX, PX, EXAT or PXAT option into an absolute time. Fails if the option's value is
+/// below `least`.
 pub(crate) fn parse_expiry(
     c: &Context<'_>,
     option: ExpiryOption,
@@ -154,7 +156,8 @@ pub(crate) fn pexpireat(c: &mut Context<'_>) -> Done {
     expire_generic(c, false, false)
 }
 
-/// Replies -2 for a missing key, -1 without a TTL, and otherwise `show(expiry, now)`.
+/// Implements TTL, PTTL and their variants: replies -2 for a missing key, -1 for a key without a
+/// TTL, and otherwise `show(expiry, now)`.
 fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
     let entry = c.shard.store.entry(c.session.db, c.key(1), c.now);
     let now = c.now.unix_ms().0 as i64;

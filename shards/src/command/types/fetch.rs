@@ -18,7 +18,7 @@ type Done = Result<(), CommandError>;
 const MAX_DURATION_MS: i64 = 86_400_000;
 
 struct Options {
-    /// Time that the client gets to store a new value.
+    /// How long the client that is chosen to refresh the value gets to store a new one.
     lease: Nanos,
     /// A value is refreshed once its TTL is below this many milliseconds.
     ahead: u64,

@@ -114,8 +114,8 @@ pub(crate) fn hpexpireat(c: &mut Context<'_>) -> Done {
     expire_generic(c, false, false)
 }
 
-/// Replies for each field: -2 if it is missing, -1 without a TTL, and otherwise `show(expiry,
-/// now)`.
+/// Implements HTTL and its variants. Replies for each field: -2 if it is missing, -1 if it has no
+/// TTL, and otherwise `show(expiry, now)`.
 fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
     if !is_fields(c, 2) {
         return Err(CommandError::Syntax);

@@ -10,7 +10,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// Sets the pairs from argument 2 on and returns how many fields are new.
+/// Sets the field-value pairs of HSET or HMSET, and returns how many fields are new.
 fn set_pairs(c: &mut Context<'_>) -> Result<usize, CommandError> {
     let args = c.args;
     if !args.len().is_multiple_of(2) {

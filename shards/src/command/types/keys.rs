@@ -249,7 +249,8 @@ fn flush_mode(c: &Context<'_>) -> Done {
     if fine { Ok(()) } else { Err(CommandError::Syntax) }
 }
 
-/// Empties a database, or the part of it that belongs to the client's cluster port.
+/// Empties a database. For a client of a shard's Redis Cluster port, empties only that port's hash
+/// slots.
 fn flush_for_client(c: &mut Context<'_>, db: DbId) {
     match c.shard.shared_port_slots(c.session) {
         Some(slots) => c.shard.store.flush_slots(db, &slots),

@@ -43,7 +43,8 @@ pub(crate) fn rpushx(c: &mut Context<'_>) -> Done {
     push(c, End::Right, true)
 }
 
-/// Pops up to `count` elements from one end and encodes them.
+/// Pops up to `count` elements from one end of the list at argument index `key`, and appends them
+/// to the reply.
 fn take(c: &mut Context<'_>, key: usize, end: End, count: usize) -> Done {
     c.change_and_reply(c.key(key), |list: &mut Change<'_, List>, reply| {
         let len = list.view().len();
@@ -179,7 +180,7 @@ pub(crate) fn linsert(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The rank of the first element equal to `wanted`.
+/// The zero-based index of the first list element equal to `wanted`.
 fn find(list: View<'_, List>, wanted: &[u8]) -> Option<usize> {
     let (mut rank, mut found) = (0, false);
     list.walk(0..list.len(), End::Left, |element| {
@@ -220,7 +221,7 @@ struct Search {
     /// Number of matches to skip (RANK).
     skip: usize,
     from: End,
-    /// Maximum ranks to return (COUNT); `None` returns only the first.
+    /// Maximum number of positions that LPOS returns (COUNT); `None` returns only the first.
     count: Option<usize>,
     /// Maximum elements to compare (MAXLEN).
     max_len: usize,

@@ -5,7 +5,7 @@
 use crate::command::{CommandError, Context};
 use crate::store::Key;
 
-/// Number of keys whose cache misses overlap.
+/// Number of keys that are prefetched together, so that their CPU cache misses overlap.
 const CHUNK: usize = 32;
 /// Minimum number of keys for prefetching to pay off. The server prefetches the first key.
 const MIN_KEYS: usize = 3;

@@ -78,7 +78,8 @@ impl<'a> ScoreRangeRequest<'a> {
     }
 }
 
-/// A range command's defaults, and the options that it accepts.
+/// The default options of a sorted set range command such as ZRANGE, and which optional keywords it
+/// accepts.
 #[derive(Clone, Copy)]
 struct Words {
     by: By,

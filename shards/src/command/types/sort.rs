@@ -20,16 +20,17 @@ use super::options::{is, require};
 /// large value for each element.
 const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// One step of a SORT across shards. The step is sent in place of the command name, so no client
-/// can request it.
+/// One step of a SORT across shards. The step's name is sent in place of the command name, so no
+/// client can request it.
 #[derive(Clone, Copy)]
 pub(crate) enum Phase {
-    /// Takes the client's arguments. Returns all elements if BY has weights, or else the sorted
-    /// page.
+    /// The step that reads the key being sorted, given the client's arguments. Returns all elements
+    /// if BY needs weights from other keys, or else the sorted range that LIMIT selects.
     Elements,
-    /// Takes a pattern and elements, and returns the pattern's value for each element.
+    /// The phase that resolves a BY or GET pattern: takes the pattern and elements, and returns the
+    /// pattern's value for each element.
     Fetch,
-    /// Takes a key and values, and stores the values as a list.
+    /// The phase for the STORE option: takes a key and values, and stores the values as a list.
     Store,
 }
 
@@ -106,7 +107,7 @@ impl<'a> Options<'a> {
         if self.is_descending { len - end..len - start } else { start..end }
     }
 
-    /// Puts the elements of an ascending page in the requested order.
+    /// Reverses the ascending elements that LIMIT has selected, if DESC was given.
     fn directed(&self, mut page: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         if self.is_descending {
             page.reverse();
@@ -114,7 +115,8 @@ impl<'a> Options<'a> {
         page
     }
 
-    /// Sorts elements, by their `weights` if there are any, and returns the requested page.
+    /// Sorts elements, by their `weights` if there are any, and returns the range that LIMIT
+    /// selects.
     pub(crate) fn sorted_page(
         &self,
         elements: Vec<Vec<u8>>,
@@ -184,8 +186,8 @@ fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), Co
     )))
 }
 
-/// Copies the elements of the sorted key in their stored order. `range` maps the number of elements
-/// to the range to copy.
+/// Copies the elements of the list, set or sorted set being sorted, in their stored order. `range`
+/// maps the number of elements to the range to copy.
 fn elements(
     c: &mut Context<'_>,
     needs_order: bool,
@@ -254,7 +256,7 @@ fn look_up<'a>(c: &'a mut Context<'_>, pattern: &[u8], element: &'a [u8]) -> Opt
     }
 }
 
-/// The elements of the requested page, in their final order.
+/// The elements that SORT returns after applying LIMIT, in their final order.
 fn page(c: &mut Context<'_>, options: &Options<'_>) -> Result<Vec<Vec<u8>>, CommandError> {
     if options.by.is_some() && options.weights().is_none() {
         return Ok(options.directed(elements(c, true, |len| options.page(len))?));
@@ -293,7 +295,7 @@ fn store<'a>(
     Ok(())
 }
 
-/// Runs [`Phase::Elements`].
+/// Runs [`Phase::Elements`] of a cross-shard SORT: replies with the elements of the sorted key.
 fn reply_elements(c: &mut Context<'_>, options: &Options<'_>) -> Result<(), CommandError> {
     let mut budget = FetchBudget::default();
     let elements = match options.weights() {
@@ -306,7 +308,8 @@ fn reply_elements(c: &mut Context<'_>, options: &Options<'_>) -> Result<(), Comm
     Ok(())
 }
 
-/// Runs [`Phase::Fetch`].
+/// Runs [`Phase::Fetch`] of a cross-shard SORT: replies with a BY or GET pattern's value for each
+/// element.
 fn reply_fetched(c: &mut Context<'_>) -> Result<(), CommandError> {
     let (args, mut budget) = (c.args, FetchBudget::default());
     c.reply.array(args.len() - 2);

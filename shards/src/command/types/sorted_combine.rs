@@ -91,7 +91,7 @@ struct Options {
 }
 
 impl Options {
-    /// A score of source `n` times its weight.
+    /// Multiplies a score from input key number `n` by that key's WEIGHTS factor.
     fn weighted(&self, n: usize, score: f64) -> f64 {
         let score = if self.aggregate == Aggregate::Count { 1.0 } else { score } * self.weights[n];
         if score.is_nan() { 0.0 } else { score }

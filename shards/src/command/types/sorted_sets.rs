@@ -199,7 +199,8 @@ pub(crate) fn zrevrank(c: &mut Context<'_>) -> Done {
     rank(c, true)
 }
 
-/// The ranks of the lowest or highest members.
+/// The ranks of the `count` lowest-scored members of a sorted set with `len` members, or of the
+/// highest-scored if `highest` is set.
 fn lowest(len: usize, count: usize, highest: bool) -> Range<usize> {
     let count = count.min(len);
     if highest { len - count..len } else { 0..count }

@@ -183,7 +183,8 @@ pub(crate) fn msetex(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Writes a value, or removes the key if the expiry is in the past.
+/// Stores the argument at index `value` as the key's value, or removes the key if the expiry is in
+/// the past.
 fn write_or_drop(c: &mut Context<'_>, key: Key<'_>, value: usize, expiry: Expiry) -> Done {
     if matches!(expiry, Expiry::At(at) if at <= c.now.unix_ms()) {
         c.shard.store.remove(c.session.db, key, c.now);
@@ -267,7 +268,8 @@ pub(crate) fn getex(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn mget(c: &mut Context<'_>) -> Done {
-    /// Expected reply size per key. Reserving it saves the reallocations of a growing buffer.
+    /// Expected bytes per value in a reply with many values. Reserving this much avoids
+    /// reallocating the reply buffer.
     const TYPICAL_BYTES: usize = 80;
     c.reply.bytes.reserve(TYPICAL_BYTES * (c.args.len() - 1).min(1024));
     c.reply.array(c.args.len() - 1);

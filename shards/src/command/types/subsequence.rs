@@ -13,10 +13,11 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// Maximum product of the two lengths: a table of 16 MiB, and 30 ms on a busy machine.
+/// Maximum product of the lengths of the two LCS inputs. At this size the table takes 16 MiB, and
+/// computing it takes 30 ms on a busy machine.
 const MAX_PAIRS: usize = 1 << 27;
-/// Maximum length of a value. A long value with a short one has few pairs, but would still take
-/// gigabytes.
+/// Maximum length of an LCS input. A very long value paired with a short one stays within the limit
+/// on the product of the lengths, but would still need gigabytes.
 const MAX_BYTES: usize = 256 << 10;
 const TOO_LONG: CommandError = CommandError::Text("ERR String too long for LCS");
 

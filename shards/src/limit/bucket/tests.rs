@@ -51,8 +51,8 @@ fn three_a_second_are_three_in_every_second() {
     assert!((2_999_997..=3_000_000).contains(&admitted), "{admitted}");
 }
 
-/// A reference bucket without rounding. A token adds `period` to the debt, and each nanosecond
-/// subtracts `tokens`.
+/// A reference token bucket without rounding. Taking a token adds the rate's period to `debt`, and
+/// each nanosecond subtracts the tokens per period.
 #[derive(Clone, Copy, Default)]
 struct Exact {
     debt: u128,
@@ -60,8 +60,8 @@ struct Exact {
 }
 
 impl Exact {
-    /// Applies a hit. Returns the verdict, the whole tokens left and the nanoseconds until the
-    /// bucket is full.
+    /// Requests `cost` tokens at a rate of `t` tokens per `p` nanoseconds. Returns the verdict, the
+    /// whole tokens left and the nanoseconds until the bucket is full.
     fn hit(&mut self, (t, p, burst): (u64, u64, u32), now: u64, cost: u32) -> (Verdict, u32, u64) {
         let (tokens, period, now) = (u128::from(t), u128::from(p), u128::from(now));
         let capacity = period * u128::from(burst);
@@ -94,8 +94,8 @@ fn rates() -> impl Strategy<Value = (u64, u64, u32)> {
 }
 
 proptest! {
-    /// A client that retries at the first allowed nanosecond gets, in every interval, at most
-    /// the burst plus what the interval refills; a nanosecond earlier it gets none.
+    /// Checks that a client that retries at the first allowed nanosecond gets at most the burst
+    /// plus the refill in any interval, and that a retry one nanosecond earlier is rejected.
     #[test]
     fn bound_holds_and_retry_is_exact(
         (tokens, period, burst) in rates(),
@@ -153,7 +153,7 @@ proptest! {
         }
     }
 
-    /// A rate change preserves the debt's share of the capacity, rounded up to a nanosecond.
+    /// A rate change preserves the used fraction of the bucket, rounded up to a nanosecond.
     #[test]
     fn debt_keeps_its_share_when_the_rate_changes(
         choices in prop::collection::vec(rates(), 2..4),

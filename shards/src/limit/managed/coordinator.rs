@@ -19,15 +19,18 @@ use crate::limit::{Policies, Quota, Scope, Verdict};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
-/// How often a node reports its usage of eventual limits. Also the interval of all other timers.
+/// How often a node reports its usage of eventually consistent limits to the other nodes. Also the
+/// interval of the coordinator's other timers.
 pub const REPORT_INTERVAL: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
-/// How often changed durable buckets are saved and copied.
+/// How often changed buckets of durable limits are saved to disk and replicated to other nodes.
 const SAVE_INTERVAL: Nanos = Nanos::SECOND;
 /// Time after which a forwarded operation without a response is decided locally.
 const RESPONSE_TIMEOUT: Nanos = CONNECT_TIMEOUT.after(Nanos::SECOND);
-/// Number of buckets that are copied in each interval after the reachable members have changed.
+/// Number of buckets that are replicated to other members per timer interval, after the set of
+/// reachable members has changed.
 const RESYNC_STEP: usize = 4_096;
-/// Byte budget of one resync step, so that copies of long logs do not delay heartbeats.
+/// Maximum bytes of buckets that are replicated per timer interval, so that large sliding logs do
+/// not delay heartbeats.
 const RESYNC_STEP_BYTES: usize = 1 << 20;
 
 /// An effect that the caller of a [`Coordinator`] has to perform.
@@ -37,8 +40,8 @@ pub enum Output<T> {
     Send(MemberId, Message),
     /// A submitted operation on the named bucket is complete.
     Done(T, Box<[u8]>, Outcome),
-    /// This process, which is draining after an upgrade, has taken these tokens from its own copy
-    /// of a bucket. The new process has to count them.
+    /// The old process of an upgrade, while draining, has admitted this many tokens from its own
+    /// copy of the named bucket. They must be charged to the new process.
     Admitted(Box<[u8]>, u32),
     /// Writes these buckets to disk.
     Save(Vec<SavedBucket>),
@@ -62,26 +65,31 @@ struct Timers {
     save: Nanos,
 }
 
-/// The managed limits of one node. `T` identifies the submitter of an operation.
+/// Decides or forwards the operations on the rate limits that the node keeps centrally rather than
+/// in its shards. `T` identifies the submitter of an operation.
 #[derive(Debug)]
 pub struct Coordinator<T> {
     policies: Arc<Policies>,
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
-    /// Bucket and cost of each rerouted reservation, by the request ID that was sent to the
-    /// unresponsive member.
+    /// The bucket and cost of each concurrency slot request that was rerouted away from an
+    /// unresponsive member, by request ID, in case that member grants it late.
     abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
-    /// Tokens of eventual limits that were admitted here since the last report.
+    /// Tokens of eventually consistent limits that this node has admitted since its last report to
+    /// the other nodes, by bucket.
     unreported: BTreeMap<Box<[u8]>, u32>,
-    /// Durable strict buckets that have changed here since they were last copied.
+    /// Buckets of durable, strictly consistent limits that have changed since they were last
+    /// replicated to other nodes.
     uncopied: BTreeSet<Box<[u8]>>,
-    /// The last bucket that the running resync has copied.
+    /// While all durable buckets are being replicated to other members: the name of the last one
+    /// sent.
     resync: Option<Box<[u8]>>,
     releases: PendingReleases,
     transitions: Transitions,
-    /// Quota operations that wait until this node has received the other members' bucket copies.
+    /// Operations on durable limits that wait until this node has received the other members'
+    /// copies of their buckets.
     held: Vec<(T, Box<[u8]>, Operation)>,
     timers: Timers,
     /// Pending effects, which the caller drains and performs after calling the coordinator.
@@ -89,8 +97,8 @@ pub struct Coordinator<T> {
 }
 
 impl<T> Coordinator<T> {
-    /// Creates a coordinator. `first_id` must differ between runs, so that a late response matches
-    /// no new request.
+    /// Creates a coordinator. `first_id`, its first request ID, must differ between process runs,
+    /// so that a late response to an earlier process matches no new request.
     pub fn new(max_buckets: u32, first_id: u64) -> Self {
         Self {
             policies: Arc::default(),
@@ -115,7 +123,8 @@ impl<T> Coordinator<T> {
         self.store.restore(name, state, age, now.mono);
     }
 
-    /// Adds the usage that the previous process saved `age` ago, while this one was starting.
+    /// Merges in a bucket's usage that the old process of an upgrade saved `age` ago, while this
+    /// process was starting.
     pub fn inherit(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Now) {
         match self.policies.managed(name) {
             Some(rule) => self.store.merge(rule, name, state, age, now),
@@ -123,7 +132,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Counts tokens that the previous process has taken while this one was already serving.
+    /// Charges a bucket for tokens that the old process of an upgrade admitted while this process
+    /// was already serving.
     pub fn inherit_charge(&mut self, name: &[u8], tokens: u32, now: Now) {
         self.execute(name, Operation::Charge(tokens), now);
     }
@@ -138,7 +148,8 @@ impl<T> Coordinator<T> {
         self.peers.max_round_trip()
     }
 
-    /// Begins an operation. [`Output::Done`] follows with the same tag.
+    /// Submits an operation on the named bucket. Its outcome follows as [`Output::Done`] with the
+    /// same `tag`.
     pub fn submit(&mut self, tag: T, name: Box<[u8]>, operation: Operation, now: Now) {
         let rule = self.policies.managed(&name);
         let scope = rule.map_or(Scope::Node, |rule| rule.scope);
@@ -254,8 +265,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Handles a message that does not depend on its sender, such as a request from a draining
-    /// process.
+    /// Handles a message for which the sender's identity does not matter, such as a request from
+    /// the old process of an upgrade. Returns the response, if any.
     pub fn respond(&mut self, message: Message, now: Now) -> Option<Message> {
         match message {
             Message::Ping(sent) => (self.peers.count() > 1).then_some(Message::Pong(sent)),
@@ -343,7 +354,8 @@ impl<T> Coordinator<T> {
         self.store.sweep(now.mono);
     }
 
-    /// Saves and copies the durable buckets that have changed. Call this before a shutdown, too.
+    /// Saves the changed buckets of durable limits and replicates them to other members. Call this
+    /// before a shutdown, too.
     pub fn save(&mut self, now: Now) {
         self.timers.save = now.mono.after(SAVE_INTERVAL);
         for name in std::mem::take(&mut self.uncopied) {

@@ -61,7 +61,8 @@ impl Node {
         verdict
     }
 
-    /// Offers requests to the shards in turn, spread over `keys` buckets. Returns the number admitted.
+    /// Sends requests to the shards in round-robin order, spread over `keys` buckets. Returns the
+    /// number admitted.
     fn offer(&mut self, requests: usize, keys: usize, pause: Nanos) -> usize {
         let is_admitted = |n: &usize| {
             let (shard, name) = (n % SHARDS, format!("q:{}", n / SHARDS % keys));

@@ -1,8 +1,9 @@
-//! Lets a busy shard decide quotas itself, from grants: tokens that it has paid for in advance.
+//! Lets a busy shard decide quotas itself, from grants: tokens that it has taken from a bucket in
+//! advance.
 //!
-//! A lease expires within a tenth of a second, so it only helps a hot bucket. A fixed window does
-//! not refill, so its tokens can be kept until the window ends, and returned if they are not needed.
-//! That also serves many buckets with few requests each.
+//! Ordinary token leases expire within a tenth of a second, so they only help a hot bucket. A fixed
+//! window does not refill, so its tokens can be kept until the window ends, and returned if they
+//! are not needed. That also serves many buckets with few requests each.
 //!
 //! Granted tokens count as used, so a quota is never exceeded. A shard with little load holds no
 //! grants, which keeps its counts exact.
@@ -11,41 +12,44 @@ use super::protocol::{Operation, Outcome};
 use crate::limit::{Algorithm, LimitRule, Quota, Scope, Verdict};
 use crate::time::Nanos;
 
-/// Quota decisions per second from which a shard asks for grants.
+/// Quota decisions per second from which a shard takes tokens in advance (grants).
 pub(super) const BUSY_DECISIONS: u32 = 2_000;
-/// Quota decisions per second below which a shard returns its grants.
+/// Quota decisions per second below which a shard returns the tokens that it has taken in advance.
 const CALM_DECISIONS: u32 = BUSY_DECISIONS / 4;
-/// Divisor of the quota that gives the maximum size of a grant.
+/// A shard takes at most the quota divided by this number in advance, in one grant.
 const QUOTA_DIVISOR: u32 = 1_024;
-/// Divisor of a bucket's remaining tokens that caps a grant, so that grants shrink to nothing as a
-/// quota runs out.
+/// A shard takes at most a bucket's remaining tokens divided by this number in advance, so that
+/// such grants shrink to nothing as a quota runs out.
 pub(super) const REMAINDER_DIVISOR: u32 = 64;
-/// Requests that the smallest worthwhile grant pays for.
+/// Minimum number of requests for which a shard takes tokens in advance.
 const MIN_REQUESTS: u32 = 4;
-/// Requests that a bucket's first grant pays for.
+/// Number of requests for which a shard takes tokens in advance the first time that it does so for
+/// a bucket.
 const FIRST_REQUESTS: u32 = 64;
-/// Requests that the largest grant pays for.
+/// Maximum number of requests for which a shard takes tokens in advance at once.
 const MAX_REQUESTS: u32 = 65_536;
-/// How long an unused grant is kept before its tokens are returned.
+/// How long a shard keeps unused tokens that it has taken in advance before it returns them.
 const UNUSED_KEPT: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// Number of grants from which a shard keeps them through a pause of its load, and the length of that
 /// pause. With many buckets, returning and retaking the grants would cost more than they save.
 const MANY_GRANTS: usize = 1_024;
 const MAX_PAUSE: Nanos = Nanos(20 * Nanos::SECOND.0);
-/// How long before the end of its window a grant expires. It covers the time that the grant took
-/// to arrive.
+/// How long before the end of their fixed window the tokens taken in advance expire. The margin
+/// covers the time that they took to arrive.
 const WINDOW_MARGIN: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 const SETS: usize = 1 << 16;
-/// Grants per set of the table, chosen so that a set fills one cache line.
+/// Number of entries per set in the set-associative table of tokens that a shard has taken in
+/// advance. One set fills a cache line.
 const WAYS: usize = 6;
-/// Sets that one sweep of a busy shard visits, and the pause after it: one pass in 16 seconds.
+/// Pace at which a busy shard scans its table of tokens taken in advance for unused ones: the table
+/// sets visited per step, and the pause between steps. One pass takes 16 seconds.
 const BUSY_SWEEP: (usize, Nanos) = (64, Nanos(16 * Nanos::MILLISECOND.0));
-/// Sets that one sweep visits, and the pause after it, while a shard is returning all of its
-/// grants.
+/// Pace at which a shard that is no longer busy returns all tokens that it has taken in advance:
+/// the table sets visited per step, and the pause between steps.
 const CALM_SWEEP: (usize, Nanos) = (1_024, Nanos::MILLISECOND);
-/// Maximum number of grants returned in one sweep, so that returns do not crowd out requests at the
-/// limit service.
+/// Maximum number of buckets whose unused tokens a shard returns in one step, so that the returns
+/// do not delay requests at the node's limit service.
 const RETURNS_PER_SWEEP: usize = 32;
 
 impl LimitRule {
@@ -59,14 +63,14 @@ impl LimitRule {
     }
 }
 
-/// The tokens that this shard holds of one bucket.
+/// The tokens that this shard has taken in advance from one bucket.
 #[derive(Debug, Default)]
 struct Grant {
     name: Box<[u8]>,
     tokens: u32,
-    /// Number of tokens left at which the next grant is prefetched.
+    /// Number of tokens left at which the shard requests more tokens in advance.
     low_water: u32,
-    /// The tokens remaining in the bucket when the grant was made.
+    /// The tokens that remained in the shared bucket when the shard took these tokens from it.
     remaining: u32,
     /// The size and the time of the last request for tokens.
     asked: (u32, Nanos),
@@ -83,8 +87,8 @@ impl Grant {
         now.after(WINDOW_MARGIN) >= self.window_ends
     }
 
-    /// Starts a request for more tokens, and returns the number to request. The number doubles
-    /// while a grant lasts less than a second.
+    /// Starts a request for more tokens in advance, and returns the number to request. The number
+    /// doubles whenever the previous tokens lasted less than a second.
     fn ask(&mut self, quota: Quota, cost: u32, now: Nanos) -> u32 {
         if self.is_pending || (self.is_window_ending(now) && now < self.window_ends) {
             return 0;
@@ -121,7 +125,7 @@ struct Load {
     is_busy: bool,
     /// The time of the latest decision that the shard has made while it was busy.
     last_busy: Nanos,
-    /// The time of the latest decision or sweep.
+    /// The time of the shard's latest quota decision, or of its latest scan for unused tokens.
     latest: Nanos,
 }
 
@@ -143,20 +147,20 @@ impl Load {
 /// The result of [`Grants::take`].
 #[derive(Debug, Default)]
 pub(super) struct Taken {
-    /// The admission; `None` if the shard does not hold enough tokens.
+    /// The outcome that admits the request; `None` if the shard does not hold enough tokens.
     pub(super) outcome: Option<Outcome>,
     /// An operation to submit in the background: a prefetch, or the return of outdated tokens.
     pub(super) operation: Option<Operation>,
 }
 
-/// The grants of one shard, in a set-associative table. A bucket whose set is full gets no grant,
-/// which is slower but just as correct.
+/// The tokens that one shard has taken in advance (grants), in a set-associative table. A bucket
+/// whose set is full gets no grant, which is slower but just as correct.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     sets: Vec<Set>,
     count: usize,
     load: Load,
-    /// Whether the shard is stopping, and takes no more grants.
+    /// Whether the shard is stopping, and so takes no more tokens in advance.
     is_closed: bool,
     next_set: usize,
     /// When [`Self::sweep`] has to be called next.
@@ -168,7 +172,8 @@ fn set_and_tag(name: &[u8]) -> (usize, u16) {
     (hash as usize % SETS, (hash >> 48) as u16)
 }
 
-/// Whether a quota is large enough for grants that pay for several requests of this cost.
+/// Whether a quota is large enough that a shard may take the tokens for several requests of this
+/// cost in advance.
 fn is_worthwhile(quota: Quota, cost: u32) -> bool {
     cost > 0 && quota.burst / QUOTA_DIVISOR >= cost.saturating_mul(MIN_REQUESTS)
 }
@@ -196,7 +201,8 @@ impl Grants {
         Some(set.grants[way].insert(Box::new(grant)))
     }
 
-    /// Pays for a request from the bucket's grant. The rule must have grants.
+    /// Takes a request's tokens from those that the shard has taken from the bucket in advance. The
+    /// rule's `has_grants` must be true.
     pub(super) fn take(
         &mut self,
         (rule, quota): (&LimitRule, Quota),
@@ -230,8 +236,8 @@ impl Grants {
         Taken { outcome: Some(outcome), operation }
     }
 
-    /// The number of tokens to request as a grant along with a request that is being submitted. The
-    /// rule must allow grants.
+    /// Returns how many tokens to take in advance along with a request that is being sent to the
+    /// limit service. The rule's `has_grants` must be true.
     pub(super) fn begin(&mut self, rule: &LimitRule, name: &[u8], cost: u32) -> u32 {
         let now = self.load.latest;
         let quota = rule.quota_of(name).filter(|quota| is_worthwhile(*quota, cost));
@@ -242,8 +248,8 @@ impl Grants {
         self.insert(name, now).map_or(0, |grant| grant.ask(quota, cost, now))
     }
 
-    /// Stores the tokens that a `Take` with a lease has returned. Returns the number of tokens that
-    /// the shard now holds, or `None` if it has not asked for a grant of this bucket.
+    /// Stores the tokens that the limit service has granted in advance. Returns the number of
+    /// tokens that the shard now holds, or `None` if it has not asked for a grant of this bucket.
     pub(super) fn complete(
         &mut self,
         name: &[u8],
@@ -263,8 +269,8 @@ impl Grants {
         Some(grant.tokens)
     }
 
-    /// Removes the next batch of unneeded grants, and passes the operations that return their
-    /// tokens to `submit`.
+    /// Scans the next part of the table for tokens that were taken in advance and are no longer
+    /// needed. Passes the operations that return them to `submit`.
     pub(super) fn sweep(&mut self, now: Nanos, mut submit: impl FnMut(&[u8], Operation)) {
         self.load.add(0, now);
         if self.count == 0 {
@@ -301,7 +307,7 @@ impl Grants {
         self.next_set = (self.next_set + 1) % SETS;
     }
 
-    /// Returns the tokens of all grants through `submit`, and stops accepting new grants.
+    /// Returns all tokens that were taken in advance through `submit`, and stops taking more.
     pub(super) fn close(&mut self, mut submit: impl FnMut(&[u8], Operation)) {
         if !std::mem::replace(&mut self.is_closed, true) {
             for _ in 0..self.sets.len() {

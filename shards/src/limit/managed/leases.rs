@@ -1,7 +1,8 @@
-//! Lets a shard decide hot buckets itself, from leased tokens and remembered rejections.
+//! Lets a shard decide requests for frequently used buckets itself, from tokens that it has leased
+//! and from cached rejections.
 //!
-//! The cache is direct-mapped. A bucket whose slot is in use by another one stays cold, which is
-//! slower but just as correct.
+//! The cache is direct-mapped. A bucket whose entry is in use by another bucket is not cached,
+//! which is slower but just as correct.
 
 use super::protocol::Outcome;
 use crate::limit::{Algorithm, LimitRule, Quota, Verdict};
@@ -9,7 +10,8 @@ use crate::time::Nanos;
 
 /// How long leased tokens stay valid after they arrive, and how long a rejection is remembered.
 pub const LEASE_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
-/// Number of requests within [`LEASE_TIME`] at which a bucket counts as hot.
+/// Number of requests within [`LEASE_TIME`] above which a bucket counts as hot, so that the shard
+/// leases tokens from it.
 const HOT_REQUESTS: u32 = 10;
 /// The longest pause before a shard asks an exhausted bucket for another lease.
 const MAX_PAUSE: Nanos = Nanos(LEASE_TIME.0 / 2);
@@ -45,8 +47,9 @@ impl Demand {
         self.requests[0].max(self.requests[1]) > HOT_REQUESTS
     }
 
-    /// Tokens to lease: the demand of half a [`LEASE_TIME`], capped at what the bucket refills
-    /// meanwhile. Slow limits therefore get no leases, and lose no tokens to their expiry.
+    /// The number of tokens that the shard should lease: its demand over half a [`LEASE_TIME`],
+    /// capped at what the bucket refills in that time. Limits with a low rate therefore get no
+    /// leases, and lose no tokens to expired ones.
     fn lease_size(&self, rule: &LimitRule, quota: Quota) -> u32 {
         if !self.is_hot() || rule.algorithm != Algorithm::TokenBucket || rule.reserves() {
             return 0;
@@ -173,7 +176,8 @@ impl LeaseCache {
         decision
     }
 
-    /// Tokens to lease along with a request that is being submitted.
+    /// Returns how many extra tokens to lease along with a request that is being sent to the limit
+    /// service.
     pub(super) fn begin_lease(&mut self, rule: &LimitRule, name: &[u8]) -> u32 {
         let (Some(slot), Some(quota)) = (self.find(name), rule.quota_of(name)) else { return 0 };
         let size = if slot.is_lease_pending { 0 } else { slot.demand.lease_size(rule, quota) };
@@ -181,7 +185,8 @@ impl LeaseCache {
         size
     }
 
-    /// Stores the lease or rejection that a `Take` with this cost and lease size has returned.
+    /// Caches the leased tokens or the rejection with which the limit service has answered a `Take`
+    /// of this cost and lease size.
     pub(super) fn complete(
         &mut self,
         rule: Option<&LimitRule>,

@@ -14,12 +14,13 @@ const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// How long a recovered member receives bucket copies before it receives requests.
 const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
-/// How long a leaving member stays the home of its buckets, while it copies them to their next homes.
+/// How long a leaving member still owns its buckets, while it copies them to their next owners.
 const HANDOVER_TIME: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// Maximum plausible round trip. Longer ones are the result of an outage, not of distance.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
 
-/// The ID of a draining process, whose member ID has passed to its successor.
+/// The placeholder member ID of the old process during an upgrade, whose real ID has passed to the
+/// new process.
 const GUEST: MemberId = MemberId::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ enum Health {
 /// The progress of a member that is about to exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Departure {
-    /// The member copies its buckets, and remains their home until this time.
+    /// The member copies its buckets to their next owners, and still owns them until this time.
     HandingOver { until: Nanos },
     /// The member has handed over its buckets, and owns buckets only while no staying member is
     /// usable.
@@ -55,7 +56,8 @@ pub(super) struct Peers {
     others: BTreeMap<MemberId, Peer>,
     /// The members that are about to exit. This node may be one of them.
     leaving: BTreeMap<MemberId, Departure>,
-    /// When [`Self::silent`] last ran, to detect pauses of this node.
+    /// When [`Self::silent`] last checked for unresponsive members. A long gap means that this node
+    /// itself was paused.
     checked: Nanos,
     /// When the assignment of buckets to members last changed.
     changed: Option<Nanos>,
@@ -68,8 +70,8 @@ impl Peer {
 }
 
 impl Peers {
-    /// Sets the members, and returns whether they have changed. With `are_joining`, new members
-    /// lack the usage so far, and get copies before they own a bucket.
+    /// Sets the members, and returns whether they have changed. With `are_joining`, new members do
+    /// not know the buckets' usage yet, so they are sent copies before they own any bucket.
     pub(super) fn set_members(
         &mut self,
         me: MemberId,
@@ -94,7 +96,7 @@ impl Peers {
     }
 
     /// Sets the members that are about to exit, and advances their handovers. Returns whether the
-    /// homes or replicas of buckets have changed.
+    /// owners or replicas of buckets have changed.
     pub(super) fn set_leaving(&mut self, members: &[MemberId], now: Nanos) -> bool {
         let advance = |member: &MemberId| match self.leaving.get(member) {
             None => (*member, Departure::HandingOver { until: now.after(HANDOVER_TIME) }),
@@ -185,7 +187,8 @@ impl Peers {
         members.into_iter().take(2).filter(|member| *member != self.me).collect()
     }
 
-    /// Records a response from `member`. Pings do not count, since they prove only one direction.
+    /// Records a response from `member`. Its pings do not count, since they do not show that this
+    /// node's messages reach it.
     pub(super) fn record_contact(&mut self, member: MemberId, now: Nanos) {
         if let Some(peer) = self.others.get_mut(&member) {
             peer.last_contact = now;
@@ -204,7 +207,7 @@ impl Peers {
         true
     }
 
-    /// Notes a pong, and returns whether the member was down.
+    /// Records a heartbeat response from `member`, and returns whether the member was down.
     pub(super) fn pong(&mut self, member: MemberId, sent: Nanos, now: Nanos) -> bool {
         let is_guest = self.is_guest();
         let Some(peer) = self.others.get_mut(&member) else { return false };

@@ -5,7 +5,8 @@
 use crate::limit::{Quota, Verdict};
 use crate::time::Nanos;
 
-/// Maximum size of a frame. The largest message is the copy of a full sliding log.
+/// Maximum size of a frame in the rate limit protocol between nodes. The largest message is the
+/// copy of a bucket that holds a full sliding log.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
 /// An operation on one bucket.
@@ -16,7 +17,8 @@ pub enum Operation {
     Take {
         /// The tokens for the current request.
         cost: u32,
-        /// Number of additional tokens to lease for later requests.
+        /// Number of additional tokens for the shard to take in advance (lease), from which it
+        /// admits later requests itself.
         lease: u32,
     },
     /// Counts tokens that another node has admitted, even beyond the quota.
@@ -25,7 +27,8 @@ pub enum Operation {
     Release {
         /// The cost of the original `Take`.
         cost: u32,
-        /// The ticket from the outcome of the `Take`.
+        /// Identifies which tokens to return. The bucket issued it when they were taken, in
+        /// `Outcome::ticket`.
         ticket: u64,
     },
     /// Refills the bucket completely.
@@ -41,9 +44,10 @@ pub struct Outcome {
     pub quota: Quota,
     /// Tokens left in the bucket after the operation.
     pub remaining: u32,
-    /// Tokens granted as a lease.
+    /// Number of extra tokens that were leased to the shard, from which it admits later requests
+    /// itself.
     pub leased: u32,
-    /// Whether the lease was cut short for lack of tokens.
+    /// Whether fewer tokens were leased than requested, because the bucket ran out.
     pub is_exhausted: bool,
     /// Whether the outcome is enforced; false for an exempt bucket and in a dry run.
     pub is_enforced: bool,
@@ -53,12 +57,13 @@ pub struct Outcome {
     pub more_after: Nanos,
     /// Time until the bucket is full.
     pub reset_after: Nanos,
-    /// Identifies the taken tokens in [`Operation::Release`].
+    /// An ID for the tokens that this operation took, with which [`Operation::Release`] can return
+    /// them later.
     pub ticket: u64,
 }
 
 impl Outcome {
-    /// Admits a request without counting it.
+    /// Creates an outcome that admits a request without charging any bucket.
     pub const fn unlimited(quota: Quota) -> Self {
         Self {
             verdict: Verdict::Admit,
@@ -82,7 +87,8 @@ pub enum Message {
     Ping(Nanos),
     /// The response to a ping, with the same value.
     Pong(Nanos),
-    /// An operation on the named bucket. With the ID 0 it gets no response.
+    /// A request ID, a bucket name, and an operation to apply to that bucket. With the ID 0, no
+    /// response is sent.
     Request(u64, Box<[u8]>, Operation),
     /// The response to a request. The outcome is `None` if the node does not know the limit yet.
     Response(u64, Option<Outcome>),

@@ -1,4 +1,5 @@
-//! A shard's side of managed limits: local decisions, and batches for the node's limit service.
+//! A shard's side of the limits whose buckets the node's limit service keeps: local decisions, and
+//! batches of operations for that service.
 
 use super::grants::Grants;
 use super::leases::LeaseCache;
@@ -6,7 +7,7 @@ use super::protocol::{Operation, Outcome};
 use crate::limit::{Algorithm, Limiter, Tokens, Verdict};
 use crate::time::Nanos;
 
-/// The waiter for an operation's outcome. The caller chooses the IDs.
+/// Identifies who waits for the outcome of a rate limit operation. The submitter chooses the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waiter {
     /// No caller waits for the outcome: the operation is a lease prefetch or a release.
@@ -68,7 +69,8 @@ pub(in crate::limit) struct ManagedLimits {
     leases: LeaseCache,
     grants: Grants,
     unsent: Batch<Caller>,
-    /// The latest bucket that a dry run would have rejected, for the log.
+    /// The name of the latest bucket for which a dry run would have rejected a request, for the
+    /// log.
     dry_run_sample: Option<Vec<u8>>,
     next_dry_run_sample: Nanos,
 }
@@ -81,7 +83,8 @@ impl Limiter {
         self.policies.managed(name).is_some()
     }
 
-    /// Decides a managed bucket without waiting. `None` means that [`Self::submit`] is needed.
+    /// Decides a request from the shard's cached tokens or rejections, without asking the limit
+    /// service. `None` means that [`Self::submit`] is needed.
     pub fn decide_locally(&mut self, name: &[u8], cost: u32, now: Nanos) -> Option<Outcome> {
         let rule = self.policies.managed(name)?;
         let Some(quota) = rule.quota_of(name) else { return Some(Outcome::unlimited(rule.quota)) };
@@ -136,7 +139,8 @@ impl Limiter {
         (!self.managed.unsent.is_empty()).then(|| std::mem::take(&mut self.managed.unsent))
     }
 
-    /// Records an outcome, and returns it as the waiter should see it.
+    /// Records the limit service's outcome of a submitted operation, and returns the outcome to
+    /// report to its waiter.
     pub fn complete(
         &mut self,
         name: &[u8],
@@ -191,7 +195,8 @@ impl Limiter {
         self.return_grants(|grants, submit| grants.close(submit));
     }
 
-    /// Queues the token-return operations that `select` passes to its callback.
+    /// Returns unused tokens that the shard took in advance. `select` chooses them and passes an
+    /// operation for each bucket to its callback, which queues it for the limit service.
     fn return_grants(
         &mut self,
         select: impl FnOnce(&mut Grants, &mut dyn FnMut(&[u8], Operation)),
@@ -207,7 +212,8 @@ impl Limiter {
         });
     }
 
-    /// Counts a decision. A dry run turns a rejection into an admission.
+    /// Counts a rate limit decision in the statistics, and returns the final outcome. A dry run
+    /// turns a rejection into an admission.
     fn conclude(
         &mut self,
         name: &[u8],
@@ -238,7 +244,8 @@ impl Limiter {
         }
     }
 
-    /// A bucket that a dry run would have rejected, at most once a second.
+    /// Takes the name of a bucket that a dry run would have rejected, for the log. Yields at most
+    /// one per second.
     #[inline]
     pub fn take_dry_run_sample(&mut self) -> Option<Vec<u8>> {
         self.managed.dry_run_sample.take()

@@ -24,7 +24,7 @@ struct Node {
     side: usize,
     is_running: bool,
     waiting: u64,
-    /// Whether this is the old process of an upgrade, which is no member.
+    /// Whether this is the old process of an upgrade, which is no longer a cluster member.
     is_guest: bool,
     /// The saved state of each bucket, and the millisecond of its save.
     disk: BTreeMap<Box<[u8]>, (Vec<u8>, u64)>,
@@ -180,7 +180,8 @@ impl World {
         self.admitted.iter().sum()
     }
 
-    /// The maximum of `admitted - rate x T` over all intervals of T seconds since `from_ms`.
+    /// The largest number of requests admitted beyond `rate` per second, over all time intervals
+    /// since `from_ms`.
     fn max_excess(&self, from_ms: usize, rate: u64) -> u64 {
         let excess = self.admitted[from_ms..].iter().scan(0u64, |thousandths, admitted| {
             *thousandths = thousandths.saturating_sub(rate) + admitted * 1_000;

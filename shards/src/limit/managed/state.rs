@@ -9,7 +9,7 @@ use super::protocol::{Reader, put};
 use crate::limit::{Algorithm, LimitRule, Quota};
 use crate::time::{Nanos, Now};
 
-/// The parameters of an operation on a [`State`].
+/// The limit settings and the current time under which a bucket's [`State`] is read or changed.
 #[derive(Clone, Copy)]
 pub(super) struct Terms<'a> {
     pub(super) rule: &'a LimitRule,
@@ -29,8 +29,8 @@ impl Terms<'_> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// A token bucket. A token adds `period` to the debt, and each nanosecond pays back `rate`.
-    /// `burst` is the size to which the debt refers, or 0 if that is unknown.
+    /// A token bucket. Taking a token adds `period` to `debt`, and each nanosecond subtracts the
+    /// rate. `burst` is the bucket size at which `debt` was computed, or 0 if that is unknown.
     Bucket { debt: u128, period: u64, updated: i64, burst: u32 },
     /// A fixed or sliding window. A fixed window never has a `previous` count.
     Window { ends: i64, current: u64, previous: u64 },
@@ -107,7 +107,8 @@ impl State {
         }
     }
 
-    /// Tokens in use, rounded up. Charges can raise this above the burst.
+    /// Tokens in use, rounded up. Can exceed the burst, because `charge` counts tokens
+    /// unconditionally.
     pub(super) fn used(&self, terms: Terms<'_>) -> u64 {
         let period = u128::from(terms.period());
         match self {
@@ -156,7 +157,8 @@ impl State {
         })
     }
 
-    /// Counts tokens unconditionally, and returns the ticket for [`Self::release`].
+    /// Counts `cost` tokens as used, even beyond the quota. Returns an ID with which
+    /// [`Self::release`] can return them.
     pub(super) fn charge(&mut self, cost: u32, terms: Terms<'_>) -> u64 {
         match self {
             Self::Bucket { debt, period, .. } => {
@@ -178,7 +180,7 @@ impl State {
         }
     }
 
-    /// Refunds the charge with this ticket, unless it has expired.
+    /// Returns the tokens that were charged under the ID `ticket`, unless they have expired.
     pub(super) fn release(&mut self, cost: u32, ticket: u64) {
         match self {
             Self::Bucket { debt, period, .. } => {

@@ -1,4 +1,4 @@
-//! The managed buckets of one node.
+//! The rate limit buckets that the node's limit service keeps.
 //!
 //! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
 //! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
@@ -13,11 +13,13 @@ use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Verdict};
 use crate::time::{Nanos, Now};
 
-/// Memory of a bucket without its name and log, including its share of the tree.
+/// Bytes of memory that a bucket takes, including B-tree overhead but excluding its name and any
+/// sliding log entries.
 const BUCKET_BYTES: usize = 160;
-/// Bytes that each limit may use, per bucket of the node's configured capacity.
+/// Memory budget of each rate limit: this many bytes times the node's configured maximum number of
+/// buckets.
 const BUDGET_PER_BUCKET: usize = 256;
-/// Buckets that one step of the sweep visits.
+/// Number of buckets examined in one step of the scan that removes completely refilled buckets.
 const SWEEP_STEP: usize = 256;
 const INSERTS_PER_SWEEP: usize = SWEEP_STEP / 4;
 
@@ -28,7 +30,7 @@ pub struct SavedBucket {
     pub name: Box<[u8]>,
     /// Time until the bucket is full and the record is obsolete.
     pub lifetime: Nanos,
-    /// The encoded state; empty if the bucket is full.
+    /// The encoded bucket state; empty if the bucket has refilled completely.
     pub state: Vec<u8>,
 }
 
@@ -139,8 +141,8 @@ impl Store {
         self.count_insert(now);
     }
 
-    /// Counts a new bucket, and sweeps often enough that full buckets are removed faster than new
-    /// ones are added.
+    /// Counts a new bucket, and sweeps often enough that refilled buckets are removed faster than
+    /// new ones are added.
     fn count_insert(&mut self, now: Nanos) {
         self.inserts += 1;
         if self.inserts >= INSERTS_PER_SWEEP {
@@ -193,7 +195,8 @@ impl Store {
         }
     }
 
-    /// Takes a copy of a bucket that was made `age` ago, if it has more tokens in use than the local one.
+    /// Replaces the local bucket with a copy that was made `age` ago, if the copy has more tokens
+    /// in use.
     pub(super) fn merge(
         &mut self,
         rule: &LimitRule,
@@ -236,7 +239,7 @@ fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
     Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None })
 }
 
-/// Whether one more charge would allocate.
+/// Whether the state is a sliding log that would have to allocate for one more entry.
 fn is_log_full(state: &State) -> bool {
     matches!(state, State::Log { entries, .. } if entries.len() == entries.capacity())
 }

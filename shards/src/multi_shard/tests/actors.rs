@@ -11,11 +11,11 @@ use super::tree::Tree;
 /// An isolation violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wrong {
-    /// Transfers between accounts changed the sum (MULTI, EXEC).
+    /// The sum of all accounts changed, although transfers run in MULTI/EXEC.
     Sum,
-    /// MSET sets two keys together, yet one of them is older.
+    /// Two keys that MSET always sets together had different values.
     Pair,
-    /// Two keys are set together, yet the key that was read later is older.
+    /// Of two keys that are always set together, the one that was read later had an older value.
     Order,
     /// A key that is renamed had two names, or none (RENAME, EXISTS).
     Names,
@@ -28,7 +28,7 @@ pub(super) enum Wrong {
     Watch,
     /// Two clients held the same lock (MSETNX, DEL).
     Lock,
-    /// Two databases were seen at once (SWAPDB).
+    /// One read saw values from both of the databases that SWAPDB keeps swapping.
     Swap,
 }
 
@@ -48,7 +48,8 @@ pub(super) const ALL_WRONGS: [Wrong; 9] = [
 pub(super) enum Role {
     /// Transfers an amount between two accounts.
     Transfers,
-    /// Debits an account in a transaction that is rejected.
+    /// The client debits an account in a transaction that is rejected, so that the debit must not
+    /// take effect.
     Spoils,
     /// Sets two keys to the same number, which increases with each round.
     Pairs,
@@ -62,7 +63,7 @@ pub(super) enum Role {
     Counts(bool),
     /// Takes two locks at once, or none.
     Locks,
-    /// Swaps two databases with the same keys and other values.
+    /// The client keeps swapping two databases that have the same keys but different values.
     Swaps,
     /// Reads one of the two swapped databases.
     LooksAtSwapped,
@@ -97,7 +98,8 @@ pub(super) const ROLES: [Role; 20] = [
     Role::Moves,
 ];
 
-/// A small set of roles, which play more rounds.
+/// A reduced set of simulated client roles: one client writes a pair of keys, and three read the
+/// keys one after the other. With so few clients, each runs more rounds.
 pub(super) const FOLLOWERS: [Role; 4] = [Role::Pairs, Role::Follows, Role::Follows, Role::Follows];
 
 pub(super) const ACCOUNTS: usize = 4;
@@ -105,11 +107,12 @@ pub(super) const TOTAL: i64 = 4_000;
 /// Number of keys: the accounts, a pair, one renamed key, a counter with its copy and one without,
 /// two lists, two sets and two queues.
 pub(super) const KEYS: i64 = ACCOUNTS as i64 + 12;
-/// Enough members that a set is stored outside its entry.
+/// Number of members that makes a set large enough to be stored in its own allocation, outside its
+/// key's entry.
 const MEMBERS: usize = 150;
 
-/// A key in one of five equal parts of the slots: keys of the parts 0 and 4 are on different shards
-/// of any node that has several.
+/// Builds a key name from `stem` whose hash slot lies in the given fifth (`part`, 0 to 4) of the
+/// slot range. Keys of parts 0 and 4 are on different shards of any multi-shard node.
 fn key(stem: &str, part: u32) -> String {
     let fits = |name: &String| (u32::from(slot_of(name.as_bytes()).get()) * 5) >> 14 == part;
     (0..).map(|n| format!("{stem}{n}")).find(fits).expect("every slot has a name")
@@ -119,7 +122,7 @@ fn key(stem: &str, part: u32) -> String {
 pub(super) struct Names {
     pub(super) accounts: [String; ACCOUNTS],
     pub(super) pair: [String; 2],
-    /// Keys that never exist, on the same shards as `pair`.
+    /// Two keys that never exist, each on the same shard as the corresponding key of `pair`.
     pub(super) near: [String; 2],
     pub(super) ball: [String; 2],
     pub(super) counter: [String; 2],
@@ -259,7 +262,8 @@ impl Actor {
         self.received.last().expect("something was said")
     }
 
-    /// A round of one batch, whose replies do not matter.
+    /// Returns `lines` at the first step of a round and nothing afterwards, for a round that is a
+    /// single batch of commands with unchecked replies.
     fn once(&self, lines: &[String]) -> Vec<String> {
         if self.stage == 0 { lines.to_vec() } else { Vec::new() }
     }

@@ -1,12 +1,13 @@
-//! Read probes that check cross-shard invariants.
+//! Read-only commands that check cross-shard invariants.
 
 use super::actors::{ACCOUNTS, KEYS, Names, TOTAL, Wrong, exec};
 use super::tree::Tree;
 
-/// Evaluates a probe's replies. Each result is a condition, and the violation if it is false.
+/// Evaluates the replies of a consistency check. Returns conditions that must hold, each with the
+/// violation to report if it does not.
 pub(super) type Check = fn(&[Tree]) -> Vec<(bool, Wrong)>;
 
-/// A probe's commands and their check.
+/// The commands of a read-only consistency check, and the function that checks their replies.
 pub(super) type Look = (Vec<String>, Check);
 
 fn last(received: &[Tree]) -> &Tree {
@@ -23,7 +24,7 @@ fn sum_is_kept(accounts: &Tree) -> bool {
     numbers.len() == ACCOUNTS && numbers.iter().sum::<i64>() == TOTAL
 }
 
-/// A probe that reads several keys, or all, atomically.
+/// Builds a consistency check that reads several keys, or all keys, in one atomic operation.
 pub(super) fn at_once(names: &Names, random: usize) -> Look {
     let ([a, b], [ball, net], [counter, copy]) = (&names.pair, &names.ball, &names.counter);
     let pair = if random.is_multiple_of(2) { format!("{a} {b}") } else { format!("{b} {a}") };
@@ -62,7 +63,9 @@ pub(super) fn at_once(names: &Names, random: usize) -> Look {
     }
 }
 
-/// A probe that reads one key of the pair and then the other, which must not be older.
+/// Builds a consistency check for two keys that writers always set together to an increasing
+/// number. It reads them with separate commands, and expects the second value to be at least the
+/// first.
 pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
     let [a, b] = &names.pair;
     let swapped = random.is_multiple_of(2);
@@ -90,7 +93,8 @@ pub(super) fn one_by_one(names: &Names, random: usize) -> Look {
     }
 }
 
-/// A probe of one of the two databases that are continually swapped.
+/// Builds a consistency check that reads one of the two databases which another client keeps
+/// swapping with SWAPDB.
 pub(super) fn at_swapped(names: &Names, random: usize) -> Look {
     let [a, b] = &names.pair;
     let mut lines = vec![format!("SELECT {}", 1 + random % 2)];

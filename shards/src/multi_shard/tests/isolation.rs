@@ -27,11 +27,11 @@ fn call(node: &mut Node, client: ClientNo, line: &str) -> Tree {
     }
 }
 
-/// Rounds per client with the full set of roles.
+/// Number of rounds that each simulated client runs in a test with all client roles.
 const ROUNDS: usize = 8;
 const ROUNDS_OF_FEW: usize = 24;
 
-/// Average number of commands that a client sends before another takes over.
+/// Average number of commands that one simulated client sends in a row before another is picked.
 const EAGER_TURNS: usize = 8;
 
 /// Runs all roles concurrently on a new node, and returns the violations.
@@ -115,7 +115,7 @@ proptest! {
     }
 }
 
-/// Shows that the checks above can detect each kind of violation.
+/// Shows that the isolation checks detect each kind of violation when locking is disabled.
 #[test]
 fn without_locks_each_check_fails() {
     let mut seen: BTreeMap<Wrong, u64> = BTreeMap::new();

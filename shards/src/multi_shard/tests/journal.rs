@@ -24,7 +24,7 @@ use super::seat::{NOW, Seat, shard};
 pub(super) struct Journal {
     /// The records of each batch.
     batches: Vec<Vec<u8>>,
-    /// Number of journal batches after which the snapshot starts.
+    /// Number of journal batches that were written before the snapshot started.
     begins: usize,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
@@ -42,7 +42,7 @@ impl Journal {
         Self { begins, ..Self::default() }
     }
 
-    /// Numbers all pending changes, before any message is delivered.
+    /// Assigns journal positions to all pending changes, before any message is delivered.
     pub(super) fn end_turn(&mut self, seats: &mut [Seat]) {
         let mut lent = Vec::new();
         for seat in &mut *seats {
@@ -69,7 +69,8 @@ impl Journal {
         }
     }
 
-    /// Takes the next snapshot chunk from each shard that has not finished.
+    /// Takes the next snapshot chunk from each shard that has not finished. Adds the IDs of the
+    /// large values that the chunks reference to `lent`.
     fn take_chunk(&mut self, seats: &mut [Seat], lent: &mut Vec<crate::store::ExportId>) {
         if self.walks.is_empty() {
             let walk = |seat: &Seat| Walk::new(seat.shard.partition.slots(seat.shard.id));
@@ -125,7 +126,8 @@ fn value(entry: &StoredEntry<'_>) -> Vec<u8> {
     items.concat()
 }
 
-/// Checks the invariants that must hold at any journal cut. `get` reads a key of a database.
+/// Checks the cross-shard invariants that must hold wherever the journal is truncated between two
+/// batches. `get` reads a key of a database.
 fn whole(get: &dyn Fn(u8, &str) -> Option<Vec<u8>>, names: &Names) -> Result<(), String> {
     let number = |name: &String| std::str::from_utf8(&get(0, name)?).ok()?.parse::<i64>().ok();
     let accounts: Vec<_> = names.accounts.iter().filter_map(number).collect();
@@ -153,8 +155,9 @@ fn whole(get: &dyn Fn(u8, &str) -> Option<Vec<u8>>, names: &Names) -> Result<(),
     Ok(())
 }
 
-/// Loads the snapshot, if `snapshot` is set, and the journal. Also reports the first batch after
-/// which an operation is partial.
+/// Simulates a restart with `shards` shards: loads the snapshot, if `snapshot` is set, and the
+/// journal. Returns the keys, and an error for the first batch after which only part of an
+/// operation is visible.
 fn restart(journal: &Journal, shards: u16, snapshot: bool) -> (Content, Result<(), String>) {
     let partition = Partition::new(shards).unwrap();
     let chunks = if snapshot { &journal.chunks[..] } else { &[] };

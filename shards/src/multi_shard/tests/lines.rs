@@ -336,11 +336,12 @@ pub(super) const LINES: &[&str] = &[
     "EXPIRE <k> 1 NX GT",
 ];
 
-/// The first `COMMON` entries of [`LINES`] are picked more often.
+/// Number of leading entries of [`LINES`] that are picked more often.
 const COMMON: usize = 14;
 const TRANSACTION: std::ops::Range<usize> = COMMON..23;
 
-/// One generated command: its client, its template, and the picks for its placeholders.
+/// One generated command: its client, its template, and the random choices for the template's
+/// placeholders.
 #[derive(Clone, Debug)]
 pub(super) struct Say {
     pub(super) client: usize,
@@ -411,8 +412,8 @@ impl Say {
     }
 }
 
-/// Picks from a small key set, to provoke collisions. It covers all shards, a shared slot and each
-/// key size.
+/// Picks one of a few test keys, so that commands often use the same key. The keys cover all shards
+/// and all key size classes, and some share a hash slot.
 fn key(pick: u16) -> Vec<u8> {
     match pick % 32 {
         0 => [b'L'; LONG_ARGUMENT + 1].to_vec(),

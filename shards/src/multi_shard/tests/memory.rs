@@ -9,7 +9,7 @@ use super::scripts::Server;
 use super::seat::{ClientNo, LONG_ARGUMENT, NOW};
 
 const SHARDS: u16 = 3;
-/// The source shard of a move. `TO` is the target.
+/// The source shard of the tests' key moves.
 const FROM: ShardId = ShardId(0);
 const TO: ShardId = ShardId(2);
 
@@ -38,9 +38,10 @@ struct Seen {
 /// The state of a move's target shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
-    /// The shard has no free memory yet, so storing the entry can fail.
+    /// The target shard has not allocated any memory yet, so storing the entry needs an allocation
+    /// that can fail.
     Cold,
-    /// The shard has free memory, so only a copy can fail.
+    /// The target shard has allocated memory to spare, so only copying the value can fail.
     Warm,
     /// The target key is long enough to need its own allocation.
     LongName,
@@ -53,7 +54,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Sets up a source key with an appended value and an expiry.
+    /// Sets up a source key with an expiry, and a value of `len` bytes that APPEND has modified.
     fn new(seed: u64, len: usize, target: Target) -> Self {
         let mut node = Node::new(SHARDS, seed);
         node.connect();
@@ -109,7 +110,8 @@ impl Scene {
 
 const LENGTHS: [usize; 4] = [40, 9_000, LONG_ARGUMENT, 2 << 20];
 
-/// Tries each number of failed allocations on both shards, with and without an existing target.
+/// Runs `command` across two shards with each number of failing allocations, with and without an
+/// existing target key, and checks that no value is lost.
 fn nothing_is_lost(command: &str, options: &str, copies: bool, overwrites: bool) {
     let (mut refused, mut done) = (0, 0);
     for (len, n) in LENGTHS.into_iter().flat_map(|len| (0..32).map(move |n| (len, n))) {
@@ -185,7 +187,7 @@ fn a_large_value_moves_without_a_copy() {
     }
 }
 
-/// A value that two keys share is copied, which can be refused.
+/// Moving a value that two keys share requires a copy, whose allocation can fail.
 #[test]
 fn copying_a_shared_value_can_be_rejected() {
     for at_from in [0, 1] {

@@ -23,15 +23,15 @@ use super::seat::{
     Begun, Client, ClientNo, DATABASES, Message, NOW, Seat, Single, arguments, flat,
 };
 
-/// Average number of steps for which a queue stays stalled.
+/// Average number of simulation steps for which one message queue between shards stays stalled.
 const SLOW_STEPS: usize = 64;
 
-/// Turn limit of a run, far more than any test takes.
+/// Maximum number of events in a simulation run, far more than any test takes.
 const MAX_TURNS: usize = 300_000;
 
 const NONE_SLOW: (usize, usize) = (usize::MAX, usize::MAX);
 
-/// A possible next event.
+/// An event that the simulation can run next.
 #[derive(Clone, Copy)]
 enum Turn {
     Deliver { from: usize, to: usize },
@@ -136,7 +136,8 @@ impl Node {
         }
     }
 
-    /// Runs one random event, except those of the stalled queue.
+    /// Runs one random event, other than a delivery from the message queue that is currently
+    /// stalled.
     pub(super) fn step_without_slow(&mut self) -> bool {
         if self.random().is_multiple_of(SLOW_STEPS) {
             let (from, to) = (self.random(), self.random());
@@ -178,7 +179,7 @@ impl Node {
         true
     }
 
-    /// Runs until nothing is left to do and makes sure that nothing is left behind.
+    /// Runs the simulation until no event is left, and asserts that no state has leaked.
     pub(super) fn drain(&mut self) {
         while self.step() {}
         for (n, seat) in self.seats.iter().enumerate() {
@@ -213,7 +214,7 @@ impl Node {
         self.queues[usize::from(from.0)][usize::from(to.0)].push_back(message);
     }
 
-    /// Returns borrowed values that are no longer read.
+    /// Returns large values that a shard has borrowed and no longer reads to their owning shards.
     fn return_lent(&mut self) {
         for n in 0..self.seats.len() {
             let mut ids = Vec::new();
@@ -257,8 +258,8 @@ impl Node {
         }
     }
 
-    /// Runs a command on its home shard, or parks the command while a slot is locked. A command
-    /// that needs its session becomes an operation.
+    /// Runs a command on the shard that owns its keys, or parks the command while a slot is locked.
+    /// A command that needs its session becomes a multi-shard operation.
     fn arrive(&mut self, at: ShardId, single: Single<OwnedArgs>) {
         let seat = &mut self.seats[usize::from(at.0)];
         let client = &self.clients[single.client.0];
@@ -384,7 +385,7 @@ impl Node {
         self.done(op.shard, started);
     }
 
-    /// Completes an operation and delivers its reply.
+    /// Completes a multi-shard operation and delivers its reply.
     fn done(&mut self, at: ShardId, started: Begun) {
         let Seat { shard, guest, .. } = &mut self.seats[usize::from(at.0)];
         let (client, node) = (&mut self.clients[started.client.0], &mut self.node);

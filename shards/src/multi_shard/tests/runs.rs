@@ -19,7 +19,8 @@ fn words(line: &str) -> Words {
 }
 
 impl Node {
-    /// Sends requests as one pipeline. Their replies arrive together, without the silent ones.
+    /// Sends requests as one pipeline. Their replies arrive together, except those suppressed by
+    /// CLIENT REPLY.
     fn ask_run(&mut self, number: ClientNo, lines: &[(Words, bool)]) {
         let Client { seat: at, session, .. } = &mut self.clients[number.0];
         let seat = &mut self.seats[usize::from(at.0)];

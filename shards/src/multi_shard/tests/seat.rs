@@ -17,7 +17,7 @@ use crate::time::{Nanos, Now};
 
 use super::super::*;
 
-/// Arguments of at least this size become blobs.
+/// Arguments of at least this size are stored as reference-counted large values (blobs).
 pub(super) const LONG_ARGUMENT: usize = 32 << 10;
 
 /// Logical databases of every node.
@@ -33,7 +33,7 @@ pub(super) fn shard() -> Shard {
     Shard::new(settings, HASH_SEED, Arc::default())
 }
 
-/// Arguments as a shard receives them.
+/// Converts `words` to a command's arguments as a shard receives them.
 pub(super) fn arguments(blobs: &BlobSource, words: &[Vec<u8>]) -> OwnedArgs {
     let mut args = OwnedArgs::of(&[]);
     for word in words {
@@ -72,7 +72,7 @@ pub(super) struct Client {
     pub(super) is_gone: bool,
 }
 
-/// An operation in progress.
+/// A multi-shard operation in progress on the simulated node.
 pub(super) struct Begun {
     pub(super) client: ClientNo,
     pub(super) operation: MultiShardOp,
@@ -80,7 +80,7 @@ pub(super) struct Begun {
     pub(super) watch: Vec<(DbId, Box<[u8]>)>,
 }
 
-/// A single-shard command, as sent to its home.
+/// A single-shard command, as sent to the shard that owns its keys.
 pub(super) struct Single<A> {
     pub(super) client: ClientNo,
     pub(super) caller: ClientInfo,
@@ -118,9 +118,10 @@ pub(super) struct Seat {
     pub(super) started: u64,
     /// Commands that wait for a lock, in order.
     pub(super) parked: Vec<Single<OwnedArgs>>,
-    /// Incremental tasks in progress.
+    /// Tasks that have yielded and continue in a later step.
     pub(super) running: Vec<RunningTask>,
-    /// Incremental commands in progress.
+    /// Commands that have yielded and continue in a later step, each with its client and partial
+    /// reply.
     pub(super) long: Vec<(ClientNo, IncrementalOp, Reply)>,
 }
 

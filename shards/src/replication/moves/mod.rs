@@ -25,28 +25,30 @@ use crate::time::Nanos;
 use source::Source;
 use target::Target;
 
-/// Maximum number of stripes in one move. A failure repeats one move, and both sides hold its keys
-/// for a while.
+/// Maximum number of stripes (groups of 64 slots) in one slot move. Bounds the work that a failure
+/// repeats, and the keys that source and target both store for a while.
 const MAX_STRIPES: usize = 32;
 /// Delay before the next slot move after one was cancelled.
 const RETRY_DELAY: Nanos = millis(500);
 
-/// The slots that a primary's shards execute, hold and discard.
+/// Which hash slots a primary's shards serve, which have their commands paused for a slot
+/// migration, and which have their keys removed.
 ///
-/// A plan is *reached* when every shard follows it, all commands admitted earlier have finished,
-/// and the replicator has all batches up to that point.
+/// A plan is *reached* when every shard follows it, all commands admitted under the previous plan
+/// have finished, and the replicator has received all their changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotPlan {
-    /// Slots whose keys commands, expiry and eviction may use. All other keys are hidden.
+    /// Slots whose keys are accessible to commands, expiry and eviction. All other keys are hidden.
     pub executed: StripeSet,
-    /// Slots whose new commands wait for the outcome of a move.
+    /// Hash slots whose new commands wait until it is known whether their migration has succeeded.
     pub held: StripeSet,
     /// Slots whose keys are removed.
     pub discarded: StripeSet,
     /// Whether the shards report the plan as applied only once the batches written before it are on
     /// disk.
     pub needs_sync: bool,
-    /// The move that the plan belongs to, so that the plans of two attempts differ.
+    /// The ID of the slot migration that the plan belongs to, so that otherwise equal plans of two
+    /// attempts compare as different.
     pub move_id: u64,
 }
 
@@ -56,7 +58,7 @@ pub enum MoveObstacle {
     /// The target has `free` bytes of memory, and the keys need about `needed`.
     #[expect(missing_docs, reason = "the variant's text explains the fields")]
     Memory { needed: u64, free: u64 },
-    /// An export is reading the keys of the source or the target.
+    /// An RDB export is reading the keys of the source or the target node.
     Export,
     /// The target does not respond, or either side has too few replicas in sync.
     NotReady,
@@ -73,12 +75,13 @@ pub struct MoveProgress {
     pub state: Result<u8, MoveObstacle>,
 }
 
-/// A transfer whose keys turned out to need more memory than the target had.
+/// A slot migration that failed because its keys needed more memory than the target node had.
 #[derive(Clone, Copy, Debug)]
 struct Overflow {
     transfer: Transfer,
     needed: u64,
-    /// The source's memory use when the target ran out of memory. `needed` shrinks along with it.
+    /// The source's memory use when the target ran out of memory. The estimate `needed` is lowered
+    /// as the source's memory use falls.
     used: u64,
 }
 
@@ -129,8 +132,8 @@ impl Mover {
         }
     }
 
-    /// Ends this node's role in a slot move that has left the replica map, and assumes its role in
-    /// a new one.
+    /// Stops taking part in a slot migration that the replica map no longer lists, and starts
+    /// acting as the source or the target of a new one.
     fn follow_map(&mut self, cx: &mut Context, primary: &Primary) {
         let moving = cx.view.map.moving();
         if let Some(mut source) = self.source.take_if(|source| Some(source.moving) != moving) {
@@ -156,7 +159,8 @@ impl Mover {
         }
     }
 
-    /// The next map change that this replica set should propose to match `spec.primaries`.
+    /// The next change of the replica map that this replica set should propose to match
+    /// `spec.primaries`.
     fn next_change(&mut self, cx: &Context, primary: &Primary) -> Option<MapChange> {
         let (map, from) = (&cx.view.map, cx.view.index);
         let slots = map.slots.as_ref().filter(|slots| slots.moving.is_none())?;
@@ -224,7 +228,7 @@ impl Mover {
         }
     }
 
-    /// Passes batches that this node's shards have written to the current move.
+    /// Passes the batches of changes that this node's shards have written to the current slot move.
     pub(super) fn observe(&mut self, block: &Block) {
         self.source.iter_mut().for_each(|source| source.observe(block));
         self.target.iter_mut().for_each(|target| target.observe(block));
@@ -243,7 +247,7 @@ impl Mover {
         self.source.as_ref().is_some_and(Source::wants_chunks)
     }
 
-    /// Whether the target is so far behind that clients which write must wait.
+    /// Whether the slot move's target is so far behind that clients which write must wait.
     pub(super) fn is_behind(&self) -> bool {
         self.source.as_ref().is_some_and(Source::is_behind)
     }
@@ -289,8 +293,8 @@ fn changes_database(record: &Record<'_>) -> bool {
     Mutant::IgnoresFlushDuringMove.replace(changes, false)
 }
 
-/// Whether the replicas have all batches up to the moment at which the current plan was reached.
-/// `barrier` remembers that moment.
+/// Whether the replicas have all changes that were made before the shards had switched to the
+/// current assignment of hash slots. `barrier` stores the replication offset of that moment.
 fn is_replicated(
     cx: &Context,
     primary: &Primary,

@@ -27,7 +27,8 @@ const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
 const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
 /// Time without progress after which a move is cancelled.
 const PROGRESS_TIMEOUT: Nanos = millis(30_000);
-/// Time after which writers are slowed down, if the target has all keys but not the latest changes.
+/// Time after which writers are slowed down, if a slot move's target has all keys but not the
+/// latest changes.
 const CATCH_UP_TIME: Nanos = millis(1_000);
 /// Maximum time that a slot move delays commands, unless its outcome depends on Raft.
 const HOLD_TIMEOUT: Nanos = millis(2_000);
@@ -39,18 +40,21 @@ enum Phase {
     Copying,
     /// All keys have been scanned, and the target is storing the copy.
     CatchingUp,
-    /// New commands on the moving slots wait, while earlier ones finish.
+    /// New commands on the migrating slots wait, while earlier ones finish.
     Holding,
-    /// The source's shards are ceasing to use the moving keys.
+    /// The source's shards are hiding the migrating keys from commands, expiry and eviction, so
+    /// that the keys no longer change.
     Sealing,
     /// All records of the move are queued for the target, and the read leases of the slots are
     /// being revoked.
     Sealed,
-    /// `FinishMove` has been proposed. Only a change of the replica map can end this phase.
+    /// The source has proposed to Raft that the target owns the slots (`FinishMove`). Only a change
+    /// of the replica map can end this phase.
     Finishing {
         wants_cancel: bool,
     },
-    /// `FinishMove` will never be proposed, so the slots are served again.
+    /// The migration has been given up before its completion was proposed to Raft, so the source
+    /// serves the slots again.
     Aborted,
 }
 
@@ -59,14 +63,14 @@ pub(super) struct Source {
     pub(super) moving: Move,
     /// The primary of the target replica set.
     pub(super) peer: MemberId,
-    /// How much memory the keys need, if the target has run out of it.
+    /// Bytes of memory that the moving keys need, if the target has run out of memory.
     pub(super) needed_bytes: Option<u64>,
     phase: Phase,
-    /// Start time of the current phase. The phases that hold commands share the start of the first
-    /// one.
+    /// Start time of the move's current phase. All phases that pause client commands count from the
+    /// start of the first of them.
     since: Nanos,
     is_walking: bool,
-    /// Tracks which keys the move's scan has passed.
+    /// Tracks which keys the migration's scan has already sent.
     walked: IncomingResync,
     stream: Stream,
     ack: Option<MoveAck>,
@@ -154,8 +158,8 @@ impl Source {
         }
     }
 
-    /// Queues the changes to keys that the move's scan has passed. Changes to other keys are
-    /// included in later chunks.
+    /// Queues the changes in `block` to keys that the migration's scan has already sent. Other keys
+    /// are sent later with their changes included.
     pub(super) fn observe(&mut self, block: &Block) {
         if !matches!(self.phase, Phase::Starting | Phase::Aborted) {
             block.batches().for_each(|records| self.queue(records));
@@ -169,8 +173,8 @@ impl Source {
         }
     }
 
-    /// Queues records for the target. Records without a key, such as those of users and functions,
-    /// stay with their replica set.
+    /// Queues journal records for the slot move's target. Records without a key, such as those of
+    /// ACL users and functions, are not sent.
     fn queue(&mut self, mut rest: &[u8]) {
         while !rest.is_empty() && self.phase != Phase::Aborted {
             let before = rest;
@@ -222,8 +226,8 @@ impl Source {
         MoveProgress { to: self.peer, slots, state: Ok(self.percent()) }
     }
 
-    /// Advances the slot move. Returns the map change to keep proposing until the move has left the
-    /// map.
+    /// Advances the slot migration. Returns the change of the replica map, if any, that the caller
+    /// must keep proposing until the map no longer lists the migration.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

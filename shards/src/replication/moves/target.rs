@@ -12,7 +12,8 @@ use crate::replication::{Mutant, millis};
 use crate::slot_map::Move;
 use crate::time::Nanos;
 
-/// How often an acknowledgement is repeated. The source may learn of the move later than the target.
+/// How often a slot move's target repeats its acknowledgement, since the source may learn of the
+/// move later than the target.
 const ACK_INTERVAL: Nanos = millis(10);
 
 #[derive(Debug)]
@@ -20,10 +21,12 @@ pub(super) struct Target {
     pub(super) moving: Move,
     /// The primary of the source replica set.
     peer: MemberId,
-    /// The source's stage; `None` until the slots are empty.
+    /// The stage of the slot move that the source has reported; `None` until the target has emptied
+    /// the slots.
     stage: Option<MoveStage>,
     received: u64,
-    /// The last batch of the current stage.
+    /// The log offset that the target's replicas must reach before the move's current stage is
+    /// acknowledged.
     barrier: Option<Offset>,
     ack: MoveAck,
     /// The last acknowledgement that was sent, and when.
@@ -45,8 +48,8 @@ impl Target {
         }
     }
 
-    /// Adds the incoming slots to `plan`. Imported keys stay until the map shows the outcome, even
-    /// after an abort.
+    /// Adds the incoming hash slots to `plan`. Imported keys are kept, even after an abort, until
+    /// the replica map shows whether the migration has succeeded.
     pub(super) fn adjust(&self, plan: &mut SlotPlan) {
         plan.move_id = self.moving.id;
         let Some(stage) = self.stage else { return };
@@ -57,8 +60,8 @@ impl Target {
         }
     }
 
-    /// Records a failed import. A failure before the slots were empty belongs to an earlier
-    /// attempt.
+    /// Records that imported records could not be applied. A failure before the target has emptied
+    /// the slots belongs to an earlier attempt of the move.
     pub(super) fn import_failed(&mut self, is_full: bool) {
         if self.stage.is_some() {
             self.ack.is_full |= is_full;
@@ -66,7 +69,7 @@ impl Target {
         }
     }
 
-    /// Aborts the move if a flush or swap has affected the imported keys.
+    /// Aborts the migration if `block` has a FLUSHDB or SWAPDB that affects the imported keys.
     pub(super) fn observe(&mut self, block: &Block) {
         for mut rest in block.batches().filter(|_| self.stage.is_some()) {
             while let Ok(Some(record)) = Record::next(&mut rest) {
@@ -90,8 +93,8 @@ impl Target {
         }
     }
 
-    /// Advances the slot move. Returns the map change to keep proposing until the move has left the
-    /// map.
+    /// Advances the slot migration. Returns the change of the replica map, if any, that the caller
+    /// must keep proposing until the map no longer lists the migration.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

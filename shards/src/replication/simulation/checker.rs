@@ -24,13 +24,14 @@ pub(super) enum Violation {
     NoRecovery,
 }
 
-/// A reply that a node holds: the whole list after the command.
+/// A simulated client reply, which contains the whole list after the command.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) key: u8,
     pub(super) list: Vec<u8>,
     pub(super) epoch: Epoch,
-    /// The list's acknowledged length and the newest replying epoch when the command ran.
+    /// What clients had already observed when the command ran: the length of the list, and the
+    /// newest epoch whose primary had replied.
     pub(super) known: (usize, Epoch),
 }
 
@@ -62,8 +63,8 @@ impl Checker {
         self.check_list(reply)
     }
 
-    /// Lists only grow, so the history is linearizable if all replies are prefixes of one list
-    /// and none is shorter than a reply that had left before its command ran.
+    /// Checks a reply for linearizability. Lists only grow, so all replies must be prefixes of one
+    /// list, and none may be shorter than a reply that was sent before its command ran.
     pub(super) fn check_list(&mut self, reply: Reply) -> Result<(), Violation> {
         if !self.is_lossless {
             return Ok(());

@@ -48,13 +48,16 @@ pub(super) struct Process {
     reads: Reads,
     store: Store,
     mode: Option<StoreMode>,
-    /// The resync ID and the walks over the remaining slot ranges, in reverse order.
+    /// The ID of the running resync, and the key scans of its remaining slot ranges in reverse
+    /// order.
     walk: Option<(u64, Vec<Walk>)>,
-    /// The plan that the shards follow, with the journal's length when they had reached it.
+    /// The slot plan that the shards follow, with the journal's length when they had switched to
+    /// it.
     slots: Option<(SlotPlan, usize)>,
-    /// The epoch whose clients are connected here.
+    /// The epoch in which the node's current clients connected.
     clients_of: Option<Epoch>,
-    /// Held replies, each with the journal position at its execution.
+    /// Client replies that are not sent yet, each with the journal position at which its command
+    /// ran.
     held: VecDeque<(Position, Reply)>,
 }
 
@@ -136,7 +139,7 @@ impl Process {
         plan.is_none_or(|plan| plan.executed.contains(slot_of(&[key])))
     }
 
-    /// Whether the shards follow the plan that the replicator wants.
+    /// Whether the shards follow the slot plan that the replicator wants.
     pub(super) fn has_settled_slots(&self) -> bool {
         self.slots.map(|(plan, _)| plan) == self.replicator.wanted_slots()
     }
@@ -150,7 +153,8 @@ impl Process {
         Ok(())
     }
 
-    /// A transaction that flushes the database and writes the visible lists again, so that they still only grow.
+    /// Runs a transaction that flushes the database and then writes the served lists again, so that
+    /// the checker still sees them only grow.
     pub(super) fn flush_and_rewrite(&mut self, disk: &mut Disk) -> Result<(), Violation> {
         if !self.can_write(disk) || self.slots.is_none_or(|(plan, _)| !plan.held.is_empty()) {
             return Ok(());
@@ -167,7 +171,8 @@ impl Process {
         self.write(disk, records)
     }
 
-    /// Lets the shards follow the replicator's plan, and removes the keys that it discards.
+    /// Switches the shards to the replicator's slot plan, and removes the keys of the slots that it
+    /// discards.
     fn follow_slots(&mut self, disk: &mut Disk) -> Result<(), Violation> {
         let Some(plan) = self.replicator.wanted_slots().filter(|_| !self.has_settled_slots())
         else {
@@ -217,7 +222,8 @@ impl Process {
         Ok(())
     }
 
-    /// Releases the held replies that the gate and the durability allow.
+    /// Sends the withheld client replies that the lease, the replicas' acknowledgements and the
+    /// durability setting allow.
     pub(super) fn release(
         &mut self,
         disk: &Disk,

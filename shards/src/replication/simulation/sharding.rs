@@ -4,7 +4,7 @@ use super::checker::Violation;
 use super::world::{MoveFault, World};
 use super::{MUTANT, Mutant, seeds};
 
-/// The phases of a move's source.
+/// The phases that the source of a slot move goes through.
 const STEPS: [&str; 7] =
     ["Starting", "Copying", "CatchingUp", "Holding", "Sealing", "Sealed", "Finishing"];
 

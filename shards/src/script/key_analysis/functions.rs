@@ -1,8 +1,8 @@
-//! Key analysis of the functions of a library.
+//! Static analysis of the keys that each function of a library can access.
 //!
 //! Each function is analyzed as a script: its first parameter becomes `KEYS`, and the rest of the
-//! library counts as code that it may call. Only the bodies of other callbacks are left out, if the
-//! function cannot reach them.
+//! library counts as code that it may call. The bodies of other registered functions are left out
+//! if the function cannot reach them.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -106,7 +106,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether a callback cannot leave a closure or `redis.call` behind for other functions.
+    /// Whether a registered function defines no closure and takes no reference to `redis.call`, so
+    /// that it cannot store either for the library's other functions to use.
     fn is_self_contained(&self, callback: &Callback<'_>) -> bool {
         callback.code.clone().all(|at| {
             let is_api = self.is_any(at, &["redis", "server"]);
@@ -145,7 +146,8 @@ impl<'a> Reader<'a> {
         (!script.captures_keys(start..start + code.len())).then_some(reach)
     }
 
-    /// Whether a closure in `code` uses a key. It could be stored, and run during a later call.
+    /// Whether a closure in `code` uses one of the declared keys. Such a closure could be stored,
+    /// and then run during a later call that has not locked that key.
     fn captures_keys(&self, code: Range<usize>) -> bool {
         let is_key = |token: &Token<'_>| match token {
             Token::Name(name) => *name == b"KEYS" || self.names.get(name) == Some(&Meaning::Key),

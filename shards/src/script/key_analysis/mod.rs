@@ -70,7 +70,8 @@ const KEYWORDS: [&str; 18] = [
 const BINARY: [&str; 15] =
     ["+", "-", "*", "/", "%", "^", "..", "==", "~=", "<", ">", "<=", ">=", "and", "or"];
 
-/// Methods return `None` for code that the analysis does not understand.
+/// The key analysis of a token sequence. Its methods return `None` for code that the analysis does
+/// not understand.
 impl<'a> Reader<'a> {
     fn reach(&mut self) -> Option<Reach> {
         self.find_meanings()?;
@@ -193,7 +194,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Classifies the expression `from..end` by its tokens alone.
+    /// Classifies the expression in the tokens `from..end` as a declared key, `redis.call` or
+    /// anything else, without resolving variables.
     fn meaning(&self, from: usize, end: usize) -> Meaning {
         let is_key = self.is(from, "KEYS") && self.is(from + 1, "[");
         if is_key && self.closing(from + 1) == Some(end - 1) {
@@ -276,8 +278,8 @@ impl<'a> Reader<'a> {
         Some(end + 1)
     }
 
-    /// Records the variables of a `local` declaration. Returns the index at which its values begin,
-    /// since they may contain functions to analyze.
+    /// Records the variables of a `local` declaration. Returns the index of the token at which its
+    /// values begin, so that any functions in them are analyzed next.
     fn bind_locals(&mut self, at: usize) -> Option<usize> {
         let (names, end) = self.name_list(at);
         let mut names = names.into_iter();
@@ -367,7 +369,8 @@ impl<'a> Reader<'a> {
         (self.is(at + 1, "[") || before(1, "#") || reads).then_some(())
     }
 
-    /// Returns the index of the opening parenthesis, if `redis` calls a command at `at`.
+    /// Analyzes the use of the `redis` table at token `at`. If it calls a command, returns the
+    /// index of the opening parenthesis.
     fn api_call(&self, at: usize) -> Option<Option<usize>> {
         if !self.is(at + 1, ".") {
             return None;

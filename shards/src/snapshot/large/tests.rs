@@ -166,7 +166,7 @@ struct Shard {
     walk: Walk,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
     unfinished: Vec<u8>,
-    /// Largest number of bytes written by one step.
+    /// Largest number of bytes written by one snapshot step.
     longest: usize,
 }
 
@@ -247,7 +247,7 @@ proptest! {
     }
 }
 
-/// However large a collection is, a step writes a bounded part of it.
+/// However large a collection is, one snapshot step writes a bounded part of it.
 #[test]
 fn steps_stay_short() {
     let mut shard = Shard::new();

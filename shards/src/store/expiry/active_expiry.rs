@@ -19,8 +19,8 @@ use crate::store::memory::mmap::STEP_BYTES;
 use crate::store::memory::slab::SlabPtr;
 use crate::store::{KeyHash, NextTick, Store};
 
-/// Minimum pause between two scans of a slot, per stored key. Visiting an entry takes about 20 ns,
-/// so this caps scanning at 2 %.
+/// Minimum pause between two expiry scans of a hash slot, in nanoseconds per stored key. Visiting a
+/// key takes about 20 ns, so scanning uses at most 2 % of a core.
 const PAUSE_NS_PER_KEY: u64 = 1_000;
 
 /// Active expiry state of all databases of a store.
@@ -29,9 +29,10 @@ pub(in crate::store) struct ActiveExpiry {
     indexes: Vec<Option<Box<ExpiryIndex>>>,
     /// The database to scan first at the next tick, for round-robin fairness.
     first: usize,
-    /// Cached time of the next work, while no scan is in progress.
+    /// The cached time at which active expiry next has work; `None` while a scan is in progress or
+    /// the time must be recomputed.
     quiet: Option<NextTick>,
-    /// Scratch buffer for the expired entries of one index line.
+    /// Scratch buffer for the expired entries found in one cache line of the key index.
     due: Vec<(KeyHash, SlabPtr)>,
 }
 
@@ -71,7 +72,7 @@ impl ActiveExpiry {
         }
     }
 
-    /// Cancels the timers of `slots`, and returns them.
+    /// Cancels the expiry timers of `slots`, and returns each one's database, slot and time.
     pub(in crate::store) fn take(&mut self, slots: &SlotRange) -> Vec<(DbId, SlotId, UnixMs)> {
         let mut timers = Vec::new();
         for (index, db) in self.indexes.iter_mut().zip((0..).map(DbId)) {
@@ -83,7 +84,7 @@ impl ActiveExpiry {
         timers
     }
 
-    /// Swaps the indexes of two databases.
+    /// Swaps the expiry indexes of two databases.
     pub(in crate::store) fn swap(&mut self, a: DbId, b: DbId) {
         self.indexes.swap(a.0.into(), b.0.into());
         self.quiet = None;
@@ -96,7 +97,8 @@ impl ActiveExpiry {
 }
 
 impl Store {
-    /// Expires and releases, visiting at most about `budget` entries.
+    /// Removes expired keys and returns freed memory to the system, visiting at most about `budget`
+    /// entries.
     pub fn tick(&mut self, now: Now, budget: usize) -> NextTick {
         let expiring = self.expire_step(now, budget);
         let releasing = self.release(STEP_BYTES);
@@ -133,7 +135,8 @@ impl Store {
         tick
     }
 
-    /// Starts and continues the due scans of a database. Returns `true` if none remains.
+    /// Starts and continues a database's due scans for expired keys. Returns `true` if none
+    /// remains.
     fn expire_db(
         &mut self,
         db: DbId,
@@ -216,11 +219,11 @@ impl Store {
         next
     }
 
-    /// Releases `bytes` plus the amount allocated since the last call, in steps of about 20 us.
-    /// Returns `true` while more is pending.
+    /// Returns freed memory to the system, in steps of about 20 us: `bytes`, plus as much as was
+    /// allocated since the last call. Returns `true` while more is pending.
     ///
-    /// Filling memory takes seven times longer than releasing it, so a turn that received its
-    /// maximum of 4 MiB is extended by 0.3 ms.
+    /// Releasing memory is seven times faster than filling it, so this adds at most about 0.3 ms to
+    /// an event loop iteration, which receives at most 4 MiB.
     pub(in crate::store) fn release(&mut self, bytes: usize) -> bool {
         let mut left = self.memory.taken() + bytes;
         if self.memory.waiting() == 0 && self.freeing.is_empty() {

@@ -18,10 +18,10 @@ use crate::store::{KeyHash, Store};
 /// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
 /// are rarer, writes continue above the memory limit until one is found.
 const MAX_VOLATILE_SEARCH: usize = 1_024;
-/// Number of random index lines sampled for keys with an expiry, before eviction falls back to the
-/// slots that have an expiry timer.
+/// Number of random cache lines of the key index that eviction samples for keys with an expiry,
+/// before it falls back to the slots that have an expiry timer.
 const VOLATILE_DRAWS: usize = 8;
-/// Size of the candidate pool.
+/// Size of the pool of eviction candidates.
 const KEPT: usize = 16;
 
 /// The `maxmemory-policy`: which keys may be evicted, and in which order.
@@ -172,7 +172,8 @@ impl Store {
         self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
     }
 
-    /// Drops candidates from the top of the pool until one is unchanged and not pinned.
+    /// Removes candidates from the top of the eviction pool until the best one is a key that has
+    /// not changed since it was sampled, in a slot that no script or transaction is using.
     fn drop_outdated_candidates(&mut self) {
         while let Some(best) = self.eviction_pool.kept.last()
             && (!self.is_unchanged(*best)
@@ -212,7 +213,8 @@ impl Store {
         same
     }
 
-    /// Offers `samples` random entries to the pool, rounded up to whole index lines.
+    /// Offers `samples` random entries as eviction candidates, rounded up to whole cache lines of
+    /// the key index.
     fn sample(&mut self, number: DbId, samples: usize, now: Now) {
         let mut seen = 0;
         // Lines can be empty, so bound the attempts; the next call samples again.
@@ -228,8 +230,8 @@ impl Store {
         }
     }
 
-    /// Offers about `samples` random entries with an expiry. They may be rare, so this also
-    /// searches the slots that have an expiry timer.
+    /// Offers about `samples` random entries with an expiry as eviction candidates. They may be
+    /// rare, so this also searches the slots that have an expiry timer.
     fn sample_expiring(&mut self, number: DbId, samples: usize, now: Now) {
         let (mut seen, mut left) = (0, MAX_VOLATILE_SEARCH);
         // Drawing by key first gives a slot with many keys, such as that of a hash tag, its due weight.
@@ -266,8 +268,8 @@ impl Store {
         }
     }
 
-    /// Offers the entries of one index line that `takes` accepts, given whether they have an
-    /// expiry. Returns the start of the next line.
+    /// Offers the entries in one cache line of the key index as eviction candidates. `takes`
+    /// filters them by whether they have an expiry. Returns the cursor of the next cache line.
     fn offer_line(
         &mut self,
         number: DbId,
@@ -311,8 +313,8 @@ impl Store {
         Some(self.line_in(number, slot, noise))
     }
 
-    /// Returns the start of a random index line. Starting in the middle would skip its earlier
-    /// entries.
+    /// Returns the cursor at the start of a random cache line of a slot's key index. Starting
+    /// within the cache line would skip its earlier entries.
     pub(in crate::store) fn line_in(
         &self,
         db: DbId,

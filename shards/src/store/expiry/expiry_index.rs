@@ -24,15 +24,16 @@ use crate::store::index::TagBound;
 struct SlotExpiry {
     /// The earliest known expiry time of a key in the slot, or 0 for none.
     earliest: u64,
-    /// Earliest time of the next scan.
+    /// The earliest time at which the slot may be scanned for expired keys again.
     not_before: u64,
     timer: Option<TimerId>,
-    /// 1 + index in `expecting`, or 0 if no key of the slot has an expiry.
+    /// The slot's index in `ExpiryIndex::expecting` plus one, or 0 if no key of the slot has an
+    /// expiry.
     place: u16,
     walking: bool,
 }
 
-/// A scan of one slot in progress.
+/// A running scan of one slot for expired keys.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct SlotWalk {
     pub(in crate::store) slot: SlotId,
@@ -190,7 +191,8 @@ mod tests {
         SlotId::of_crc(n)
     }
 
-    /// Runs all scans due at `now`. Each reports `left` as its slot's next expiry.
+    /// Runs all expiry scans that are due at `now`, pretending that each finds `left` as its slot's
+    /// next expiry time.
     fn walk_all(
         expiry_index: &mut ExpiryIndex,
         now: u64,

@@ -1,7 +1,8 @@
 //! Slots whose keys must not expire or be evicted, because a script or transaction is using them.
 //!
-//! An operation that spans several turns sees one point in time. Its slots are pinned meanwhile:
-//! eviction skips them, and active expiry treats them as if the clock had stopped.
+//! An operation that spans several event loop iterations sees one point in time. Its slots are
+//! pinned meanwhile: eviction skips them, and active expiry treats them as if the clock had
+//! stopped.
 
 #![forbid(unsafe_code)]
 
@@ -11,38 +12,40 @@ use crate::ids::SlotId;
 use crate::lock_table::{LockRequest, OpId};
 use crate::time::UnixMs;
 
-/// The pinned slots of one store, by operation. Only the holder of a slot's lock pins it.
+/// The slots of one store that are exempt from expiry and eviction (pinned), by the operation that
+/// uses them. Only the holder of a slot's lock pins it.
 #[derive(Debug, Default)]
 pub struct PinnedSlots(HashMap<OpId, (LockRequest, UnixMs), rapidhash::fast::RandomState>);
 
 impl PinnedSlots {
-    /// Pins `slots` until [`PinnedSlots::unpin`]. `time` is a lower bound of the time that `op`
-    /// sees.
+    /// Exempts `slots` from expiry and eviction until [`PinnedSlots::unpin`]. `time` is a lower
+    /// bound of the time that `op` sees.
     pub fn pin(&mut self, op: OpId, slots: LockRequest, time: UnixMs) {
         self.0.insert(op, (slots, time));
     }
 
-    /// Unpins the slots of `op`, if it has any.
+    /// Allows expiry and eviction again in the slots that `op` has pinned, if any.
     pub fn unpin(&mut self, op: OpId) {
         self.0.remove(&op);
     }
 
-    /// Whether an operation has pinned `slot`.
+    /// Whether an operation has exempted `slot` from expiry and eviction.
     pub fn contains(&self, slot: SlotId) -> bool {
         self.time_of(slot).is_some()
     }
 
-    /// Whether no slot is pinned.
+    /// Whether no slot is exempt from expiry and eviction.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether an operation has pinned the whole shard.
+    /// Whether an operation has exempted the whole shard from expiry and eviction.
     pub(crate) fn contains_all(&self) -> bool {
         self.0.values().any(|(slots, _)| *slots == LockRequest::All)
     }
 
-    /// The frozen time that active expiry uses for `slot`, if the slot is pinned.
+    /// If an operation has exempted `slot` from expiry: the time that it sees, which active expiry
+    /// must use for that slot instead of the clock.
     pub(in crate::store) fn time_of(&self, slot: SlotId) -> Option<UnixMs> {
         self.0.values().find(|(slots, _)| slots.contains(slot)).map(|(_, time)| *time)
     }

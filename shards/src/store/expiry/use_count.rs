@@ -44,7 +44,7 @@ impl Default for UseCounter {
 }
 
 impl UseCounter {
-    /// Enables counting with these settings, or disables it.
+    /// Enables the LFU counters with these settings, or disables them.
     pub(in crate::store) fn set(&self, how: Option<UseCounting>) {
         self.on.set(how.is_some());
         self.how.set(how.unwrap_or(self.how.get()));

@@ -30,7 +30,7 @@ fn stores() -> [Store; 2] {
     [first, second]
 }
 
-/// Moves the second partition by way of another thread.
+/// Moves the second half of the slots from one store to the other, by way of another thread.
 fn pass(from: &mut Store, to: &mut Store) {
     let moved = from.hand_over(&LAYOUT.slots(ShardId(1)));
     to.take_over(std::thread::scope(|scope| scope.spawn(|| moved).join().unwrap()));

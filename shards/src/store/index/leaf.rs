@@ -15,14 +15,15 @@
 
 use crate::store::memory::slab::SLAB_PTR_BITS;
 
-/// Words per cache line.
+/// Number of 64-bit index entries (words) per cache line.
 pub(in crate::store) const LINE_WORDS: usize = 8;
-/// Average words per line at which a leaf grows. At this load, a lookup was measured to read at
-/// most 1.1 lines on average.
+/// Average index entries per cache line at which an index leaf (a small hash table) grows. At this
+/// load, a lookup was measured to read at most 1.1 cache lines on average.
 pub(in crate::store) const FULL_WORDS: usize = 6;
-/// Maximum lines per leaf: 16 KiB, rebuilt in about 5 us. A larger slot splits into several leaves.
+/// Maximum cache lines per index leaf (a small hash table): 16 KiB, rebuilt in about 5 us. A slot
+/// with more keys splits into several leaves.
 pub(in crate::store) const MAX_LINES: usize = 256;
-/// Number of key hash bits that an index word stores as its tag.
+/// Number of key hash bits that each entry of the key index stores (its tag).
 pub(in crate::store) const TAG_BITS: u32 = 25;
 
 const SPILLED: u64 = 1 << 63;
@@ -65,31 +66,32 @@ impl IndexEntry {
     }
 }
 
-/// The position of an index word in a leaf: its cache line, and its place in that line.
+/// The position of an entry in a leaf of the key index: its cache line, and its place in that line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct EntryPos {
     pub(in crate::store) line: usize,
     pub(in crate::store) word: usize,
 }
 
-/// The cache line in which the lookup of `tag` starts (its home line), in a leaf of `lines` lines
-/// that uses the low `bits` tag bits.
+/// The cache line at which the lookup of a key with the hash bits `tag` starts, in a hash table of
+/// `lines` cache lines that is indexed by the low `bits` bits of the tag.
 #[inline]
 pub(in crate::store) fn home(tag: Tag, bits: u32, lines: usize) -> usize {
     let low = u64::from(tag.0) & ((1 << bits) - 1);
     ((low * lines as u64) >> bits) as usize
 }
 
-/// The smallest value of the low tag bits whose home line is `line`. Past the last line, one more
-/// than any tag.
+/// The smallest value of a key hash's low `bits` bits that maps to the cache line `line` of a hash
+/// table with `lines` cache lines. For `line == lines`, one more than the largest value.
 pub(in crate::store) fn first_of_line(line: usize, bits: u32, lines: usize) -> u64 {
     ((line as u64) << bits).div_ceil(lines as u64)
 }
 
-/// Returns a bitmask of the words in a line that have this tag; tag 0 also matches empty words.
+/// Returns a bitmask of the index entries in a cache line that have this tag (hash bits); tag 0
+/// also matches empty entries.
 ///
-/// Branch-free, because a word's position is unpredictable. Compares only the upper 32 bits, so
-/// that the compiler handles four words at a time.
+/// Branch-free, because an entry's position is unpredictable. Compares only the upper 32 bits, so
+/// that the compiler handles four entries at a time.
 #[inline(always)]
 fn matching(line: &[u64; LINE_WORDS], tag: Tag) -> u32 {
     const UPPER_MASK: u32 = (TAG_MASK >> 32) as u32;
@@ -105,7 +107,7 @@ fn matching(line: &[u64; LINE_WORDS], tag: Tag) -> u32 {
     mask
 }
 
-/// Finds the word with this tag for which `is_match` holds.
+/// Finds the index entry with this tag (hash bits) for which `is_match` holds.
 #[inline]
 pub(in crate::store) fn find(
     lines: &[[u64; LINE_WORDS]],
@@ -133,7 +135,8 @@ pub(in crate::store) fn find(
     None
 }
 
-/// The first entry in the home line with a matching tag, for prefetching.
+/// The first index entry with matching hash bits in the cache line where the lookup starts, for
+/// prefetching.
 #[inline]
 pub(in crate::store) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: Tag) -> Option<u64> {
     let words = &lines[home(tag, bits, lines.len())];
@@ -142,7 +145,8 @@ pub(in crate::store) fn candidate(lines: &[[u64; LINE_WORDS]], bits: u32, tag: T
     (mask != 0 && place != 0).then_some(place)
 }
 
-/// Inserts a word. The leaf must not be full.
+/// Inserts an entry into one hash table of the key index, given as its cache lines. The table must
+/// not be full.
 pub(in crate::store) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: IndexEntry) {
     let count = lines.len();
     let mut line = home(new.tag(), bits, count);
@@ -158,24 +162,25 @@ pub(in crate::store) fn insert(lines: &mut [[u64; LINE_WORDS]], bits: u32, new: 
     unreachable!("a leaf grows before it is full");
 }
 
-/// Removes an index word. The line's overflow mark stays, because lookups of later words may depend
-/// on it.
+/// Removes an index entry. Its cache line's overflow flag stays set, because lookups of entries in
+/// later lines may depend on it.
 pub(in crate::store) fn remove(lines: &mut [[u64; LINE_WORDS]], at: EntryPos) {
     lines[at.line][at.word] &= SPILLED;
 }
 
-/// Replaces the slab pointer in a word.
+/// Replaces the slab pointer in an index entry.
 pub(in crate::store) fn replace(lines: &mut [[u64; LINE_WORDS]], at: EntryPos, place: u64) {
     let word = &mut lines[at.line][at.word];
     *word = *word & !SLAB_PTR_MASK | place;
 }
 
-/// Iterates over the index words of a cache line.
+/// Iterates over the index entries in a cache line.
 pub(in crate::store) fn words(line: &[u64; LINE_WORDS]) -> impl Iterator<Item = IndexEntry> {
     line.iter().map(|bits| IndexEntry(bits & !SPILLED)).filter(|word| word.0 != 0)
 }
 
-/// The index words that hash to `line`, including those that overflowed into later lines.
+/// The index entries that hash to the cache line `line`, including those that overflowed into later
+/// lines.
 pub(in crate::store) fn homed_at(
     lines: &[[u64; LINE_WORDS]],
     bits: u32,
@@ -196,7 +201,8 @@ pub(in crate::store) fn homed_at(
     }
 }
 
-/// The number of lines for a leaf with `words` words. Sizes grow in steps of about an eighth.
+/// The number of cache lines for a hash table of the key index with `words` entries. Sizes grow in
+/// steps of about an eighth.
 pub(in crate::store) fn lines_for(words: usize) -> usize {
     let least = (words + 1).div_ceil(FULL_WORDS).max(1);
     if least <= 16 {
@@ -227,7 +233,8 @@ mod tests {
     }
 
     proptest! {
-        /// A leaf matches a `Vec` model under removals and overflowing lines.
+        /// Checks one hash table of the key index against a `Vec` model, with removals and
+        /// overflowing cache lines.
         #[test]
         fn behaves_like_a_list(
             lines in 1..6usize,

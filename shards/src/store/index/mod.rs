@@ -29,34 +29,37 @@ use super::{KeyHash, OutOfMemory};
 use leaf::{EntryPos, IndexEntry, LINE_WORDS, MAX_LINES, TAG_BITS, Tag};
 use slot_counts::SlotCounts;
 
-/// Maximum depth of a slot's table: 2^16 leaves hold 70 million keys.
+/// Maximum depth of a slot's extendible hash directory. Its 2^16 small hash tables (leaves) hold 70
+/// million keys.
 const MAX_DEPTH: u32 = 16;
 
-/// Location and size of a leaf.
+/// Location and size of an index leaf: the small hash table for one slot, or for part of a large
+/// slot.
 #[derive(Clone, Copy, Debug, Default)]
 struct LeafHead {
-    /// Slab pointer to the leaf's lines, or 0 if it has none.
+    /// Slab pointer to the cache lines of this hash table, or 0 if it has none.
     leaf: u64,
     lines: u16,
     words: u16,
-    /// Removals since the last rebuild.
+    /// Number of entries removed since this hash table was last rebuilt.
     removed: u16,
-    /// 1 + index of the slot's table if it has one instead of a leaf, or 0.
+    /// If the slot is split into several leaves, the index of its extendible hash table plus one;
+    /// otherwise 0.
     table: u16,
 }
 
 const _: () = assert!(size_of::<LeafHead>() == 16, "four heads share a cache line");
 
-/// A leaf in a slot's table.
+/// One leaf of the extendible hash table of a slot with very many keys.
 #[derive(Clone, Copy)]
 struct SubLeaf {
     head: LeafHead,
-    /// Number of top tag bits that all words of the leaf share.
+    /// The local depth: the number of top hash bits that all entries of the leaf share.
     depth: u32,
 }
 
 struct Table {
-    /// Number of top tag bits that index the directory `numbers`.
+    /// The global depth: the number of top hash bits that index the directory `numbers`.
     depth: u32,
     numbers: Vec<u32>,
     leaves: Vec<SubLeaf>,
@@ -81,26 +84,27 @@ impl Table {
 pub(super) struct Index {
     /// The slots that the index covers.
     slots: Range<u16>,
-    /// Mask applied to a slot number to select its head: 0 if all slots share one head, otherwise
-    /// all ones.
+    /// Mask applied to a slot number to select its hash table in `heads`: 0 if all slots share one
+    /// table, otherwise all ones.
     slot_mask: u16,
-    /// One head for each of `slots`, or none before the first key.
+    /// The location and size of each slot's hash table. Empty before the first key.
     heads: Box<[LeafHead]>,
     tables: Vec<Option<Table>>,
     counts: SlotCounts,
-    /// Bytes of heads and tables. Leaves are counted by the slab.
+    /// Bytes of the per-slot headers and hash directories. The hash tables themselves are in the
+    /// slab, and are counted there.
     bytes: usize,
     memory: Rc<Memory>,
 }
 
-/// Result of an index lookup: the entry, and the position of its word.
+/// Result of an index lookup: the key's entry, and its position in the index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
     pub(super) ptr: SlabPtr,
     at: EntryPos,
 }
 
-/// Cursor of a walk over one slot: the smallest tag not yet visited.
+/// Cursor of a scan over one slot: the smallest key hash not yet visited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TagBound(pub(super) u32);
 
@@ -118,7 +122,8 @@ impl Index {
         Self { slots, slot_mask: u16::MAX, heads, tables: Vec::new(), counts, bytes: 0, memory }
     }
 
-    /// Creates an index that takes keys of any slot in one leaf. It cannot count or walk a slot.
+    /// Creates an index that keeps the keys of all slots in one hash table. It cannot count or scan
+    /// a single slot.
     pub(super) fn unordered(memory: Rc<Memory>) -> Self {
         Self { slot_mask: 0, ..Self::new(0..1, memory) }
     }
@@ -153,7 +158,8 @@ impl Index {
         self.tables[usize::from(number) - 1].as_mut().expect("a slot head refers to this table")
     }
 
-    /// Returns a tag's leaf, and the number of low tag bits used within it.
+    /// Returns the location of the small hash table (leaf) that holds the key hash `tag` in `slot`,
+    /// and the number of low hash bits that index that table.
     #[inline]
     fn head(&self, slot: SlotId, tag: Tag) -> (LeafHead, u32) {
         let Some(&head) = self.heads.get(self.position(slot)) else {
@@ -189,7 +195,7 @@ impl Index {
         self.heads = heads;
     }
 
-    /// Prefetches the head of a slot.
+    /// Prefetches the header that locates a slot's hash table.
     #[inline]
     pub(super) fn prefetch_head(&self, slot: SlotId) {
         if let Some(head) = self.heads.get(self.position(slot)) {
@@ -207,7 +213,8 @@ impl Index {
         }
     }
 
-    /// Prefetches the first candidate entry in a key's home line, and returns its pointer.
+    /// Prefetches the first entry whose stored hash matches, in the index cache line where the
+    /// key's lookup starts. Returns the entry's pointer.
     #[inline]
     pub(super) fn prefetch_entry(&self, slab: &Slab, at: KeyHash) -> Option<SlabPtr> {
         let (head, bits) = self.head(at.slot, at.tag());
@@ -246,7 +253,8 @@ impl Index {
         Some(Found { ptr: ptr?, at })
     }
 
-    /// Updates the index word that a lookup has found, so that it points to the relocated entry.
+    /// Updates the index entry that a lookup has found, so that it points to the key's relocated
+    /// entry.
     pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: Found, ptr: SlabPtr) {
         let (head, _) = self.head(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
@@ -270,7 +278,7 @@ impl Index {
     }
 
     /// Reserves room for `words` more keys in a slot. Best effort: without memory, or if the slot
-    /// has a table, it grows on demand.
+    /// is already split into several leaves, it grows on demand.
     pub(super) fn expect(&mut self, slab: &mut Slab, slot: SlotId, words: usize) {
         let head = self.slot_head(slot);
         let after = usize::from(head.words) + words;
@@ -280,7 +288,7 @@ impl Index {
         }
     }
 
-    /// Removes the index word that a lookup has found.
+    /// Removes the index entry that a lookup has found.
     pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: Found) {
         let (head, bits) = self.head_mut(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
@@ -321,7 +329,8 @@ impl Index {
         &mut self.heads[self.position(slot)]
     }
 
-    /// Grows or splits the leaf of a tag so that one more word fits.
+    /// Grows or splits the small hash table (leaf) for the key hash `tag` in `slot`, so that one
+    /// more key fits.
     fn make_room(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
         loop {
             let (head, bits) = self.head_mut(slot, tag);
@@ -336,7 +345,7 @@ impl Index {
         }
     }
 
-    /// Splits a full leaf in two, doubling the table's directory if needed.
+    /// Splits a full index leaf in two, doubling the slot's extendible hash directory if needed.
     fn split(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
         let number = self.table_of(slot)?;
         let table = self.table_mut(number);
@@ -372,7 +381,8 @@ impl Index {
         Ok(())
     }
 
-    /// Returns the number of a slot's table, converting its single leaf into one if needed.
+    /// Returns the number of a slot's extendible hash table, creating it from the slot's single
+    /// leaf if needed.
     fn table_of(&mut self, slot: SlotId) -> Result<u16, OutOfMemory> {
         let head = *self.slot_head(slot);
         if head.table != 0 {
@@ -392,7 +402,8 @@ impl Index {
         Ok(number)
     }
 
-    /// Bytes of heads and tables. Leaves are counted by the slab.
+    /// Bytes of the per-slot headers and hash directories. The hash tables themselves are in the
+    /// slab, and are counted there.
     pub(super) fn memory(&self) -> usize {
         self.bytes
     }
@@ -412,7 +423,8 @@ impl Index {
         self.counts.next_occupied(from.max(self.slots.start), has_keys)
     }
 
-    /// Moves the leaf that holds `from` if its segment is being drained.
+    /// Reallocates the slot's hash table at the scan cursor `from`, if defragmentation is emptying
+    /// the slab segment that holds it.
     pub(super) fn relocate_leaf(&mut self, slab: &mut Slab, slot: SlotId, from: TagBound) {
         let (head, bits) = self.head_mut(slot, Tag(from.0));
         if head.lines != 0 && slab.is_draining(SlabPtr::from_bits(head.leaf)) {
@@ -427,8 +439,9 @@ impl Index {
         if head.table == 0 { head.words.into() } else { self.table(head.table).words }
     }
 
-    /// Visits the words of one home line from tag `from`, and returns the next cursor. A key that
-    /// exists throughout a walk is visited once, even if leaves are resized meanwhile.
+    /// Visits the keys from the cursor `from` on that hash to one cache line of the index, and
+    /// returns the next cursor. A key that exists throughout a scan is visited once, even if the
+    /// index is resized meanwhile.
     pub(super) fn walk(
         &self,
         slab: &Slab,
@@ -458,7 +471,7 @@ impl Index {
         TagBound(base + leaf::first_of_line(line + 1, bits, count) as u32)
     }
 
-    /// The first tag of the home line that contains `from`.
+    /// Rounds the cursor `from` down to the first key hash of its cache line in the index.
     pub(super) fn line_start(&self, slot: SlotId, from: TagBound) -> TagBound {
         if self.slot_len(slot) == 0 {
             return from;
@@ -474,7 +487,8 @@ impl Index {
 }
 
 impl Table {
-    /// Replaces the leaf of `tag` with its two halves.
+    /// Replaces the small hash table (leaf) for the key hash `tag` with the two tables into which
+    /// it was split.
     fn adopt(&mut self, tag: Tag, low: SubLeaf, high: SubLeaf) {
         if low.depth > self.depth {
             self.numbers = self.numbers.iter().flat_map(|n| [*n, *n]).collect();
@@ -497,7 +511,8 @@ fn class_of(lines: usize) -> SizeClass {
     SizeClass::of(lines * size_of::<[u64; LINE_WORDS]>())
 }
 
-/// Moves a leaf's words into fresh lines, which also clears the spill marks.
+/// Rehashes one small hash table (leaf) of the key index into newly allocated cache lines, which
+/// also clears their overflow flags.
 fn rebuild(
     slab: &mut Slab,
     head: &mut LeafHead,

@@ -9,18 +9,20 @@ use super::TagBound;
 use super::leaf::TAG_BITS;
 use crate::store::{Kind, OwnedValue, ScanCursor, ScanRange, Store, Value};
 
-/// Maximum index lines that RANDOMKEY samples. Valkey also gives up after a hundred expired keys.
+/// Maximum cache lines of the key index that RANDOMKEY samples. Valkey also gives up after a
+/// hundred expired keys.
 const RANDOM_TRIES: usize = 100;
 /// Up to this many keys, RANDOMKEY picks a slot by counting through all of them: about 10 us.
 const FEW_KEYS: usize = 512;
 
 impl Store {
-    /// Visits keys with their types until about `entries` are visited or `work` is used up. Returns
-    /// the next cursor and the number visited. A complete scan returns the cursor just after
-    /// `last`, or 0 after the last slot of all.
+    /// Visits keys with their types, until about `entries` are visited or the budget `work` is used
+    /// up. Returns the next cursor and the number visited. Once the range is complete, the cursor
+    /// is the start of the slot after it, or 0 after slot 16383.
     ///
-    /// A key that exists throughout the scan is visited exactly once, whatever else changes. An
-    /// entry costs one unit of work, and an index line a sixteenth. Empty slots are skipped.
+    /// A key that exists throughout the scan is visited exactly once, whatever else changes. Each
+    /// key costs one unit of `work`, and each cache line of the key index a sixteenth. Empty slots
+    /// are skipped.
     pub fn scan(
         &self,
         db: DbId,
@@ -93,7 +95,8 @@ impl Store {
         None
     }
 
-    /// Picks an index line in a small database, weighting slots by their number of keys.
+    /// Picks a random cache line of a small database's key index, weighting slots by their number
+    /// of keys.
     fn line_of_small_db(&mut self, db: DbId) -> Option<(SlotId, TagBound)> {
         let (keys, noise) = (self.len(db), self.random());
         let mut left = if keys == 0 { return None } else { noise as u32 as usize % keys };
@@ -106,7 +109,8 @@ impl Store {
         Some(self.line_in(db, slot, noise))
     }
 
-    /// Picks a random live key from one home line, and returns the start of the next line.
+    /// Picks a random unexpired key among those that hash to one cache line of the index. Also
+    /// returns the cursor of the next cache line.
     fn meet(&mut self, db: DbId, slot: SlotId, bound: TagBound, now: Now) -> (Met, TagBound) {
         let (unix, noise) = (now.unix_ms(), self.random());
         let (mut met, mut alive, mut due) = (Met::Nothing, 0, Vec::new());
@@ -131,7 +135,7 @@ impl Store {
     }
 }
 
-/// Result of sampling one index line.
+/// Result of sampling one cache line of the key index for RANDOMKEY.
 enum Met {
     Key(OwnedValue),
     Expired(OwnedValue),

@@ -1,6 +1,7 @@
 //! Key counts by group of slots, to draw a slot in proportion to its keys.
 //!
-//! Two levels keep an insert at one increment, where a Fenwick tree would need fourteen.
+//! Counting only per group and per slot costs an insert one extra increment, where a Fenwick tree
+//! would need fourteen.
 
 #![forbid(unsafe_code)]
 

@@ -1,10 +1,10 @@
 //! Blobs: large contiguous values, shared by the store and the replies that carry them.
 //!
-//! A blob is reference-counted. Only written bytes count as used memory, not reserved capacity. They
-//! are charged to the database of each key that holds the blob, and otherwise to a [`BlobAccount`].
-//! Dropping the last reference may happen during a request, so the mapping goes to the store, which
-//! unmaps it in small steps. Another shard either takes over a value ([`Blob::detach`]) or borrows it
-//! in place ([`crate::store::BlobExports`]).
+//! A blob is reference-counted. Only written bytes count as used memory, not reserved capacity.
+//! They are charged to the database of each key that holds the blob, and otherwise to a
+//! [`BlobAccount`]. The last reference may be dropped during a request, so the blob's memory
+//! mapping is then passed to the store, which unmaps it in small steps. Another shard either takes
+//! over a value ([`Blob::detach`]) or borrows it in place ([`crate::store::BlobExports`]).
 //!
 //! Unsafe because large blobs are raw mappings that are read as slices and move between threads.
 #![allow(unsafe_code)]
@@ -22,19 +22,20 @@ use super::mmap::Mapping;
 use super::remote_blob::{ExportedBlob, ImportedBlob, ReleaseQueue};
 use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
 
-/// Blobs longer than this have a mapping of their own.
+/// Large values longer than this many bytes get their own memory mapping instead of a heap
+/// allocation.
 const MAPPED_FROM: usize = 1 << 20;
 
 /// Capacity above which a growing value moves to its own mapping. The one-time copy takes about 100
 /// us.
 const GROWS_TO: usize = 256 << 10;
-/// Length from which a growing value reserves address space for the maximum value size. Remapping
-/// takes 3 us per MiB, so it should happen only once.
+/// Length from which a growing value reserves address space for the maximum value size. Growing a
+/// mapping takes 3 us per MiB, so a large one should be remapped only once.
 const MIN_OVERALLOCATED_BYTES: usize = 16 << 20;
 
 const _: () = assert!(MAX_VALUE_BYTES <= u32::MAX as usize, "a length fits a view");
 
-/// A mapping whose first `len` bytes are in use.
+/// An anonymous memory mapping whose first `len` bytes are in use.
 #[derive(Debug)]
 struct Region {
     memory: Mapping,
@@ -135,7 +136,7 @@ impl Storage {
     }
 }
 
-/// The allocation shared by all clones of a blob.
+/// The allocation that all clones of a large value (blob) share.
 #[derive(Clone)]
 enum Body {
     Own(Arc<Own>),
@@ -150,7 +151,7 @@ impl Body {
         }
     }
 
-    /// The value, unless it is shared or imported.
+    /// Mutable access to the value, unless it is shared or borrowed from another shard.
     fn exclusive(&mut self) -> Option<&mut Own> {
         match self {
             Self::Own(own) => Arc::get_mut(own),
@@ -158,7 +159,8 @@ impl Body {
         }
     }
 
-    /// The locally owned value. Imported values are never stored.
+    /// The value, which this shard must own. Values borrowed from other shards are never stored
+    /// under a key.
     fn own(&self) -> &Own {
         match self {
             Self::Own(own) => own,
@@ -167,15 +169,15 @@ impl Body {
     }
 }
 
-/// A blob's value that this shard owns rather than borrows. It moves to another thread with its
-/// key.
+/// The bytes and memory accounting of a large value that this shard owns, rather than borrows from
+/// another shard. It moves to another thread with its key.
 struct Own {
     storage: Storage,
     /// Number of database entries that hold the value. Each is charged its full size.
     entry_refs: AtomicU32,
     creator: Arc<BlobAccount>,
-    /// The account that is charged in place of `creator` once another store has removed the value's
-    /// last key.
+    /// If the value has moved to another shard and lost its last key there: that shard's memory
+    /// account, which is then charged in place of `creator`.
     last_store: OnceLock<Arc<BlobAccount>>,
 }
 
@@ -190,7 +192,7 @@ impl Own {
         Self { storage, entry_refs: AtomicU32::new(0), creator, last_store: OnceLock::new() }
     }
 
-    /// The account that is charged while no entry holds the value.
+    /// The memory account that is charged for the value while no key holds it.
     fn account(&self) -> &Arc<BlobAccount> {
         self.last_store.get().unwrap_or(&self.creator)
     }
@@ -218,8 +220,8 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// Wraps a value borrowed from another shard, for use in replies only. The exporter is charged
-    /// for it, and keeps it alive until the last clone here is dropped.
+    /// Wraps a value borrowed from another shard, for use in replies only. The owning shard is
+    /// charged for it, and keeps it alive until the last clone here is dropped.
     pub fn imported(exported: ExportedBlob, returns: &Rc<ReleaseQueue>) -> Self {
         let len = exported.len() as u32;
         let imported = Rc::new(ImportedBlob::new(exported, returns.clone()));
@@ -253,7 +255,7 @@ impl Blob {
         BlobBuilder::on(Storage::Heap(Vec::new()), memory).freeze()
     }
 
-    /// The blob's reference count. A shared blob cannot be detached.
+    /// The blob's reference count. A shared blob cannot be moved to another shard without a copy.
     pub(in crate::store) fn holders(&self) -> usize {
         match &self.body {
             Body::Own(own) => Arc::strong_count(own),
@@ -271,7 +273,8 @@ impl Blob {
         memory.grow(self.len());
     }
 
-    /// Undoes [`Blob::keep`]. After its last entry, the blob is charged to the store's account.
+    /// Undoes [`Blob::keep`] when a key stops holding the blob. Once no key holds it, its memory is
+    /// charged to the store's account for blobs without a key.
     pub(in crate::store) fn release(&self, memory: &Memory) {
         let (own, account) = (self.body.own(), &memory.loose_blobs.account);
         memory.shrink(self.len());
@@ -350,9 +353,9 @@ impl fmt::Debug for SendBlob {
 }
 
 impl BlobSource {
-    /// Detaches a blob for another shard, or copies it if it is shared. That copy cannot fail
-    /// gracefully, so callers copy stored values beforehand ([`BlobSource::copy`]); command
-    /// arguments are never shared.
+    /// Detaches a large value from this store for another shard, or copies it if it is shared. That
+    /// copy cannot report an allocation failure, so callers copy stored values beforehand
+    /// ([`BlobSource::copy`]). Command arguments are never shared.
     pub fn detach(&self, blob: Blob) -> SendBlob {
         blob.detach().unwrap_or_else(|blob| SendBlob(Storage::Heap(blob.bytes().to_vec())))
     }

@@ -13,7 +13,7 @@ use super::mmap::Mapping;
 #[derive(Debug)]
 pub(in crate::store) struct BlobAccount {
     living: AtomicUsize,
-    /// Bytes obtained from the system since the store's last release.
+    /// Bytes obtained from the system since the store last returned memory to it.
     taken: AtomicUsize,
     dead: mpsc::Sender<Mapping>,
     dead_count: AtomicUsize,

@@ -1,7 +1,8 @@
 //! Returns fragmented memory to the system: compacts sparse slab segments, and reports freed heap.
 //!
-//! A few surviving keys can keep many pages of their size class mapped. A pass marks the sparsest
-//! segments as draining, walks the index in steps, and moves each entry and leaf out of them.
+//! A few surviving keys can keep many pages of their size class mapped. A compaction pass closes
+//! the sparsest segments to new allocations, scans the key index in steps, and moves each entry and
+//! each of the index's hash tables out of them.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +16,8 @@ use crate::store::index::TagBound;
 use crate::store::index::leaf::TAG_BITS;
 use crate::store::{KeyHash, ScanCursor, Store};
 
-/// Change of the used memory after which fragmentation is checked at once, not only every second.
+/// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
+/// every second.
 const CHECK_BYTES: usize = 1 << 20;
 /// Minimum freed heap memory that is worth returning to the system.
 const MIN_TRIM_BYTES: usize = 8 << 20;
@@ -23,7 +25,8 @@ const MIN_TRIM_BYTES: usize = 8 << 20;
 /// Time and result of a store's last fragmentation check.
 #[derive(Debug, Default)]
 pub(in crate::store) struct DefragState {
-    /// Peak memory of large values and collections since the last heap trim request.
+    /// Peak memory of large values and collections since the store last asked the allocator to
+    /// return free heap to the system.
     peak: usize,
     next_check: Nanos,
     used_at_check: usize,

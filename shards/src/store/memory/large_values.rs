@@ -32,12 +32,12 @@ fn expires(object: &Object) -> usize {
     usize::from(object.next_expiry().is_some())
 }
 
-/// A slab of one database's external values.
+/// A table of one database's values that are too large for their entries.
 pub(in crate::store) struct LargeValues {
     values: Vec<Option<HeldValue>>,
     free: Vec<u32>,
     bytes: usize,
-    /// Number of objects that have fields with an expiry.
+    /// Number of large hashes that have fields with an expiry.
     expiring: usize,
     memory: Rc<Memory>,
 }
@@ -57,12 +57,12 @@ impl LargeValues {
         self.bytes
     }
 
-    /// Number of objects that have fields with an expiry.
+    /// Number of large hashes that have fields with an expiry.
     pub(in crate::store) fn expiring(&self) -> usize {
         self.expiring
     }
 
-    /// Whether the table has no slots at all, not even free ones.
+    /// Whether the table has no elements at all, not even vacant ones left by removed values.
     pub(in crate::store) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
@@ -104,17 +104,17 @@ impl LargeValues {
         self.values[number as usize].as_ref().expect("an entry refers to this index")
     }
 
-    /// Returns the blob at an index, or `None` if it is an object.
+    /// Returns the large string at an index, or `None` if the value is a collection.
     pub(in crate::store) fn blob(&self, number: u32) -> Option<&Blob> {
         if let HeldValue::Blob(blob) = self.get(number) { Some(blob) } else { None }
     }
 
-    /// Returns the object at an index, or `None` if it is a blob.
+    /// Returns the large collection at an index, or `None` if the value is a string.
     pub(in crate::store) fn object(&self, number: u32) -> Option<&Object> {
         if let HeldValue::Object(object) = self.get(number) { Some(object) } else { None }
     }
 
-    /// Changes an object in place, and accounts for its new size.
+    /// Changes a large collection in place, and accounts for its new size.
     pub(in crate::store) fn change<R>(
         &mut self,
         number: u32,
@@ -135,7 +135,8 @@ impl LargeValues {
         result
     }
 
-    /// Removes and returns a value that no entry refers to yet.
+    /// Removes and returns the large value at index `number`, to which no key's entry may refer
+    /// yet.
     pub(in crate::store) fn take(&mut self, number: u32) -> HeldValue {
         self.free.push(number);
         let value = self.values[number as usize].take().expect("the index is in use");
@@ -163,8 +164,8 @@ impl LargeValues {
         old
     }
 
-    /// Drops the last value regardless of references, to tear down a flushed database. Calls
-    /// `first` with its size beforehand.
+    /// Drops the table's last value even though an entry may still refer to it, to tear down a
+    /// flushed database. Calls `first` with its size beforehand.
     pub(in crate::store) fn drop_any(&mut self, first: impl FnOnce(usize)) {
         if let Some(Some(value)) = self.values.pop() {
             first(value.bytes());

@@ -40,7 +40,8 @@ impl FreeingDb {
         Self { large_values, slab, index: Some(index), expiry_index, memory }
     }
 
-    /// Frees one step of memory. Returns the bytes freed, or 0 if nothing is left.
+    /// Frees a bounded amount of the database's memory. Returns the bytes freed, or 0 if nothing is
+    /// left.
     pub(in crate::store) fn free_step(&mut self) -> usize {
         if !self.large_values.is_empty() {
             return self.release_values();
@@ -60,8 +61,8 @@ impl FreeingDb {
         self.index.is_none()
     }
 
-    /// Drops some large values. One that a reply still holds stays alive, and mappings are queued
-    /// for incremental unmapping.
+    /// Drops some of the flushed database's large values. A value that a reply still holds stays
+    /// alive. Memory mappings are queued to be unmapped in steps.
     fn release_values(&mut self) -> usize {
         let before = self.memory.waiting();
         let released = || before.saturating_sub(self.memory.waiting());

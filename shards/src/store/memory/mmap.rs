@@ -80,7 +80,8 @@ impl Mapping {
         Self { start, bytes }
     }
 
-    /// Unmaps one step from the end, and returns its size. The mapping must no longer be in use.
+    /// Unmaps a bounded part from the mapping's end, and returns its size. The mapping must no
+    /// longer be in use.
     pub(in crate::store) fn release_step(&mut self) -> usize {
         let keep = self.bytes.saturating_sub(1) / STEP_BYTES * STEP_BYTES;
         self.unmap_from(keep)

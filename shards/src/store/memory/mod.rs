@@ -35,14 +35,15 @@ pub(super) struct Memory {
     loose_blobs: LooseBlobs,
     /// Bytes that are unused but not yet returned to the system.
     waiting: Cell<usize>,
-    /// Bytes obtained from the system since the last release.
+    /// Bytes obtained from the system since the store last returned memory to it.
     taken: Cell<usize>,
     dead: RefCell<Vec<Mapping>>,
     /// Dropped large collections, to be freed incrementally.
     dead_objects: RefCell<Vec<Object>>,
     /// Total number of values ever queued for incremental freeing.
     freed_later: Cell<u64>,
-    /// Entries moved or removed so far, over all databases of a store.
+    /// Number of entries moved or removed so far in all databases of a store. A prefetched entry
+    /// location is valid only while this is unchanged.
     moves: Cell<u64>,
     /// Settings and state of the LFU counters.
     pub(super) uses: UseCounter,
@@ -90,7 +91,7 @@ impl Memory {
         self.living.get() + self.loose_blobs.living()
     }
 
-    /// Bytes pending release.
+    /// Bytes that are unused but not yet returned to the system.
     pub(super) fn waiting(&self) -> usize {
         self.collect_dead();
         self.waiting.get()
@@ -140,7 +141,8 @@ impl Memory {
         }
     }
 
-    /// Moves bytes in use and bytes pending release to the counters of `other`.
+    /// Moves `living` bytes in use and `waiting` bytes pending release from these counters to those
+    /// of `other`.
     pub(super) fn transfer(&self, other: &Self, living: usize, waiting: usize) {
         self.shrink(living);
         other.grow(living);
@@ -148,8 +150,7 @@ impl Memory {
         other.wait(waiting);
     }
 
-    /// Queues a dropped collection for incremental freeing. One smaller than a step is freed at
-    /// once.
+    /// Queues a dropped collection for incremental freeing. A small one is freed at once.
     pub(super) fn free_later(&self, object: Object) {
         if object.bytes() > STEP_BYTES {
             self.freed_later.set(self.freed_later.get() + 1);
@@ -158,7 +159,8 @@ impl Memory {
         }
     }
 
-    /// Frees one step of the queued collections. Returns the bytes freed, or 0 if there are none.
+    /// Frees a bounded part of the dropped collections. Returns the bytes freed, or 0 if there are
+    /// none.
     fn free_step(&self) -> usize {
         let mut objects = self.dead_objects.borrow_mut();
         let mut released = 0;
@@ -182,7 +184,8 @@ impl Memory {
         (self.dead.borrow().len() + self.dead_objects.borrow().len(), self.freed_later.get())
     }
 
-    /// Releases one step of the queued values. Returns the bytes released, or 0 if there are none.
+    /// Returns a bounded part of the dropped values' memory to the system. Returns the bytes
+    /// released, or 0 if there are none.
     pub(super) fn release_step(&self) -> usize {
         let released = self.free_step();
         if released > 0 {
@@ -203,7 +206,8 @@ impl Memory {
         }
     }
 
-    /// Allocates the generation of a new or flushed database.
+    /// Allocates the ID of a new or flushed database's contents, by which stale prefetch hints are
+    /// detected.
     pub(super) fn next_generation(&self) -> DbGeneration {
         let generation = self.last_generation.get();
         self.last_generation.set((generation + 1) % DbGeneration::NUMBERS);
@@ -216,7 +220,8 @@ impl Memory {
         self.moves.get()
     }
 
-    /// Invalidates all entry hints, after an entry was moved or removed or databases were swapped.
+    /// Invalidates all prefetched entry locations, after an entry was moved or removed or databases
+    /// were swapped.
     #[inline]
     pub(super) fn note_move(&self) {
         self.moves.set(self.moves.get() + 1);

@@ -26,10 +26,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::blob::Blob;
 use crate::ids::ShardId;
 
-/// Source of unique exporter IDs, which distinguish the shards of two nodes in one process.
+/// Source of a process-wide unique ID for each shard that lends large values to other shards. Shard
+/// IDs do not suffice, since two nodes may run in one process.
 static EXPORTERS: AtomicU64 = AtomicU64::new(0);
 
-/// The values that a shard has exported. Not `Send`, as its blobs are not.
+/// Keeps alive the large values that a shard has lent to other shards, which read them in place.
+/// Not `Send`, because the values are not.
 pub struct BlobExports {
     home: ShardId,
     serial: u64,
@@ -37,8 +39,8 @@ pub struct BlobExports {
     free: Vec<u32>,
 }
 
-/// Proof that an exported value is no longer read. There is exactly one per export and it cannot be
-/// cloned, which makes freeing the value safe.
+/// Proof that a value lent to another shard is no longer read. There is exactly one per loan and it
+/// cannot be cloned, which makes freeing the value safe.
 #[derive(Debug)]
 #[must_use = "the value is kept until its exporter gets this back"]
 pub struct ExportId {
@@ -48,13 +50,13 @@ pub struct ExportId {
 }
 
 impl ExportId {
-    /// The shard that exported the value.
+    /// The shard that owns the lent value.
     pub fn home(&self) -> ShardId {
         self.home
     }
 }
 
-/// An exported value on its way to another shard.
+/// A large value that its shard has lent, on its way to the borrowing shard.
 #[must_use = "the value is kept until its exporter gets its id back"]
 pub struct ExportedBlob {
     start: NonNull<u8>,
@@ -77,15 +79,15 @@ impl ExportedBlob {
         self.len == 0
     }
 
-    /// The value's bytes, for reading without importing it.
+    /// The value's bytes, for reading without wrapping it in a `Blob`.
     pub fn bytes(&self) -> &[u8] {
         // SAFETY: the exporter keeps the blob alive, unchanged and in place until it gets the
         // `ExportId` back, which consumes this `ExportedBlob`.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
     }
 
-    /// Drops the borrowed value without importing it, and returns the ID that the exporter needs to
-    /// release the value.
+    /// Drops the borrowed value unused, and returns the ID that the owning shard needs to release
+    /// it.
     pub fn discard(self) -> ExportId {
         self.id
     }
@@ -98,13 +100,13 @@ impl fmt::Debug for ExportedBlob {
 }
 
 impl BlobExports {
-    /// Creates an empty export table for a shard.
+    /// Creates an empty table of the values that the shard `home` lends to other shards.
     pub fn new(home: ShardId) -> Self {
         let generation = EXPORTERS.fetch_add(1, Ordering::Relaxed);
         Self { home, serial: generation, exported: Vec::new(), free: Vec::new() }
     }
 
-    /// Exports a value; it stays charged to its store.
+    /// Lends a large value to another shard without copying it. It stays charged to its store.
     pub fn export(&mut self, blob: Blob) -> ExportedBlob {
         let (start, len) = (NonNull::from(blob.bytes()).cast(), blob.len());
         let number = self.free.pop().unwrap_or_else(|| {
@@ -115,7 +117,7 @@ impl BlobExports {
         ExportedBlob { start, len, id: ExportId { exporter: self.serial, number, home: self.home } }
     }
 
-    /// Releases a value that is no longer read. Panics if another shard exported it.
+    /// Releases a lent value that is no longer read. Panics if another shard has lent it.
     pub fn release(&mut self, id: ExportId) {
         assert_eq!(id.exporter, self.serial, "a value goes back to its exporter");
         let blob = self.exported[id.number as usize].take();
@@ -128,7 +130,7 @@ impl BlobExports {
         self.exported.len() - self.free.len()
     }
 
-    /// Bytes of exported values that only this table keeps alive.
+    /// Bytes of lent values that are alive only because another shard may still read them.
     pub fn abandoned_bytes(&self) -> usize {
         if self.outstanding() == 0 {
             return 0;
@@ -151,7 +153,8 @@ impl fmt::Debug for BlobExports {
     }
 }
 
-/// Collects the export IDs that an importing shard returns with its next messages.
+/// Collects the IDs of borrowed values that a shard no longer reads, to send them to the owning
+/// shards with its next messages.
 #[derive(Debug, Default)]
 pub struct ReleaseQueue(RefCell<Vec<ExportId>>);
 
@@ -161,7 +164,7 @@ impl ReleaseQueue {
         self.0.borrow().is_empty()
     }
 
-    /// Queues an ID for return to its exporter.
+    /// Queues a borrowed value's ID for return to the shard that owns the value.
     pub fn put(&self, id: ExportId) {
         self.0.borrow_mut().push(id);
     }
@@ -176,7 +179,8 @@ impl ReleaseQueue {
 pub(in crate::store) struct ImportedBlob {
     start: NonNull<u8>,
     len: usize,
-    /// The ID to return to the exporting shard. `None` only during drop.
+    /// The ID to send back to the shard that owns the value, so that it can release it. `None` only
+    /// during drop.
     id: Option<ExportId>,
     releases: Rc<ReleaseQueue>,
 }
@@ -389,13 +393,13 @@ mod tests {
 
     #[derive(Clone, Copy, Debug)]
     enum Op {
-        /// A new value, held by the store.
+        /// Creates a new value, which the store holds.
         Store,
         Lend(prop::sample::Index),
         Unstore(prop::sample::Index),
         Clone(prop::sample::Index),
         DropReader(prop::sample::Index),
-        /// Returns the queued IDs to the exporter.
+        /// Returns the queued IDs of borrowed values to the owning shard.
         Return,
     }
 
@@ -411,18 +415,20 @@ mod tests {
         ]
     }
 
-    /// Model in which a value lives exactly as long as the store, a reader or an unreturned ID
-    /// needs it.
+    /// A test model of lending: a value must live exactly as long as the store holds it, a borrower
+    /// reads it, or its ID has not been returned.
     struct World {
         source: BlobSource,
         exports: BlobExports,
         releases: Rc<ReleaseQueue>,
-        /// Salt of a value, and its blob.
+        /// The values that the store holds, each with the byte that its content is derived from.
         stored: Vec<(u8, Blob)>,
-        /// Export number, salt of the value, and an imported blob.
+        /// The borrowed values being read: the number of the loan, the byte that the content is
+        /// derived from, and the blob.
         readers: Vec<(usize, u8, Blob)>,
         loans: usize,
-        /// Salts of the values whose IDs are queued for return.
+        /// For each borrowed value whose ID is queued for return, the byte that its content is
+        /// derived from.
         returning: Vec<u8>,
     }
 

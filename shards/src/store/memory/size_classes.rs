@@ -1,8 +1,8 @@
 //! Size classes of the slab allocator.
 //!
 //! There is one class every 8 bytes up to 256, then eight per doubling up to 16 KiB, so rounding
-//! wastes at most 7 bytes or an eighth. Classes from 512 bytes on are multiples of 64, which index
-//! leaves rely on.
+//! wastes at most 7 bytes or an eighth. Classes from 512 bytes on are multiples of 64, which the
+//! key index relies on for cache line alignment.
 
 #![forbid(unsafe_code)]
 

@@ -67,8 +67,8 @@ impl SlabPtr {
 struct Page {
     class: SizeClass,
     used: u16,
-    /// 1 + offset of the page's first free allocation, or 0 if there is none. Offsets are in
-    /// granules.
+    /// 1 + the offset of the page's first free block, or 0 if there is none. Offsets are in units
+    /// of the slab's minimum alignment (granules).
     free: u16,
     /// Offset of the first part of the page that has never been allocated.
     fresh: u16,
@@ -79,18 +79,19 @@ struct Page {
 
 struct Segment {
     pages: [Page; PAGES],
-    /// Bitmask of the free pages.
+    /// Bitmask of the segment's free pages.
     free: u16,
     /// Whether compaction is emptying the segment. It serves no allocations meanwhile.
     is_draining: bool,
 }
 
-/// A size-class allocator for the entries and index leaves of one database.
+/// A size-class allocator for the entries and the key index of one database.
 pub(in crate::store) struct Slab {
     /// Start address of each segment. Index 0 is unused, so that no pointer is 0.
     bases: Vec<Option<NonNull<u8>>>,
     segments: Vec<Segment>,
-    /// Segments with a free page. The lowest is used first, so that higher ones can become empty.
+    /// Segments with a free page. The lowest-numbered one is used first, so that the others can
+    /// become empty and be unmapped.
     non_full: BTreeSet<u32>,
     /// Numbers of unmapped segments, for reuse.
     holes: Vec<u32>,
@@ -145,7 +146,7 @@ impl Slab {
         previous.transfer(memory, self.allocated, self.waiting());
     }
 
-    /// Bytes of this slab pending release.
+    /// Bytes of this slab that are unused but not yet returned to the system.
     fn waiting(&self) -> usize {
         let going = self.going.as_ref().map_or(0, Mapping::bytes);
         going + self.empty.len().saturating_sub(1) * SEGMENT_BYTES
@@ -276,8 +277,8 @@ impl Slab {
         }
     }
 
-    /// Unmaps one step of empty segments, keeping one for reuse. Returns the bytes released, or 0
-    /// if none are left.
+    /// Unmaps a bounded part of the empty segments, keeping one segment for reuse. Returns the
+    /// bytes released, or 0 if none are left.
     pub(in crate::store) fn release_step(&mut self) -> usize {
         if self.going.is_none() && self.empty.len() > 1 {
             self.going = self.empty.pop_last().and_then(|segment| self.take_segment(segment));
@@ -285,8 +286,8 @@ impl Slab {
         self.continue_unmapping()
     }
 
-    /// Unmaps one step of any segment, to tear the slab down. Returns the bytes released, or 0 if
-    /// none are left.
+    /// Unmaps a bounded part of any segment, to tear the slab down. Returns the bytes released, or
+    /// 0 if none are left.
     pub(in crate::store) fn free_step(&mut self) -> usize {
         while self.going.is_none()
             && let Some(last) = self.bases.len().checked_sub(1)
@@ -297,7 +298,7 @@ impl Slab {
         self.continue_unmapping()
     }
 
-    /// Unmaps one step of the segment in `going`.
+    /// Unmaps the next part of the segment that is being released.
     fn continue_unmapping(&mut self) -> usize {
         let Some(going) = &mut self.going else { return 0 };
         let released = going.release_step();

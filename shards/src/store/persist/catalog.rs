@@ -1,7 +1,8 @@
-//! Definitions that belong to the whole node and to no slot: ACL users and function libraries.
+//! Definitions that belong to the whole node and to no hash slot: ACL users, function libraries and
+//! stored settings.
 //!
-//! Every shard has a full copy, and only the first one journals changes. The catalog stores
-//! definitions as bytes; the command layer parses those that have changed.
+//! Every shard has a full copy, and only shard 0 journals changes. Definitions are stored as bytes;
+//! the command layer parses those that have changed.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::journal::Record;
 
-/// The kind of a catalog definition: ACL user or function library. The numbers are stored in files.
+/// The kind of a node-wide definition: ACL user, function library or stored setting. The numbers
+/// are stored in files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
     /// An ACL user.
@@ -22,13 +24,13 @@ pub enum Section {
 }
 
 impl Section {
-    /// The section with this number in files.
+    /// The kind of definition that has this number in files.
     pub(crate) fn numbered(number: u8) -> Option<Self> {
         [Self::User, Self::Library, Self::Setting].get(usize::from(number)).copied()
     }
 }
 
-/// The section and name of a definition.
+/// The kind and name of a node-wide definition, such as an ACL user or function library.
 type DefinitionId = (Section, Box<[u8]>);
 
 /// One shard's copy of the node's ACL users and function libraries.
@@ -43,18 +45,18 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The stored form of a definition.
+    /// The encoded form of a named ACL user, function library or stored setting.
     pub fn get(&self, section: Section, name: &[u8]) -> Option<&[u8]> {
         self.definitions.get(&(section, name.into())).map(|body| &**body)
     }
 
-    /// The names and stored forms of a section, sorted by name.
+    /// The names and encoded forms of all definitions of one kind, sorted by name.
     pub fn iter(&self, section: Section) -> impl Iterator<Item = (&[u8], &[u8])> {
         let all = self.definitions.iter().filter(move |(id, _)| id.0 == section);
         all.map(|((_, name), body)| (&**name, &**body))
     }
 
-    /// Stores a definition. An empty body removes it.
+    /// Stores an ACL user, function library or setting in encoded form. An empty body removes it.
     pub(crate) fn set(&mut self, section: Section, name: &[u8], body: &[u8]) {
         let id = (section, Box::from(name));
         if body.is_empty() {
@@ -74,7 +76,7 @@ impl Catalog {
         self.revision
     }
 
-    /// Removes all definitions.
+    /// Removes all ACL users, function libraries and stored settings.
     pub(crate) fn clear(&mut self) {
         for (section, name) in std::mem::take(&mut self.definitions).into_keys() {
             self.set(section, &name, &[]);
@@ -92,7 +94,8 @@ impl Catalog {
         std::mem::take(&mut self.changed)
     }
 
-    /// Records that recreate all definitions, for a snapshot.
+    /// Journal records that recreate all ACL users, function libraries and stored settings, for a
+    /// snapshot.
     pub(crate) fn records(&self) -> impl Iterator<Item = Record<'_>> {
         let all = self.definitions.iter();
         all.map(|((section, name), body)| Record::Defined { section: *section, name, body })

@@ -1,7 +1,7 @@
-//! Point-in-time dumps of a store, read in chunks while writes continue.
+//! Point-in-time RDB dumps of a store, read in chunks while writes continue.
 //!
-//! A dump walks the slots in order. Before a key ahead of the walk changes for the first time, the dump
-//! saves its old value and remembers to skip the key.
+//! A dump scans the hash slots in order. Before a key that the scan has not reached changes for the
+//! first time, the dump saves its old value and remembers to skip the key.
 
 #![forbid(unsafe_code)]
 
@@ -57,9 +57,11 @@ pub(in crate::store) struct Dump {
     slots: SlotRange,
     /// The dump's scan position. Keys before it have been encoded.
     cursor: ScanCursor,
-    /// The number that each database had at the start; `None` once it has been flushed.
+    /// For each database, the number that it had when the dump started, which differs after SWAPDB;
+    /// `None` once it has been flushed.
     origins: Vec<Option<DbId>>,
-    /// Keys ahead of the cursor that were saved or created since the start, by original database.
+    /// Keys that the dump's scan must skip, because their old value has been saved already or they
+    /// were created after the dump started. Indexed by the databases' numbers at the start.
     skipped: Vec<HashSet<Box<[u8]>, rapidhash::fast::RandomState>>,
     skipped_bytes: usize,
     max_bytes: usize,
@@ -163,7 +165,7 @@ impl Store {
         !self.dumps.is_empty()
     }
 
-    /// Adds the libraries of functions to the dump of `client`. Only one shard of a node does so.
+    /// Adds the function libraries to the dump of `client`. Only one shard of a node does so.
     pub fn add_libraries_to_dump(&mut self, client: ClientId) {
         if let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) {
             self.catalog.iter(Section::Library).for_each(|(_, code)| dump.out.add_library(code));

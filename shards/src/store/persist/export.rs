@@ -82,8 +82,8 @@ impl ScanCursor {
     /// The cursor after the last slot, for which [`Store::scan`] returns 0.
     pub const END: Self = Self((crate::ids::SLOTS as u64) << TAG_BITS);
 
-    /// The cursor at the fraction `part / parts` of a slot. A fraction of 1 is the next slot's
-    /// start.
+    /// The scan cursor at the fraction `part / parts` of the way through a hash slot. A fraction of
+    /// 1 gives the start of the next slot.
     pub(crate) fn within(slot: SlotId, part: u64, parts: u64) -> Self {
         Self((u64::from(slot.get()) << TAG_BITS) + (part << TAG_BITS) / parts)
     }
@@ -98,8 +98,8 @@ impl Store {
         }
     }
 
-    /// Visits each entry in `from..to` with its cursor, the bytes that encoding it would copy, and
-    /// whether it is a large collection.
+    /// Visits each key in the scan cursor range `from..to` with its cursor, the bytes that encoding
+    /// it would copy, and whether it is a large collection.
     pub(crate) fn weigh(
         &self,
         from: ScanCursor,
@@ -199,7 +199,8 @@ impl Store {
     }
 }
 
-/// Whether a string was modified in place. For other types the mark bit describes the encoding.
+/// Whether the entry is a string that was modified in place. For other types the same header bit
+/// describes the encoding.
 fn is_modified(entry: Entry<'_>) -> bool {
     entry.header.kind() == Kind::String && entry.header.modified()
 }

@@ -22,8 +22,8 @@ impl Encoder {
         self.out.len()
     }
 
-    /// Takes the encoded entries. Entries of other shards may follow, so the next entry selects its
-    /// database again.
+    /// Takes the RDB entries encoded so far. In the file, entries of other shards may follow them,
+    /// so the next entry will start with a SELECTDB opcode again.
     pub(in crate::store) fn take(&mut self) -> Vec<u8> {
         std::mem::take(self).out
     }

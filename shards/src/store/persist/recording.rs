@@ -19,7 +19,7 @@ impl Store {
         (self.recorder, self.own_slots) = (Some(Box::new(recorder)), slots);
     }
 
-    /// The recorder, if changes in `slot` are recorded on this shard.
+    /// The journal recorder, if there is one and this shard records the changes in `slot`.
     #[inline]
     pub(in crate::store) fn recorder_of(&mut self, slot: SlotId) -> Option<&mut Recorder> {
         let own = self.own_slots.contains(&slot);
@@ -83,8 +83,8 @@ impl Store {
         }
     }
 
-    /// Records the expiry of a key or of its hash fields. Replicas expire nothing themselves, so
-    /// they need both.
+    /// Journals the expiry of a key or of its hash fields. Replicas need these records, because
+    /// they expire nothing themselves.
     pub(in crate::store) fn note_expired_key(&mut self, db: DbId, key: Key<'_>) {
         if self.recorder.is_none() {
             return;

@@ -46,7 +46,7 @@ pub(crate) struct Change<'a, T> {
 }
 
 impl<T: Collection> Change<'_, T> {
-    /// Records an incremental change, whose items `write` encodes.
+    /// Journals an incremental change of the collection, whose items `write` encodes.
     #[inline]
     pub(in crate::store) fn note(&mut self, part: Part, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some(log) = &mut self.log {
@@ -183,7 +183,8 @@ impl Store {
         Ok(result)
     }
 
-    /// Stores a changed, unpacked collection: inline if it is small, and otherwise as an object.
+    /// Writes a changed collection back to its key: inside the entry if it is small, and otherwise
+    /// as a separate object.
     fn store_back<T: Collection>(
         &mut self,
         db: DbId,
@@ -225,8 +226,8 @@ impl Store {
         Ok(())
     }
 
-    /// Views a collection that [`Store::read`] has just found. Takes `&self`, so several views can
-    /// coexist.
+    /// Borrows a collection that [`Store::read`] has just found. Takes `&self`, so that several
+    /// collections can be borrowed at once.
     pub(crate) fn peek<T: Collection>(
         &self,
         db: DbId,

@@ -227,7 +227,8 @@ impl Collection for Document {
     const KIND: Kind = Kind::Json;
     type Ref<'a> = &'a Document;
 
-    /// Documents are never packed into their entry.
+    /// Returns an empty document. Documents are never stored inside their key's entry, so there are
+    /// no bytes to view.
     fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a Document {
         &MISSING
     }

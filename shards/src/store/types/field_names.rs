@@ -20,19 +20,21 @@ use super::packed::{string, string_end};
 use crate::store::memory::Memory;
 use crate::store::{Hasher, Key};
 
-/// Maximum name lists per database.
+/// Maximum interned lists of hash field names per database.
 const MAX_LISTS: usize = 4_096;
-/// Maximum total size of a database's name lists.
+/// Maximum total size of a database's interned lists of hash field names.
 const MAX_BYTES: usize = 1 << 20;
-/// Minimum size of the names to intern. Shorter ones stay inline, since an ID takes two bytes.
+/// Minimum total size of a hash's field names for them to be interned. Shorter ones stay inline,
+/// since an ID takes two bytes.
 const MIN_NAMES_BYTES: usize = 10;
 /// Buckets of the lookup table, which is at most half full.
 const PLACES: usize = 2 * MAX_LISTS;
-/// Size of the cache of recently seen names, the candidates for a list.
+/// Size of the cache of recently seen hash field name lists. A list in it is interned once a second
+/// key uses it.
 const MET: usize = 1_024;
-/// Size of a list ID.
+/// Size of the ID of an interned field name list.
 const NUMBER_BYTES: usize = 2;
-/// Lists that one write examines for an unused one to evict.
+/// Number of interned field name lists that one write examines for an unused one to evict.
 const MAX_EVICTION_PROBES: usize = 32;
 
 /// One interned sequence of field names.
@@ -44,11 +46,12 @@ struct List {
     users: u32,
 }
 
-/// Lookup tables for name lists and candidates.
+/// Lookup tables for the interned field name lists, and for the candidates for interning.
 struct Tables {
     /// Linear-probing hash table of 1 + list ID, or 0 for an empty bucket.
     places: [u16; PLACES],
-    /// Hash of recently seen names, and the hash of the key that used them.
+    /// Candidates for interning: the hash of each recently seen field name list, and the hash of
+    /// the key that used it.
     met: [(u32, u64); MET],
 }
 
@@ -57,7 +60,7 @@ pub(crate) struct FieldNames {
     lists: Vec<List>,
     /// IDs of removed lists, for reuse.
     free: Vec<u16>,
-    /// Position of the clock hand that searches for unused name lists to evict.
+    /// Position of the circular scan that looks for unused field name lists to evict.
     hand: usize,
     /// The lookup tables for name lists, allocated on first use.
     tables: Option<Box<Tables>>,
@@ -68,13 +71,14 @@ pub(crate) struct FieldNames {
     memory: Rc<Memory>,
 }
 
-/// Returns the list ID in an entry's value, if it is a small hash with shared names.
+/// Returns the ID of the interned field name list, if the entry's value is a small hash that uses
+/// one. `marked` is the entry header's encoding flag.
 #[inline]
 pub(in crate::store) fn list_of(kind: Kind, marked: bool, value: &[u8]) -> Option<u16> {
     (kind == Kind::Hash && marked).then(|| u16::from_le_bytes([value[0], value[1]]))
 }
 
-/// Splits a hash with shared names into its list ID and its values.
+/// Splits a small hash with interned field names into the ID of its name list and its values.
 fn parts(bytes: &[u8]) -> (usize, &[u8]) {
     let (number, values) = bytes.split_at(NUMBER_BYTES);
     (usize::from(u16::from_le_bytes([number[0], number[1]])), values)
@@ -102,14 +106,14 @@ impl FieldNames {
         self.memory.grow(bytes);
     }
 
-    /// Views a hash with shared names.
+    /// Views the encoded bytes of a small hash with interned field names.
     #[inline]
     pub(in crate::store) fn read<'a>(&'a self, bytes: &'a [u8]) -> NamedValues<'a> {
         let (number, values) = parts(bytes);
         NamedValues { names: &self.lists[number].names, values }
     }
 
-    /// Appends the fields and values of a hash with shared names.
+    /// Appends the fields and values of a hash with interned field names to `out`.
     pub(in crate::store) fn write_out(&self, bytes: &[u8], out: &mut Vec<u8>) {
         let (number, values) = parts(bytes);
         let (names, mut name, mut value) = (&self.lists[number].names, 0, 0);
@@ -122,8 +126,9 @@ impl FieldNames {
         }
     }
 
-    /// Encodes a hash without its names, if they are interned. `pairs` holds its fields and values.
-    /// Return the buffer with [`FieldNames::put_back`].
+    /// Encodes a small hash as the ID of its interned field name list followed by its values, if
+    /// the names are interned. `pairs` holds its fields and values. The caller must return the
+    /// buffer with [`FieldNames::put_back`].
     pub(in crate::store) fn shorten(
         &mut self,
         hasher: &Hasher,
@@ -163,7 +168,8 @@ impl FieldNames {
         self.values = values;
     }
 
-    /// Looks up the list of these names, and creates it if another key has recently used them.
+    /// Returns the ID of the interned list with these field names. Interns the names if another key
+    /// has recently used them too, and otherwise returns `None`.
     fn list(&mut self, hasher: &Hasher, key: Key<'_>, names: &[u8]) -> Option<u16> {
         if self.tables.is_none() {
             self.tables = Some(Box::new(Tables { places: [0; PLACES], met: [(0, 0); MET] }));
@@ -189,7 +195,8 @@ impl FieldNames {
         has_number && self.bytes + bytes + size_of::<List>() <= MAX_BYTES
     }
 
-    /// Evicts unused lists until one of `bytes` bytes fits. Returns whether it does.
+    /// Evicts unused field name lists until a new one of `bytes` bytes fits. Returns whether it
+    /// does.
     fn make_room(&mut self, bytes: usize) -> bool {
         for _ in 0..MAX_EVICTION_PROBES {
             if self.has_room(bytes) {
@@ -274,7 +281,7 @@ impl Drop for FieldNames {
     }
 }
 
-/// A view of a small hash with shared field names.
+/// A view of a small hash with interned field names.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct NamedValues<'a> {
     names: &'a [u8],

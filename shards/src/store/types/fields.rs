@@ -16,7 +16,8 @@ use crate::store::Hasher;
 
 const HASH_BYTES: usize = 4;
 
-/// Leaf layout of fields sorted by hash, with or without values.
+/// The layout of hash fields or set members in a tree leaf: sorted by their hash, with or without
+/// values.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct ByHash<const VALUES: bool>;
 
@@ -168,7 +169,7 @@ impl<const VALUES: bool> Fields<VALUES> {
         next
     }
 
-    /// Frees one leaf. Returns `false` when nothing is left.
+    /// Frees one leaf of the tree, for incremental freeing. Returns `false` when nothing is left.
     pub(in crate::store) fn free_step(&mut self) -> bool {
         self.0.drop_leaf() > 0
     }

@@ -62,14 +62,15 @@ struct Large {
     beyond: bool,
 }
 
-/// A borrowed hash, inline or external.
+/// A borrowed hash, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HashRef<'a>(FormRef<'a>);
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
     Small(SequenceRef<'a, Pairs>),
-    /// An inline hash with interned field names, indicated by the entry's mark bit.
+    /// A hash that is packed into its entry with interned field names, as a bit in the entry's
+    /// header indicates.
     Named(NamedValues<'a>),
     Large(&'a Large),
 }
@@ -170,7 +171,8 @@ impl Hash {
     }
 }
 
-/// Converts a score to a timestamp, saturating because the maximum may have been rounded up.
+/// Converts a score in the sorted set of field expiries back to a timestamp. Saturates, because the
+/// largest timestamps may have been rounded up as `f64`.
 fn instant(score: f64) -> UnixMs {
     UnixMs(score as i64 as u64)
 }
@@ -373,7 +375,8 @@ impl Change<'_, Hash> {
         is_new
     }
 
-    /// Converts the hash to the large form if it has exceeded a limit.
+    /// Converts the hash from its compact encoding to the large form if it has exceeded a size
+    /// limit.
     fn outgrow(&mut self, longest: usize, has_more: bool) {
         if matches!(&self.value.0, Form::Large(Large { beyond: true, .. })) {
             return;

@@ -14,11 +14,11 @@ use super::packed::{Length, frame_end, frame_start, framed};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::store::{Change, View};
 
-/// Maximum size of an inline list. It is small because every change rewrites the list, and lists
-/// change more often than hashes.
+/// Maximum size in bytes of a list that is stored inside its key's entry. It is lower than for
+/// hashes, because every change rewrites the whole list, and lists change more often.
 const PACKED_BYTES: usize = 1 << 10;
 
-/// Leaf layout of list elements, which can be traversed in both directions.
+/// The layout of list elements in a tree leaf, which can be traversed in both directions.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Elements;
 
@@ -57,7 +57,7 @@ pub struct List {
     beyond: bool,
 }
 
-/// A borrowed list, inline or external.
+/// A borrowed list, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ListRef<'a> {
     elements: SequenceRef<'a, Elements>,
@@ -237,7 +237,7 @@ impl Change<'_, List> {
         }
     }
 
-    /// Updates the list's storage form and its reported encoding. The encoding is chosen as if the
+    /// Updates the list's storage form and the encoding that OBJECT ENCODING reports, as if the
     /// list had `more` further elements and `more_bytes` further bytes.
     fn weigh(&mut self, more: usize, more_bytes: usize) {
         if self.value.elements.packed_bytes() > Some(PACKED_BYTES) {

@@ -13,9 +13,10 @@
 use super::packed::{Length, splice, string, string_end};
 use super::ranking::{Code, decode};
 
-/// Members per page.
+/// Sorted set members per page of the member arena.
 const PAGE: u32 = 16;
-/// Pages per chunk. Chunking bounds the copy when the number of pages grows.
+/// Number of pages per chunk of a sorted set's member arena. Pages are listed in chunks so that
+/// growth never copies a long list.
 const CHUNK: usize = 256;
 /// Memory overhead of every page.
 const PAGE_COST: usize = size_of::<Vec<u8>>();
@@ -89,7 +90,8 @@ impl Members {
         self.bytes += heap_bytes(page);
     }
 
-    /// Writes the member with ID `number`. Empty parts mark the ID as unused.
+    /// Writes the concatenation of `parts` as the member with ID `number` in its page. If the parts
+    /// are empty, the ID is marked as unused.
     fn write(page: &mut Vec<u8>, number: u32, parts: [&[u8]; 2]) {
         let start = Self::start(page, number);
         let end = if start == page.len() { start } else { string_end(page, start) };

@@ -16,8 +16,8 @@ use crate::store::Document;
 use crate::store::Hasher;
 use crate::time::UnixMs;
 
-/// Maximum size of an inline collection. Up to here, a linear search and a full rewrite are as fast
-/// as an index.
+/// Maximum size in bytes of a collection that is stored inside its key's entry. Up to this size,
+/// searching it linearly and rewriting it on each change is as fast as using an index.
 pub(in crate::store) const PACKED_BYTES: usize = 4 << 10;
 
 /// The type of a value.
@@ -166,7 +166,7 @@ impl Object {
 /// unpacked for a change.
 pub(crate) trait Collection: Sized + 'static {
     const KIND: Kind;
-    /// A borrowed view of an inline or external collection.
+    /// A borrowed view of a collection, whether it is packed into its entry or stored separately.
     type Ref<'a>: Copy;
 
     /// Views a collection that is packed into its entry.
@@ -175,11 +175,12 @@ pub(crate) trait Collection: Sized + 'static {
     /// Views this collection.
     fn by_ref(&self) -> Self::Ref<'_>;
 
-    /// Unpacks a collection from its entry's bytes and mark bit. Empty bytes give an empty
-    /// collection.
+    /// Unpacks a collection from its entry's bytes and the header's encoding flag `marked`. Empty
+    /// bytes give an empty collection.
     fn unpack(bytes: Vec<u8>, marked: bool) -> Self;
 
-    /// Packs a small collection into its entry's bytes and mark bit. Returns a large one unchanged.
+    /// Packs a small collection into its entry's bytes and the header's encoding flag. Returns a
+    /// large one unchanged as the error.
     fn pack(self) -> Result<(Vec<u8>, bool), Self>;
 
     /// Whether the collection is empty, so that its key must be deleted.

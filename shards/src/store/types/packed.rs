@@ -12,7 +12,8 @@
 
 use std::ops::Range;
 
-/// Marker byte of a `u32` length, which follows it in a prefix and precedes it in a suffix.
+/// The marker byte for a length that is encoded in 32 bits instead of one byte. The length follows
+/// the marker in a length prefix, and precedes it in a length suffix.
 const LONG: u8 = u8::MAX;
 /// Encoded size of a length of 255 or more.
 const LONG_BYTES: usize = 5;
@@ -37,14 +38,14 @@ fn word(bytes: &[u8], at: usize) -> usize {
     u32::from_le_bytes(word) as usize
 }
 
-/// Returns the string at offset `at`, and the offset of the next one.
+/// Returns the length-prefixed string at offset `at`, and the offset of the next one.
 #[inline]
 pub(in crate::store) fn string(bytes: &[u8], at: usize) -> (&[u8], usize) {
     let (len, start) = length(bytes, at);
     (&bytes[start..start + len], start + len)
 }
 
-/// The end offset of the string at `at`.
+/// The end offset of the length-prefixed string at `at`.
 #[inline]
 pub(in crate::store) fn string_end(bytes: &[u8], at: usize) -> usize {
     let (len, start) = length(bytes, at);
@@ -69,7 +70,8 @@ impl Length {
         Self { bytes: [LONG, a, b, c, d], size: LONG_BYTES as u8 }
     }
 
-    /// Encodes the length suffix of a frame.
+    /// Encodes the length that follows a string, so that a buffer of strings can be traversed
+    /// backwards.
     #[inline]
     pub(in crate::store) fn behind(len: usize) -> Self {
         let mut length = Self::before(len);
@@ -84,8 +86,8 @@ impl Length {
     }
 }
 
-/// Rounds `len` up to one of a few capacities, so that freed buffers are reusable. Allows for the
-/// allocator's header word.
+/// Rounds the buffer size `len` up to one of a few capacities, so that the allocator can reuse
+/// freed buffers. The result leaves room for the allocator's 8-byte header.
 pub(in crate::store) fn room(len: usize) -> usize {
     const WORD: usize = 8;
     let step = if len < 512 { 32 } else { len.next_power_of_two() / 8 };
@@ -112,20 +114,21 @@ pub(in crate::store) fn splice(bytes: &mut Vec<u8>, gone: Range<usize>, parts: &
     }
 }
 
-/// The payload of the frame at offset `at`.
+/// The string at offset `at`, which is stored with its length both before and after it.
 #[inline]
 pub(in crate::store) fn framed(bytes: &[u8], at: usize) -> &[u8] {
     string(bytes, at).0
 }
 
-/// The end offset of the frame at `at`.
+/// The end offset of the string at `at`, which is stored with its length both before and after it.
 #[inline]
 pub(in crate::store) fn frame_end(bytes: &[u8], at: usize) -> usize {
     let (len, start) = length(bytes, at);
     start + len + prefix(len)
 }
 
-/// The start offset of the frame that ends at `end`.
+/// The start offset of the string that ends at `end`, which is stored with its length both before
+/// and after it.
 #[inline]
 pub(in crate::store) fn frame_start(bytes: &[u8], end: usize) -> usize {
     match bytes[end - 1] {

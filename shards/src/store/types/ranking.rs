@@ -74,13 +74,13 @@ pub(in crate::store) fn decode(content: &[u8]) -> (f64, &[u8]) {
     (f64::from_bits(bits), &content[1 + len..])
 }
 
-/// Score and name of a member of a small set.
+/// Decodes the score and name of a member of a small sorted set.
 #[inline]
 pub(in crate::store) fn read(item: &[u8]) -> (f64, &[u8]) {
     decode(framed(item, 0))
 }
 
-/// Inserts a member into a small set, in order.
+/// Inserts a member into a small sorted set, in order.
 pub(in crate::store) fn insert(order: &mut Sequence<Small>, score: f64, name: &[u8]) {
     let place = place_of(order.by_ref(), read, score, name);
     let code = Code::of(score);

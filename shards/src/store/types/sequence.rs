@@ -22,18 +22,22 @@ use std::cmp::Ordering;
 use std::hint::select_unpredictable;
 use std::marker::PhantomData;
 
-/// Maximum levels of inner nodes. Each node except the root starts with 32 branches.
+/// Maximum height of the B+ tree, in levels of inner nodes. This is ample, since a node that splits
+/// leaves 32 children in each half.
 const MAX_HEIGHT: usize = 8;
 
-/// The encoding of a sequence's items within a leaf.
+/// The encoding and order of the items in the leaves of a B+ tree.
 pub(in crate::store) trait Items {
     /// The sort key, or a prefix of it, that inner nodes store for each subtree.
     type Low: Copy + Default + PartialEq;
-    /// Size above which a leaf splits. The allocator adds one word to it.
+    /// Size in bytes above which a B+ tree leaf splits. The allocator adds a header of one word to
+    /// it.
     const LEAF_BYTES: usize;
-    /// Whether [`Items::start`] is as fast as [`Items::end`].
+    /// Whether a leaf can be traversed backwards ([`Items::start`]) as fast as forwards
+    /// ([`Items::end`]).
     const TWO_WAY: bool = false;
-    /// Whether [`Items::Low`] alone determines the order.
+    /// Whether the sort key that inner nodes store ([`Items::Low`]) alone determines the order of
+    /// items.
     const LOW_DECIDES: bool = false;
     /// Size of every item if it is fixed, which allows binary search. Otherwise 0.
     const SIZE: usize = 0;
@@ -89,7 +93,7 @@ pub(in crate::store) struct Sequence<I: Items> {
     bytes: usize,
 }
 
-/// A borrowed sequence: a tree, or a single packed leaf.
+/// A borrowed sequence of items: a B+ tree, or the single buffer of a small collection.
 #[derive(Debug)]
 pub(in crate::store) struct SequenceRef<'a, I: Items> {
     root: BelowRef<'a, I::Low>,
@@ -127,10 +131,10 @@ impl<L> Below<L> {
     }
 }
 
-/// A position in a sequence. Any change invalidates it.
+/// A position in a sequence's B+ tree. Any change of the tree invalidates it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::store) struct Place {
-    /// The branch taken at each level.
+    /// The index of the child taken at each level of the B+ tree.
     steps: [u8; MAX_HEIGHT],
     /// Offset within the leaf.
     offset: usize,
@@ -156,7 +160,7 @@ fn count<I: Items>(leaf: &[u8]) -> usize {
 }
 
 impl<'a, I: Items> SequenceRef<'a, I> {
-    /// Views a single leaf of packed items.
+    /// Views the items of a small collection, which are packed into one buffer, as a sequence.
     pub(in crate::store) fn packed(leaf: &'a [u8]) -> Self {
         Self { root: BelowRef::Leaf(leaf), kind: PhantomData }
     }

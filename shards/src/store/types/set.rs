@@ -31,8 +31,8 @@ impl Items for Strings {
     }
 }
 
-/// The encoding that Redis would use for a set under the `set-max-*` limits. It never converts
-/// back.
+/// The encoding that Redis would use for a set under the `set-max-*` limits. A set never returns to
+/// a more compact encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Packed {
     /// The `intset` encoding: all members so far were integers.
@@ -71,7 +71,7 @@ enum Form {
     Large(Fields<false>),
 }
 
-/// A borrowed set, inline or external.
+/// A borrowed set, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SetRef<'a> {
     form: FormRef<'a>,
@@ -84,7 +84,7 @@ enum FormRef<'a> {
     Large(&'a Fields<false>),
 }
 
-/// Decodes the mark bit of an inline set's entry.
+/// The encoding of a set that is packed into its entry, from the flag in the entry's header.
 fn packed_as(marked: bool) -> Packed {
     if marked { Packed::Strings } else { Packed::Integers }
 }

@@ -11,10 +11,10 @@ use crate::store::{Change, Kind, View};
 
 /// Maximum size of one filter or sketch.
 pub const MAX_SKETCH_BYTES: usize = 128 << 20;
-/// Bytes of one item when a whole buffer is journaled.
+/// Size of the blocks in which a whole Bloom filter or Count-Min sketch is written to the journal.
 const BLOCK_BYTES: usize = 250;
 
-/// The buffer of a filter or sketch. `PART` is the kind of its journal records.
+/// The buffer of a Bloom filter or Count-Min sketch. `PART` is the kind of its journal records.
 #[derive(Clone, Debug)]
 pub struct Sketch<const PART: u8>(pub(crate) Vec<u8>);
 
@@ -29,7 +29,8 @@ macro_rules! collection {
             const KIND: Kind = Kind::$name;
             type Ref<'a> = &'a [u8];
 
-            /// Sketches are never packed into their entry.
+            /// Returns an empty buffer. Filters and sketches are never stored inside their key's
+            /// entry, so there are no bytes to view.
             fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a [u8] {
                 &[]
             }
@@ -77,11 +78,12 @@ fn put_item(out: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     put_string(out, bytes);
 }
 
-/// Callback that receives the encoder of one item.
+/// Callback that is given a function which encodes one item of a journal record.
 type ItemVisitor<'a> = dyn FnMut(&dyn Fn(&mut Vec<u8>)) + 'a;
 
-/// Visits the journal items for `blocks` blocks of a buffer, from offset `from` on. Returns the next
-/// offset, or `None` at the end. Blocks of zeroes are left out.
+/// Visits the journal record items that recreate the next `blocks` blocks of a Bloom filter's or
+/// Count-Min sketch's buffer, starting at offset `from`. Blocks of zeroes are left out. Returns the
+/// next offset, or `None` at the end.
 pub(crate) fn export_sketch(
     buffer: &[u8],
     from: usize,

@@ -30,7 +30,7 @@ fn bytes<const N: usize>(item: &[u8], at: usize) -> [u8; N] {
     part
 }
 
-/// Leaf layout of the index by member hash.
+/// The B+ tree leaf layout of a large sorted set's index by member hash.
 #[derive(Clone, Debug)]
 struct ByHash;
 
@@ -55,7 +55,7 @@ impl Items for ByHash {
     }
 }
 
-/// Leaf layout of the index by score.
+/// The B+ tree leaf layout of a large sorted set's index by score.
 #[derive(Clone, Debug)]
 struct InOrder;
 
@@ -99,7 +99,7 @@ struct Large {
     beyond: bool,
 }
 
-/// A borrowed sorted set, inline or external.
+/// A borrowed sorted set, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SortedSetRef<'a>(FormRef<'a>);
 
@@ -261,7 +261,8 @@ impl Collection for SortedSet {
     in_object!(SortedSet);
 }
 
-/// Evaluates an expression with the ordered sequence and the item decoder of either form.
+/// Evaluates an expression with a sorted set's members in score order and their decoder, for both
+/// the small and the large form.
 macro_rules! ordered {
     ($value:expr, ($order:ident, $read:ident) => $do:expr) => {
         match $value {
@@ -507,7 +508,8 @@ impl SortedSet {
 mod tests {
     use super::*;
 
-    /// The largest tested size needs three levels of tree nodes.
+    /// A bulk-filled sorted set can be searched and changed. The largest tested size needs three
+    /// levels of B+ tree nodes.
     #[test]
     fn a_filled_set_can_be_searched_and_changed() {
         let (hasher, packing) = (Hasher::new(1), Packing::default());

@@ -1,4 +1,5 @@
-//! Runs the directives of a site in Caddy's order, for sets of requests.
+//! Evaluates the directives of a Caddy site in Caddy's order. Instead of single requests, it
+//! follows sets of requests, and splits them at each matcher.
 
 use std::cmp::Reverse;
 
@@ -52,7 +53,8 @@ const SETTINGS: [&str; 3] = ["tls", "bind", "handle_errors"];
 /// Maximum number of evaluation steps for one site.
 const MAX_STEPS: usize = 50_000;
 
-/// Evaluation state of a set of requests as it passes through a site's directives.
+/// The effect so far of a Caddy site's directives on a set of requests that all take the same
+/// branches.
 #[derive(Clone)]
 pub(super) struct State<'a> {
     pub(super) address: &'a Address<'a>,
@@ -63,7 +65,7 @@ pub(super) struct State<'a> {
     /// The response headers that are set before the handler runs, in lower case. A backend adds to them.
     pub(super) early_headers: Vec<String>,
     pub(super) root: String,
-    /// The last candidate of `try_files`.
+    /// The last file named by `try_files`, which is served if none of the earlier ones exists.
     pub(super) fallback: Option<String>,
     /// Whether `try_files` treats a directory as a missing file.
     pub(super) skips_directories: bool,
@@ -93,8 +95,8 @@ pub(super) fn split_matcher(directive: &Directive) -> (&str, Vec<&str>) {
     }
 }
 
-/// Returns the directive's mutual exclusion group. Within a block, only the first matching
-/// directive of a group applies.
+/// The name of the group of mutually exclusive directives, such as `handle`, that the directive
+/// belongs to. Within a block, only the first matching directive of a group applies.
 fn group(directive: &Directive) -> Option<&str> {
     match &*directive.name {
         "handle" | "handle_path" => Some("handle"),

@@ -18,8 +18,8 @@ const TUNING: &str = "log log_skip skip_log log_append log_name tracing push pre
     dial_timeout write_timeout read_timeout response_header_timeout read_buffer write_buffer compression \
     max_conns_per_host max_response_header defer close";
 
-/// Unsupported directives that are known not to restrict access. Any other unknown directive might
-/// be an access rule.
+/// Caddy directives that cannot be converted, but are known not to restrict access. Any other
+/// unknown directive is treated as a possible access rule.
 const HARMLESS: [&str; 7] = ["templates", "map", "vars", "method", "intercept", "fs", "cache"];
 
 impl State<'_> {

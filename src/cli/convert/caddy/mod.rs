@@ -46,7 +46,8 @@ const TUNING: [&str; 22] = [
 struct Converter<'a> {
     report: &'a Report,
     output: RefCell<Conversion>,
-    /// Number of evaluation steps spent on the current site. Each matcher multiplies the steps.
+    /// Number of evaluation steps spent on the current site. It is limited, because each matcher
+    /// can double the number of steps.
     steps: Cell<usize>,
     options: Options,
 }
@@ -71,8 +72,8 @@ struct Address<'a> {
     host: Option<String>,
     port: u16,
     is_tls: bool,
-    /// For a wildcard host: the site address that serves host names with more labels than the
-    /// wildcard matches.
+    /// For a wildcard host such as `*.example.com`: the address of the site that Caddy uses for
+    /// deeper names such as `a.b.example.com`, since its wildcard matches only one label.
     outer: Option<Box<Address<'a>>>,
 }
 
@@ -298,8 +299,8 @@ impl Converter<'_> {
         rules
     }
 
-    /// The rules for the hosts that a wildcard matches in a route, but not in Caddy, where it stands
-    /// for one label.
+    /// Builds the rules for names such as `a.b.example.com`, which `*.example.com` matches in an
+    /// HTTPRoute but not in Caddy, where the wildcard stands for one label.
     fn deeper_hosts(&self, address: &Address<'_>) -> Vec<Rule> {
         let Some(suffix) = address.host.as_deref().and_then(|host| host.strip_prefix('*')) else {
             return Vec::new();
@@ -329,8 +330,9 @@ impl Converter<'_> {
         }
     }
 
-    /// Adds the sites for automatic HTTPS. Without a listener of its own, `--https` serves the
-    /// routes of `--http`, and `--acme` redirects to HTTPS.
+    /// Adds the sites for Caddy's automatic HTTPS on `port`. If that port needs no Gateway
+    /// listener, Corelane's `--https` serves the routes of `--http`, and `--acme` adds the
+    /// redirects to HTTPS.
     fn add_automatic_sites(&self, port: u16, all: &[Address<'_>]) {
         let http_port = self.options.http_port;
         let shared = self

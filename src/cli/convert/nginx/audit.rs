@@ -45,8 +45,9 @@ fn is_in(list: &str, name: &str) -> bool {
     })
 }
 
-/// Whether a directive restricts access in a way that cannot be converted. `precedes_return`
-/// selects the directives that also apply to requests that `return` responds to.
+/// Whether an nginx directive restricts access in a way that cannot be converted. With
+/// `precedes_return`, only directives count that nginx applies even to requests which a `return`
+/// answers.
 pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
     match (directive.name.as_str(), directive.first()) {
         (_, "off") => false,
@@ -70,7 +71,8 @@ pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
     }
 }
 
-/// Whether an included file is one that packages and certbot install, which holds no access rule.
+/// Whether an included file is a standard one from a package or certbot, such as `mime.types`,
+/// which holds no access rule.
 fn is_stock_include(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     is_in(

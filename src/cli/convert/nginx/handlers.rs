@@ -252,7 +252,8 @@ impl Converter<'_> {
         missing
     }
 
-    /// Applies an `error_page 404` that overrides the status, as single-page applications use.
+    /// Builds the rules of the file server `files`, including an `error_page 404 =200 TARGET`
+    /// fallback such as single-page applications use.
     fn with_missing_page(
         &self,
         scope: &Scope<'_>,

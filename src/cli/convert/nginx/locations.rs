@@ -26,8 +26,8 @@ pub(super) enum Kind {
 pub(super) struct Location<'a> {
     pub(super) scope: Scope<'a>,
     pub(super) paths: PathSet,
-    /// Whether `paths` is a superset of the location's real paths. All of `paths` must then be
-    /// denied.
+    /// Whether the location's regex could not be converted exactly, so that `paths` is a superset
+    /// of its real paths. Requests for all of `paths` are then denied.
     pub(super) is_approximate: bool,
 }
 
@@ -58,7 +58,8 @@ fn restricts_access(block: &Directive) -> bool {
 }
 
 impl Converter<'_> {
-    /// The rules of a server's locations, for the requests that have passed the server's own rewrites.
+    /// Builds the rules of a server's locations, for the requests that remain after the server
+    /// block's own rewrite directives.
     pub(super) fn location_rules(&self, server: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
         let (locations, mut rules) = (self.locations(server), Vec::new());
         for (at, location) in locations.iter().enumerate() {
@@ -198,8 +199,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Whether nginx's internal redirect to the index file `name` leads to a location other than
-    /// the directory's, which proxies or restricts access.
+    /// Whether nginx's internal redirect from a directory to its index file `name` can land in a
+    /// different location that proxies or restricts access, such as one for `*.php`.
     pub(super) fn is_index_diverted(&self, scope: &Scope<'_>, name: &str) -> bool {
         let files = PathSet::pattern(format!(".*/{}", escape(&encode(name))));
         let (Ok(files), Ok(directories)) = (files, PathSet::pattern(".*/".into())) else {

@@ -25,7 +25,8 @@ struct Converter<'a> {
     /// The directory that relative paths refer to.
     dir: &'a Path,
     output: RefCell<Conversion>,
-    /// Number of evaluation steps spent on the current site. Each condition multiplies the steps.
+    /// Number of evaluation steps spent on the current site. It is limited, because each condition
+    /// can double the number of steps.
     steps: Cell<usize>,
 }
 
@@ -212,8 +213,8 @@ impl Converter<'_> {
         }
     }
 
-    /// Returns the server names that are valid route hostnames. The default server receives the
-    /// other names anyway.
+    /// Returns those names of an nginx server that are valid route hostnames. Other names are
+    /// reported as errors, except on the default server, which gets their requests anyway.
     fn names(&self, server: &Directive, is_default: bool) -> Vec<String> {
         let mut names = Vec::new();
         for directive in server.children("server_name") {

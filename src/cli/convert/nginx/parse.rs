@@ -102,7 +102,7 @@ impl Includer<'_> {
 }
 
 enum Token {
-    /// A word, and the number of its first line.
+    /// A word of the configuration, and the number of the line on which it starts.
     Word(String, usize),
     Semicolon,
     Open,
@@ -167,7 +167,8 @@ impl Lexer<'_> {
         Ok(Token::Word(word, start.number))
     }
 
-    /// Skips a block in another language, up to its closing brace.
+    /// Skips the body of a directive such as `content_by_lua_block`, which is not in nginx syntax,
+    /// up to the matching closing brace.
     fn skip_block(&mut self) -> Result<(), SyntaxError> {
         let mut depth = 1;
         while depth > 0 {

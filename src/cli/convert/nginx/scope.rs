@@ -139,8 +139,8 @@ impl<'a> Scope<'a> {
         Ok(vec![piece])
     }
 
-    /// Whether the variable `name` is assigned only by a `set` that the request has not executed.
-    /// Its value is then empty.
+    /// Whether a `set` directive anywhere within `block` assigns the variable `name`. If the
+    /// request has not executed that directive, the variable is empty rather than unknown.
     fn is_set_elsewhere(&self, block: &Directive, name: &str) -> bool {
         let sets = |it: &Directive| it.name == "set" && it.first().strip_prefix('$') == Some(name);
         block.block.iter().any(|it| sets(it) || self.is_set_elsewhere(it, name))

@@ -1,4 +1,5 @@
-//! Runs the directives of nginx's rewrite module for sets of requests: `if`, `set`, `return` and `rewrite`.
+//! Evaluates the directives of nginx's rewrite module: `if`, `set`, `return` and `rewrite`. Instead
+//! of single requests, it follows sets of requests, and splits them at each condition.
 
 use super::scope::Scope;
 use super::{Converter, audit};
@@ -14,8 +15,8 @@ pub(super) const MAX_STEPS: usize = 20_000;
 /// nginx ends a request after this many internal redirects.
 const MAX_REDIRECTS: usize = 10;
 
-/// Evaluation state of a set of requests as it passes through the directives of a server or
-/// location.
+/// The effect so far of an nginx server's or location's directives on a set of requests that all
+/// take the same branches.
 #[derive(Clone)]
 struct Run<'a> {
     scope: Scope<'a>,
@@ -48,7 +49,8 @@ impl Converter<'_> {
         )
     }
 
-    /// The rules of a location, for requests that reach it with a changed `path`.
+    /// Builds the rules of an nginx location for the requests in `within`, whose path earlier
+    /// rewrites have changed by `path`.
     pub(super) fn run_location(
         &self,
         scope: &Scope<'_>,
@@ -232,7 +234,8 @@ impl Converter<'_> {
     }
 }
 
-/// Converts the condition of an `if`. The capture groups of a path regex are stored in `inner`.
+/// Converts the condition of an nginx `if`. If it matches the path against a regex, makes that
+/// regex's capture groups available in `inner`, the scope of the `if` block.
 fn condition(
     (report, step): (&Report, &Directive),
     run: &Run<'_>,

@@ -1,4 +1,5 @@
-//! Explains requests with the active configuration and the current state of their buckets.
+//! Explains how the active configuration would handle a request, including the current state of its
+//! rate limit buckets.
 
 use std::time::SystemTime;
 

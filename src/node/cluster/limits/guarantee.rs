@@ -12,8 +12,8 @@ fn period(rule: &LimitRule) -> String {
     rule.calendar.as_ref().map_or_else(duration, |calendar| calendar.describe())
 }
 
-/// The admission bound of `deciders` independent buckets whose tokens are spent up to `delay` after
-/// the grant.
+/// Describes in words the maximum number of requests that a limit admits, if `deciders` nodes each
+/// keep their own bucket, and tokens may be spent up to `delay` after they were taken.
 fn bound(rule: &LimitRule, deciders: u64, delay: Nanos) -> String {
     let (rate, period) = (u64::from(rule.quota.rate) * deciders, period(rule));
     match rule.algorithm {

@@ -9,7 +9,8 @@ use dataplane::tls::{self, Certificates, Identity, InnerProtocol, ServerOptions,
 use crate::node::config::flag_file::{self, WatchedFiles};
 use crate::node::options::ServeOptions;
 
-/// The paths of a certificate and its key. The first pair also has the `--tls-client-ca` path.
+/// The paths of a `--tls-cert` certificate and its `--tls-key`. For the first certificate, also the
+/// path of `--tls-client-ca`.
 #[derive(Clone)]
 pub(super) struct Files {
     certificate: PathBuf,
@@ -42,8 +43,8 @@ pub(super) struct NodeCertificate {
     identities: Vec<Option<Identity>>,
     /// The client CAs, if clients must present a certificate.
     clients: Option<Authorities>,
-    /// Session ticket keys. They change with `clients`, because resumption skips client
-    /// verification.
+    /// TLS session ticket keys for HTTP clients. They change with the client CAs, because
+    /// resumption skips client verification.
     http: Tickets,
     resp: Tickets,
 }
@@ -109,7 +110,8 @@ impl Files {
         })
     }
 
-    /// Parses `contents` and returns `before` with the certificate at index `place` replaced.
+    /// Parses the certificate and key in `contents`. Returns the node's certificates `before`, with
+    /// the one at index `place` replaced by the parsed one.
     pub(super) fn understand(
         &self,
         contents: &FileContents,

@@ -53,8 +53,8 @@ pub(crate) fn read_files(certificates: &mut [ListenerCertificate], policy: &Path
     }
 }
 
-/// Replaces invalid files with their valid contents in `in_use`, since a renewal may be half done at
-/// this moment. The watcher reloads the files once they are valid.
+/// Replaces invalid certificate files in `new` with their valid contents from `in_use`, since a
+/// renewal may be half written at this moment. The watcher reloads the files once they are valid.
 pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCertificate]) {
     for old in in_use {
         if let CertificateSource::Files { paths, .. } = &old.source

@@ -25,7 +25,7 @@ pub(super) struct IssuedCertificates {
     is_waiting: bool,
     names: AcmeNames,
     https_port: Option<u16>,
-    /// The ticket keys of `--https` without `--tls-cert`.
+    /// The TLS session ticket keys of `--https` when there is no `--tls-cert`.
     pub(super) tickets: Tickets,
 }
 
@@ -55,8 +55,8 @@ impl IssuedCertificates {
         Ok(Some(issued))
     }
 
-    /// Parses a new ACME state, or reparses the current one. An unusable certificate leaves the old
-    /// one in use.
+    /// Parses the certificates of a new ACME `state`, or with `None` those of the current one
+    /// again, in case one has become valid. An unusable certificate leaves the old one in use.
     fn follow(&mut self, state: Option<Arc<AcmeState>>) {
         let state = state.unwrap_or_else(|| self.state.clone());
         self.is_waiting = false;

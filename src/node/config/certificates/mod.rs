@@ -38,7 +38,7 @@ pub(crate) struct CertificateStore {
     node: Option<NodeCertificate>,
     /// The certificates issued through ACME; `None` without `--acme`.
     issued: Option<IssuedCertificates>,
-    /// The Gateways' certificates as the documents define them.
+    /// The certificates of the Gateway listeners, as the configuration defines them.
     documents: Vec<ListenerCertificate>,
     secret_files: Vec<SecretFile>,
     gateway_files: Vec<WatchedPair>,
@@ -49,7 +49,7 @@ pub(crate) struct CertificateStore {
     gateway_tickets: HashMap<Option<String>, Tickets>,
     /// The port of each TLS listener, indexed by listener number.
     uses_tls: Vec<Option<u16>>,
-    /// When the next certificate of `documents` becomes valid, in Unix seconds.
+    /// When the next Gateway certificate that is not yet valid becomes valid, in Unix seconds.
     next_valid: Option<u64>,
     /// Error messages for the certificates that are not offered. See [`Self::faults`].
     faults: Vec<String>,
@@ -67,7 +67,7 @@ struct GatewayPort {
     clients: Option<String>,
 }
 
-/// The certificate of a Secret that a listener offers.
+/// A certificate from a Secret that a Gateway listener presents to clients.
 #[derive(Clone)]
 struct OfferedIdentity {
     hostname: Option<String>,
@@ -368,7 +368,8 @@ impl CertificateStore {
     }
 }
 
-/// Looks up in `gateways` the certificate currently offered by the listener that `one` belongs to.
+/// Finds in `gateways` the certificate that is currently served on the listener of the configured
+/// certificate `one`.
 fn offered<'a>(
     gateways: &'a BTreeMap<u16, GatewayPort>,
     one: &ListenerCertificate,

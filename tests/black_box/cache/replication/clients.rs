@@ -8,7 +8,7 @@ use support::{root, tools};
 
 use super::{Cluster, isolated};
 
-/// Runs a client script that receives `PORT:PID` of each node and kills the primary itself.
+/// Runs a client script, passing it `PORT:PID` of each node so that it can kill the primary.
 fn run(mut command: Command, script: &str) {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);

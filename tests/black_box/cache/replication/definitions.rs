@@ -1,10 +1,11 @@
-//! Users, functions, streams with groups, and filters survive a full resync and a failover.
+//! ACL users, functions, streams with consumer groups, and Bloom filters survive a full resync and
+//! a failover.
 
 use super::*;
 
 const LIBRARY: &str = "#!lua\tname=lib\nredis.register_function('peek',function(k,a)return(redis.call('get',a[1]))end)";
 
-/// Writes a user, a function, a stream and a filter. Every command is idempotent.
+/// Writes an ACL user, a function, a stream and a Bloom filter. Every command is idempotent.
 fn write(node: &Node, name: &str) {
     for command in [
         "ACL SETUSER NAME on >secret ~NAME* +@all".to_owned(),

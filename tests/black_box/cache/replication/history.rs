@@ -44,7 +44,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds a client of one node, on that node's machine if it has one.
+    /// Adds a client of one node. It runs in the network namespace `network`, if the node has its
+    /// own.
     pub(crate) fn add_client(&mut self, address: SocketAddr, network: Option<Network>) {
         let (shared, name) = (self.shared.clone(), self.clients.len());
         self.clients.push(std::thread::spawn(move || {

@@ -73,10 +73,10 @@ fn gauge(node: &Node, name: &str) -> u64 {
     counter(node, &format!("corelane_replication_{name}"), &[])
 }
 
-/// Runs a closure on the machine of a node, if the node has its own.
+/// Runs a closure that starts a node, in that node's network namespace if it has its own.
 type Place<'a> = &'a dyn Fn(usize, &(dyn Fn() -> Node + Sync)) -> Node;
 
-/// Three joined nodes with one, two and three shards.
+/// A cluster of three nodes, with one, two and three shards.
 struct Cluster {
     nodes: Vec<Option<Node>>,
     options: Vec<Options>,

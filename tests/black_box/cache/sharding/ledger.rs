@@ -18,7 +18,7 @@ const CLIENTS: usize = 3;
 const ACCOUNTS: usize = 20;
 const SCRIPT: &str = "redis.call('RPUSH', KEYS[1], ARGV[1]) return redis.call('INCR', KEYS[2])";
 
-/// The writes to the keys with one hash tag.
+/// The record of a client's writes to the keys with one hash tag.
 #[derive(Default)]
 struct Account {
     tag: String,
@@ -38,8 +38,8 @@ pub(super) struct Load {
     clients: Vec<JoinHandle<Vec<Account>>>,
 }
 
-/// Appends `number` to an account, in the way that `kind` selects. Transactions and scripts also
-/// count their writes.
+/// Appends `number` to the key with one hash tag, using the command that `kind` selects.
+/// Transactions and scripts also increment a counter of their writes.
 fn write(
     client: &mut ClusterClient,
     kind: usize,
@@ -67,7 +67,8 @@ fn write(
     }
 }
 
-/// Returns the numbers in an account, and its stored write count if it has one.
+/// Returns the numbers that were appended under one hash tag, and its stored write count if it has
+/// one.
 fn read(client: &mut ClusterClient, kind: usize, tag: &str) -> (Vec<u64>, Option<u64>) {
     let number = |text: &str| text.parse::<u64>().expect("a number");
     if client.call(&format!("EXISTS {tag}log")).int() == 0 {
@@ -128,7 +129,7 @@ impl Load {
         load
     }
 
-    /// Waits until each account has had another write, on average.
+    /// Waits until the clients have made, on average, one more write per hash tag.
     #[track_caller]
     pub(super) fn wait_for_writes(&self) {
         let count = || self.shared.acknowledged.load(Ordering::Relaxed);

@@ -54,7 +54,7 @@ fn unreplicated(primaries: usize) -> String {
     format!("cluster: {{primaries: {primaries}, replicas: 0, acknowledge: primary}}")
 }
 
-/// Joined nodes with one or two shards. Node `n` has the number `n + 1`.
+/// A cluster of nodes with one or two shards each. The node at index `n` has the ID `n + 1`.
 struct Cluster {
     nodes: Vec<Option<Node>>,
     options: Vec<Options>,
@@ -131,7 +131,8 @@ impl Cluster {
         self.apply_until(&[], spec, |output| output.good);
     }
 
-    /// Waits until all nodes agree on balanced slots, and all sets have their replicas in sync.
+    /// Waits until all nodes agree on balanced slots, and every replica set has its replicas in
+    /// sync.
     #[track_caller]
     fn wait_until_balanced(&self, primaries: usize, replicas: u64) {
         eventually(&format!("{primaries} primaries share the slots"), SOON, || {

@@ -1,4 +1,4 @@
-//! A node that leaves its replica set discards the set's data.
+//! A node that leaves its replica set discards that replica set's data.
 
 use support::commands::run_with;
 use support::{Node, eventually};

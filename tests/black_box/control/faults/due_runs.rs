@@ -49,7 +49,7 @@ impl Cluster {
         runs
     }
 
-    /// Returns the machine of the current scheduler.
+    /// Returns the index of the node that currently runs the job scheduler.
     fn scheduler(&self) -> usize {
         let schedules = |n: &usize| self.on(*n, |node| node.metric("corelane_jobs")) > 0.0;
         let mut scheduler = None;
@@ -60,8 +60,8 @@ impl Cluster {
         scheduler.expect("one schedules")
     }
 
-    /// Sets the scheduler's clock back by an hour, then its successor's forward, and checks each
-    /// handover.
+    /// Sets the clock of the node that runs the job scheduler back by an hour, and then that of the
+    /// next such node forward. Checks that another node takes over each time.
     pub(super) fn set_clock_of_scheduler(&self) {
         for step in ["-3600\n", "+3600\n"] {
             let skewed = self.scheduler();

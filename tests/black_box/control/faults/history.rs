@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use support::control_api::{ApiError, ControlApi};
 use support::eventually;
 
-/// Pause between a client's writes. It keeps the revisions that a partitioned watcher misses within
-/// the 100 retained ones.
+/// Pause between a client's writes. It is long enough that a watcher on a partitioned node misses
+/// fewer revisions than the 100 that the cluster retains.
 const PAUSE: Duration = Duration::from_millis(600);
 /// Timeout for further writes to be acknowledged.
 const SOON: Duration = Duration::from_secs(30);

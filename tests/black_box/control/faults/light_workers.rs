@@ -1,4 +1,4 @@
-//! Two light workers on a separate machine run jobs during the faults.
+//! Two standalone workers (`corelane worker`) on a separate machine run jobs during the faults.
 
 use rustix::process::Signal;
 use support::eventually;
@@ -18,14 +18,14 @@ impl Cluster {
         self.schedule(AT_MOST_ONCE, &format!("{selector}\n  delivery: atMostOnce"));
     }
 
-    /// Starts a light worker that first connects to node `n`.
+    /// Starts a standalone worker (`corelane worker`) that first connects to node `n`.
     fn start_light_worker(&mut self, n: usize) {
         let token = self.on(n, |node| worker_token(node, &["--label", "light=yes"]));
         let worker = self.machines.on(LIGHT, || LightWorker::start(&token, &[]));
         self.light_workers.push(worker);
     }
 
-    /// The numbers of the light workers that the scheduler lists.
+    /// The IDs of the standalone workers that the scheduler lists.
     fn listed_light_workers(&self) -> Option<Vec<u64>> {
         let api = self.api(0);
         let list = self.machines.on(0, || api.get("/api/v1/jobs/workers")).ok()?;
@@ -33,7 +33,7 @@ impl Cluster {
         light.map(|worker| worker["node"].as_u64()).collect()
     }
 
-    /// Kills one light worker and partitions the other, until both have expired.
+    /// Kills one standalone worker and partitions the other, until the scheduler has expired both.
     pub(super) fn lose_light_workers(&mut self, history: &History) {
         let killed = self.light_workers.remove(0);
         killed.signal(Signal::KILL);

@@ -28,9 +28,9 @@ use support::{Node, Options, eventually, notify};
 const SOON: Duration = Duration::from_secs(60);
 /// Number of initial voters, each on its own machine.
 const NODES: usize = 5;
-/// The machine of the node that joins later.
+/// Index of the simulated machine whose node joins later.
 const LATER: usize = NODES;
-/// The machine of the light workers.
+/// Index of the simulated machine that runs the standalone workers.
 const LIGHT: usize = NODES + 1;
 /// Index of the node with a small disk.
 const SMALL: usize = NODES - 1;
@@ -38,7 +38,8 @@ const SMALL: usize = NODES - 1;
 /// unchanged.
 pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
-/// The cluster under test. The field order drops the nodes before their disks and networks.
+/// The cluster under test. Its fields are ordered so that the nodes are dropped before their disks
+/// and networks.
 struct Cluster {
     light_workers: Vec<LightWorker>,
     nodes: Vec<Option<Node>>,
@@ -162,7 +163,8 @@ impl Cluster {
         nodes.iter().filter(|node| node["role"] == role).count()
     }
 
-    /// Returns node `n`'s entry in the up-to-date status of another node.
+    /// Returns node `n`'s entry in the cluster status, as reported by another node whose status is
+    /// up to date.
     fn described(&self, n: usize) -> Option<Value> {
         let running = (0..NODES).filter(|other| *other != n && self.nodes[*other].is_some());
         running.filter_map(|other| self.status(other)).find_map(|status| {
@@ -174,7 +176,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the machine of the current leader.
+    /// Returns the index of the node that is the current Raft leader.
     fn leader(&self) -> usize {
         let mut leader = None;
         eventually("one leads", SOON, || {
@@ -187,7 +189,7 @@ impl Cluster {
         leader.expect("one leads")
     }
 
-    /// Returns the machine of a follower, excluding the one with the small disk.
+    /// Returns the index of a Raft follower, excluding the node with the small disk.
     fn follower(&self) -> usize {
         let leader = self.leader();
         (0..SMALL).rev().find(|n| *n != leader).expect("there are more")

@@ -18,7 +18,7 @@ use super::extension_filters::{LIMIT, request};
 
 const FRESH: &str = "X-Reply: Cache-Control: max-age=3600\n";
 
-/// The ports of the backends that no longer hold responses back.
+/// The ports of the test backends that have been told to stop delaying their responses.
 static RELEASED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Compressible text that depends on `len`.
@@ -26,8 +26,9 @@ fn body(len: usize) -> Vec<u8> {
     content("cached", len).iter().map(|byte| b'a' + byte % 4).collect()
 }
 
-/// Responds with `X-Status`, the `|`-separated headers of `X-Reply`, and `X-Length` bytes.
-/// `X-Framing` is `chunked`, `close` or `cut`. `X-Hold` pauses before the `head`, or in the `body`.
+/// A backend handler that the request's headers control: `X-Status` sets the status, `X-Reply` the
+/// `|`-separated response headers, and `X-Length` the body size. `X-Framing` is `chunked`, `close`
+/// or `cut` (truncated). `X-Hold` pauses the response before its `head`, or within its `body`.
 fn backend(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     static SERIAL: AtomicU64 = AtomicU64::new(0);
     let port = line.stream.local_addr()?.port();
@@ -106,7 +107,8 @@ impl Site {
         request(&self.node, "GET", path, headers)
     }
 
-    /// Whether the second of two requests gets the response to the first.
+    /// Sends two requests with the headers `first` and `second`, and returns whether the second was
+    /// served the cached response to the first.
     fn shares(&self, path: &str, first: &str, second: &str) -> bool {
         serial(&self.get(path, first)) == serial(&self.get(path, second))
     }
@@ -138,13 +140,14 @@ impl Site {
     }
 }
 
-/// Identifies the backend's response.
+/// The serial number that the backend gave this response, which shows whether it came from the
+/// cache.
 #[track_caller]
 fn serial(response: &Response) -> String {
     response.field("x-serial").unwrap_or_else(|| panic!("{}", response.head)).into()
 }
 
-/// `Cache-Status` without the cache's name and the `ttl`.
+/// The response's `Cache-Status` header, without the cache's name and the `ttl` parameter.
 fn status(response: &Response) -> String {
     let parameters = response.field("cache-status").unwrap_or_default().split("; ").skip(1);
     parameters.filter(|it| !it.starts_with("ttl=")).collect::<Vec<_>>().join("; ")

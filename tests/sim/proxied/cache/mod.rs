@@ -36,12 +36,13 @@ struct World {
     model: Model,
     clients: Vec<Peer>,
     backends: Vec<Peer>,
-    /// The unfinished purges, with their URLs and first steps.
+    /// The unfinished purges, each with its URL's index and the simulation step at which it began.
     purges: Vec<(Arc<PurgeOrder>, usize, u64)>,
     step: u64,
     /// Whether the backend fails at times.
     has_faults: bool,
-    /// Whether responses are purged, invalidated, evicted or too long.
+    /// Whether the run removes responses from the cache: by purges, unsafe requests, eviction or
+    /// the size limit.
     has_removals: bool,
 }
 
@@ -187,7 +188,8 @@ impl World {
     }
 }
 
-/// Runs the simulation for one seed, and returns the number of shared responses.
+/// Runs the simulation for one seed, and returns the number of responses that were served from
+/// another client's backend request.
 fn run(seed: u64, _: &mut Trace) -> Result<u64, String> {
     let mut world = World::new(seed);
     while world.model.requests.len() < REQUESTS || world.clients.iter().any(|it| it.open.is_some())

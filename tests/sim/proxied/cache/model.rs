@@ -5,7 +5,8 @@
 use shards::time::Nanos;
 use support::http::header;
 
-/// The caching headers of each URL, and the seconds for which other clients may get its responses.
+/// For each test URL: its response's caching headers, and the number of seconds for which the cache
+/// may serve that response to other clients.
 pub(super) const URLS: [(&str, u64); 6] = [
     ("Cache-Control: max-age=2", 2),
     ("Cache-Control: max-age=1, stale-while-revalidate=2, stale-if-error=3", 4),
@@ -28,15 +29,15 @@ pub(super) struct Request {
 /// A request that has reached the backend.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fetch {
-    /// The index of the client request that caused the fetch.
+    /// The index of the client request that caused this backend request.
     pub(super) request: usize,
     pub(super) step: u64,
-    /// When the backend has sent the end of the response's head.
+    /// The simulation step and time at which the backend finished sending the response headers.
     pub(super) responded: Option<(u64, Nanos)>,
     pub(super) body_len: usize,
 }
 
-/// A purge or an unsafe request that has been confirmed.
+/// A completed cache invalidation: a purge, or a request with an unsafe method.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Removal {
     pub(super) url: usize,
@@ -49,11 +50,11 @@ pub(super) struct Model {
     pub(super) requests: Vec<Request>,
     pub(super) fetches: Vec<Fetch>,
     pub(super) removals: Vec<Removal>,
-    /// Number of responses that were served from another client's fetch.
+    /// Number of responses that were served from another client's backend request.
     pub(super) shared: u64,
 }
 
-/// The body of the response to a fetch.
+/// The response body for the backend request with the number `fetch`.
 pub(super) fn body(fetch: usize, len: usize) -> Vec<u8> {
     (0..len).map(|at| (at / 7 + at * fetch) as u8).collect()
 }
@@ -63,8 +64,8 @@ pub(super) fn number(head: &str, name: &str) -> Option<usize> {
 }
 
 impl Model {
-    /// Checks a complete 200 response. `X-Fetch` names the fetch that last validated the response,
-    /// and `ETag` the fetch that delivered its body.
+    /// Checks a complete 200 response. `X-Fetch` names the backend request that last validated the
+    /// response, and `ETag` the one that delivered its body.
     pub(super) fn check(&mut self, own: usize, head: &str, received: &[u8], step: u64) {
         let (request, fetch) = (self.requests[own], self.fetches[number(head, "x-fetch").unwrap()]);
         let (cause, source) = (self.requests[fetch.request], number(head, "etag").unwrap());
@@ -98,7 +99,7 @@ impl Model {
         assert!(self.removals.iter().find(outdates).is_none(), "served after its removal: {head}");
     }
 
-    /// The number of fetches of a URL that wait for their response.
+    /// The number of backend requests for a URL that wait for their response.
     pub(super) fn open_fetches(&self, url: usize) -> usize {
         self.fetches
             .iter()

@@ -10,10 +10,12 @@ use super::model::{Fetch, Model, URLS, body, number};
 pub(super) struct Peer {
     pub(super) link: usize,
     input: Vec<u8>,
-    /// A client's open request, or the fetch whose head a backend has not sent.
+    /// For a client, the index of its request that awaits a response. For a backend, the index of
+    /// the request for which it has not sent response headers yet.
     pub(super) open: Option<usize>,
     output: Vec<u8>,
-    /// The length of `output` when the head has been sent.
+    /// The length of the response body that the backend is sending. Once only this many bytes
+    /// remain in `output`, the headers have been sent.
     body_len: usize,
     is_cut: bool,
 }

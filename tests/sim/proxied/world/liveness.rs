@@ -8,8 +8,9 @@ use super::super::request_log::brief;
 use super::super::server::{Calls, Conn};
 use super::World;
 
-/// The longest timeout of an exchange, plus a margin. A client that stops reading has 60 s, counted
-/// from a first check that comes up to 60 s after the response.
+/// The longest time that a request and its response may take before one of the proxy's timeouts
+/// must fire, plus a margin. The worst case is a client that stops reading: the proxy notices that
+/// within 60 s, and then waits another 60 s.
 const MAX_EXCHANGE_TIME: Nanos = Nanos(125 * Nanos::SECOND.0);
 
 /// A stalling peer that can be resumed.
@@ -20,8 +21,8 @@ enum Staller {
 }
 
 impl World<'_> {
-    /// Unblocks an idle simulation: releases delayed traffic, resumes a stalling peer, or advances
-    /// time.
+    /// Unblocks a simulation in which nothing can proceed: releases delayed traffic, resumes a
+    /// stalling peer, or advances time.
     pub(super) fn when_nothing_moves(&mut self) -> Result<(), String> {
         if !self.held.is_empty() || !self.stalled.is_empty() {
             self.held.clear();

@@ -11,7 +11,8 @@ use crate::resources::model::Id;
 
 const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
 const DENY_LIST: &str = "denylist-source-range";
-/// Parts of the names of annotations that restrict access, in any controller.
+/// Substrings that identify an Ingress annotation of any ingress controller as an access
+/// restriction.
 const RESTRICTIONS: [&str; 16] = [
     "auth",
     "jwt",
@@ -30,7 +31,7 @@ const RESTRICTIONS: [&str; 16] = [
     "waf",
     "ssl-passthrough",
 ];
-/// Words with which a snippet of configuration can reject requests.
+/// Words that indicate that an nginx configuration snippet in an annotation may reject requests.
 const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "allow",
     "deny",
@@ -44,8 +45,9 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "reject",
 ];
 
-/// Builds the access policy of an Ingress path. An ACME challenge is exempt from restrictions that
-/// are not supported. `auth_error` describes an invalid annotation for authentication.
+/// Builds the access policy of an Ingress path. An unsupported access restriction denies all
+/// requests, except on ACME challenge paths. `auth_error` describes an invalid authentication
+/// annotation.
 pub(super) fn policy(
     id: &Id,
     annotations: &Annotations<'_>,

@@ -12,7 +12,7 @@ use crate::kubernetes::status::Problem;
 use crate::resources::formats::{HEADER, HEADER_VALUE, REPLACED_PATH};
 
 pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
-/// Parts of the prefixes that ingress controllers use for their annotations.
+/// Substrings that identify an annotation prefix as belonging to an ingress controller.
 const CONTROLLERS: [&str; 7] =
     ["ingress.", "nginx.", "haproxy", "konghq.com", "apisix.", "higress.", "projectcontour."];
 
@@ -34,7 +34,8 @@ pub(in crate::kubernetes) struct BackendTransport {
     pub(in crate::kubernetes) verifies: bool,
 }
 
-/// An Ingress that takes a part of the requests of another one with the same host and path.
+/// The settings of a canary Ingress, which takes a share of the requests of the main Ingress with
+/// the same host and path.
 #[derive(Debug, Default)]
 pub(in crate::kubernetes) struct Canary {
     /// The weights of the main backend and of the canary.
@@ -184,5 +185,6 @@ impl<'a> Annotations<'a> {
     }
 }
 
-/// The values of a canary's header or cookie, each with whether it selects the canary.
+/// The special values of a canary Ingress's header or cookie, each with whether it sends the
+/// request to the canary.
 const ALWAYS_AND_NEVER: [(&str, bool); 2] = [("always", true), ("never", false)];

@@ -18,14 +18,16 @@ const FORWARD: [&str; 7] = [
 ];
 /// Name prefixes of annotations that only tune forward authentication, and are safe to ignore.
 const TUNING: [&str; 3] = ["auth-cache-", "auth-keepalive", "auth-request-redirect"];
-/// The directives of `auth-snippet` that describe headers which the subrequest has anyway.
+/// The `auth-snippet` directives that are safe to ignore, because they set headers that the
+/// authentication subrequest has anyway.
 const DEFAULT_DIRECTIVES: [&str; 3] = [
     "proxy_set_header X-Forwarded-Method $request_method",
     "proxy_set_header X-Forwarded-Host $http_host",
     "proxy_set_header X-Forwarded-Host $host",
 ];
 
-/// Whether the annotation with this name belongs to a method that the Ingress enables.
+/// Whether the annotation with this name belongs to an authentication method that the Ingress
+/// enables.
 pub(super) fn is_supported(annotations: &Annotations<'_>, name: &str) -> bool {
     let is_forward = FORWARD.contains(&name) || TUNING.iter().any(|it| name.starts_with(it));
     BASIC.contains(&name) && annotations.get("auth-type").is_some()

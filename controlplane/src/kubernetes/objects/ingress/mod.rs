@@ -192,7 +192,8 @@ fn read_path(
     }
 }
 
-/// The prefix that covers all requests that an invalid path may have been meant for.
+/// A path prefix that covers all requests that an invalid Ingress path may have been meant to
+/// match.
 fn literal_start(path: &str) -> Path {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_~".contains(it);
     let start = path.split(|it| !is_plain(it)).next().unwrap_or_default();

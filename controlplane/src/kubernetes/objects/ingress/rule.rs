@@ -72,7 +72,7 @@ fn filter(kind: &str, field: &str, settings: Value) -> Value {
     json!({"type": kind, field: settings})
 }
 
-/// Rejects a value with a variable of nginx.
+/// Returns an annotation's value, or an error if it contains an nginx variable.
 fn literal<'a>(name: &str, value: &'a str) -> Result<&'a str, Invalid> {
     let error = || Invalid(format!("{NGINX}{name}: variables are not supported"));
     Some(value).filter(|value| !value.contains('$')).ok_or_else(error)

@@ -64,11 +64,12 @@ const fn bits(list: &[KnownHeader]) -> u64 {
     bits
 }
 
-/// Headers that the proxy always generates itself.
+/// Bit set of the request headers that the proxy always generates itself instead of forwarding
+/// them.
 const OURS: u64 = bits(&[KnownHeader::Host, KnownHeader::ContentLength, KnownHeader::Expect]);
-/// The headers to which a gateway appends its own hop.
+/// Bit set of the list headers, such as `Via`, to which the proxy appends its own entry.
 const HOPS: u64 = bits(&[KnownHeader::Via, KnownHeader::XForwardedFor, KnownHeader::Forwarded]);
-/// Headers that are forwarded only from a trusted client.
+/// Bit set of the headers that are forwarded only if the client is a trusted proxy.
 const TRUSTED_ONLY: u64 = bits(&[
     KnownHeader::XForwardedProto,
     KnownHeader::XForwardedHost,
@@ -93,8 +94,8 @@ pub fn request(
     write::<true>(out, bytes, head, fields, rewrite);
 }
 
-/// Appends a request head for a sidecar. Unlike in [`request`], forwarding headers and Via pass
-/// unchanged, and only a missing X-Request-Id is added.
+/// Appends a request head as a mesh sidecar forwards it. Unlike in [`request`], the forwarding
+/// headers and Via pass unchanged, and only a missing X-Request-Id is added.
 pub fn sidecar_request(
     out: &mut Vec<u8>,
     bytes: &[u8],

@@ -1,5 +1,5 @@
-//! Loom models of the ring and doorbell: no wake-up is lost, and each step of the protocol is
-//! necessary.
+//! Loom models of the ring buffer and its wake-up signal: no wake-up is lost, and each step of the
+//! protocol is necessary.
 //!
 //! A lost wake-up is a receiver that sleeps with no sender left. Loom would report that as a
 //! deadlock, but it then aborts, which a test cannot expect.
@@ -11,7 +11,7 @@ use crate::channel::ring::ring;
 use loom::sync::{Condvar, Mutex};
 use loom::thread;
 
-/// The protocol step that a model omits.
+/// The step of the wake-up protocol that a loom model omits, to show that the step is necessary.
 #[derive(Clone, Copy, PartialEq)]
 enum Without {
     Nothing,

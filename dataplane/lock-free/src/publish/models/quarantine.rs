@@ -8,10 +8,11 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Blocks of at least this size are quarantined. That covers participants, with their bag of 64
-/// closures.
+/// Freed blocks of at least this size are not reused at once. That includes crossbeam-epoch's
+/// per-thread state, which holds up to 64 deferred closures.
 const LARGE_BYTES: usize = 2048;
-/// Quarantine capacity: more blocks than one run of a model frees.
+/// Number of freed blocks that the test allocator withholds from reuse. It exceeds what one run of
+/// a loom model frees.
 const BLOCKS: usize = 4096;
 
 static LAST: [Mutex<Option<Block>>; BLOCKS] = [const { Mutex::new(None) }; BLOCKS];

@@ -60,7 +60,8 @@ pub(in crate::proxy) struct EncoderPool {
     idle: Vec<Encoder>,
     /// Estimated memory of all encoders, idle or in use.
     bytes: usize,
-    /// The number of idle encoders that no response has needed since the last trim.
+    /// The number of idle encoders that no response has needed since the last call to `trim`, which
+    /// frees them.
     unused: usize,
     /// Number of responses that got an encoder from the pool.
     pub(in crate::proxy) taken: u64,

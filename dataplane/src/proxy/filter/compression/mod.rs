@@ -34,7 +34,8 @@ const DEFAULT_TYPES: [&str; 17] = [
     "image/x-icon",
 ];
 
-/// Headers that describe the bytes of the unencoded body.
+/// Response headers that describe the uncompressed bytes, and so become invalid when the body is
+/// compressed.
 const OUTDATED_HEADERS: [&str; 5] =
     ["Accept-Ranges", "Content-Digest", "Content-MD5", "Digest", "Repr-Digest"];
 

@@ -30,7 +30,7 @@ pub(in crate::proxy) struct StaticFiles {
 pub(in crate::proxy) struct State {
     /// The result of the lookup that the request has waited for.
     pub(in crate::proxy) lookup: Option<Lookup>,
-    /// Whether the requested file is missing, and the lookup is that of the fallback.
+    /// Whether the requested file is missing, so that the fallback file is being looked up instead.
     is_fallback: bool,
     /// Whether the AccessPolicies have allowed the file's alternative path, such as that of an
     /// index file.
@@ -166,8 +166,9 @@ fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Looku
     if name.split(|byte| *byte == b'/').any(is_hidden) { Err(Lookup::Hidden) } else { Ok(()) }
 }
 
-/// Writes the path under which a policy may protect the same content: that of a directory's index
-/// file, or that of the original of a precompressed file. Returns `false` if there is none.
+/// Writes to `file_path` the alternative path under which an AccessPolicy may protect the same
+/// content: a directory's index file, or the uncompressed original of a precompressed file. Returns
+/// `false` if there is none.
 fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
     let (path, _) = cx.state.request.path_and_query(&cx.request);
     let original = || Encoding::ALL.into_iter().find_map(|it| path.strip_suffix(extension(it)));

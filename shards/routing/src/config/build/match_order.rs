@@ -29,14 +29,14 @@ struct HostKey {
 }
 
 impl HostKey {
-    /// Sort key. Exact names are only looked up by hash, so they are sorted by hash, which is much
-    /// faster than by text.
+    /// The key by which hosts are sorted. Exact hostnames are only ever looked up by hash, so they
+    /// are sorted by hash, which is much faster than by text.
     fn order(&self) -> (u32, HostKind, u64) {
         (self.listener, self.kind, if self.kind == HostKind::Exact { self.hash } else { 0 })
     }
 }
 
-/// A path of a host.
+/// The normalized path condition of a route match, by which the matches of one host are grouped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct PathKey {
     kind: PathKind,
@@ -47,7 +47,7 @@ struct PathKey {
 /// Specificity of a match's method, header and query conditions. The smallest value is tried first.
 type Specificity = (bool, Reverse<u32>, Reverse<u32>);
 
-/// A match at a host and path.
+/// One route match under one hostname and path, with the data that determines its precedence.
 #[derive(Clone, Copy)]
 struct Candidate {
     host: HostKey,
@@ -69,7 +69,8 @@ pub(super) struct OrderedMatches {
     seniorities: Vec<Option<u32>>,
 }
 
-/// Orders strings by length and then alphabetically, so that less specific ones come first.
+/// Orders two interned strings by length and then alphabetically, so that less specific hostnames
+/// and paths come first.
 fn compare(texts: &Texts, a: Range, b: Range) -> Ordering {
     let by_text = || match a == b {
         true => Ordering::Equal,
@@ -108,7 +109,7 @@ impl OrderedMatches {
         Self { candidates, rows, seniorities }
     }
 
-    /// Adds the matches of a route. `first_rule` is the row of its first rule.
+    /// Adds the matches of a route. `first_rule` is the index of its first rule in the rule table.
     pub(super) fn add(
         &mut self,
         builder: &mut Builder,
@@ -169,7 +170,7 @@ impl OrderedMatches {
     }
 }
 
-/// Each distinct combination of a route's hostnames and listeners.
+/// Returns each distinct combination of a route's hostnames and listeners.
 fn hosts(
     builder: &mut Builder,
     route: &Route,
@@ -201,8 +202,9 @@ fn hosts(
     Ok(hosts)
 }
 
-/// The next less specific host at the same listener that covers `host`. `general` is the rows of
-/// the listener's shorter wildcard and catch-all hosts.
+/// Returns the table index of the next less specific hostname pattern that covers `host` at the
+/// same listener, or `NONE`. `general` is the index range of the listener's shorter wildcard and
+/// catch-all patterns.
 fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
     let (first, hosts) = (general.start, &builder.config.hosts[general]);
     if host.kind == HostKind::Any || hosts.is_empty() {
@@ -250,7 +252,7 @@ fn route_match(builder: &mut Builder, one: &Match, rule: u32) -> RouteMatch {
     RouteMatch { method, headers, header_patterns, params: builder.conditions(params), rule }
 }
 
-/// Adds a host without paths and returns its row.
+/// Adds a hostname pattern, as yet without paths, to the host table and returns its index.
 fn lay_out_host(builder: &mut Builder, host: HostKey, parent: u32) -> u32 {
     builder.config.hosts.push(Host {
         listener: host.listener,
@@ -334,7 +336,8 @@ fn sort_by_date(found: &mut [Candidate]) {
     }
 }
 
-/// The next shorter prefix of the same host, whose paths begin with the row `first`.
+/// Returns the index in `paths` of the longest path prefix that is shorter than `path` and covers
+/// it, or `NONE`. Only the current host's paths, from index `first` on, are searched.
 fn shorter(paths: &[PathEntry], first: usize, path: &str, texts: &Texts) -> u32 {
     let own = &paths[first..];
     let mut rest = path;
@@ -349,8 +352,8 @@ fn shorter(paths: &[PathEntry], first: usize, path: &str, texts: &Texts) -> u32 
     NONE
 }
 
-/// Records a listener's wildcard lengths and catch-all host. `general` is the rows of its non-exact
-/// hosts.
+/// Records a listener's catch-all host and the lengths of its wildcard hostnames, for lookups.
+/// `general` is the index range of those entries in the host table.
 fn index_wildcards(builder: &mut Builder, listener: u32, general: ops::Range<usize>) {
     let (first, hosts) = (general.start, &builder.config.hosts[general]);
     let any =

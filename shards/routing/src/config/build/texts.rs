@@ -1,4 +1,4 @@
-//! String interning for the configuration archive.
+//! String interning for the compiled configuration.
 
 #![forbid(unsafe_code)]
 

@@ -15,7 +15,7 @@ enum Join {
     Max,
     /// The value is a list such as `a=1,b=2`, and each number is summed separately.
     Fields,
-    /// The human-readable form of the named field's sum.
+    /// The field is the sum of the named field, formatted for humans, such as `1.50M`.
     Human(&'static str),
     /// Sum of decimal numbers.
     SumOfDecimals,

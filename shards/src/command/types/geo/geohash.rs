@@ -9,7 +9,7 @@ const MAX_LONGITUDE: f64 = 180.0;
 const MAX_LATITUDE: f64 = 85.051_128_78;
 const EARTH_RADIUS_METERS: f64 = 6_372_797.560_856;
 const HALF_EQUATOR_METERS: f64 = 20_037_726.37;
-/// Bits of each coordinate in a score.
+/// Number of bits of each coordinate in a geohash score.
 const MAX_STEP: u32 = 26;
 
 /// A position in degrees.
@@ -45,7 +45,8 @@ impl Cell {
         spread(self.column) << 1 | spread(self.row)
     }
 
-    /// The south-west corner of the cell that lies `east` and `north` cells away.
+    /// The south-west corner of the geohash cell that lies `east` cells to the east and `north`
+    /// cells to the north of this one.
     fn corner(self, east: f64, north: f64) -> Point {
         let degrees = |index: f64, max: f64| -max + index / f64::from(1 << self.step) * (2.0 * max);
         Point {
@@ -138,7 +139,8 @@ impl Shape {
         }
     }
 
-    /// The ranges of scores that can lie within the shape: the center's cell and its neighbours.
+    /// The ranges of geohash scores that can lie within the search area: those of the center's cell
+    /// and its neighbours.
     pub(super) fn score_ranges(self, center: Point) -> Vec<Range<f64>> {
         const NEIGHBOURS: [(i32, i32); 9] =
             [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
@@ -183,7 +185,8 @@ impl Shape {
     }
 }
 
-/// The finest grid that is worth trying for a radius. Cells become narrower towards the poles.
+/// The finest geohash precision (bits per coordinate) that is worth trying for a search radius. It
+/// depends on the latitude, since cells become narrower towards the poles.
 fn first_step(radius: f64, latitude: f64) -> u32 {
     let doublings =
         (0..32).take_while(|n| radius * 2_f64.powi(*n) < HALF_EQUATOR_METERS).count() as u32;

@@ -81,7 +81,8 @@ pub(crate) fn geoadd(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Replies with one element for each member in the arguments.
+/// Replies with an array that has one element for each sorted set member named in the command's
+/// arguments.
 fn reply_members(
     c: &mut Context<'_>,
     found: fn(&mut Reply, Point),

@@ -45,7 +45,8 @@ impl Polygon {
         }
     }
 
-    /// Whether a ray from `point` to the east crosses an odd number of edges.
+    /// Whether the polygon contains `point`, by ray casting: a ray to the east crosses an odd
+    /// number of edges.
     pub(super) fn contains(&self, point: Point) -> bool {
         let edges = self.0.iter().zip(self.0.iter().cycle().skip(self.0.len() - 1));
         let crossed = edges.filter(|(a, b)| {

@@ -163,8 +163,8 @@ impl<'a> Query<'a> {
         Ok(self.collect(set, shape.score_ranges(center), distance))
     }
 
-    /// The members in `ranges` for which `distance` returns a value, sorted and limited as the
-    /// query requests.
+    /// Returns the sorted set members with scores in `ranges` that lie in the search area, as
+    /// decided by `distance`. They are sorted and limited as the query requests.
     fn collect<'s>(
         &self,
         set: View<'s, SortedSet>,

@@ -50,8 +50,8 @@ impl<'a> Hll<'a> {
         (self.0[STALE_AT] & STALE == 0).then_some(count)
     }
 
-    /// The offset and the new content of the two bytes that raise a dense register to `value`;
-    /// `None` if the register is at least as high.
+    /// Computes the write that raises a register of a dense HyperLogLog to `value`: the byte
+    /// offset, and the two new bytes. `None` if the register is already at least that high.
     pub(super) fn raise_dense(self, index: usize, value: u8) -> Option<(usize, [u8; 2])> {
         let at = (HEADER_BYTES + index * 6 / 8).min(DENSE_BYTES - 2);
         let shift = index * 6 - (at - HEADER_BYTES) * 8;

@@ -32,7 +32,7 @@ fn write(c: &mut Context<'_>, bytes: &[u8]) -> Done {
     Ok(c.shard.store.set(c.session.db, c.key(1), NewValue::Bytes(bytes), Expiry::Keep, c.now)?)
 }
 
-/// Raises registers of a dense value in place. Returns whether any has changed.
+/// Adds PFADD's elements to a dense HyperLogLog in place. Returns whether any register has changed.
 fn add_to_dense(c: &mut Context<'_>) -> Result<bool, CommandError> {
     let (key, db, mut has_changed) = (c.key(1), c.session.db, false);
     for (index, value) in c.args.from(2).map(format::register_of) {

@@ -10,7 +10,8 @@ use crate::store::{Document, Edit, Key};
 
 const NOT_AT_ROOT: CommandError = CommandError::Text("ERR new objects must be created at the root");
 
-/// Writes the first match if `is_single`, or else an array of all matches.
+/// Writes the values that a JSON path has matched as JSON text: the first one if `is_single`, or
+/// else an array of all.
 fn write_matches(
     writer: &mut TextWriter<'_>,
     matches: &[Match<'_>],
@@ -80,7 +81,8 @@ pub(crate) fn mget(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Plans to add `value` as the member that `path` names, if its parent is an object.
+/// Adds an edit to `plan` that inserts `value` as the object member that `path` names, if its
+/// parent is an object.
 fn plan_insertion<'p>(
     plan: &mut Plan<'p>,
     document: &Document,
@@ -99,7 +101,8 @@ fn plan_insertion<'p>(
     }
 }
 
-/// Plans a JSON.SET. `must_exist` is `Some` for XX and NX.
+/// Computes the edits of a JSON.SET without applying them. `must_exist` is `Some(true)` for XX, and
+/// `Some(false)` for NX.
 fn plan_set<'p>(
     document: Option<&Document>,
     path: &'p Path<'_>,
@@ -178,7 +181,8 @@ pub(crate) fn mset(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The result of a merge patch (RFC 7396) for a target that is not an object.
+/// The result of applying a JSON merge patch (RFC 7396) to a value that is not an object: the patch
+/// without its null members.
 fn without_nulls(patch: &Json) -> Json {
     let Json::Object(members) = patch else { return patch.clone() };
     let kept = members.iter().filter(|(_, value)| **value != Json::Null);
@@ -226,7 +230,8 @@ pub(crate) fn merge(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Applies the edit that `edit_of` returns for each outermost match, and replies with their number.
+/// Applies the edit that `edit_of` returns to each value that the command's JSON path matches,
+/// except values nested in another match. Replies with the number of edits.
 fn edit_outermost(
     c: &mut Context<'_>,
     mut edit_of: impl FnMut(&Json) -> Option<Edit<'static>>,

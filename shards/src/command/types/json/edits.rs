@@ -8,11 +8,13 @@ use crate::store::Edit;
 
 const NOT_ARRAY: &str = "not an array";
 
-/// The edit of one match and its result; `None` for a value of another type.
+/// The planned edit, if any, of one value matched by a JSON path, and the result to reply with.
+/// `None` for a value of the wrong type.
 type Planned<'e, T> = Result<Option<(Option<Edit<'e>>, T)>, CommandError>;
 
-/// Edits each match of `path`, and returns the results in their order. A legacy path must select
-/// something of the right type; `reason` completes that error.
+/// Edits each value that `path` matches, and returns the results in order. A legacy path (one
+/// without a leading `$`) must match a value of the right type; `reason` completes that error
+/// message.
 fn edit_each<'e, T>(
     c: &mut Context<'_>,
     path: &Path<'_>,
@@ -37,7 +39,8 @@ fn edit_each<'e, T>(
     Ok(results)
 }
 
-/// Replies with the last result for a legacy path, and otherwise with all results.
+/// Replies with the last result for a legacy JSON path (one without a leading `$`), and otherwise
+/// with all results.
 fn reply_each<T>(
     reply: &mut Reply,
     path: &Path<'_>,
@@ -119,7 +122,8 @@ pub(crate) fn strappend(c: &mut Context<'_>) -> Done {
     reply_each(c.reply, &path, results, Reply::count)
 }
 
-/// Inserts the values from argument `first` on at `index`, or else at the end.
+/// Implements JSON.ARRINSERT and JSON.ARRAPPEND. Inserts the command's arguments from position
+/// `first` on into each matched array, at the array index `index`, or at the end if that is `None`.
 fn insert(c: &mut Context<'_>, index: Option<i64>, first: usize) -> Done {
     let (path, new) =
         (c.json_path(2)?, c.args.from(first).map(Json::parse).collect::<Result<Vec<_>, _>>()?);

@@ -1,7 +1,7 @@
 //! The JSON commands, with the replies of RedisJSON.
 //!
 //! A JSONPath gets an array with one result for each match, in which values of another type are
-//! null. A legacy path gets a single result, or an error.
+//! null. A legacy path (one without a leading `$`) gets a single result, or an error.
 #![forbid(unsafe_code)]
 
 pub(crate) mod documents;
@@ -29,7 +29,8 @@ fn no_path(path: &Path<'_>) -> CommandError {
     CommandError::Other(format!("ERR Path '{}' does not exist", path.display()))
 }
 
-/// The error for a legacy path that selects no value of the type that a command needs.
+/// The error for a legacy JSON path (one without a leading `$`) that selects no value of the type
+/// that a command needs.
 fn no_path_or(path: &Path<'_>, reason: &str) -> CommandError {
     CommandError::Other(format!("ERR Path '{}' does not exist or {reason}", path.display()))
 }
@@ -92,7 +93,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Removes the matches that repeat another one or lie within it.
+/// Removes the JSON path matches that duplicate another match or are nested within one.
 fn outermost(mut matches: Vec<Match<'_>>) -> Vec<Match<'_>> {
     matches.sort_by(|a, b| a.location.cmp(&b.location));
     matches.dedup_by(|later, earlier| later.location.starts_with(&earlier.location));
@@ -100,7 +101,8 @@ fn outermost(mut matches: Vec<Match<'_>>) -> Vec<Match<'_>> {
 }
 
 impl<'a> Context<'a> {
-    /// The path at argument `number`, or else the legacy root.
+    /// Parses the JSON path at argument `number`. Defaults to the root in RedisJSON's legacy syntax
+    /// (`.`).
     fn json_path(&self, number: usize) -> Result<Path<'a>, JsonError> {
         Path::parse(self.args.get(number).unwrap_or(b"."))
     }
@@ -115,7 +117,7 @@ impl<'a> Context<'a> {
         if self.args.len() > max { Err(self.wrong_number()) } else { Ok(()) }
     }
 
-    /// Applies a plan. Returns whether it has any edit.
+    /// Applies the planned edits to the key's JSON document. Returns whether there were any.
     fn edit_document(&mut self, key: Key<'_>, mut plan: Plan<'_>) -> Result<bool, CommandError> {
         if plan.edits.is_empty() {
             return Ok(false);

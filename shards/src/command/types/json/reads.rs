@@ -13,11 +13,13 @@ pub(super) fn wrong_type(expected: &str, found: &Json) -> CommandError {
     ))
 }
 
-/// The outcome of a legacy path that has no result, given its first match. `Ok` is a null reply.
+/// Decides the reply when a legacy JSON path (one without a leading `$`) yields no result, given
+/// its first match. `Ok` means a null reply.
 type Fallback = fn(&Path<'_>, Option<&Json>) -> Done;
 
-/// Encodes a result for each match, or for the first one of a legacy path. `encode` returns `false`
-/// for a value of another type. Returns `false` if the key is missing.
+/// Replies with a result for each value that a JSON path matches, or only the first for a legacy
+/// path (no leading `$`). `encode` returns `false` for a value of the wrong type. Returns `false`
+/// if the key is missing.
 fn describe(
     c: &mut Context<'_>,
     (key, path): (usize, &Path<'_>),
@@ -46,7 +48,8 @@ fn describe(
     Ok(true)
 }
 
-/// Runs `COMMAND key [path]`. A missing key is null for a legacy path, and otherwise an error.
+/// Runs a JSON command of the form `COMMAND key [path]`. For a missing key, replies null to a
+/// legacy path (no leading `$`), and otherwise with an error.
 fn describe_key(
     c: &mut Context<'_>,
     fallback: Fallback,

@@ -6,7 +6,8 @@ use crate::store::types::stream::{Delivery, StreamEntry, StreamId};
 
 use super::{Caller, reply_id};
 
-/// Up to `count` existing entries that have been pending for `min_idle` ms, the longest first.
+/// Returns up to `count` stream entries that still exist and have been pending for at least
+/// `min_idle` ms, longest pending first.
 pub(super) fn idle_entries(
     stream: &Stream,
     caller: Caller<'_>,

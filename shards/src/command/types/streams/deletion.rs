@@ -20,7 +20,7 @@ pub(super) enum References {
     Respect,
 }
 
-/// The reply for one ID.
+/// The result of XDELEX or XACKDEL for one entry ID.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Missing = -1,
@@ -34,7 +34,8 @@ impl References {
         options.into_iter().find(|(name, _)| is(word, name)).map(|(_, option)| option)
     }
 
-    /// Deletes one entry, unless a reference protects it.
+    /// Deletes one stream entry, unless the ACKED option protects it because a consumer group has
+    /// not acknowledged it.
     pub(super) fn delete(self, change: &mut StreamChange<'_>, id: StreamId) -> Outcome {
         if self == Self::Respect && change.stream().is_referenced(id) {
             return Outcome::Referenced;
@@ -75,8 +76,8 @@ fn parse_options(
     Ok((references.unwrap_or_default(), ids))
 }
 
-/// Deletes the entries that the command names. With a `group`, deletes only the entries that the
-/// group can acknowledge.
+/// Deletes the stream entries that XDELEX or XACKDEL names. With a `group`, deletes only the
+/// entries that are pending in that consumer group.
 fn delete_entries(c: &mut Context<'_>, group: Option<&[u8]>) -> Done {
     let key = c.key(1);
     let has_target = match group {

@@ -60,8 +60,8 @@ impl Trim {
         before - change.stream().entries.len()
     }
 
-    /// Trims the stream up to `last` for DELREF and ACKED. An exact MAXLEN continues past the
-    /// entries that must be kept.
+    /// Trims the stream up to the ID `last`, entry by entry, for the DELREF and ACKED options. With
+    /// an exact MAXLEN, later entries are deleted in place of those that ACKED protects.
     fn delete_one_by_one(self, change: &mut StreamChange<'_>, last: StreamId) {
         let stream = change.stream();
         let (counters, len) = (stream.counters, stream.entries.len());

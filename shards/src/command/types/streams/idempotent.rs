@@ -36,7 +36,8 @@ impl Producer {
         Ok(Some((Self { name, message }, values)))
     }
 
-    /// The key of the message whose fields start at argument `fields`. Their order does not matter.
+    /// The deduplication key of an idempotent XADD whose fields start at argument `fields`. With
+    /// IDMPAUTO it is derived from the fields, regardless of their order.
     pub(super) fn message_key(self, args: &Args<'_>, fields: usize) -> MessageKey {
         let pair = |n: usize| xxh3_128_with_seed(args.at(n + 1), xxh3_128(args.at(n)) as u64);
         let content = || (fields..args.len()).step_by(2).map(pair).fold(0, u128::wrapping_add);

@@ -111,7 +111,7 @@ pub(crate) fn xpending(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// How XCLAIM and XAUTOCLAIM transfer entries to their caller.
+/// The options with which XCLAIM and XAUTOCLAIM transfer pending entries to the calling consumer.
 struct Claim<'a> {
     caller: Caller<'a>,
     min_idle: u64,

@@ -18,8 +18,9 @@ use super::{
     reply_id,
 };
 
-/// The command name in the first attempt of an XREAD that waits on several shards. If that attempt
-/// finds nothing, it replies with the resolved IDs as a simple string. No client can send this name.
+/// The internal command name for the first, non-blocking attempt of an XREAD whose streams are on
+/// several shards. If that attempt finds nothing, it replies with the IDs that `$` resolved to, as
+/// a simple string. No client can send this name.
 const FIRST_ATTEMPT: &[u8] = b"xread (first attempt)";
 
 struct Request<'a> {
@@ -245,7 +246,8 @@ impl<'a> Request<'a> {
         true
     }
 
-    /// Delivers the consumer's pending entries again. Even an empty list is a result.
+    /// Replies with the consumer's own pending entries, for XREADGROUP with an explicit ID. The
+    /// stream appears in the reply even if there are none.
     fn redeliver(
         &self,
         change: &mut StreamChange<'_>,
@@ -334,7 +336,8 @@ pub fn first_attempt(spec: &CommandSpec, args: &Args<'_>) -> Option<OwnedArgs> {
     })
 }
 
-/// If a first attempt has found nothing, stores its resolved IDs in `args` and makes `reply` null.
+/// Handles the reply of the first attempt of a multi-shard XREAD. If it found nothing, replaces `$`
+/// in `args` with the resolved IDs, and makes `reply` null.
 pub fn resolve_first_attempt(spec: &CommandSpec, args: &mut OwnedArgs, reply: &mut Reply) {
     if spec.name == "xread"
         && let Some(ids) = reply.bytes.strip_prefix(b"+")

@@ -12,10 +12,11 @@ use crate::limit::{Algorithm, LimitRule, Scope, Verdict};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
-/// Maximum number of rerouted reservations whose late response is still expected. The oldest ones
-/// are forgotten.
+/// Maximum number of rerouted concurrency slot requests for which a late response from the original
+/// member is still handled. The oldest ones are forgotten.
 const MAX_ABANDONED: usize = 4_096;
-/// Maximum number of unacknowledged releases for each member. The oldest ones are left to expire.
+/// Maximum number of unacknowledged concurrency slot releases per member. Beyond it, the oldest are
+/// dropped, and their slots expire by timeout.
 const MAX_PENDING: usize = 65_536;
 const REPEAT_INTERVAL: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
@@ -85,8 +86,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Remembers a rerouted reservation, which the unresponsive member that got it first may still
-    /// grant.
+    /// Remembers a concurrency slot request that was rerouted, because the unresponsive member that
+    /// got it first may still grant it.
     pub(super) fn abandon(&mut self, id: u64, name: &[u8], operation: Operation) {
         if let Operation::Take { cost, .. } = operation
             && self.strict_concurrency(name).is_some()

@@ -15,25 +15,29 @@ use crate::time::{Nanos, Now};
 const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
 /// How long a member waits for the other members to send their bucket copies.
 const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
-/// The minimum time for which members exchange the copies of a limit with a new scope.
+/// Minimum time for which members exchange their copies of a rate limit's buckets after its `scope`
+/// has changed.
 const RESCOPE_TIME: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 #[derive(Debug, Default)]
 pub(super) struct Transitions {
-    /// The time until which strict quotas wait after a restart.
+    /// After a restart, the time until which operations on strictly consistent quotas wait for
+    /// other members' bucket copies.
     startup_until: Nanos,
-    /// Whether the first request resets `startup_until`, because loading the keys can take much
-    /// longer than that wait.
+    /// Whether the wait for other members after a restart (`startup_until`) begins anew at the
+    /// first request. Loading the keys can take so long that the wait would otherwise be over by
+    /// then.
     is_starting: bool,
-    /// The time until which all cluster-wide quotas wait after this node has met the other members.
+    /// The time until which operations on cluster-wide quotas wait for bucket copies, after this
+    /// node has first learned of the other members.
     join_until: Nanos,
     /// Whether this node already shares limits as a cluster member, so that any member that appears
     /// later is new to the cluster.
     is_member: bool,
     /// The durable limits whose scope has changed recently.
     rescoped: BTreeSet<String>,
-    /// When a limit's scope last changed. `None` until the next call that is given the current
-    /// time.
+    /// When a limit's scope last changed. A change resets it to `None`, and the next call that
+    /// knows the time fills it in.
     rescoped_at: Option<Nanos>,
 }
 
@@ -69,7 +73,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Sets the sorted members of the cluster. They are ignored without cluster limits.
+    /// Sets the members of the cluster, which must be sorted. They are ignored while no limit has
+    /// `scope: cluster`.
     pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
         if self.peers.is_guest() {
             return;
@@ -104,29 +109,32 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Whether other members get copies of a limit's buckets. A leaving member also hands over
-    /// short-lived buckets, but not slots, which only their granting member can release.
+    /// Whether a limit's buckets are replicated to other members. A leaving member also hands over
+    /// short-lived buckets, but not concurrency slots, which only the member that granted them can
+    /// release.
     pub(super) fn is_copied(&self, rule: &LimitRule) -> bool {
         rule.is_durable() || self.peers.is_leaving() && rule.algorithm != Algorithm::Concurrency
     }
 
-    /// Holds operations on cluster-wide quotas until the members are known and have sent their
-    /// copies. Deciding alone, a restarted node would hand out used quotas again.
+    /// Delays operations on cluster-wide quotas until the other members are known and have sent
+    /// their copies of the buckets. Otherwise a restarted node would admit requests against quotas
+    /// that are already used up.
     pub fn await_members(&mut self, now: Now) {
         self.transitions.startup_until = now.mono.after(STARTUP_TIMEOUT);
         self.transitions.is_starting = true;
     }
 
-    /// Hands this node's cluster membership over to a new process.
+    /// Hands this node's cluster membership over to the new process of an upgrade.
     ///
-    /// From now on this coordinator is a *guest*: it owns no bucket, and sends operations on
-    /// cluster limits to the members, which pass them to [`Self::respond`].
+    /// From now on this coordinator owns no bucket. It forwards operations on cluster-wide limits
+    /// to the members, which pass them to [`Self::respond`].
     pub fn become_guest(&mut self, now: Now) {
         self.peers.become_guest(now.mono);
         self.reroute(now);
     }
 
-    /// Saves all durable buckets, for a new process that has no file to load them from.
+    /// Saves all durable buckets, not only the changed ones, for the new process of an upgrade that
+    /// has no file to load them from.
     pub fn save_all(&mut self, now: Now) {
         let policies = &self.policies;
         self.store.mark_unsaved(|name| policies.managed(name).is_some_and(LimitRule::is_durable));

@@ -29,7 +29,7 @@ struct Machine {
     /// Speed of the monotonic clock, in percent.
     clock_rate: usize,
     wall_offset_ms: usize,
-    /// Index of the map that the node knows.
+    /// Index of the version of the replica map that the node knows.
     knows: usize,
     down_until: usize,
     paused_until: usize,
@@ -40,7 +40,7 @@ struct Machine {
     last_ack: Option<Message>,
 }
 
-/// One direction of a link, with a lane for control messages and one for bulk.
+/// One direction of a link, with one queue for control messages and one for bulk data.
 #[derive(Default)]
 struct Channel {
     lanes: [VecDeque<Vec<u8>>; 2],
@@ -52,7 +52,7 @@ pub(super) struct World {
     time: usize,
     faults_end: usize,
     sharding: Option<Sharding>,
-    /// The index of the set that random faults aim at.
+    /// The index of the replica set that random faults aim at.
     focus: usize,
     always: bool,
     /// Whether the nodes ask for read leases and handovers, which older releases do not.
@@ -340,8 +340,8 @@ impl World {
         }
     }
 
-    /// Whether every copy that is in sync, or may become so, is alive. Without `durability: always`
-    /// the cache promises to survive only one crash at a time.
+    /// Whether the cache must survive one more crash: every replica that is in sync, or may become
+    /// so, is alive. Without `durability: always`, it promises to survive only one crash at a time.
     fn survives_crash(&self) -> bool {
         let is_alive = |(node, incarnation): (&MemberId, &u64)| {
             let process = self.machines[*node as usize].process.as_ref();

@@ -20,7 +20,7 @@ pub(in crate::replication::simulation) enum MoveFault {
     Flush(usize),
     Handover(usize),
     LinkReset,
-    /// The target's replicas get no batches, and it crashes once it owns the slots.
+    /// The target's replicas receive no changes, and the target crashes once it owns the slots.
     StallThenCrash,
     /// The source's replicas hear nothing, so they keep their read leases.
     DeafReplicas,
@@ -37,7 +37,8 @@ impl MoveFault {
 
 #[derive(Debug)]
 pub(super) struct Sharding {
-    /// The only fault of the run, until it is injected at this step. `None` for random faults.
+    /// The run's only fault, with the phase of the slot move in which to inject it. `None` once it
+    /// is injected, or if faults are random.
     planned: Option<(&'static str, MoveFault)>,
     pub(super) has_random_faults: bool,
     /// A node that crashes when the move with this id has ended.

@@ -5,7 +5,8 @@ use crate::replication::Mutant;
 use crate::replication::simulation::MUTANT;
 
 impl World {
-    /// One replica set with keys, whose members are all in sync.
+    /// Creates a simulated cluster with one replica set that has keys, and whose members are all in
+    /// sync.
     fn formed(replicas: usize, acknowledge: Acknowledge, nodes: usize) -> Self {
         let mut world = Self::new(1);
         let spec = ClusterSpec { primaries: 1, replicas, acknowledge };

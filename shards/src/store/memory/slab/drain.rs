@@ -1,13 +1,14 @@
-//! Selects the sparse slab segments that compaction drains, and excludes them from allocation.
+//! Selects the sparse slab segments that compaction empties (drains), and excludes them from
+//! allocation.
 
 #![forbid(unsafe_code)]
 
 use super::{ALL_PAGES, GRANULE, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr};
 
-/// Wasted memory below which no compaction pass starts. Each size class can have one nearly empty
-/// page.
+/// Bytes of wasted slab memory below which no compaction pass starts. Some waste is unavoidable,
+/// since each size class can have one nearly empty page.
 const MIN_WASTE_BYTES: usize = 8 << 20;
-/// Only segments with less live data than this are drained.
+/// Compaction empties only slab segments with fewer live bytes than this.
 const SPARSE_BYTES: usize = SEGMENT_BYTES / 4 * 3;
 /// Maximum segments in one compaction pass, which bounds the time to start the pass.
 const MAX_SEGMENTS_PER_PASS: usize = 4_096;
@@ -19,14 +20,14 @@ impl Page {
 }
 
 impl Slab {
-    /// Whether the allocation at `ptr` should move because its segment is being drained.
+    /// Whether the allocation at `ptr` should be moved, because compaction is emptying its segment.
     #[inline]
     pub(in crate::store) fn is_draining(&self, ptr: SlabPtr) -> bool {
         self.segments[ptr.segment()].is_draining
     }
 
-    /// Marks the sparsest segments as draining, if enough memory is wasted. Returns whether any
-    /// segment was marked.
+    /// Marks the sparsest segments to be emptied by compaction, if enough memory is wasted. Returns
+    /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
         if waste < MIN_WASTE_BYTES + self.allocated / 2 {
@@ -50,8 +51,8 @@ impl Slab {
         !sparse.is_empty()
     }
 
-    /// Returns draining segments that still hold allocations to normal use. Returns `true` if there
-    /// were none.
+    /// Ends a compaction pass: segments that it has not managed to empty serve allocations again.
+    /// Returns `true` if there were none.
     pub(in crate::store) fn end_draining(&mut self) -> bool {
         let mut all_emptied = true;
         for segment in 0..self.segments.len() {
@@ -66,8 +67,8 @@ impl Slab {
         all_emptied
     }
 
-    /// Records that a page of a draining segment is empty. The segment's last page ends its
-    /// draining.
+    /// Records that a page has become empty in a segment that compaction is emptying. With its last
+    /// page, the segment becomes an ordinary empty one.
     pub(super) fn free_draining_page(&mut self, number: u32) {
         let segment = &mut self.segments[number as usize / PAGES];
         segment.free |= 1 << (number as usize % PAGES);

@@ -8,9 +8,9 @@ use std::ops::Range;
 use super::{Below, Branch, Items, Node, Place, Sequence, SequenceRef, count};
 use crate::store::types::packed;
 
-/// Maximum branches per node.
+/// Maximum children per B+ tree node.
 const FANOUT: usize = 64;
-/// Memory overhead of a leaf: its branch in a node, and the allocator's header.
+/// Memory overhead of a B+ tree leaf: its entry in the parent node, and the allocator's header.
 const LEAF_COST: usize = 64;
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
@@ -33,7 +33,8 @@ impl Splice<'_> {
 }
 
 impl<I: Items> Sequence<I> {
-    /// Wraps a single leaf of packed items, which does not split until [`Sequence::spread`].
+    /// Wraps the items of a small collection, which are packed into one buffer. The buffer does not
+    /// split into tree nodes until [`Sequence::spread`] is called.
     pub(in crate::store) fn packed(leaf: Vec<u8>) -> Self {
         Self { content: leaf.len(), bytes: cost(&leaf), root: Below::Leaf(leaf) }
     }

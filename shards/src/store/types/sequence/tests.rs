@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::store::types::packed::{self, Length};
 
-/// Frames in tiny leaves, so that few items make several levels.
+/// A test layout with tiny leaves, so that few items make a B+ tree of several levels.
 #[derive(Clone, Debug)]
 struct Tiny;
 

@@ -14,15 +14,15 @@ use crate::store::Packing;
 
 use super::StreamId;
 
-/// Maximum size of a stream block, even if the settings allow more, because a change copies the
-/// whole block.
+/// Maximum size in bytes of a block of stream entries, even if `stream-node-max-bytes` allows more,
+/// because a change copies the whole block.
 const MAX_BLOCK_BYTES: u64 = 1 << 20;
 
 /// One entry of a stream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StreamEntry<'a> {
     pub(crate) id: StreamId,
-    /// Encoded field names; empty if `body` has them.
+    /// The entry's encoded field names; empty if they are stored in `body` with the values.
     pub(super) names: &'a [u8],
     pub(super) body: &'a [u8],
 }
@@ -110,7 +110,7 @@ impl Block {
     }
 }
 
-/// All entries of a stream. No block is empty.
+/// All entries of a stream, stored in non-empty blocks of consecutive entries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Entries {
     blocks: VecDeque<Block>,
@@ -227,7 +227,8 @@ impl Entries {
         (0..16).filter_map(|_| self.change_block(0, |block| block.len = 0)).count() > 0
     }
 
-    /// Changes a block, if it exists, keeps the totals right, and drops the block if it is empty.
+    /// Changes a block of stream entries, if it exists. Updates the totals, and drops the block if
+    /// it becomes empty.
     fn change_block<R>(&mut self, index: usize, change: impl FnOnce(&mut Block) -> R) -> Option<R> {
         let block = self.blocks.get_mut(index)?;
         self.len -= block.len;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{StreamId, StreamOp};
 
-/// Estimated memory of one remembered message in the three indexes.
+/// Estimated memory of one remembered message of an idempotent producer, including its index
+/// entries.
 const MESSAGE_BYTES: usize = 220;
 
 /// Identifies a message of an idempotent producer by the 128-bit XXH3 hashes of the producer's and
@@ -15,7 +16,7 @@ pub(crate) struct MessageKey {
     pub(crate) message: u128,
 }
 
-/// How long and how many messages a stream remembers; set by XCFGSET.
+/// How long, and how many, messages of idempotent producers a stream remembers; set by XCFGSET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Retention {
     pub(crate) seconds: u64,
@@ -47,12 +48,14 @@ impl Idempotency {
         now_ms.saturating_sub(id.ms) / 1_000 >= self.retention.seconds
     }
 
-    /// The entry that an earlier XADD of this message has added.
+    /// The ID of the stream entry that an earlier XADD of the same idempotent message has added, if
+    /// it is still remembered.
     pub(crate) fn find(&self, key: MessageKey, now_ms: u64) -> Option<StreamId> {
         self.ids.get(&key).copied().filter(|id| !self.has_expired(*id, now_ms))
     }
 
-    /// Remembers the entry of a message, and forgets the messages beyond the retention.
+    /// Remembers which stream entry an idempotent message has added, and forgets the messages that
+    /// exceed the retention limits.
     pub(super) fn remember(&mut self, key: MessageKey, id: StreamId) {
         self.forget(id);
         if let Some(earlier) = self.ids.get(&key) {

@@ -45,8 +45,8 @@ pub struct Stream {
     group_bytes: usize,
     /// The state of idempotent producers, created once a client uses IDMP, IDMPAUTO or XCFGSET.
     pub(crate) idempotency: Option<Box<Idempotency>>,
-    /// Whether the stream has been changed at least once. A failed command therefore creates no
-    /// key.
+    /// Whether any change has been applied to the stream. Until then it is not stored, so that a
+    /// failed command creates no key.
     exists: bool,
 }
 
@@ -209,7 +209,8 @@ impl Stream {
         self.entries.len() > 0 && deleted != StreamId::MIN && id <= deleted
     }
 
-    /// Number of entries ever added to the stream up to `id`, if the counters determine it.
+    /// Number of entries ever added to the stream up to and including `id`, if that can be derived
+    /// from the stream's counters.
     fn added_up_to(&self, id: StreamId) -> Option<u64> {
         let Counters { last_id, max_deleted, entries_added } = self.counters;
         let len = self.entries.len() as u64;
@@ -221,7 +222,8 @@ impl Stream {
         is_known.then(|| entries_added.saturating_sub(len) + u64::from(id == first))
     }
 
-    /// The read counter of a group, unless deletions have made it unusable.
+    /// A consumer group's `entries-read` counter, unless it is unknown or XDEL may have removed
+    /// entries that the group has not read.
     fn exact_entries_read(&self, position: GroupPosition) -> Option<u64> {
         position.entries_read.filter(|_| !self.has_gaps_from(position.last_delivered))
     }
@@ -263,7 +265,8 @@ impl Collection for Stream {
     const KIND: Kind = Kind::Stream;
     type Ref<'a> = &'a Stream;
 
-    /// Streams are never packed into their entry.
+    /// Returns an empty stream. Streams are never stored inside their key's entry, so there are no
+    /// bytes to view.
     fn packed_ref<'a>(_: &'a [u8], _: bool, _: &'a FieldNames) -> &'a Stream {
         &MISSING
     }

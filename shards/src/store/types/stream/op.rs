@@ -11,7 +11,8 @@ use super::{
 /// The encoded value of a number that is unknown or unset.
 const NONE: u64 = u64::MAX;
 
-/// One change of a stream. It states a result and is idempotent, so a snapshot may repeat it.
+/// One change of a stream. Each describes the resulting state rather than a delta, so applying it
+/// twice, as a snapshot may, is harmless.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StreamOp<'a> {
     Append(StreamEntry<'a>),
