@@ -119,7 +119,11 @@ pub(crate) fn append_items(
         return Err(ListError::TooManyItems);
     }
     for element in split_array(list) {
-        let item = serde_json::from_str::<String>(&element).unwrap_or(element);
+        let item = match element.starts_with('"') {
+            true => serde_json::from_str(&element)
+                .map_err(|error| ListError::NotArray(error.to_string()))?,
+            false => element,
+        };
         if item.len() > MAX_ITEM_BYTES || item.contains('\0') {
             return Err(ListError::InvalidItem(items.len()));
         }
@@ -173,7 +177,7 @@ mod tests {
         assert_eq!(items(&format!(" [ {} ] ", exact.join(" , ")), false).unwrap(), exact);
         assert_eq!(items(list, true), Err(ListError::InvalidHeader(4)));
         assert_eq!(items(r#"["a", "\u0000"]"#, false), Err(ListError::InvalidItem(1)));
-        for list in ["", "a,b", "{}", r#""a""#, "[1] [2]", "[1,"] {
+        for list in ["", "a,b", "{}", r#""a""#, "[1] [2]", "[1,", r#"["\udc80"]"#] {
             assert!(matches!(items(list, false), Err(ListError::NotArray(_))), "{list}");
         }
         let zeros = |count| format!("[{}]", vec!["0"; count].join(","));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use atomic_file::AtomicFile;
 use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
-use dataplane::shard::ShardHandle;
+use dataplane::shard::{RunState, ShardHandle};
 use rustix::process::{Signal, getpid, kill_process};
 use shards::command::{COMMANDS, Flags, RequestPolicy};
 use shards::persistence::Persistence;
@@ -36,7 +36,7 @@ struct DumpWriter {
     /// takes a snapshot.
     snapshots: Option<Arc<Persistence>>,
     shards: Arc<[Arc<ShardHandle>]>,
-    first_waker: Waker,
+    wakers: Vec<Waker>,
     settings: Publisher<Settings>,
 }
 
@@ -47,25 +47,20 @@ pub(super) fn start(
     shards: &ShardThreads,
 ) -> io::Result<()> {
     state.saves_at_exit.store(true, Ordering::Release);
-    let (first_waker, settings) = (shards.wakers[0].clone(), shards.settings.clone());
-    let writer = DumpWriter {
-        path,
-        state,
-        snapshots,
-        shards: shards.handles.clone(),
-        first_waker,
-        settings,
-    };
+    let (wakers, settings) = (shards.wakers.clone(), shards.settings.clone());
+    let writer =
+        DumpWriter { path, state, snapshots, shards: shards.handles.clone(), wakers, settings };
     std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
 }
 
 /// Starts the save that precedes the exit, as in Redis with save points. Returns whether it has;
-/// the process then gets SIGTERM again when the save has ended.
+/// the node then ends after the save.
 pub(crate) fn save_before_exit(settings: &Settings) -> bool {
     let Some(server) = &settings.redis_server else { return false };
     let state = &server.dump_file;
     let saves = state.saves_at_exit.swap(false, Ordering::AcqRel) && !settings.save.is_empty();
     if saves {
+        tracing::info!("saving the keys before the exit");
         state.shuts_down.store(true, Ordering::Release);
         state.saves.ask();
     }
@@ -90,7 +85,9 @@ impl DumpWriter {
             }
             saves.begin(now());
             let shuts_down = self.state.shuts_down.swap(false, Ordering::AcqRel);
-            let saved = self.save();
+            // A write that is acknowledged during the last save would be missing from the file.
+            let paused = if shuts_down { self.call("CLIENT PAUSE 86400000 WRITE") } else { Ok(()) };
+            let saved = paused.and_then(|()| self.save());
             match &saved {
                 Ok(()) => saved_writes = writes,
                 Err(error) => tracing::error!("cannot write {}: {error}", self.path.display()),
@@ -98,13 +95,39 @@ impl DumpWriter {
             if shuts_down && saved.is_ok() {
                 self.state.saves_at_exit.store(false, Ordering::Release);
             }
+            // A failed save cancels SHUTDOWN, but not a signal: the journal has all keys.
+            let exits = shuts_down && !self.state.saves_at_exit.load(Ordering::Acquire);
+            if shuts_down
+                && !exits
+                && let Err(error) = self.call("CLIENT UNPAUSE")
+            {
+                tracing::error!("writes stay paused until CLIENT UNPAUSE: {error}");
+            }
             saves.end(saved.is_ok().then_some(0), now());
             saved_at = Instant::now();
-            // A failed save cancels SHUTDOWN, but not a signal: the journal has all keys.
-            if shuts_down && !self.state.saves_at_exit.load(Ordering::Acquire) {
-                let _ = kill_process(getpid(), Signal::TERM);
+            if exits {
+                return self.exit(saved.is_ok());
             }
         }
+    }
+
+    fn exit(&self, has_saved: bool) {
+        if has_saved {
+            // A drain would run the paused writes, which the file lacks.
+            let shards = self.shards.iter().zip(&self.wakers);
+            shards.for_each(|(shard, waker)| shard.order(RunState::Stop, waker));
+        } else {
+            let _ = kill_process(getpid(), Signal::TERM);
+        }
+    }
+
+    /// Runs a command whose reply is `OK` on this node.
+    fn call(&self, command: &str) -> io::Result<()> {
+        let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
+        socket.write_all(format!("{command}\r\n").as_bytes())?;
+        let mut reply = String::new();
+        BufReader::new(socket).read_line(&mut reply)?;
+        if reply == "+OK\r\n" { Ok(()) } else { Err(io::Error::other(reply.trim_end())) }
     }
 
     /// The number of commands so far that may have changed keys.
@@ -140,7 +163,7 @@ impl DumpWriter {
     fn write_file(&self) -> io::Result<()> {
         let temporary = self.path.with_file_name(format!("temp-{}.rdb", std::process::id()));
         let new = AtomicFile::create_at(temporary, &self.path, 0o666)?;
-        let mut socket = self.shards[0].connect_for_backup(&self.first_waker)?;
+        let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
         socket.write_all(b"*1\r\n$4\r\nSYNC\r\n")?;
         let (mut reply, mut head) = (BufReader::with_capacity(1 << 20, socket), String::new());
         reply.read_line(&mut head)?;

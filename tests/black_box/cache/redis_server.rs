@@ -124,7 +124,7 @@ fn a_shutdown_writes_the_dump_if_there_are_save_points() {
         server.run(&["SET key 1"]);
         server.client.send(format!("{command}\r\n").as_bytes());
         eventually("the server exits", LIMIT, || server.process.has_exited());
-        assert_eq!(dir.path("dump.rdb").exists(), writes, "{command}");
+        assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS key").int(), i64::from(writes));
     }
 }
 

@@ -43,7 +43,7 @@ impl StepContext {
 }
 
 /// Error: the output values of a step's dependencies exceed the size limit of the inputs file.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("the values for CORELANE_INPUTS have more than {MAX_INPUTS_BYTES} bytes")]
 pub(super) struct InputsTooLarge;
 
@@ -58,7 +58,7 @@ pub(super) enum OutputsTooLarge {
 
 /// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
 /// dependency graph. All items of a step share them.
-pub(super) type InputsCache = Option<((JobName, RunId), Arc<str>)>;
+pub(super) type InputsCache = Option<((JobName, RunId), Result<Arc<str>, InputsTooLarge>)>;
 
 impl Scheduler {
     /// The `withItemsFrom` items of a step, in the dependency graph run whose root run is `first`.
@@ -195,7 +195,7 @@ impl Scheduler {
     fn inputs(&mut self, spec: &JobSpec, first: RunId) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
         if let Some((_, inputs)) = self.inputs_cache.as_ref().filter(|(cached, _)| *cached == key) {
-            return Ok(inputs.clone());
+            return inputs.clone();
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let source = spec.pipeline.items_from.as_ref().map(|source| &source.job);
@@ -207,12 +207,15 @@ impl Scheduler {
             entries.push(entry.to_string());
             bytes += entries.last().map_or(0, String::len) + 1;
             if bytes > MAX_INPUTS_BYTES {
-                return Err(InputsTooLarge);
+                tracing::warn!("job {}: {InputsTooLarge}", spec.name);
+                break;
             }
         }
-        let inputs: Arc<str> = format!("[{}]\n", entries.join(",")).into();
+        let inputs = (bytes <= MAX_INPUTS_BYTES)
+            .then(|| format!("[{}]\n", entries.join(",")).into())
+            .ok_or(InputsTooLarge);
         self.inputs_cache = Some((key, inputs.clone()));
-        Ok(inputs)
+        inputs
     }
 
     fn runs_in_item_order(

@@ -15,7 +15,7 @@ use super::missed::REPLACED;
 use super::spec_cache::KnownJob;
 use super::{Effect, Scheduler};
 use crate::jobs::protocol::HTTP_TIMEOUT;
-use crate::jobs::state::{Change, Ending, KEPT_CHECKS, Run, RunId, Wait, WorkerId};
+use crate::jobs::state::{Cause, Change, Ending, KEPT_CHECKS, Run, RunId, Wait, WorkerId};
 use crate::schedule::awaited::AwaitedPeriod;
 use crate::schedule::{Action, JobName, JobSpec, WaitFor};
 
@@ -207,7 +207,14 @@ impl Scheduler {
                 is_whole && is_success;
         }
         let is_rerun = |(at, batch): (Timestamp, RunId)| {
-            runs_of(root).any(|(id, run)| run.scheduled == at && run.batch(id) > batch)
+            runs_of(root).any(|(id, run)| {
+                let has_never_started = run.ending().is_some() && run.tries.is_none();
+                let is_same_time = run.scheduled == at || Some(run.scheduled) == period.instant;
+                is_same_time
+                    && run.cause == Cause::Backfill
+                    && run.batch(id) > batch
+                    && !has_never_started
+            })
         };
         // A finished instant that has left the history had no failure.
         let has_left_history = |at: Timestamp| {

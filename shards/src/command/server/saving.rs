@@ -91,7 +91,8 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
         return Err(CommandError::Text("ERR No shutdown in progress."));
     }
     if let Some(RedisServer { dump_file, .. }) = &c.shard.settings.redis_server {
-        if save.unwrap_or(!force && !c.shard.settings.save.is_empty()) {
+        let is_loaded = dump_file.saves_at_exit.load(Ordering::Acquire);
+        if save.unwrap_or(is_loaded && !force && !c.shard.settings.save.is_empty()) {
             let ended = dump_file.saves.ended();
             dump_file.shuts_down.store(true, Ordering::Release);
             let is_next = dump_file.saves.request_truncation() != Truncation::Started;
