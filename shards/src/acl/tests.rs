@@ -85,7 +85,8 @@ fn module_categories_cover_their_commands() {
     assert!(loaded.describe().ends_with(b"+@bloom +@cms -@search +@json -json.set -cms.merge"));
     for (spec, is_allowed) in crate::command::COMMANDS.iter().zip(&loaded.selectors[0].commands) {
         let is_in_category = ["bf.", "cms.", "json."].iter().any(|it| spec.name.starts_with(it));
-        let is_excluded = ["cms.merge", "json.set"].contains(&spec.name);
+        // `json.debug` is a container; its subcommands have the category.
+        let is_excluded = ["cms.merge", "json.set", "json.debug"].contains(&spec.name);
         assert_eq!(*is_allowed, is_in_category && !is_excluded, "{}", spec.name);
     }
 }

@@ -185,6 +185,11 @@ fn the_api_matches_its_openapi_document() {
         if status == 404 && text.contains("this node has no jobs") {
             continue;
         }
+        // The key browser needs a role; `node::monitoring` calls it with one.
+        if ["/api/v1/cache/keys", "/api/v1/cache/value"].contains(&path.as_str()) {
+            assert_eq!(status, 401, "{path}: {text}");
+            continue;
+        }
         assert_eq!(status, 200, "{path}: {text}");
         let schema = &get["responses"]["200"]["content"]["application/json"]["schema"];
         let response: Value = serde_json::from_str(&text).expect("JSON");
