@@ -131,9 +131,13 @@ impl StatefulSet {
         command.args(["env", "--chdir=/"]).arg(self.dir.path(text(&container["command"][0])));
         let mut replacements = Vec::new();
         for variable in items(&container["env"]) {
-            assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name");
-            command.env(text(&variable["name"]), &name);
-            replacements.push((format!("$({})", text(&variable["name"])), name.clone()));
+            let value = match text(&variable["valueFrom"]["fieldRef"]["fieldPath"]) {
+                "metadata.name" => name.clone(),
+                "metadata.labels['topology.kubernetes.io/zone']" => String::new(),
+                other => panic!("the stand-in for the kubelet lacks {other}"),
+            };
+            command.env(text(&variable["name"]), &value);
+            replacements.push((format!("$({})", text(&variable["name"])), value));
         }
         let claim = &self.manifest()["spec"]["volumeClaimTemplates"][0]["metadata"]["name"];
         for mount in items(&container["volumeMounts"]) {
