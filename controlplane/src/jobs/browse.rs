@@ -28,7 +28,7 @@ pub(crate) struct JobPage {
     /// The number of jobs that match.
     total: usize,
     /// Whether a search with `only` or `sort` has stopped after 50,000 jobs or runs.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
     /// The jobs on the page.
     jobs: Vec<JobStatus>,
