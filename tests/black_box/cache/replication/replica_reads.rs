@@ -134,6 +134,7 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn replicas_serve_current_reads_through_requested_failovers() {
     /// Ends the threads also when the test fails.
     struct Stop<'a>(&'a AtomicBool);
@@ -186,6 +187,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
     isolated(|| {
         let cluster = start();
