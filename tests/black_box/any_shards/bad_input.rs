@@ -256,7 +256,7 @@ fn memory_limit_refuses_writes_only(driver: &str) {
         assert_eq!(client.command(&["SET", &format!("key:{n}"), &value]).text(), "OK", "{n}");
     }
     assert!(node.info("evicted_keys").parse::<u64>().expect("a number") > 1_000);
-    assert!(node.resident_bytes() < 80 << 20, "{} bytes", node.resident_bytes());
+    assert!(node.anonymous_bytes() < 64 << 20, "{} bytes", node.anonymous_bytes());
 }
 
 on_each_driver!(
