@@ -260,8 +260,8 @@ fn a_slow_disk_slows_writers_down(driver: &str) {
     }
     assert_eq!(reader.call("GET before").text(), "x");
     assert!(!writes.is_finished(), "it waits for the disk");
-    let held = node.resident_bytes();
-    assert!(held < 180 << 20, "{held} bytes are held");
+    let held = node.anonymous_bytes();
+    assert!(held < 150 << 20, "{held} bytes are held");
     drop(stopped);
     assert!(writes.join().expect("the writer"), "each write is acknowledged in the end");
     assert!(node.metric("corelane_journal_waits_total") >= 1.0);

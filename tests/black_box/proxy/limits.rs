@@ -242,8 +242,8 @@ fn a_million_keys(driver: &str) {
     let (node, _folder) = limited(driver, 2, &upstream, limits);
     let (taken, full) = throttle_all(&node, "soon", 0, 3 * ROOM / 2);
     assert_eq!((taken, full), (3 * ROOM / 2, 0), "more than there is room for, in turn");
-    let held = node.resident_bytes();
-    assert!(held <= 200 << 20, "{held} bytes after that many keys");
+    let held = node.anonymous_bytes();
+    assert!(held <= 170 << 20, "{held} bytes after that many keys");
 }
 
 /// Takes one token for each key with pipelined CL.THROTTLE. Returns the numbers of successes and of
