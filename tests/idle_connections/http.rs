@@ -7,7 +7,7 @@ use support::http_node::{allow_files, counter, expect_files_back, open_files, pr
 use support::http_server::Upstream;
 use support::{connect_one_of_many, eventually, notify};
 
-use crate::AT_A_TIME;
+use crate::{AT_A_TIME, WARM_UP};
 
 const WANTED: usize = 20_000;
 /// File descriptors that a node reserves for itself. Clients may use 15/16 of the rest.
@@ -36,10 +36,13 @@ fn idle_connections_are_cheap(driver: &str) {
     let files = open_files(&node);
     let mut first = HttpClient::connect(node.http[0]);
     assert_eq!(first.get("/bytes/1000").status, 200);
-    let before = node.anonymous_bytes();
+    let mut before = 0;
     let mut clients: Vec<HttpClient> = Vec::with_capacity(count);
     while clients.len() < count {
         let from = clients.len();
+        if from == WARM_UP {
+            before = node.anonymous_bytes();
+        }
         let one = |n| HttpClient::over(connect_one_of_many(from + n, node.http[0]));
         clients.extend((0..AT_A_TIME).map(one));
         for web in &mut clients[from..] {
@@ -53,7 +56,7 @@ fn idle_connections_are_cheap(driver: &str) {
     }
     let open = counter(&node, "corelane_http_connections", &["side=\"client\""]);
     assert_eq!(open, count as u64 + 1);
-    let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
+    let each = node.anonymous_bytes().saturating_sub(before) / (count - WARM_UP) as u64;
     notify(&format!("{driver}: {each} bytes for each of {count} idle HTTP connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.get("/bytes/7").status, 200);

@@ -19,6 +19,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// connection.
 const AT_A_TIME: usize = 25;
 
+/// Number of connections that open before the measurement starts. They make the shard's receive
+/// buffers resident and let the node finish its start: a few megabytes that vary between runs and do
+/// not grow with the number of connections.
+const WARM_UP: usize = 200 * AT_A_TIME;
+
 /// Serializes the tests, because each needs all file descriptors.
 fn alone() -> MutexGuard<'static, ()> {
     static ALONE: Mutex<()> = Mutex::new(());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use support::{Client, Node, connect_one_of_many, eventually, notify};
 
-use crate::AT_A_TIME;
+use crate::{AT_A_TIME, WARM_UP};
 
 const WANTED: usize = 20_000;
 /// File descriptors reserved for other purposes, both in the node and in this test.
@@ -31,9 +31,12 @@ fn idle_connections_are_cheap(driver: &str) {
     let node = Node::start(driver);
     let mut first = node.client();
     first.call("PING");
-    let before = node.anonymous_bytes();
+    let mut before = 0;
     let mut clients = Vec::with_capacity(count);
     while clients.len() < count {
+        if clients.len() == WARM_UP {
+            before = node.anonymous_bytes();
+        }
         for _ in 0..AT_A_TIME.min(count - clients.len()) {
             let stream = connect_one_of_many(clients.len(), node.resp);
             clients.push(Client::over(stream).expect("a client"));
@@ -48,7 +51,7 @@ fn idle_connections_are_cheap(driver: &str) {
         }
     }
     clients.iter_mut().for_each(Client::forget_buffer);
-    let each = node.anonymous_bytes().saturating_sub(before) / count as u64;
+    let each = node.anonymous_bytes().saturating_sub(before) / (count - WARM_UP) as u64;
     notify(&format!("{driver}: {each} bytes for each of {count} idle connections"));
     assert!(each <= BYTES_EACH, "{each} bytes an idle connection");
     assert_eq!(first.call("SET k v").text(), "OK");
