@@ -4,7 +4,7 @@
 
 mod inline;
 mod parser;
-mod reply_ends;
+mod reply_scanner;
 
 pub use parser::{Parser, ParserLimits, ProtocolError, Step};
-pub(crate) use reply_ends::ReplyEnds;
+pub(crate) use reply_scanner::{ReplyScanner, split_header};

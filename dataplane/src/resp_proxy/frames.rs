@@ -1,61 +1,12 @@
-//! Finds the boundaries of RESP2 and RESP3 replies, without decoding their values.
+//! Reads the replies of primaries, and encodes requests.
 
-use shards::number;
 use shards::reply::Reply;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("malformed reply")]
-pub(super) struct MalformedReply;
-
-/// Measures one reply after the other, and resumes inside an incomplete one.
-#[derive(Debug, Default)]
-pub(super) struct FrameScanner {
-    /// Offset of the next value in the current reply.
-    offset: usize,
-    /// Values that the current reply still lacks; 0 between replies.
-    missing: usize,
-}
-
-impl FrameScanner {
-    /// Returns the length of the reply at the start of `input`, or `None` if it is incomplete.
-    pub(super) fn advance(&mut self, input: &[u8]) -> Result<Option<usize>, MalformedReply> {
-        if self.missing == 0 {
-            (self.offset, self.missing) = (0, 1);
-        }
-        while self.missing > 0 {
-            let rest = &input[self.offset..];
-            let Some(newline) = rest.iter().position(|byte| *byte == b'\n') else {
-                return Ok(None);
-            };
-            // A negative length is the null of RESP2.
-            let length =
-                || header(rest).map(|(len, _)| usize::try_from(len).ok()).ok_or(MalformedReply);
-            let (body, children) = match rest[0] {
-                b'$' | b'=' | b'!' => (length()?.map_or(0, |len| len + 2), 0),
-                b'*' | b'~' | b'>' => (0, length()?.unwrap_or(0)),
-                b'%' => (0, 2 * length()?.unwrap_or(0)),
-                b'+' | b'-' | b':' | b',' | b'_' | b'#' | b'(' => (0, 0),
-                _ => return Err(MalformedReply),
-            };
-            if rest.len() - newline - 1 < body {
-                return Ok(None);
-            }
-            self.offset += newline + 1 + body;
-            self.missing = (self.missing - 1).checked_add(children).ok_or(MalformedReply)?;
-        }
-        Ok(Some(self.offset))
-    }
-}
-
-/// Splits a value into the number on its first line and the bytes after that line.
-pub(super) fn header(frame: &[u8]) -> Option<(i64, &[u8])> {
-    let end = frame.iter().position(|byte| *byte == b'\r')?;
-    Some((number::integer(frame.get(1..end)?)?, frame.get(end + 2..)?))
-}
+use crate::resp::split_header;
 
 /// Splits `frames` into the content of a leading bulk or verbatim string and the bytes after it.
 pub(super) fn string(frames: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = header(frames)?;
+    let (len, rest) = split_header(frames)?;
     let (content, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
     Some((content, rest.get(2..)?))
 }
@@ -68,33 +19,4 @@ pub(super) fn is_error(frame: &[u8]) -> bool {
 pub(super) fn put_request(out: &mut Reply, words: &[&[u8]]) {
     out.array(words.len());
     words.iter().for_each(|word| out.bulk(word));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_reply_is_complete_with_its_last_byte_and_no_earlier() {
-        let mut scanner = FrameScanner::default();
-        for reply in [
-            "+OK\r\n",
-            "$-1\r\n",
-            "*-1\r\n",
-            "*0\r\n",
-            "$0\r\n\r\n",
-            "$4\r\n\r\n*1\r\n",
-            "*2\r\n*1\r\n:1\r\n-ERR no\r\n",
-            "%2\r\n+a\r\n,1.5\r\n=5\r\ntxt:b\r\n~2\r\n_\r\n#t\r\n",
-        ] {
-            for len in 0..reply.len() {
-                assert_eq!(scanner.advance(&reply.as_bytes()[..len]), Ok(None), "{reply:?} {len}");
-            }
-            let followed = format!("{reply}+next\r\n");
-            assert_eq!(scanner.advance(followed.as_bytes()), Ok(Some(reply.len())), "{reply:?}");
-        }
-        for malformed in ["?\r\n", "$x\r\n", "\n", "*1\n"] {
-            assert_eq!(FrameScanner::default().advance(malformed.as_bytes()), Err(MalformedReply));
-        }
-    }
 }

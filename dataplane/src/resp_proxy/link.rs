@@ -12,12 +12,13 @@ use shards::reply::{Protocol, Reply};
 use shards::session::PROXY_LINK_NAME;
 use shards::time::Nanos;
 
-use super::frames::{FrameScanner, is_error, put_request};
+use super::frames::{is_error, put_request};
 use super::output::{Output, recycle};
 use super::routes::Node;
 use crate::conn::Keyed;
 use crate::driver::{ConnKey, Driver};
 use crate::relay::{ACCEPTED, ClientKind};
+use crate::resp::ReplyScanner;
 
 /// Maximum size of one reply of a primary. A larger one closes the link.
 const MAX_REPLY_BYTES: usize = 1 << 30;
@@ -124,7 +125,7 @@ pub(super) struct Link {
     first_error: Vec<u8>,
     /// The beginning of an incomplete frame.
     partial: Vec<u8>,
-    scanner: FrameScanner,
+    scanner: ReplyScanner,
 }
 
 impl Keyed for Link {
@@ -155,7 +156,7 @@ impl Link {
             unsent: 0,
             first_error: Vec::new(),
             partial: Vec::new(),
-            scanner: FrameScanner::default(),
+            scanner: ReplyScanner::default(),
         }
     }
 

@@ -4,11 +4,12 @@ use std::fmt::Write;
 
 use shards::reply::Reply;
 
-use super::frames::{header, is_error, string};
+use super::frames::{is_error, string};
 use super::round::Replies;
 use super::routes::Routes;
 use super::scan::Cursor;
 use super::session::Effect;
+use crate::resp::split_header;
 
 /// The rule that yields a command's reply. Unless it says otherwise, the first error wins.
 #[derive(Debug)]
@@ -38,7 +39,7 @@ impl Merge {
         let first = replies.clone().next().unwrap_or_default();
         let error = replies.clone().find(|reply| is_error(reply));
         let is_null = |reply: &[u8]| matches!(reply, b"$-1\r\n" | b"_\r\n");
-        let number = |reply| header(reply).map_or(0, |(number, _)| number);
+        let number = |reply| split_header(reply).map_or(0, |(number, _)| number);
         match (self, error) {
             (Self::Any, _) => {
                 let found = replies.clone().find(|reply| !is_error(reply) && !is_null(reply));
@@ -68,7 +69,9 @@ impl Merge {
             }
             (Self::Concatenate, None) => {
                 out.array(replies.clone().map(number).sum::<i64>() as usize);
-                replies.filter_map(header).for_each(|(_, rest)| out.bytes.extend_from_slice(rest));
+                replies
+                    .filter_map(split_header)
+                    .for_each(|(_, rest)| out.bytes.extend_from_slice(rest));
             }
             (Self::Info, None) => out.verbatim(standalone_info(replies).as_bytes()),
             (Self::Scan(cursor), None) => cursor.write_page(first, routes.version(), out),

@@ -9,8 +9,9 @@
 use shards::number;
 use shards::reply::Reply;
 
-use super::frames::{header, string};
+use super::frames::string;
 use super::routes::Routes;
+use crate::resp::split_header;
 
 const POSITION_BITS: u32 = 39;
 const SET_BITS: u32 = 8;
@@ -47,7 +48,7 @@ impl Cursor {
 
     /// Appends the primary's reply with the client's next cursor.
     pub(super) fn write_page(self, reply: &[u8], version: u64, out: &mut Reply) {
-        let page = header(reply).and_then(|(_, elements)| string(elements));
+        let page = split_header(reply).and_then(|(_, elements)| string(elements));
         match page.and_then(|(position, keys)| Some((number::unsigned(position)?, keys))) {
             Some((position, keys)) => {
                 out.array(2);

@@ -11,12 +11,13 @@ use shards::reply::{Protocol, Reply};
 use shards::session::Topics;
 use shards::slot::slot_of;
 
-use super::frames::{header, put_request, string};
+use super::frames::{put_request, string};
 use super::merge::Merge;
 use super::plan::{Concurrency, Planned, Planner, Rejection};
 use super::round::{Dispatch, Lane};
 use super::routes::Target;
 use super::session::Effect;
+use crate::resp::split_header;
 
 /// The commands that begin and end a subscription, by [`Topic`].
 const SUBSCRIBE: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
@@ -42,7 +43,7 @@ impl Subscriptions {
 
     /// Handles a RESP3 push from a primary.
     pub(super) fn receive(&mut self, push: &[u8], out: &mut Reply) {
-        match header(push).and_then(|(_, elements)| string(elements)) {
+        match split_header(push).and_then(|(_, elements)| string(elements)) {
             Some((b"message" | b"pmessage" | b"smessage", _)) => {
                 let marker = if out.protocol == Protocol::Resp3 { b'>' } else { b'*' };
                 let bytes = self.held.as_mut().unwrap_or(&mut out.bytes);

@@ -20,7 +20,7 @@ use shards::time::Nanos;
 use super::queue::QueuedRead;
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::relay::{ACCEPTED, ClientKind, PREFACE};
-use crate::resp::ReplyEnds;
+use crate::resp::ReplyScanner;
 use crate::resp_server::RespServer;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::{Context, Owner};
@@ -31,16 +31,16 @@ const OPEN_TIMEOUT: Nanos = millis(2_000);
 const REPLY_TIMEOUT: Nanos = millis(30_000);
 
 /// The primary with its epoch, and whether this replica is in sync.
-type Target = (MemberId, Epoch, bool);
+type LinkTarget = (MemberId, Epoch, bool);
 
-fn target(shard: &Shard) -> Option<Target> {
+fn target(shard: &Shard) -> Option<LinkTarget> {
     let replica = shard.replica.as_ref()?;
     let (primary, epoch) = replica.upstream.serving?;
     Some((primary, epoch, replica.gate.is_in_sync.load(Ordering::Acquire)))
 }
 
 /// The destination of an outstanding reply.
-enum Receiver {
+enum ReplyReceiver {
     Client(RemoteConn),
     /// The request changes the link's database or protocol. If it fails, later replies would be wrong.
     Link,
@@ -49,15 +49,15 @@ enum Receiver {
 
 pub(in crate::resp_server) struct PrimaryLink {
     pub(in crate::resp_server) key: ConnKey,
-    target: Target,
+    target: LinkTarget,
     is_accepted: bool,
     /// When the primary must have sent more, if it owes anything.
     deadline: Nanos,
     output: Reply,
     is_sending: bool,
     input: Vec<u8>,
-    ends: ReplyEnds,
-    receivers: VecDeque<Receiver>,
+    scanner: ReplyScanner,
+    receivers: VecDeque<ReplyReceiver>,
     db: DbId,
     protocol: Protocol,
 }
@@ -73,22 +73,25 @@ impl PrimaryLink {
             self.deadline = now.after(REPLY_TIMEOUT);
         }
         if std::mem::replace(&mut self.db, read.db) != read.db {
-            self.request(&[b"select", read.db.0.to_string().as_bytes()], Receiver::Link);
+            self.request(&[b"select", read.db.0.to_string().as_bytes()], ReplyReceiver::Link);
         }
         if std::mem::replace(&mut self.protocol, read.protocol) != read.protocol {
             let version = if read.protocol == Protocol::Resp3 { b"3" } else { b"2" };
-            self.request(&[b"hello", version], Receiver::Link);
+            self.request(&[b"hello", version], ReplyReceiver::Link);
         }
         if let Some(transaction) = &read.transaction {
-            self.request(&[b"multi"], Receiver::Nobody);
+            self.request(&[b"multi"], ReplyReceiver::Nobody);
             for (_, args) in &transaction.queue {
-                self.request(&args.as_args().from(0).collect::<Vec<_>>(), Receiver::Nobody);
+                self.request(&args.as_args().from(0).collect::<Vec<_>>(), ReplyReceiver::Nobody);
             }
         }
-        self.request(&read.args.as_args().from(0).collect::<Vec<_>>(), Receiver::Client(client));
+        self.request(
+            &read.args.as_args().from(0).collect::<Vec<_>>(),
+            ReplyReceiver::Client(client),
+        );
     }
 
-    fn request(&mut self, words: &[&[u8]], receiver: Receiver) {
+    fn request(&mut self, words: &[&[u8]], receiver: ReplyReceiver) {
         self.output.array(words.len());
         words.iter().for_each(|word| self.output.bulk(word));
         self.receivers.push_back(receiver);
@@ -100,19 +103,19 @@ impl PrimaryLink {
             bytes = bytes.strip_prefix(&[ACCEPTED])?;
             self.is_accepted = true;
             if !password.is_empty() {
-                self.request(&[b"auth", password], Receiver::Nobody);
+                self.request(&[b"auth", password], ReplyReceiver::Nobody);
             }
         }
         self.input.extend_from_slice(bytes);
         let (mut replies, mut start) = (Vec::new(), 0);
-        while let Some(len) = self.ends.next(&self.input[start..]).ok()? {
+        while let Some(len) = self.scanner.advance(&self.input[start..]).ok()? {
             let bytes = &self.input[start..][..len];
             match self.receivers.pop_front()? {
-                Receiver::Client(client) => {
+                ReplyReceiver::Client(client) => {
                     replies.push((client, Reply { bytes: bytes.to_vec(), ..Reply::default() }))
                 }
-                Receiver::Link if bytes.starts_with(b"-") => return None,
-                Receiver::Link | Receiver::Nobody => {}
+                ReplyReceiver::Link if bytes.starts_with(b"-") => return None,
+                ReplyReceiver::Link | ReplyReceiver::Nobody => {}
             }
             start += len;
         }
@@ -136,7 +139,7 @@ impl RespServer {
             output: Reply::default(),
             is_sending: false,
             input: Vec::new(),
-            ends: ReplyEnds::default(),
+            scanner: ReplyScanner::default(),
             receivers: VecDeque::new(),
             db: DbId(0),
             protocol: Protocol::Resp2,
