@@ -44,6 +44,15 @@ pub enum ServerMode {
     Cluster,
 }
 
+/// A connection over which a node sends the commands of many clients to a primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SharedLink {
+    /// The reads of a replica, which has checked their permissions.
+    ReplicaReads,
+    /// The commands of the proxy port.
+    Proxy,
+}
+
 /// Commands queued between MULTI and EXEC.
 #[derive(Debug, Default)]
 pub struct Transaction {
@@ -129,8 +138,8 @@ pub struct Session {
     pub is_relayed: bool,
     /// Whether the client uses the port of `--resp-direct`, which is never relayed.
     pub is_direct: bool,
-    /// Whether the client is a replica that has checked the permissions of the reads it relays.
-    pub is_trusted: bool,
+    /// The purpose of the connection, if it carries the commands of many clients of a node.
+    pub link: Option<SharedLink>,
     /// Whether this is a shard's internal session for running commands that other shards forward,
     /// rather than the session of a connected client.
     pub is_remote: bool,
@@ -192,7 +201,7 @@ impl Session {
             readonly: false,
             is_relayed: false,
             is_direct: false,
-            is_trusted: false,
+            link: None,
             follows_redirects: false,
             peer: None,
             local: None,
@@ -264,7 +273,7 @@ pub struct PortableSession {
     follows_redirects: bool,
     is_relayed: bool,
     is_direct: bool,
-    is_trusted: bool,
+    link: Option<SharedLink>,
     peer: Option<SocketAddr>,
     local: Option<SocketAddr>,
     created: Now,
@@ -303,7 +312,7 @@ impl From<Session> for PortableSession {
             follows_redirects,
             is_relayed,
             is_direct,
-            is_trusted,
+            link,
             peer,
             local,
             created,
@@ -335,7 +344,7 @@ impl From<Session> for PortableSession {
             follows_redirects,
             is_relayed,
             is_direct,
-            is_trusted,
+            link,
             peer,
             local,
             created,
@@ -362,7 +371,7 @@ impl From<PortableSession> for Session {
             follows_redirects,
             is_relayed,
             is_direct,
-            is_trusted,
+            link,
             peer,
             local,
             created,
@@ -382,7 +391,7 @@ impl From<PortableSession> for Session {
             follows_redirects,
             is_relayed,
             is_direct,
-            is_trusted,
+            link,
             peer,
             local,
             last_seen,

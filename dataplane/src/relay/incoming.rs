@@ -41,14 +41,17 @@ pub(crate) enum ClientKind {
     /// The reads of an in-sync replica's clients, whose permissions that replica has checked. An
     /// older primary takes them for those of one Redis client.
     ReplicaReads,
+    /// The commands of a proxy port. An older primary takes them for those of one Redis client.
+    Proxy,
 }
 
 impl ClientKind {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Definitions,
         Self::Memcached { skips_auth: false },
         Self::Memcached { skips_auth: true },
         Self::ReplicaReads,
+        Self::Proxy,
         Self::Redis,
     ];
 
@@ -59,6 +62,7 @@ impl ClientKind {
             Self::Redis => "\n",
             Self::Definitions => " definitions\n",
             Self::ReplicaReads => " replica-reads\n",
+            Self::Proxy => " proxy\n",
             Self::Memcached { skips_auth: false } => " memcached\n",
             Self::Memcached { skips_auth: true } => " memcached-no-auth\n",
         }

@@ -4,13 +4,14 @@ use shards::ids::ClientId;
 use shards::replication::millis;
 use shards::time::Nanos;
 
-use super::input::Input;
-use super::link::{Requester, Role};
+use super::input::RequestBuffer;
+use super::link::{LinkRole, Requester};
 use super::links::Links;
+use super::lost_writes::WriteFence;
 use super::merge::Merge;
-use super::output::Output;
+use super::output::SendBuffer;
 use super::plan::Planner;
-use super::round::{Lane, Round, RoundError};
+use super::round::{Lane, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
 use crate::conn::{Keyed, LINGER};
@@ -45,7 +46,7 @@ pub(super) enum CloseReason {
 }
 
 /// When a client must be advanced again, apart from its events.
-pub(super) enum Next {
+pub(super) enum NextWake {
     Event,
     Turn,
     At(Nanos),
@@ -58,8 +59,8 @@ struct UsedLinks(Vec<(Node, Lane, ConnKey)>);
 pub(super) struct Client {
     key: ConnKey,
     pub(super) session: Session,
-    pub(super) input: Input,
-    pub(super) output: Output,
+    pub(super) input: RequestBuffer,
+    pub(super) output: SendBuffer,
     pub(super) round: Round,
     links: UsedLinks,
     retry_at: Option<Nanos>,
@@ -87,8 +88,8 @@ impl Client {
         Self {
             key,
             session: Session::new(id),
-            input: Input::default(),
-            output: Output::default(),
+            input: RequestBuffer::default(),
+            output: SendBuffer::default(),
             round: Round::default(),
             links: UsedLinks::default(),
             retry_at: None,
@@ -121,7 +122,7 @@ impl Client {
         cx: &mut Context<'_, D>,
         links: &mut Links,
         routes: &Routes,
-    ) -> Result<Next, CloseReason> {
+    ) -> Result<NextWake, CloseReason> {
         let has_more = self.run_rounds(cx, links, routes)?;
         self.output.flush(cx.driver, self.key);
         self.limit_input(cx)?;
@@ -142,9 +143,9 @@ impl Client {
         }
         let deadlines = [self.retry_at, self.stall.map(|(at, _)| at), self.linger_until];
         Ok(match deadlines.into_iter().flatten().min() {
-            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => Next::Turn,
-            Some(at) => Next::At(at),
-            None => Next::Event,
+            _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => NextWake::Turn,
+            Some(at) => NextWake::At(at),
+            None => NextWake::Event,
         })
     }
 
@@ -157,6 +158,14 @@ impl Client {
     ) -> Result<bool, RoundError> {
         let (now, mut has_planned) = (cx.now.mono, false);
         while !self.round.is_waiting() {
+            match self.round.check_lost_writes(|node| routes.has_replaced(node), now) {
+                WriteFence::Open => {}
+                WriteFence::Closed => {
+                    self.retry_at = Some(now.after(RETRY_INTERVAL));
+                    return Ok(false);
+                }
+                WriteFence::TimedOut => self.session.is_closing = true,
+            }
             self.retry_at = self
                 .round
                 .end_wave(routes.is_sharded(), now)?
@@ -213,7 +222,7 @@ impl Client {
         routes: &Routes,
     ) {
         let Self { key: client, session, round, links: used, .. } = self;
-        round.send_wave(routes.version(), |index, dispatch, commands| {
+        round.send_wave(|index, dispatch, commands| {
             let link = match dispatch.lane {
                 Lane::Watched(link) => Some(link),
                 lane => routes
@@ -295,13 +304,13 @@ impl UsedLinks {
         self.0.retain(|(_, _, key)| links.table.has(*key));
         let identity = session.identity.clone();
         let key = match lane {
-            Lane::Shared => links.shared(cx, node, Role::Commands(identity)),
-            Lane::Logins => links.shared(cx, node, Role::Logins),
+            Lane::Shared => links.shared(cx, node, LinkRole::Commands(identity)),
+            Lane::Logins => links.shared(cx, node, LinkRole::Logins),
             Lane::Private | Lane::Watched(_) => {
-                links.open(cx, node, Role::Commands(identity), Some(client))
+                links.open(cx, node, LinkRole::Commands(identity), Some(client))
             }
             Lane::Subscriptions => {
-                links.open(cx, node, Role::Subscriptions(identity.login), Some(client))
+                links.open(cx, node, LinkRole::Subscriptions(identity.login), Some(client))
             }
         }?;
         self.0.push((node, lane, key));

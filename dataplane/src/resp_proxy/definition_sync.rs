@@ -9,7 +9,7 @@ use shards::replication::millis;
 use shards::time::Nanos;
 
 use super::frames::is_error;
-use super::link::{Failure, Requester, Role};
+use super::link::{LinkRole, RequestFailure, Requester};
 use super::links::Links;
 use super::routes::{Node, Routes};
 use crate::driver::Driver;
@@ -26,7 +26,7 @@ const MIN_RETRY_DELAY: Nanos = millis(20);
 const MAX_RETRY_DELAY: Nanos = millis(2_000);
 
 #[derive(Default)]
-struct Peer {
+struct PeerProgress {
     /// The versions that the peer has confirmed.
     confirmed: DefinitionVersions,
     /// The versions in the request that awaits its reply.
@@ -41,7 +41,7 @@ struct Peer {
 #[derive(Default)]
 pub(super) struct DefinitionSync {
     /// The primaries, including this node, which receives the versions of its own changes.
-    peers: BTreeMap<Node, Peer>,
+    peers: BTreeMap<Node, PeerProgress>,
     /// The routes under which the peers have confirmed. A failover may lose what they confirmed.
     routes_version: u64,
     catalog_revision: u64,
@@ -96,12 +96,19 @@ impl DefinitionSync {
         let is_primary = |node: &Node| routes.primaries().any(|primary| primary == *node);
         self.peers.retain(|node, peer| peer.in_flight.is_some() || is_primary(node));
         for node in routes.primaries() {
-            self.peers.entry(node).or_insert_with(|| Peer { due: Some(now), ..Peer::default() });
+            self.peers
+                .entry(node)
+                .or_insert_with(|| PeerProgress { due: Some(now), ..PeerProgress::default() });
         }
     }
 
     /// Records the outcome of the request to a node.
-    pub(super) fn complete(&mut self, node: Node, outcome: Result<&[u8], Failure>, now: Nanos) {
+    pub(super) fn complete(
+        &mut self,
+        node: Node,
+        outcome: Result<&[u8], RequestFailure>,
+        now: Nanos,
+    ) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         let sent = peer.in_flight.take().unwrap_or_default();
         if outcome.is_ok_and(|reply| !is_error(reply)) {
@@ -118,7 +125,7 @@ impl DefinitionSync {
     }
 }
 
-impl Peer {
+impl PeerProgress {
     fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, links: &mut Links, node: Node) {
         let definitions = SharedDefinitions::of(cx.shard);
         let update = match node {
@@ -131,7 +138,7 @@ impl Peer {
         };
         self.has_stamped_old_changes |= update.is_none();
         let Some((request, versions)) = update else { return };
-        let link = links.shared(cx, node, Role::Definitions);
+        let link = links.shared(cx, node, LinkRole::Definitions);
         match link.is_some_and(|link| links.send(link, &request, 1, Requester::Definitions(node))) {
             true => self.in_flight = Some(versions),
             false => self.retry_later(cx.now.mono),

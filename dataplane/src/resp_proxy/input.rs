@@ -8,7 +8,7 @@ use super::plan::{Planned, Planner};
 use crate::resp::{Parser, ParserLimits, Step};
 
 #[derive(Default)]
-pub(super) struct Input {
+pub(super) struct RequestBuffer {
     bytes: Vec<u8>,
     /// Offset of the first request that is not part of a round.
     start: usize,
@@ -18,7 +18,7 @@ pub(super) struct Input {
     pub(super) needs_more: bool,
 }
 
-impl Input {
+impl RequestBuffer {
     pub(super) fn len(&self) -> usize {
         self.bytes.len() - self.start
     }

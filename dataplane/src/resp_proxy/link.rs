@@ -13,7 +13,7 @@ use shards::session::PROXY_LINK_NAME;
 use shards::time::Nanos;
 
 use super::frames::{is_error, put_request};
-use super::output::{Output, recycle};
+use super::output::{SendBuffer, recycle};
 use super::routes::Node;
 use crate::conn::Keyed;
 use crate::driver::{ConnKey, Driver};
@@ -25,13 +25,13 @@ const MAX_REPLY_BYTES: usize = 1 << 30;
 
 /// The credentials and protocol of a link. Clients share a link only if these are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Identity {
+pub(super) struct LinkIdentity {
     /// The encoded request that logs in: AUTH, or PING for the default user without a password.
     pub(super) login: Rc<[u8]>,
     pub(super) is_resp3: bool,
 }
 
-impl Identity {
+impl LinkIdentity {
     pub(super) fn anonymous() -> Self {
         Self::new(&[b"PING"], false)
     }
@@ -49,9 +49,9 @@ impl Identity {
 
 /// The purpose of a link.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(super) enum LinkRole {
     /// Carries the commands of clients with this identity.
-    Commands(Identity),
+    Commands(LinkIdentity),
     /// Carries one client's subscriptions. It uses RESP3, so messages differ from replies.
     Subscriptions(Rc<[u8]>),
     /// Checks the credentials of new clients.
@@ -60,9 +60,9 @@ pub(super) enum Role {
     Definitions,
 }
 
-impl Role {
+impl LinkRole {
     pub(super) fn client_kind(&self) -> ClientKind {
-        if *self == Self::Definitions { ClientKind::Definitions } else { ClientKind::Redis }
+        if *self == Self::Definitions { ClientKind::Definitions } else { ClientKind::Proxy }
     }
 }
 
@@ -77,13 +77,13 @@ pub(super) enum Requester {
 
 /// Why a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum RequestFailure {
     /// The request has not left this node.
     NotSent,
     /// The request has not left this node, because the primary rejected the link's credentials.
     Denied,
-    /// The request may or may not have been executed.
-    Lost,
+    /// The request may or may not have been executed by this node, or may still be.
+    Lost(Node),
 }
 
 /// A complete frame from a primary.
@@ -95,7 +95,7 @@ pub(super) enum Delivery<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum LinkPhase {
     Connecting,
     Accepting,
     /// Waits for this many replies to the login.
@@ -106,15 +106,15 @@ enum Phase {
 pub(super) struct Link {
     pub(super) key: ConnKey,
     pub(super) node: Node,
-    pub(super) role: Role,
+    pub(super) role: LinkRole,
     /// The only client of a private link.
     pub(super) owner: Option<ConnKey>,
     /// When the link was opened or, once it is ready, when it last sent a request.
     pub(super) last_used: Nanos,
     /// Since when the node has not been a reachable primary.
     pub(super) obsolete_since: Option<Nanos>,
-    pub(super) output: Output,
-    phase: Phase,
+    pub(super) output: SendBuffer,
+    phase: LinkPhase,
     /// Requests that wait for the end of the login.
     early_requests: Vec<u8>,
     /// The requesters in order, each with its number of outstanding replies.
@@ -138,7 +138,7 @@ impl Link {
     pub(super) fn new(
         key: ConnKey,
         node: Node,
-        role: Role,
+        role: LinkRole,
         owner: Option<ConnKey>,
         now: Nanos,
     ) -> Self {
@@ -149,8 +149,8 @@ impl Link {
             owner,
             last_used: now,
             obsolete_since: None,
-            output: Output::default(),
-            phase: if node == Node::Local { Phase::Accepting } else { Phase::Connecting },
+            output: SendBuffer::default(),
+            phase: if node == Node::Local { LinkPhase::Accepting } else { LinkPhase::Connecting },
             early_requests: Vec::new(),
             pending: VecDeque::new(),
             unsent: 0,
@@ -161,12 +161,12 @@ impl Link {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.phase == LinkPhase::Ready
     }
 
     /// The client whose subscriptions the link carries.
     pub(super) fn subscriber(&self) -> Option<ConnKey> {
-        self.owner.filter(|_| matches!(self.role, Role::Subscriptions(_)))
+        self.owner.filter(|_| matches!(self.role, LinkRole::Subscriptions(_)))
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -175,7 +175,7 @@ impl Link {
 
     /// Queues the relay header, without client addresses, after the TLS handshake.
     pub(super) fn connected(&mut self) {
-        self.phase = Phase::Accepting;
+        self.phase = LinkPhase::Accepting;
         self.output.extend(b" ");
         self.output.extend(self.role.client_kind().suffix().as_bytes());
     }
@@ -184,7 +184,7 @@ impl Link {
     #[inline]
     pub(super) fn send(&mut self, commands: &[u8], replies: usize, requester: Requester) -> bool {
         match self.phase {
-            Phase::Ready => self.output.extend(commands),
+            LinkPhase::Ready => self.output.extend(commands),
             _ => self.early_requests.extend_from_slice(commands),
         }
         self.pending.push_back((requester, replies));
@@ -203,9 +203,9 @@ impl Link {
         &mut self,
         mut bytes: &[u8],
         deliver: &mut impl FnMut(Delivery<'_>),
-    ) -> Result<(), Failure> {
-        if self.phase == Phase::Accepting {
-            bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(Failure::NotSent)?;
+    ) -> Result<(), RequestFailure> {
+        if self.phase == LinkPhase::Accepting {
+            bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(RequestFailure::NotSent)?;
             self.log_in();
         }
         if self.partial.is_empty() {
@@ -221,14 +221,14 @@ impl Link {
             recycle(&mut input);
         }
         self.partial = input;
-        if self.partial.len() > MAX_REPLY_BYTES { Err(Failure::NotSent) } else { Ok(()) }
+        if self.partial.len() > MAX_REPLY_BYTES { Err(RequestFailure::NotSent) } else { Ok(()) }
     }
 
     fn log_in(&mut self) {
         let (login, is_resp3) = match &self.role {
-            Role::Commands(identity) => (&identity.login, identity.is_resp3),
-            Role::Subscriptions(login) => (login, true),
-            Role::Logins | Role::Definitions => return self.await_login_replies(0),
+            LinkRole::Commands(identity) => (&identity.login, identity.is_resp3),
+            LinkRole::Subscriptions(login) => (login, true),
+            LinkRole::Logins | LinkRole::Definitions => return self.await_login_replies(0),
         };
         self.output.extend(login);
         let version = if is_resp3 { b"3" } else { b"2" };
@@ -237,7 +237,7 @@ impl Link {
     }
 
     fn await_login_replies(&mut self, count: usize) {
-        self.phase = if count == 0 { Phase::Ready } else { Phase::LoggingIn(count) };
+        self.phase = if count == 0 { LinkPhase::Ready } else { LinkPhase::LoggingIn(count) };
         if count == 0 {
             self.output.extend(&std::mem::take(&mut self.early_requests));
         }
@@ -248,21 +248,23 @@ impl Link {
         &mut self,
         input: &[u8],
         deliver: &mut impl FnMut(Delivery<'_>),
-    ) -> Result<usize, Failure> {
+    ) -> Result<usize, RequestFailure> {
         let mut used = 0;
-        while let Some(len) = self.scanner.advance(&input[used..]).map_err(|_| Failure::NotSent)? {
+        while let Some(len) =
+            self.scanner.advance(&input[used..]).map_err(|_| RequestFailure::NotSent)?
+        {
             let frame = &input[used..used + len];
             used += len;
             match (self.phase, self.subscriber()) {
-                (Phase::LoggingIn(count), _) if is_logged_in(frame) => {
+                (LinkPhase::LoggingIn(count), _) if is_logged_in(frame) => {
                     self.await_login_replies(count - 1)
                 }
-                (Phase::LoggingIn(_), _) if frame.starts_with(b"-LOADING") => {
-                    return Err(Failure::NotSent);
+                (LinkPhase::LoggingIn(_), _) if frame.starts_with(b"-LOADING") => {
+                    return Err(RequestFailure::NotSent);
                 }
-                (Phase::LoggingIn(_), _) => return Err(Failure::Denied),
+                (LinkPhase::LoggingIn(_), _) => return Err(RequestFailure::Denied),
                 (_, Some(client)) if frame[0] == b'>' => deliver(Delivery::Push(client, frame)),
-                _ => self.deliver_reply(frame, deliver).ok_or(Failure::NotSent)?,
+                _ => self.deliver_reply(frame, deliver).ok_or(RequestFailure::NotSent)?,
             }
         }
         Ok(used)
@@ -294,10 +296,10 @@ impl Link {
     /// The outstanding requests of a closed link. Unsent ones fail with `cause`.
     pub(super) fn into_failures(
         self,
-        cause: Failure,
-    ) -> impl Iterator<Item = (Requester, Failure)> {
-        let sent = self.pending.len().saturating_sub(self.unsent);
-        let failure = move |index| if index < sent { Failure::Lost } else { cause };
+        cause: RequestFailure,
+    ) -> impl Iterator<Item = (Requester, RequestFailure)> {
+        let (sent, node) = (self.pending.len().saturating_sub(self.unsent), self.node);
+        let failure = move |index| if index < sent { RequestFailure::Lost(node) } else { cause };
         let requesters = self.pending.into_iter().enumerate();
         requesters.map(move |(index, (requester, _))| (requester, failure(index)))
     }

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use shards::replication::millis;
 use shards::time::Nanos;
 
-use super::link::{Link, Requester, Role};
+use super::link::{Link, LinkRole, Requester};
 use super::routes::{Node, Routes};
 use crate::conn::Table;
 use crate::driver::{ConnKey, Driver};
@@ -20,12 +20,15 @@ const CONNECT_TIMEOUT: Nanos = millis(3_000);
 const IDLE_TIMEOUT: Nanos = millis(60_000);
 /// How long a former primary may take to send its last replies.
 const OBSOLETE_TIMEOUT: Nanos = millis(500);
+/// How long a primary that has not been replaced may be unreachable. Its replies may still come,
+/// while closing its link leaves writes in doubt.
+const UNREACHABLE_TIMEOUT: Nanos = millis(3_000);
 const CHECK_INTERVAL: Nanos = millis(250);
 
 #[derive(Default)]
 pub(super) struct Links {
     pub(super) table: Table<Link>,
-    shared: BTreeMap<(Node, Role), ConnKey>,
+    shared: BTreeMap<(Node, LinkRole), ConnKey>,
     /// Links that may have bytes to send.
     pub(super) dirty: Vec<ConnKey>,
     /// The server ends of new links to this node, which the Redis server is to adopt.
@@ -40,7 +43,7 @@ impl Links {
         &mut self,
         cx: &mut Context<'_, D>,
         node: Node,
-        role: Role,
+        role: LinkRole,
     ) -> Option<ConnKey> {
         let id = (node, role);
         if let Some(key) = self.shared.get(&id) {
@@ -56,11 +59,11 @@ impl Links {
         &mut self,
         cx: &mut Context<'_, D>,
         node: Node,
-        role: Role,
+        role: LinkRole,
         owner: Option<ConnKey>,
     ) -> Option<ConnKey> {
         let preface =
-            if role == Role::Definitions { relay::DEFINITIONS_PREFACE } else { relay::PREFACE };
+            if role == LinkRole::Definitions { relay::DEFINITIONS_PREFACE } else { relay::PREFACE };
         let key = match node {
             Node::Local => self.open_local(cx, &role)?,
             Node::Remote(member) => cx.dial_link(member, preface, Owner::RespProxy).ok()?,
@@ -71,7 +74,11 @@ impl Links {
     }
 
     /// Connects to this node's Redis server through a socket pair, which needs no TLS.
-    fn open_local<D: Driver>(&mut self, cx: &mut Context<'_, D>, role: &Role) -> Option<ConnKey> {
+    fn open_local<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        role: &LinkRole,
+    ) -> Option<ConnKey> {
         if cx.route() != Route::Local || cx.node[0].is_leaving() {
             return None;
         }
@@ -135,7 +142,9 @@ impl Links {
             let is_obsolete = !primaries.contains(&link.node);
             link.obsolete_since = is_obsolete.then(|| link.obsolete_since.unwrap_or(now));
             let age = now.since(link.last_used);
-            if link.obsolete_since.is_some_and(|since| now.since(since) >= OBSOLETE_TIMEOUT)
+            let timeout =
+                if routes.has_replaced(link.node) { OBSOLETE_TIMEOUT } else { UNREACHABLE_TIMEOUT };
+            if link.obsolete_since.is_some_and(|since| now.since(since) >= timeout)
                 || !link.is_ready() && age >= CONNECT_TIMEOUT
                 || link.is_idle() && age >= IDLE_TIMEOUT
             {

@@ -7,8 +7,8 @@ use shards::reply::Reply;
 use super::frames::{is_error, string};
 use super::round::Replies;
 use super::routes::Routes;
-use super::scan::Cursor;
-use super::session::Effect;
+use super::scan::ScanCursor;
+use super::session::SessionEffect;
 use crate::resp::split_header;
 
 /// The rule that yields a command's reply. Unless it says otherwise, the first error wins.
@@ -25,11 +25,11 @@ pub(super) enum Merge {
     /// The first primary's INFO as that of a standalone server, with the keys of all primaries.
     Info,
     /// A page of SCAN that began at this cursor.
-    Scan(Cursor),
+    Scan(ScanCursor),
     /// The reply of EXEC. An error in a queued command becomes EXECABORT.
     Exec,
     /// The replies change the client's session.
-    Session(Box<Effect>),
+    Session(Box<SessionEffect>),
 }
 
 impl Merge {

@@ -2,8 +2,8 @@
 //! each command to the primary that owns its keys.
 //!
 //! ```text
-//! client --> Input --> Planner --> Round --> Links --> the Redis server of a primary
-//! client <-- Output <-- Merge <---- Round <-- Links
+//! client --> RequestBuffer --> Planner --> Round --> Links --> the Redis server of a primary
+//! client <-- SendBuffer <----- Merge <---- Round <-- Links
 //! ```
 //! A request is sent again only if it was not executed, or if it only reads. The links also carry
 //! users, functions and scripts between the primaries.
@@ -16,6 +16,7 @@ mod frames;
 mod input;
 mod link;
 mod links;
+mod lost_writes;
 mod merge;
 mod output;
 mod plan;
@@ -34,9 +35,9 @@ use crate::driver::{ConnKey, Driver, Event, Wait};
 use crate::relay::RelayedClient;
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Owner};
-use client::{Client, CloseReason, Next};
+use client::{Client, CloseReason, NextWake};
 use definition_sync::DefinitionSync;
-use link::{Delivery, Failure, Requester};
+use link::{Delivery, RequestFailure, Requester};
 use links::Links;
 use round::RoundError;
 use routes::Routes;
@@ -61,7 +62,12 @@ struct Requesters {
 
 impl Requesters {
     #[inline]
-    fn complete(&mut self, requester: Requester, outcome: Result<&[u8], Failure>, now: Nanos) {
+    fn complete(
+        &mut self,
+        requester: Requester,
+        outcome: Result<&[u8], RequestFailure>,
+        now: Nanos,
+    ) {
         match requester {
             Requester::Client(key, index) => {
                 let Some(client) = self.clients.get(key) else { return };
@@ -132,13 +138,13 @@ impl RespProxy {
         let handled = match event {
             Event::Received(_, buffer) => link.receive(cx.driver.bytes(buffer), &mut deliver),
             Event::Connected(_) => {
-                cx.authenticate_link(key).map(|_| link.connected()).ok_or(Failure::NotSent)
+                cx.authenticate_link(key).map(|_| link.connected()).ok_or(RequestFailure::NotSent)
             }
             Event::Sent(_, payload) => {
                 link.output.sent(payload);
                 Ok(())
             }
-            _ => Err(Failure::NotSent),
+            _ => Err(RequestFailure::NotSent),
         };
         match handled {
             Ok(()) => self.links.dirty.push(key),
@@ -147,13 +153,20 @@ impl RespProxy {
     }
 
     /// Closes a link and fails its requests. `cause` applies to those that were not sent.
-    fn fail_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, cause: Failure) {
+    fn fail_link<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        cause: RequestFailure,
+    ) {
         let Some(link) = self.links.close(cx.driver, key) else { return };
         if let Some(client) = link.subscriber() {
             self.requesters.update(client, |it| it.session.subscriptions.needs_renewal = true);
         }
         for (requester, failure) in link.into_failures(cause) {
-            cx.loop_stats().resp_proxy_lost_requests.add((failure == Failure::Lost).into());
+            cx.loop_stats()
+                .resp_proxy_lost_requests
+                .add(matches!(failure, RequestFailure::Lost(_)).into());
             self.requesters.complete(requester, Err(failure), cx.now.mono);
         }
     }
@@ -179,7 +192,7 @@ impl RespProxy {
     pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, routes) = (cx.now.mono, Routes::of(cx));
         for key in self.links.expired(&routes, now) {
-            self.fail_link(cx, key, Failure::NotSent);
+            self.fail_link(cx, key, RequestFailure::NotSent);
         }
         if self.timers.next_deadline().is_some_and(|at| at <= now.0) {
             let wake = |key| self.requesters.update(key, |client| client.timer = None);
@@ -198,12 +211,12 @@ impl RespProxy {
         let Some(client) = self.requesters.clients.get(key) else { return };
         client.is_runnable = false;
         match client.advance(cx, &mut self.links, routes) {
-            Ok(Next::Turn) => client.wake(&mut self.requesters.runnable),
-            Ok(Next::At(at)) if client.timer.is_none_or(|pending| at < pending) => {
+            Ok(NextWake::Turn) => client.wake(&mut self.requesters.runnable),
+            Ok(NextWake::At(at)) if client.timer.is_none_or(|pending| at < pending) => {
                 client.timer = Some(at);
                 self.timers.insert(at.0, key);
             }
-            Ok(Next::At(_) | Next::Event) => {}
+            Ok(NextWake::At(_) | NextWake::Event) => {}
             Err(reason) => self.close(cx, key, reason),
         }
     }

@@ -16,7 +16,7 @@ pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
 }
 
 #[derive(Default)]
-pub(super) struct Output {
+pub(super) struct SendBuffer {
     /// Bytes that have not been handed to the driver.
     pub(super) queued: Reply,
     spare: Vec<u8>,
@@ -24,7 +24,7 @@ pub(super) struct Output {
     in_flight: usize,
 }
 
-impl Output {
+impl SendBuffer {
     /// Bytes that are queued or being sent.
     pub(super) fn len(&self) -> usize {
         self.queued.bytes.len() + self.in_flight

@@ -1,6 +1,6 @@
 //! Turns a client's commands into the requests of a round. No I/O.
 
-use shards::command::{Args, CommandSpec, Flags, Group, lookup, resolve};
+use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, lookup, resolve};
 use shards::ids::SlotId;
 use shards::number;
 use shards::reply::Reply;
@@ -9,7 +9,7 @@ use shards::slot::slot_of;
 use super::merge::Merge;
 use super::round::{Dispatch, Lane, Round};
 use super::routes::{Routes, Target};
-use super::scan::Cursor;
+use super::scan::ScanCursor;
 use super::session::Session;
 
 /// Why the proxy rejects a command by itself.
@@ -40,7 +40,7 @@ pub(super) enum Rejection {
 
 /// How the proxy handles a command.
 #[derive(Debug)]
-pub(super) enum Handling {
+pub(super) enum CommandHandling {
     /// The command goes to the owner of its keys.
     Keyed,
     /// The command has no keys, and goes to one primary.
@@ -55,7 +55,7 @@ pub(super) enum Handling {
     Unsupported,
 }
 
-impl Handling {
+impl CommandHandling {
     #[inline]
     pub(super) fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
         match spec.group {
@@ -160,22 +160,22 @@ impl Planner<'_> {
         if self.session.transaction.is_open() && !spec.flags.has(Flags::IMMEDIATE) {
             return self.queue(spec, args);
         }
-        match Handling::of(spec, args) {
-            Handling::Keyed => self.plan_keyed(spec, args),
-            Handling::Keyless(target) => {
+        match CommandHandling::of(spec, args) {
+            CommandHandling::Keyed => self.plan_keyed(spec, args),
+            CommandHandling::Keyless(target) => {
                 let is_repeatable = target == Target::AnyPrimary;
                 let dispatch = Dispatch { is_repeatable, ..Dispatch::to(target) };
                 Ok(self.forward(Concurrency::Keyless, dispatch, args))
             }
-            Handling::Broadcast(merge, lane) => Ok(self.broadcast(spec, args, merge, lane)),
-            Handling::Scan => self.scan(args),
-            Handling::Transaction => self.plan_transaction(spec, args),
-            Handling::Subscription => self.plan_subscription(spec, args),
-            Handling::Connection => self.plan_connection(spec, args),
-            Handling::Unsupported if spec.group == Group::Cluster => {
+            CommandHandling::Broadcast(merge, lane) => Ok(self.broadcast(spec, args, merge, lane)),
+            CommandHandling::Scan => self.scan(args),
+            CommandHandling::Transaction => self.plan_transaction(spec, args),
+            CommandHandling::Subscription => self.plan_subscription(spec, args),
+            CommandHandling::Connection => self.plan_connection(spec, args),
+            CommandHandling::Unsupported if spec.group == Group::Cluster => {
                 Err(Rejection::Other("ERR This instance has cluster support disabled"))
             }
-            Handling::Unsupported => Err(Rejection::Unsupported(spec.name)),
+            CommandHandling::Unsupported => Err(Rejection::Unsupported(spec.name)),
         }
     }
 
@@ -268,7 +268,7 @@ impl Planner<'_> {
         };
         let target = slot.map_or(Target::Set(0), Target::Slot);
         let is_repeatable = spec.flags.has(Flags::READONLY);
-        let is_script = spec.group == Group::Scripting;
+        let is_script = spec.request_policy == RequestPolicy::Script;
         let dispatch = Dispatch { is_repeatable, is_script, ..Dispatch::to(target) };
         Ok(match may_block(spec, args) {
             true => {
@@ -335,7 +335,7 @@ impl Planner<'_> {
 
     fn scan(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
         let cursor = number::unsigned(args.at(1)).ok_or(Rejection::Other("ERR invalid cursor"))?;
-        let cursor = Cursor::decode(cursor, self.routes);
+        let cursor = ScanCursor::decode(cursor, self.routes);
         let dispatch = Dispatch { is_repeatable: true, ..Dispatch::to(Target::Set(cursor.set)) };
         Ok(self.request(Concurrency::Exclusive, dispatch, Merge::Scan(cursor), |out| {
             out.array(args.len());

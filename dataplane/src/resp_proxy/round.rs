@@ -8,16 +8,18 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use shards::command::script_redirect;
 use shards::replication::millis;
 use shards::reply::{Protocol, Reply};
 use shards::stripes::{STRIPES, stripe_of};
 use shards::time::Nanos;
 
 use super::frames::is_error;
-use super::link::Failure;
+use super::link::RequestFailure;
+use super::lost_writes::{LostWrites, WriteFence};
 use super::merge::Merge;
 use super::output::recycle;
-use super::routes::Target;
+use super::routes::{Node, Target};
 use crate::driver::ConnKey;
 
 const MAX_COMMANDS: usize = 1_024;
@@ -35,9 +37,9 @@ const REREAD_BYTES: usize = 4 << 20;
 /// Buffered bytes above which a further reply closes the client.
 const MAX_REPLY_BYTES: usize = 128 << 20;
 
-const RETRY_INTERVAL: Nanos = millis(25);
+pub(super) const RETRY_INTERVAL: Nanos = millis(25);
 /// How long requests wait for a primary.
-const RETRY_TIMEOUT: Nanos = millis(5_000);
+pub(super) const RETRY_TIMEOUT: Nanos = millis(5_000);
 /// How long a primary may reject the client's credentials: a new user may not have reached it yet.
 const DENIED_TIMEOUT: Nanos = millis(1_000);
 
@@ -90,6 +92,9 @@ impl Dispatch {
     /// Whether a reply says that the request was not executed, because its slot is elsewhere.
     fn is_redirected_by(&self, reply: &[u8]) -> bool {
         let Target::Slot(slot) = self.target else { return false };
+        if self.is_script {
+            return script_redirect(reply).is_some();
+        }
         is_error(reply)
             && (reply == NO_PRIMARY
                 || reply.starts_with(format!("-MOVED {} ", slot.get()).as_bytes()))
@@ -97,7 +102,7 @@ impl Dispatch {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
+enum RequestState {
     Unsent,
     InFlight,
     /// The request had no effect in the current wave.
@@ -110,10 +115,7 @@ enum State {
 struct Request {
     dispatch: Dispatch,
     bytes: Range<usize>,
-    state: State,
-    /// A script's redirect, with the version of the routes that it was sent under. The script is
-    /// sent again only if the routes change.
-    redirect: Option<Box<(u64, Vec<u8>)>>,
+    state: RequestState,
 }
 
 /// The replies to the requests of one command.
@@ -128,7 +130,7 @@ impl<'a> Iterator for Replies<'a> {
 
     fn next(&mut self) -> Option<&'a [u8]> {
         match &self.requests.next()?.state {
-            State::Done(range) => Some(&self.bytes[range.clone()]),
+            RequestState::Done(range) => Some(&self.bytes[range.clone()]),
             _ => None,
         }
     }
@@ -147,7 +149,6 @@ pub(super) enum RoundError {
 struct Wave {
     /// Indexes of the wave's requests.
     requests: Vec<usize>,
-    routes_version: u64,
     in_flight: usize,
     /// Index after the last request that is not repeatable.
     writes_end: usize,
@@ -168,6 +169,7 @@ pub(super) struct Round {
     encoded: Reply,
     replies: Reply,
     wave: Wave,
+    lost_writes: LostWrites,
     window: usize,
     /// The first and the last time of the current series of failed attempts.
     failures: Option<(Nanos, Nanos)>,
@@ -185,6 +187,7 @@ impl Default for Round {
             encoded: Reply::default(),
             replies: Reply::default(),
             wave: Wave::default(),
+            lost_writes: LostWrites::default(),
             window: INITIAL_WINDOW,
             failures: None,
             denied_since: None,
@@ -212,7 +215,7 @@ impl Round {
         let start = self.encoded.bytes.len();
         encode(&mut self.encoded);
         let bytes = start..self.encoded.bytes.len();
-        self.requests.push(Request { dispatch, bytes, state: State::Unsent, redirect: None });
+        self.requests.push(Request { dispatch, bytes, state: RequestState::Unsent });
     }
 
     #[inline]
@@ -225,38 +228,28 @@ impl Round {
         let start = self.replies.bytes.len();
         self.replies.protocol = protocol;
         encode(&mut self.replies);
-        let state = State::Done(start..self.replies.bytes.len());
+        let state = RequestState::Done(start..self.replies.bytes.len());
         self.requests.push(Request {
             dispatch: Dispatch::to(Target::AnyPrimary),
             bytes: 0..0,
             state,
-            redirect: None,
         });
         self.end_command(Merge::First);
     }
 
     /// Passes the next requests to `send`, with their indexes. It returns `false` without a link.
-    pub(super) fn send_wave(
-        &mut self,
-        routes_version: u64,
-        mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool,
-    ) {
-        self.wave.routes_version = routes_version;
+    pub(super) fn send_wave(&mut self, mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool) {
         let (open, mut reads) = (self.requests.iter_mut().enumerate().skip(self.first_open), 0);
-        let mut is_held = [false; STRIPES];
-        for (index, request) in open.filter(|(_, it)| it.state == State::Unsent).take(self.window) {
+        for (index, request) in
+            open.filter(|(_, it)| it.state == RequestState::Unsent).take(self.window)
+        {
             reads += usize::from(request.dispatch.is_repeatable);
             if reads > MAX_READS_BEFORE_WRITE && !request.dispatch.is_repeatable {
                 return;
             }
-            let is_held = &mut is_held[request.dispatch.order_index()];
-            *is_held |= request.redirect.as_ref().is_some_and(|it| it.0 == routes_version);
-            let is_sent = !*is_held
-                && send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
-            if is_sent {
-                request.redirect = None;
-            }
-            request.state = if is_sent { State::InFlight } else { State::Bounced };
+            let is_sent =
+                send(index, &request.dispatch, &self.encoded.bytes[request.bytes.clone()]);
+            request.state = if is_sent { RequestState::InFlight } else { RequestState::Bounced };
             self.wave.in_flight += usize::from(is_sent);
             self.wave.requests.push(index);
             if !request.dispatch.is_repeatable {
@@ -267,36 +260,54 @@ impl Round {
 
     /// Records the outcome of a request.
     #[inline]
-    pub(super) fn complete(&mut self, index: usize, outcome: Result<&[u8], Failure>) {
+    pub(super) fn complete(&mut self, index: usize, outcome: Result<&[u8], RequestFailure>) {
         self.wave.in_flight -= 1;
         self.wave.reply_bytes += outcome.map_or(0, <[u8]>::len);
-        self.wave.is_denied |= outcome == Err(Failure::Denied);
+        self.wave.is_denied |= outcome == Err(RequestFailure::Denied);
         let (dispatch, buffered) = (&self.requests[index].dispatch, self.replies.bytes.len());
         let may_reread = || {
             index >= self.wave.writes_end
                 && self.commands.front().is_some_and(|(_, end)| index >= *end)
         };
         self.requests[index].state = match outcome {
-            Ok(reply) if dispatch.is_redirected_by(reply) => {
-                let redirect = || Box::new((self.wave.routes_version, reply.to_vec()));
-                self.requests[index].redirect = dispatch.is_script.then(redirect);
-                State::Bounced
-            }
-            Ok(_) if buffered > REREAD_BYTES && may_reread() => State::Unsent,
+            Ok(reply) if dispatch.is_redirected_by(reply) => RequestState::Bounced,
+            Ok(_) if buffered > REREAD_BYTES && may_reread() => RequestState::Unsent,
             Ok(_) if buffered > MAX_REPLY_BYTES => {
                 self.wave.has_overflowed = true;
-                State::Unsent
+                RequestState::Unsent
             }
             Ok(reply) => self.store(reply),
-            Err(Failure::Lost) if !dispatch.is_repeatable => self.store(OUTCOME_UNKNOWN),
-            Err(_) => State::Bounced,
+            Err(RequestFailure::Lost(primary)) if !dispatch.is_repeatable => {
+                self.lost_writes.add(primary);
+                self.store(OUTCOME_UNKNOWN)
+            }
+            Err(_) => RequestState::Bounced,
         };
     }
 
-    fn store(&mut self, reply: &[u8]) -> State {
+    fn store(&mut self, reply: &[u8]) -> RequestState {
         let start = self.replies.bytes.len();
         self.replies.bytes.extend_from_slice(reply);
-        State::Done(start..start + reply.len())
+        RequestState::Done(start..start + reply.len())
+    }
+
+    /// Checks whether a write of unknown outcome can still take effect. Call this before
+    /// [`Round::end_wave`]. At the timeout, all requests without a reply fail.
+    #[inline]
+    pub(super) fn check_lost_writes(
+        &mut self,
+        is_replaced: impl Fn(Node) -> bool,
+        now: Nanos,
+    ) -> WriteFence {
+        let fence = self.lost_writes.check(is_replaced, now);
+        if fence == WriteFence::TimedOut {
+            for index in self.first_open..self.requests.len() {
+                if !matches!(self.requests[index].state, RequestState::Done(_)) {
+                    self.requests[index].state = self.store(NO_PRIMARY);
+                }
+            }
+        }
+        fence
     }
 
     /// Ends a wave whose requests all have their outcome. Returns the time of a retry, if one is
@@ -316,7 +327,8 @@ impl Round {
         } else if sent == self.window {
             self.window = MAX_WINDOW.min(2 * sent);
         }
-        let has_bounced = wave.requests.iter().any(|it| self.requests[*it].state == State::Bounced);
+        let has_bounced =
+            wave.requests.iter().any(|it| self.requests[*it].state == RequestState::Bounced);
         let must_retry = has_bounced && self.retry_bounced(&wave, is_sharded, now)?;
         wave.requests.clear();
         self.wave.requests = wave.requests;
@@ -344,8 +356,8 @@ impl Round {
             // Without sharding, a command may have keys of any slot.
             let is_overtaken =
                 &mut is_overtaken[if is_sharded { dispatch.order_index() } else { 0 }];
-            *is_overtaken |= matches!(state, State::Done(_));
-            if *state != State::Bounced {
+            *is_overtaken |= matches!(state, RequestState::Done(_));
+            if *state != RequestState::Bounced {
                 continue;
             }
             let error = match dispatch.lane {
@@ -353,12 +365,9 @@ impl Round {
                 _ if *is_overtaken => Some(OVERTAKEN),
                 _ => (now.since(since) >= RETRY_TIMEOUT).then_some(NO_PRIMARY),
             };
-            let redirect = self.requests[index].redirect.take_if(|_| error.is_some());
-            self.requests[index].state = match redirect.as_ref().map(|it| &it.1[..]).or(error) {
-                Some(reply) => self.store(reply),
-                None => State::Unsent,
-            };
-            must_retry |= self.requests[index].state == State::Unsent;
+            self.requests[index].state =
+                error.map_or(RequestState::Unsent, |error| self.store(error));
+            must_retry |= self.requests[index].state == RequestState::Unsent;
         }
         Ok(must_retry)
     }
@@ -366,7 +375,8 @@ impl Round {
     /// Passes the leading commands that have all their replies to `finish`, and removes them.
     pub(super) fn finish_commands(&mut self, mut finish: impl FnMut(Merge, Replies<'_>)) {
         let open = &self.requests[self.first_open..];
-        self.first_open += open.iter().take_while(|it| matches!(it.state, State::Done(_))).count();
+        self.first_open +=
+            open.iter().take_while(|it| matches!(it.state, RequestState::Done(_))).count();
         let before = self.first;
         while self.commands.front().is_some_and(|(_, end)| *end <= self.first_open)
             && let Some((merge, end)) = self.commands.pop_front()
@@ -388,7 +398,7 @@ impl Round {
     fn drop_finished_replies(&mut self) {
         let old = std::mem::take(&mut self.replies.bytes);
         for index in self.first..self.requests.len() {
-            if let State::Done(range) = self.requests[index].state.clone() {
+            if let RequestState::Done(range) = self.requests[index].state.clone() {
                 self.requests[index].state = self.store(&old[range]);
             }
         }

@@ -79,6 +79,17 @@ impl Routes {
         (0..self.sets()).filter_map(|set| self.resolve(Target::Set(set)))
     }
 
+    /// Whether a node is known to be no primary. One that is only unreachable may still be one.
+    pub(super) fn has_replaced(&self, node: Node) -> bool {
+        match self {
+            Self::Single(primary) => primary.is_some_and(|primary| primary != node),
+            Self::Slots(topology) => {
+                let id = if let Node::Remote(id) = node { id } else { topology.me };
+                topology.map.sets.iter().all(|set| set.primary != id)
+            }
+        }
+    }
+
     /// A number that changes with each slot move and failover, and is the same on all nodes.
     pub(super) fn version(&self) -> u64 {
         let Self::Slots(topology) = self else { return 0 };

@@ -18,7 +18,7 @@ const SET_BITS: u32 = 8;
 const VERSIONS: u64 = 1 << 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cursor {
+pub(super) struct ScanCursor {
     version: u64,
     pub(super) set: usize,
     /// The cursor of the set's primary.
@@ -26,7 +26,7 @@ pub(super) struct Cursor {
     is_last_set: bool,
 }
 
-impl Cursor {
+impl ScanCursor {
     pub(super) fn decode(cursor: u64, routes: &Routes) -> Self {
         let version = routes.version() % VERSIONS;
         let set = (cursor >> POSITION_BITS) as usize % (1 << SET_BITS);
@@ -67,11 +67,11 @@ mod tests {
     #[test]
     fn a_scan_ends_only_under_the_routes_that_it_began_with() {
         let routes = Routes::Single(None);
-        let cursor = Cursor::decode(77, &routes);
+        let cursor = ScanCursor::decode(77, &routes);
         assert_eq!((cursor.position, cursor.next(78, 0), cursor.next(0, 0)), (77, 78, 0));
         assert_ne!(cursor.next(0, 1), 0);
-        let outdated = Cursor { version: VERSIONS - 1, set: 255, ..cursor }.next(78, 0);
+        let outdated = ScanCursor { version: VERSIONS - 1, set: 255, ..cursor }.next(78, 0);
         assert!(outdated < 1 << 53);
-        assert_eq!(Cursor::decode(outdated, &routes), Cursor::decode(0, &routes));
+        assert_eq!(ScanCursor::decode(outdated, &routes), ScanCursor::decode(0, &routes));
     }
 }

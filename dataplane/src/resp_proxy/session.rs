@@ -9,7 +9,7 @@ use shards::pubsub::Topic;
 use shards::reply::Reply;
 
 use super::frames::{is_error, put_request};
-use super::link::{Identity, is_logged_in};
+use super::link::{LinkIdentity, is_logged_in};
 use super::merge::Merge;
 use super::plan::{Concurrency, Planned, Planner, Rejection};
 use super::round::{Dispatch, Lane, Replies};
@@ -23,7 +23,7 @@ const SYNTAX_ERROR: Rejection = Rejection::Other("ERR syntax error");
 
 /// A change of the session that depends on the replies of a primary.
 #[derive(Debug)]
-pub(super) enum Effect {
+pub(super) enum SessionEffect {
     /// Learns whether the default user needs a password.
     ProbeDefaultUser,
     Login(Login),
@@ -37,14 +37,14 @@ pub(super) enum Effect {
 /// The settings of an AUTH or HELLO command.
 #[derive(Debug)]
 pub(super) struct Login {
-    identity: Identity,
+    identity: LinkIdentity,
     name: Option<Vec<u8>>,
     is_hello: bool,
 }
 
 pub(super) struct Session {
     id: ClientId,
-    pub(super) identity: Identity,
+    pub(super) identity: LinkIdentity,
     /// Whether the client is authenticated; `None` until the default user has been probed.
     authenticated: Option<bool>,
     name: Vec<u8>,
@@ -64,7 +64,7 @@ impl Session {
     pub(super) fn new(id: ClientId) -> Self {
         Self {
             id,
-            identity: Identity::anonymous(),
+            identity: LinkIdentity::anonymous(),
             authenticated: None,
             name: Vec::new(),
             transaction: TransactionState::default(),
@@ -85,39 +85,44 @@ impl Session {
     }
 
     /// Applies the replies of a command that changes the session, and appends its reply.
-    pub(super) fn apply(&mut self, effect: Effect, mut replies: Replies<'_>, out: &mut Reply) {
+    pub(super) fn apply(
+        &mut self,
+        effect: SessionEffect,
+        mut replies: Replies<'_>,
+        out: &mut Reply,
+    ) {
         let error = replies.find(|reply| is_error(reply));
         match (effect, error) {
-            (Effect::ProbeDefaultUser, Some(error)) if error.starts_with(b"-NOAUTH") => {
+            (SessionEffect::ProbeDefaultUser, Some(error)) if error.starts_with(b"-NOAUTH") => {
                 self.authenticated = Some(false)
             }
             // PING is rejected while the keys are loaded, but only after the authentication check.
-            (Effect::ProbeDefaultUser, error)
+            (SessionEffect::ProbeDefaultUser, error)
                 if error.is_none_or(|it| is_logged_in(it) || it.starts_with(b"-LOADING")) =>
             {
                 self.authenticated = Some(true)
             }
-            (Effect::ProbeDefaultUser | Effect::Resubscribe, error) => {
+            (SessionEffect::ProbeDefaultUser | SessionEffect::Resubscribe, error) => {
                 out.bytes.extend_from_slice(error.unwrap_or_default());
                 self.is_closing |= error.is_some();
             }
-            (Effect::Unsubscribe(topic, names), error) => {
+            (SessionEffect::Unsubscribe(topic, names), error) => {
                 self.subscriptions.confirm_unsubscribe(topic, &names, out);
                 self.has_outdated_links |= error.is_some() || self.subscriptions.is_empty();
             }
             // The client may have sent the commands already, and they must not run one by one.
-            (Effect::Multi, Some(error)) if !error.starts_with(b"-NOPERM") => {
+            (SessionEffect::Multi, Some(error)) if !error.starts_with(b"-NOPERM") => {
                 self.transaction.begin(out);
                 self.transaction.fail();
                 self.transaction.forget_permission();
             }
             (_, Some(error)) => out.bytes.extend_from_slice(error),
-            (Effect::Login(login), None) => self.log_in(login, out),
-            (Effect::Multi, None) => self.transaction.begin(out),
-            (Effect::Watch(slot), None) => {
+            (SessionEffect::Login(login), None) => self.log_in(login, out),
+            (SessionEffect::Multi, None) => self.transaction.begin(out),
+            (SessionEffect::Watch(slot), None) => {
                 self.transaction.watch(slot, self.last_private_link, out)
             }
-            (Effect::Subscribe(topic, names), None) => {
+            (SessionEffect::Subscribe(topic, names), None) => {
                 self.subscriptions.confirm_subscribe(topic, names, out)
             }
         }
@@ -154,12 +159,14 @@ impl Planner<'_> {
     /// Adds the work that must precede the client's next command, if there is any.
     pub(super) fn prepare(&mut self) {
         match self.session.authenticated {
-            None => _ = self.check_login(&Identity::anonymous(), Effect::ProbeDefaultUser),
+            None => {
+                _ = self.check_login(&LinkIdentity::anonymous(), SessionEffect::ProbeDefaultUser)
+            }
             Some(_) => self.resubscribe(),
         }
     }
 
-    fn check_login(&mut self, identity: &Identity, effect: Effect) -> Planned {
+    fn check_login(&mut self, identity: &LinkIdentity, effect: SessionEffect) -> Planned {
         let (target, lane) = (Target::AnyPrimary, Lane::Logins);
         let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true, is_script: false };
         self.request(Concurrency::Exclusive, dispatch, Merge::Session(effect.into()), |out| {
@@ -178,7 +185,7 @@ impl Planner<'_> {
             "auth" => {
                 let identity = self.identity_for(args.from(1), self.session.identity.is_resp3)?;
                 let login = Login { identity: identity.clone(), name: None, is_hello: false };
-                self.check_login(&identity, Effect::Login(login))
+                self.check_login(&identity, SessionEffect::Login(login))
             }
             "hello" => self.hello(args)?,
             "reset" if !self.join(Concurrency::Exclusive) => Planned::Deferred,
@@ -220,14 +227,14 @@ impl Planner<'_> {
         &self,
         credentials: impl Iterator<Item = &'a [u8]>,
         is_resp3: bool,
-    ) -> Result<Identity, Rejection> {
+    ) -> Result<LinkIdentity, Rejection> {
         let words: Vec<&[u8]> = std::iter::once(&b"AUTH"[..]).chain(credentials).collect();
         // A longer word would be a protocol error on the link, which other clients share.
         if words.iter().any(|word| word.len() > ParserLimits::UNAUTHENTICATED.bulk as usize) {
             let text = "WRONGPASS invalid username-password pair or user is disabled.";
             return Err(Rejection::Other(text));
         }
-        Ok(Identity::new(&words, is_resp3))
+        Ok(LinkIdentity::new(&words, is_resp3))
     }
 
     fn hello(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
@@ -252,15 +259,15 @@ impl Planner<'_> {
                 return Err(SYNTAX_ERROR);
             }
         }
-        let current = Identity { is_resp3, ..self.session.identity.clone() };
+        let current = LinkIdentity { is_resp3, ..self.session.identity.clone() };
         let login =
             Login { identity: credentials.clone().unwrap_or(current), name, is_hello: true };
         match credentials {
-            Some(identity) => Ok(self.check_login(&identity, Effect::Login(login))),
+            Some(identity) => Ok(self.check_login(&identity, SessionEffect::Login(login))),
             None if !self.session.is_authenticated() => Err(Rejection::Unauthenticated),
             None if !self.join(Concurrency::Exclusive) => Ok(Planned::Deferred),
             None => {
-                self.round.end_command(Merge::Session(Effect::Login(login).into()));
+                self.round.end_command(Merge::Session(SessionEffect::Login(login).into()));
                 Ok(Planned::Added)
             }
         }

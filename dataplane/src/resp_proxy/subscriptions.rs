@@ -16,7 +16,7 @@ use super::merge::Merge;
 use super::plan::{Concurrency, Planned, Planner, Rejection};
 use super::round::{Dispatch, Lane};
 use super::routes::Target;
-use super::session::Effect;
+use super::session::SessionEffect;
 use crate::resp::split_header;
 
 /// The commands that begin and end a subscription, by [`Topic`].
@@ -126,7 +126,7 @@ impl Planner<'_> {
         let effect = if subscribed.is_some() {
             self.session.subscriptions.held = Some(Vec::new());
             self.add_subscription_request(SUBSCRIBE, topic, &names);
-            Effect::Subscribe(topic, names)
+            SessionEffect::Subscribe(topic, names)
         } else {
             let current = &self.session.subscriptions.topics.0[topic as usize];
             if names.is_empty() {
@@ -134,7 +134,7 @@ impl Planner<'_> {
             }
             let known: Vec<_> = names.iter().filter(|it| current.contains(*it)).cloned().collect();
             self.add_subscription_requests(UNSUBSCRIBE, topic, &known);
-            Effect::Unsubscribe(topic, names)
+            SessionEffect::Unsubscribe(topic, names)
         };
         self.round.end_command(Merge::Session(effect.into()));
         Ok(Planned::Added)
@@ -152,7 +152,7 @@ impl Planner<'_> {
             let names: Vec<_> = names.iter().cloned().collect();
             self.add_subscription_requests(SUBSCRIBE, topic, &names);
         }
-        self.round.end_command(Merge::Session(Effect::Resubscribe.into()));
+        self.round.end_command(Merge::Session(SessionEffect::Resubscribe.into()));
     }
 
     /// Adds one request for all names, or one for each sharded channel.

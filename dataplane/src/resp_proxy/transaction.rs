@@ -9,14 +9,14 @@ use shards::reply::Reply;
 
 use super::frames::put_request;
 use super::merge::Merge;
-use super::plan::{Concurrency, Handling, Planned, Planner, Rejection, put_args};
+use super::plan::{CommandHandling, Concurrency, Planned, Planner, Rejection, put_args};
 use super::round::{Dispatch, Lane};
 use super::routes::Target;
-use super::session::Effect;
+use super::session::SessionEffect;
 use crate::driver::ConnKey;
 
 #[derive(Default)]
-struct Queue {
+struct QueuedCommands {
     commands: Reply,
     count: usize,
     slot: Option<SlotId>,
@@ -32,7 +32,7 @@ struct Watches {
 
 #[derive(Default)]
 pub(super) struct TransactionState {
-    queue: Option<Box<Queue>>,
+    queue: Option<Box<QueuedCommands>>,
     watches: Option<Watches>,
     /// Whether a primary has accepted MULTI from this user. Without that permission, the commands
     /// of a transaction would run one by one.
@@ -56,7 +56,7 @@ impl TransactionState {
     pub(super) fn begin(&mut self, out: &mut Reply) {
         let slot = self.watches.map(|watches| watches.slot);
         (self.queue, self.is_permitted) =
-            (Some(Box::new(Queue { slot, ..Queue::default() })), true);
+            (Some(Box::new(QueuedCommands { slot, ..QueuedCommands::default() })), true);
         out.ok();
     }
 
@@ -74,8 +74,10 @@ impl Planner<'_> {
         spec: &'static CommandSpec,
         args: &Args<'_>,
     ) -> Result<Planned, Rejection> {
-        let is_allowed = match Handling::of(spec, args) {
-            Handling::Keyed | Handling::Keyless(_) => !spec.flags.has(Flags::NO_MULTI),
+        let is_allowed = match CommandHandling::of(spec, args) {
+            CommandHandling::Keyed | CommandHandling::Keyless(_) => {
+                !spec.flags.has(Flags::NO_MULTI)
+            }
             _ if spec.name == "select" => args.at(1) == b"0",
             _ => matches!(spec.name, "ping" | "echo" | "unwatch"),
         };
@@ -108,7 +110,7 @@ impl Planner<'_> {
             "multi" => {
                 let dispatch = Dispatch::to(Target::AnyPrimary);
                 let dispatch = Dispatch { replies: 2, is_repeatable: true, ..dispatch };
-                let merge = Merge::Session(Effect::Multi.into());
+                let merge = Merge::Session(SessionEffect::Multi.into());
                 Ok(self.request(Concurrency::Exclusive, dispatch, merge, |out| {
                     put_request(out, &[b"MULTI"]);
                     put_request(out, &[b"EXEC"]);
@@ -131,7 +133,7 @@ impl Planner<'_> {
         let replies = 1 + usize::from(earlier.is_none());
         let (target, lane) = (Target::Slot(slot), Lane::Private);
         let dispatch = Dispatch { target, lane, replies, is_repeatable: true, is_script: false };
-        let merge = Merge::Session(Effect::Watch(slot).into());
+        let merge = Merge::Session(SessionEffect::Watch(slot).into());
         Ok(self.request(Concurrency::Exclusive, dispatch, merge, |out| {
             if earlier.is_none() {
                 put_request(out, &[b"UNWATCH"]);

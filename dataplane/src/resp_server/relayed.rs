@@ -4,7 +4,7 @@
 #![forbid(unsafe_code)]
 
 use shards::acl::BACKUP_USER;
-use shards::session::Session;
+use shards::session::{Session, SharedLink};
 
 use super::RespServer;
 use super::conn::{Conn, Reason};
@@ -36,14 +36,18 @@ impl RespServer {
         let mut session = Session::new(id, cx.shard.users.default_user().is_open(), cx.now);
         (session.peer, session.local) = addresses;
         (session.is_relayed, session.connection) = (true, number_of(key));
-        if let ClientKind::Memcached { skips_auth } = kind {
-            speak_memcached(cx.shard, &mut session, skips_auth);
-        }
-        if kind == ClientKind::ReplicaReads {
-            (session.authenticated, session.is_trusted) = (true, true);
-        }
-        if kind == ClientKind::Definitions {
-            (session.authenticated, session.user) = (true, Some(BACKUP_USER.into()));
+        match kind {
+            ClientKind::Redis => {}
+            ClientKind::Memcached { skips_auth } => {
+                speak_memcached(cx.shard, &mut session, skips_auth)
+            }
+            ClientKind::ReplicaReads => {
+                (session.authenticated, session.link) = (true, Some(SharedLink::ReplicaReads))
+            }
+            ClientKind::Proxy => session.link = Some(SharedLink::Proxy),
+            ClientKind::Definitions => {
+                (session.authenticated, session.user) = (true, Some(BACKUP_USER.into()))
+            }
         }
         let mut conn = Box::new(Conn { mobility: Mobility::Free, ..Conn::new(key, session) });
         conn.reply.bytes.push(ACCEPTED);

@@ -19,7 +19,7 @@ use crate::effects::Slow;
 use crate::ids::ShardId;
 use crate::journal::Record;
 use crate::script::{Caller, ScriptEvent};
-use crate::session::Session;
+use crate::session::{Session, SharedLink};
 use crate::store::Section;
 use crate::time::Now;
 use crate::tracking::Tracker;
@@ -146,7 +146,7 @@ impl Shard {
 /// run nothing.
 pub(super) fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<User>> {
     match shard.users.get(session.username()) {
-        _ if session.is_trusted => None,
+        _ if session.link == Some(SharedLink::ReplicaReads) => None,
         Some(user) => (!user.is_unrestricted()).then(|| user.clone()),
         None => Some(Arc::new(User::new(session.username(), false))),
     }
@@ -184,7 +184,7 @@ fn check<'a>(
     let db = session.transaction.as_ref().and_then(|it| it.selected).unwrap_or(session.db);
     let request = Request { spec, args, db, databases: databases(shard, session) };
     let verdict = match shard.users.get(session.username()) {
-        _ if session.is_trusted => Ok(()),
+        _ if session.link == Some(SharedLink::ReplicaReads) => Ok(()),
         Some(user) => user.check(&request),
         None => User::new(session.username(), false).check(&request),
     };

@@ -77,7 +77,7 @@ pub use policy::{
     CommandTarget, RequestPolicy, ResponsePolicy, command_target, each_slot, home_of_one_key,
     needs_whole_shard, resolve,
 };
-pub use redirect::ClusterNode;
+pub use redirect::{ClusterNode, script_redirect};
 pub use replica::{
     ReadTarget, execute_read, home_of_read, read_target, reads_from_replica, relayed_form,
 };

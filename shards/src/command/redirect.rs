@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use crate::ids::{ShardId, SlotId};
 use crate::reply::Reply;
-use crate::session::{ServerMode, Session, Transaction};
+use crate::session::{ServerMode, Session, SharedLink, Transaction};
 use crate::slot::slot_of;
 
 use super::connection::transaction;
@@ -161,7 +161,26 @@ pub(super) fn reply_redirect(
         transaction.refused = true;
     }
     count_rejected(shard, spec, &text);
-    reply.error(text.as_bytes());
+    let is_marked = matches!(redirect, Redirect::OtherNode(_))
+        && spec.request_policy == RequestPolicy::Script
+        && session.transaction.is_none()
+        && (session.is_remote || session.link == Some(SharedLink::Proxy));
+    if is_marked {
+        reply.bytes.extend_from_slice(format!("!{}\r\n{text}\r\n", text.len()).as_bytes());
+    } else {
+        reply.error(text.as_bytes());
+    }
+}
+
+/// The error text of a reply, if that is the redirect of a script that has not run.
+///
+/// A script can return any simple error, so the proxy port cannot trust a MOVED. Its links get these
+/// redirects as blob errors of RESP3, which no script can return. So do other shards, which convert
+/// them for all other clients.
+#[inline]
+pub fn script_redirect(reply: &[u8]) -> Option<&[u8]> {
+    let rest = reply.strip_prefix(b"!")?;
+    rest[rest.iter().position(|byte| *byte == b'\n')? + 1..].strip_suffix(b"\r\n")
 }
 
 /// The local IP address that the client connected to, which also reaches the other shards.

@@ -13,7 +13,7 @@ use crate::pubsub::{Publication, Topic};
 use crate::replication::SlotRouting;
 use crate::reply::Reply;
 use crate::script::Reach;
-use crate::session::{ServerMode, Session};
+use crate::session::{ServerMode, Session, SharedLink};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 use crate::time::Now;
@@ -140,6 +140,21 @@ fn must_wait(
     waits.is_break()
 }
 
+/// Whether a proxy port has sent a command whole that it splits in a sharded cache, and this node has
+/// all its keys. The nodes learn at different times that sharding has begun or ended.
+fn is_unsplit_by_proxy(
+    routing: &SlotRouting,
+    session: &Session,
+    spec: &CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    session.link == Some(SharedLink::Proxy)
+        && session.transaction.is_none()
+        && matches!(spec.name, "mget" | "mset" | "del" | "unlink" | "exists" | "touch")
+        && spec.takes(args.len())
+        && slots_of(spec, args).all(|slot| routing.admitted.contains(slot))
+}
+
 /// The redirect for a command that this node does not serve.
 pub(super) fn redirect_for(
     routing: &SlotRouting,
@@ -150,7 +165,9 @@ pub(super) fn redirect_for(
     if session.is_remote && spec.group == Group::Limits {
         return None; // the proxy's rate limits work on every node, with buckets of any slot
     }
-    let needs_one_slot = routing.topology.map.is_sharded() && !session.is_remote;
+    let needs_one_slot = routing.topology.map.is_sharded()
+        && !session.is_remote
+        && !is_unsplit_by_proxy(routing, session, spec, args);
     let (mut first, mut missing) = (None, None);
     let rejected = each_command(session, spec, args, |spec, args| {
         // A subscription can always be ended, also after its slot has moved.

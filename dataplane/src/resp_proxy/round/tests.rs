@@ -22,10 +22,10 @@ fn round_of(commands: &[(u16, bool)]) -> Round {
 fn wave<'a>(
     round: &mut Round,
     now: Nanos,
-    outcome: impl Fn(usize) -> Result<&'a [u8], Failure>,
+    outcome: impl Fn(usize) -> Result<&'a [u8], RequestFailure>,
 ) -> (Vec<usize>, Vec<Vec<u8>>) {
     let (mut sent, mut finished) = (Vec::new(), Vec::new());
-    round.send_wave(0, |index, _, _| {
+    round.send_wave(|index, _, _| {
         sent.push(index);
         true
     });
@@ -48,20 +48,48 @@ fn redirected_requests_are_retried_in_order_and_hold_back_later_replies() {
 #[test]
 fn a_write_is_neither_repeated_nor_reordered() {
     let mut round = round_of(&[(1, true), (1, false), (1, true), (2, false)]);
-    let lost = |index| Err(if index < 3 { Failure::Lost } else { Failure::NotSent });
+    let lost = |index| {
+        Err(if index < 3 { RequestFailure::Lost(Node::Local) } else { RequestFailure::NotSent })
+    };
     assert_eq!(wave(&mut round, Nanos(0), lost).1, [OVERTAKEN, OUTCOME_UNKNOWN]);
     assert_eq!(wave(&mut round, Nanos(1), |_| Ok(OK)).0, [2, 3]);
 
     // A cancelled move lets the second write through.
     let mut round = round_of(&[(1, false), (1, false)]);
     assert_eq!(wave(&mut round, Nanos(0), |index| Ok([MOVED, OK][index])).1, [OVERTAKEN, OK]);
+}
 
-    // A script returns an error that looks like a redirect.
-    let mut round = round_of(&[(1, false)]);
-    round.requests[0].dispatch.is_script = true;
-    assert_eq!(wave(&mut round, Nanos(0), |_| Ok(MOVED)).0, [0]);
-    assert!(wave(&mut round, millis(3_000), |_| Ok(MOVED)).0.is_empty());
-    assert_eq!(wave(&mut round, RETRY_TIMEOUT, |_| Ok(OK)).1, [MOVED]);
+#[test]
+fn a_script_is_sent_again_only_after_a_redirect_that_it_cannot_forge() {
+    for forged in [MOVED, NO_PRIMARY] {
+        let mut round = round_of(&[(1, false)]);
+        round.requests[0].dispatch.is_script = true;
+        assert!(wave(&mut round, Nanos(0), |_| Ok(b"!14\r\nMOVED 1 host:1\r\n")).1.is_empty());
+        assert_eq!(wave(&mut round, Nanos(1), |_| Ok(forged)), (vec![0], vec![forged.to_vec()]));
+    }
+}
+
+#[test]
+fn commands_behind_a_lost_write_wait_for_a_failover_and_fail_without_one() {
+    for is_replaced in [true, false] {
+        let mut round = round_of(&[(1, true), (2, false), (2, false)]);
+        round.send_wave(|_, _, _| true);
+        round.complete(0, Err(RequestFailure::Lost(Node::Remote(1))));
+        round.complete(1, Err(RequestFailure::Lost(Node::Remote(2))));
+        round.complete(2, Err(RequestFailure::NotSent));
+        assert_eq!(round.check_lost_writes(|_| false, Nanos(0)), WriteFence::Closed);
+        let fence =
+            round.check_lost_writes(|node| is_replaced && node == Node::Remote(2), RETRY_TIMEOUT);
+        round.end_wave(true, RETRY_TIMEOUT).unwrap();
+        let (sent, replies) = wave(&mut round, RETRY_TIMEOUT, |_| Ok(OK));
+        if is_replaced {
+            assert_eq!((fence, sent), (WriteFence::Open, vec![0, 2]));
+            assert_eq!(replies, [OK, OUTCOME_UNKNOWN, OK]);
+        } else {
+            assert_eq!((fence, sent), (WriteFence::TimedOut, vec![]));
+            assert_eq!(replies, [NO_PRIMARY, OUTCOME_UNKNOWN, NO_PRIMARY]);
+        }
+    }
 }
 
 #[test]

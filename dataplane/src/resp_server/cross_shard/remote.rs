@@ -188,9 +188,10 @@ impl RespServer {
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();
         }
-        let topology = self.slots.topology.as_ref().filter(|_| part.bytes.first() == Some(&b'-'));
-        let readdressed =
-            topology.and_then(|topology| topology.readdress(part.bytes, &conn.session));
+        let readdressed = match part.bytes.first() {
+            Some(b'-' | b'!') => self.slots.redirect_for(part.bytes, &conn.session),
+            _ => None,
+        };
         let part =
             readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
         let is_none =

@@ -9,8 +9,10 @@
 
 use std::sync::Arc;
 
+use shards::command::script_redirect;
 use shards::lock_table::{OpId, SlotSet};
 use shards::replication::{ClusterTopology, SlotPlan};
+use shards::session::{Session, SharedLink};
 use shards::stripes::StripeSet;
 
 use crate::driver::{ConnKey, Driver};
@@ -25,7 +27,7 @@ use crate::shard::Context;
 pub(in crate::resp_server) struct SlotChange {
     /// A copy of the Redis Cluster topology, for rewriting the redirects in replies from other
     /// shards.
-    pub(in crate::resp_server) topology: Option<Arc<ClusterTopology>>,
+    topology: Option<Arc<ClusterTopology>>,
     /// The hash slots whose commands were executed or held back, rather than redirected, as of the
     /// last routing change.
     kept: StripeSet,
@@ -40,6 +42,21 @@ pub(in crate::resp_server) struct SlotChange {
     /// they are granted.
     outdated_locks: Vec<OpId>,
     is_reached: bool,
+}
+
+impl SlotChange {
+    /// Rewrites an error from another shard for its client, if the error is a redirect.
+    #[cold]
+    pub(in crate::resp_server) fn redirect_for(
+        &self,
+        error: &[u8],
+        session: &Session,
+    ) -> Option<Vec<u8>> {
+        let marked = script_redirect(error).filter(|_| session.link != Some(SharedLink::Proxy));
+        let plain = marked.map(|text| [b"-", text, b"\r\n"].concat());
+        let error = plain.as_deref().unwrap_or(error);
+        self.topology.as_ref().and_then(|topology| topology.readdress(error, session)).or(plain)
+    }
 }
 
 impl RespServer {
