@@ -93,6 +93,8 @@ enum Mutant {
     ReadsUnappliedSlot,
     ReadsUncommittedChange,
     RemovesLeaseHolder,
+    HandsOverWithReadLease,
+    MovesLeasedSlots,
 }
 
 impl Mutant {

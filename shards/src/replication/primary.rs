@@ -479,7 +479,8 @@ impl Primary {
     /// Proposes a replica that has the whole log as the next primary. It need not wait for a lease
     /// to expire, since this node has stopped serving and no read lease is left.
     fn name_successor(&self, cx: &mut Context, to: Successor) {
-        if !self.leased_stripes(cx.now).is_empty() {
+        let is_leased = !self.leased_stripes(cx.now).is_empty();
+        if Mutant::HandsOverWithReadLease.replace(is_leased, false) {
             return;
         }
         let is_final = cx.local.mode == Some(StoreMode::Replica);

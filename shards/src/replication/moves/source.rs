@@ -262,6 +262,7 @@ impl Source {
         let is_stored = self.phase == Phase::CatchingUp && ack.stage == MoveStage::Copied;
         self.is_throttling = is_stored && cx.now.since(self.since) > CATCH_UP_TIME;
         let is_leased = !(primary.leased_stripes(cx.now) & self.moving.transfer.stripes).is_empty();
+        let is_leased = Mutant::MovesLeasedSlots.replace(is_leased, false);
         self.phase = match self.phase {
             Phase::Starting => {
                 self.is_walking = true;

@@ -20,6 +20,8 @@ pub(super) enum Violation {
     UnequalStores(MemberId),
     #[error("node {0} has list {1}, whose slot it does not own")]
     Duplicated(MemberId, u8),
+    #[error("node {0} still has a read lease for slots that have a new primary")]
+    OutdatedReadLease(MemberId),
     #[error("the set did not recover after the faults had ended")]
     NoRecovery,
 }

@@ -45,7 +45,7 @@ pub(super) struct Process {
     pub(super) health: Health,
     /// The handover that the operator has asked this node for.
     pub(super) successor: Option<Successor>,
-    reads: Reads,
+    pub(super) reads: Reads,
     store: Store,
     mode: Option<StoreMode>,
     /// The ID of the running resync, and the key scans of its remaining slot ranges in reverse

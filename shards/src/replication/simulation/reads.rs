@@ -6,6 +6,7 @@ use super::checker::{Checker, Reply, Violation};
 use crate::journal::{Position, Record};
 use crate::replication::{GateLease, PendingRead, ReadGate, ReadOutcome};
 use crate::slot::slot_of;
+use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
 #[derive(Default)]
@@ -30,6 +31,10 @@ impl Reads {
 
     pub(super) fn set_lease(&mut self, lease: GateLease) {
         self.gate.set_lease(std::mem::replace(&mut self.lease, lease), lease);
+    }
+
+    pub(super) fn leased_stripes(&self, now: Nanos) -> StripeSet {
+        if now < self.lease.until { self.lease.stripes } else { StripeSet::EMPTY }
     }
 
     pub(super) fn has_waiters(&self) -> bool {

@@ -43,6 +43,15 @@ fn rebalancing_under_random_faults_loses_and_duplicates_nothing() {
 }
 
 #[test]
+fn a_move_waits_for_the_read_leases_of_unreachable_replicas() {
+    let run = |seed| World::sharded(seed, Some(("Holding", MoveFault::DeafReplicas))).run();
+    MUTANT.set(Some(Mutant::MovesLeasedSlots));
+    let seed = (0..30).find(|seed| matches!(run(*seed), Err(Violation::OutdatedReadLease(_))));
+    MUTANT.set(None);
+    run(seed.expect("a move that skips the wait is noticed")).unwrap();
+}
+
+#[test]
 fn breaking_any_rule_of_moves_is_noticed() {
     for mutant in [
         Mutant::ServesAfterProposingMove,

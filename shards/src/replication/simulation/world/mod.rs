@@ -131,7 +131,7 @@ impl World {
             if is_faulty && is_formed && self.rng.chance(percent) {
                 self.inject_fault();
             }
-            self.commit_proposals();
+            self.commit_proposals()?;
             for node in 0..self.machines.len() {
                 self.step(node, is_faulty)?;
             }
@@ -248,13 +248,14 @@ impl World {
         }
     }
 
-    fn commit_proposals(&mut self) {
+    fn commit_proposals(&mut self) -> Result<(), Violation> {
         let time = self.time;
         let due: Vec<_> = self.proposals.extract_if(.., |(at, _)| *at <= time).collect();
         for (_, change) in due {
             let mut next = self.map().clone();
             if next.commit(Proposal { map_id: 0, change: change.clone() }) {
                 self.note(&format!("{change:?}"));
+                self.check_read_leases(&change, &next)?;
                 let mut pairs = self.map().sets.iter().zip(&next.sets);
                 let replaced = pairs
                     .find(|(old, new)| old.epoch != new.epoch)
@@ -270,6 +271,31 @@ impl World {
                 self.maps.push(Arc::new(next));
             }
         }
+        Ok(())
+    }
+
+    /// Checks that no replica can still read the slots that a handover or move gives a new primary,
+    /// which may acknowledge writes at once.
+    fn check_read_leases(&self, change: &MapChange, next: &ReplicaMap) -> Result<(), Violation> {
+        let map = self.map();
+        let passed_on = match change {
+            MapChange::FinishMove(_) => map.moving().map(|moving| moving.transfer.stripes),
+            MapChange::Set(_) => {
+                let mut pairs = map.sets.iter().zip(&next.sets);
+                let index = pairs.position(|(old, new)| old.epoch != new.epoch && new.is_handover);
+                index.map(|index| map.owned_by(index))
+            }
+            _ => None,
+        };
+        let is_holder = |node: &usize| {
+            self.machines[*node].process.as_ref().zip(passed_on).is_some_and(
+                |(process, stripes)| {
+                    !(process.reads.leased_stripes(self.now(*node).mono) & stripes).is_empty()
+                },
+            )
+        };
+        let holder = (0..self.machines.len()).find(is_holder);
+        holder.map_or(Ok(()), |node| Err(Violation::OutdatedReadLease(node as MemberId)))
     }
 
     fn reset_link(&mut self, a: usize, b: usize) {

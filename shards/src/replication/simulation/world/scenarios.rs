@@ -28,7 +28,7 @@ impl World {
         let deadline = self.time + 20_000;
         while !is_done(self) {
             assert!(self.time < deadline, "the state was not reached\n{}", self.trace());
-            self.commit_proposals();
+            self.commit_proposals().unwrap();
             (0..self.machines.len()).for_each(|node| self.step(node, has_clients).unwrap());
             self.time += STEP;
         }
@@ -121,8 +121,8 @@ fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World))
         MUTANT.set(mutant);
         fault(&mut world);
         (0..200).any(|_| {
-            world.commit_proposals();
-            let has_failed = (0..3).any(|node| world.step(node, true).is_err());
+            let has_failed = world.commit_proposals().is_err()
+                || (0..3).any(|node| world.step(node, true).is_err());
             world.time += STEP;
             has_failed
         })
@@ -140,6 +140,13 @@ fn remove_unreachable_replica(world: &mut World) {
     world.proposals.extend(changes.map(|change| (world.time, change)));
 }
 
+/// Cuts a replica off, and asks for a handover to the other one while the first has its read lease.
+fn hand_over_without_replica(world: &mut World) {
+    world.isolate(2, world.time + 4_000);
+    world.machines[0].unhealthy_until = world.time + 200;
+    world.machines[0].process.as_mut().unwrap().successor = Some(Successor::Node(1));
+}
+
 #[test]
 fn breaking_any_rule_of_replica_reads_is_noticed() {
     let pause: fn(&mut World) = |world| world.machines[2].paused_until = world.time + 3_000;
@@ -152,6 +159,7 @@ fn breaking_any_rule_of_replica_reads_is_noticed() {
         // The end of the stall delivers many batches at once.
         (Mutant::ReadsUnappliedSlot, stall),
         (Mutant::RemovesLeaseHolder, remove_unreachable_replica),
+        (Mutant::HandsOverWithReadLease, hand_over_without_replica),
     ] {
         assert!(!has_wrong_reply(None, 1, fault), "the fault of {mutant:?}");
         assert!(has_wrong_reply(Some(mutant), 300, fault), "{mutant:?} was not noticed");
