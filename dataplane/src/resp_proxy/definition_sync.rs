@@ -128,6 +128,7 @@ impl DefinitionSync {
 impl PeerProgress {
     fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, links: &mut Links, node: Node) {
         let definitions = SharedDefinitions::of(cx.shard);
+        definitions.retain_stamped(&mut self.confirmed);
         let update = match node {
             Node::Local if self.has_stamped_old_changes => {
                 definitions.stamp_request(cx.now.wall_us)

@@ -26,6 +26,10 @@ const STAMP: &[u8] = b"stamp ";
 /// Number and total size of the cached scripts above which SCRIPT LOAD stores no further one.
 const MAX_SCRIPTS: usize = 10_000;
 const MAX_SCRIPT_BYTES: usize = 16 << 20;
+/// Number of removed scripts that keep their stamps. A script that returns from a primary which
+/// missed its removal is harmless, unlike a user or a library.
+pub(in crate::command) const MAX_REMOVED_SCRIPTS: usize =
+    if cfg!(test) { 8 } else { 2 * MAX_SCRIPTS };
 /// Size of a request above which further definitions wait for the next one.
 const REQUEST_BYTES: usize = 1 << 20;
 
@@ -62,14 +66,14 @@ fn script_name(script: &Script) -> Vec<u8> {
 }
 
 /// One version of a definition in a request. An empty body is a removal.
-struct Entry<'a> {
+struct DefinitionEntry<'a> {
     section: Section,
     name: &'a [u8],
     body: &'a [u8],
     time: u64,
 }
 
-impl<'a> Entry<'a> {
+impl<'a> DefinitionEntry<'a> {
     fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.section as u8);
         out.extend(self.time.to_le_bytes());
@@ -110,7 +114,7 @@ impl<'a> SharedDefinitions<'a> {
         let entries = changed.map(|(section, name)| {
             let next = self.stamp(*section, name).map_or(0, |stamp| stamp.time.saturating_add(1));
             let body = self.body(*section, name);
-            Entry { section: *section, name, body, time: wall_us.max(next) }
+            DefinitionEntry { section: *section, name, body, time: wall_us.max(next) }
         });
         request(b"STAMP", entries)
     }
@@ -125,10 +129,28 @@ impl<'a> SharedDefinitions<'a> {
         let entries = ids.iter().filter_map(|id @ (section, name)| {
             let stamp = self.stamp(*section, name).filter(|it| confirmed.get(id) != Some(it))?;
             let body = self.body(*section, name);
-            let entry = Entry { section: *section, name, body, time: stamp.time };
+            let entry = DefinitionEntry { section: *section, name, body, time: stamp.time };
             stamp.describes(body).then_some(entry)
         });
         request(b"MERGE", entries)
+    }
+
+    /// Removes the versions whose stamps this primary has dropped.
+    pub fn retain_stamped(self, versions: &mut DefinitionVersions) {
+        versions.retain(|(section, name), _| self.stamp(*section, name).is_some());
+    }
+
+    /// The catalog names of the oldest stamps of removed scripts, beyond [`MAX_REMOVED_SCRIPTS`].
+    fn excess_script_stamps(self) -> Vec<Vec<u8>> {
+        let prefix = stamp_name(Section::Setting, &[]);
+        let names = self.0.store.catalog.iter(Section::Setting).map(|(name, _)| name);
+        let stamps = names.filter_map(|name| {
+            let stamp = self.stamp(Section::Setting, name.strip_prefix(&prefix[..])?)?;
+            stamp.describes(&[]).then_some((stamp, name))
+        });
+        let mut removed: Vec<_> = stamps.collect();
+        removed.sort_unstable();
+        removed.iter().rev().skip(MAX_REMOVED_SCRIPTS).map(|(_, name)| name.to_vec()).collect()
     }
 
     /// The names that have a definition or a stamp.
@@ -170,7 +192,7 @@ impl<'a> SharedDefinitions<'a> {
 
 fn request<'a>(
     mode: &[u8],
-    entries: impl Iterator<Item = Entry<'a>>,
+    entries: impl Iterator<Item = DefinitionEntry<'a>>,
 ) -> Option<(Vec<u8>, DefinitionVersions)> {
     let (mut payload, mut versions) = (Vec::new(), DefinitionVersions::new());
     for entry in entries {
@@ -199,7 +221,7 @@ pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
     let (is_merge, mut payload) = (c.args.at(1) == b"MERGE", Bytes(c.args.at(2)));
     let mut entries = Vec::new();
     while !payload.0.is_empty() {
-        entries.push(Entry::decode(&mut payload).ok_or(CommandError::Syntax)?);
+        entries.push(DefinitionEntry::decode(&mut payload).ok_or(CommandError::Syntax)?);
     }
     let local = SharedDefinitions::of(c.shard);
     entries.retain(|it| {
@@ -207,12 +229,12 @@ pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
         is_current && local.stamp(it.section, it.name) < Some(it.stamp())
     });
     // A local change stays. It gets a stamp above this one.
-    let is_adopted = |it: &&Entry<'_>| {
+    let is_adopted = |it: &&DefinitionEntry<'_>| {
         c.shard.store.catalog.get(it.section, it.name).unwrap_or_default() != it.body
             && (!local.has_local_change(it.section, it.name)
                 || local.body(it.section, it.name) == it.body)
     };
-    let adopted: Vec<&Entry<'_>> = entries.iter().filter(is_adopted).collect();
+    let adopted: Vec<&DefinitionEntry<'_>> = entries.iter().filter(is_adopted).collect();
     // A function may move from one replaced library to another.
     let libraries = adopted.iter().filter(|entry| entry.section == Section::Library);
     libraries.for_each(|entry| c.shard.scripts.libraries.remove(entry.name));
@@ -222,11 +244,16 @@ pub(crate) fn define(c: &mut Context<'_>) -> Result<(), CommandError> {
         let stamp = [time.to_le_bytes(), digest.to_le_bytes()].concat();
         c.shard.define(Section::Setting, &stamp_name(entry.section, entry.name), &stamp);
     }
+    if entries.iter().any(|entry| entry.section == Section::Setting && entry.body.is_empty()) {
+        for name in SharedDefinitions::of(c.shard).excess_script_stamps() {
+            c.shard.define(Section::Setting, &name, &[]);
+        }
+    }
     c.reply.ok();
     Ok(())
 }
 
-fn adopt(c: &mut Context<'_>, Entry { section, name, body, .. }: &Entry<'_>) {
+fn adopt(c: &mut Context<'_>, DefinitionEntry { section, name, body, .. }: &DefinitionEntry<'_>) {
     let was_open = c.shard.users.default_user().is_open();
     c.shard.define(*section, name, body);
     c.shard.catalog_changes.mark_received(*section, name);

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::acl::BACKUP_USER;
+use crate::command::server::definitions::MAX_REMOVED_SCRIPTS;
+use crate::rng::Rng;
 
 const LOAD: &str = "FUNCTION LOAD #!lua\\_name=lib\nredis.register_function('f',function()end)";
 
@@ -79,4 +81,81 @@ fn scripts_are_shared_and_flushed() {
     stamp(&mut b, 2);
     send(&b, &mut a);
     assert!(a.run_line(&call).starts_with("-NOSCRIPT"));
+}
+
+#[test]
+fn only_the_latest_removals_of_scripts_are_remembered() {
+    let mut a = primary();
+    a.run_line("ACL SETUSER u on");
+    stamp(&mut a, 1);
+    a.run_line("ACL DELUSER u");
+    for time in 2..30 {
+        a.run_line(&format!("SCRIPT LOAD return({time})"));
+        stamp(&mut a, time);
+        a.run_line("SCRIPT FLUSH");
+        stamp(&mut a, time);
+    }
+    let request = SharedDefinitions::of(&a.shard).merge_request(&DefinitionVersions::new());
+    assert_eq!(request.unwrap().1.len(), MAX_REMOVED_SCRIPTS + 1, "and the removal of the user");
+}
+
+/// Three primaries with wrong clocks change the same names, while their requests are delayed,
+/// reordered, repeated and lost.
+#[test]
+fn primaries_converge_and_a_final_removal_stays() {
+    for seed in 0..30_u64 {
+        let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let (mut primaries, mut in_flight) = ([primary(), primary(), primary()], Vec::new());
+        let skews = [0; 3].map(|_| rng.below(200) as u64);
+        for time in 0..150 {
+            let (from, name) = (rng.below(3), rng.below(2));
+            let local = SharedDefinitions::of(&primaries[from].shard);
+            let change = match rng.below(12) {
+                0 => format!("ACL SETUSER u{name} reset on ~{time}"),
+                1 => format!("ACL DELUSER u{name}"),
+                2 => format!(
+                    "FUNCTION LOAD REPLACE #!lua\\_name=l{name}\n\
+                     redis.register_function('f{name}',function()return({time})end)"
+                ),
+                3 => format!("FUNCTION DELETE l{name}"),
+                4 | 5 => {
+                    in_flight.push((from, local.stamp_request(time + skews[from])));
+                    continue;
+                }
+                6 | 7 => {
+                    let request = local.merge_request(&DefinitionVersions::new());
+                    in_flight.push(((from + 1 + name) % 3, request));
+                    continue;
+                }
+                _ if in_flight.is_empty() => continue,
+                _ => {
+                    let (to, request) = in_flight[rng.below(in_flight.len())].clone();
+                    define(&mut primaries[to], request);
+                    continue;
+                }
+            };
+            primaries[from].run_line(&change);
+        }
+        assert_convergence(&mut primaries, seed);
+
+        primaries[0].run_line("ACL DELUSER u0 u1");
+        assert_convergence(&mut primaries, seed);
+        in_flight.into_iter().for_each(|(to, request)| define(&mut primaries[to], request));
+        assert_convergence(&mut primaries, seed);
+        assert_eq!(primaries[2].run_line("ACL USERS"), "*1 $7 default", "seed {seed}");
+    }
+}
+
+/// Lets all primaries exchange their definitions, and checks that they then have the same.
+fn assert_convergence(primaries: &mut [Client; 3], seed: u64) {
+    primaries.iter_mut().for_each(|primary| stamp(primary, 0));
+    for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        let [from, to] = primaries.get_disjoint_mut([from, to]).unwrap();
+        send(from, to);
+    }
+    let [a, b, c] = primaries.each_mut().map(|primary| {
+        assert!(SharedDefinitions::of(&primary.shard).stamp_request(0).is_none(), "seed {seed}");
+        ["ACL LIST", "FCALL f0 0", "FCALL f1 0"].map(|line| primary.run_line(line))
+    });
+    assert_eq!([&a, &a], [&b, &c], "seed {seed}");
 }
