@@ -31,7 +31,9 @@ pub(super) fn topology(
         replicas: session.replicator.replicas().filter_map(replica).collect(),
         sentinels: links.peers().map(|(_, hello)| hello.endpoint.clone()).collect(),
         silent_nodes: links.silent(now).collect(),
-        has_old_nodes: session.replicator.has_old_nodes(session.cluster.requires_new_records),
+        incompatible_node: session
+            .replicator
+            .incompatible_node(session.cluster.requires_new_records),
     })
 }
 

@@ -153,7 +153,6 @@ pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirec
             || spec.request_policy == RequestPolicy::Script
             || !spec.keys.is_none()
             || matches!(spec.name, "client|tracking" | "sync" | "cl.export" | "config|rewrite")
-            || matches!(spec.name, "replicaof" | "slaveof")
     };
     let is_rejected = match &session.transaction {
         _ if session.is_remote && spec.group == Group::Limits => false, // the proxy's rate limits

@@ -46,8 +46,8 @@ pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub(crate) use routing::port_index;
 pub use routing::{ClusterTopology, KnownNode, SlotRouting};
 pub use topology::{
-    ConfirmedPositions, Endpoint, FailoverRequest, ReplicaInfo, ReplicaPositions, ShardReplica,
-    ShardReplication, Topology, Upstream,
+    ConfirmedPositions, Endpoint, FailoverRequest, IncompatibleNode, ReplicaInfo, ReplicaPositions,
+    ShardReplica, ShardReplication, Topology, Upstream,
 };
 pub use wire::WireError;
 

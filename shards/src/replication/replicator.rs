@@ -14,6 +14,7 @@ use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
 use super::read_lease::ReadLease;
 use super::spare::Spare;
+use super::topology::IncompatibleNode;
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
@@ -420,11 +421,14 @@ impl Replicator {
         Some(self.cx.peers.status(node, self.cx.now)?.position?.offset)
     }
 
-    /// Whether a node of the cluster runs an older release that cannot read all journal records of
-    /// this release. A node that has not reported counts as old, unless the cluster `admits_only_new`.
-    pub fn has_old_nodes(&self, admits_only_new: bool) -> bool {
+    /// A node of the cluster that may not be able to read all journal records of this release. A
+    /// node that has not reported counts, unless the cluster `admits_only_new`.
+    pub fn incompatible_node(&self, admits_only_new: bool) -> Option<IncompatibleNode> {
         let mut others = self.cx.view.nodes.iter().filter(|node| **node != self.cx.me);
-        others.any(|node| self.cx.peers.is_old(*node).unwrap_or(!admits_only_new))
+        others.find_map(|&node| match self.cx.peers.is_old(node) {
+            Some(is_old) => is_old.then_some(IncompatibleNode::Old(node)),
+            None => (!admits_only_new).then_some(IncompatibleNode::Unknown(node)),
+        })
     }
 
     /// Sets the number of databases that a full resync empties.

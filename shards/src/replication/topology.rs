@@ -64,9 +64,22 @@ pub struct Topology {
     pub sentinels: Vec<Endpoint>,
     /// Nodes that have stopped sending messages. Client connections that they relay are closed.
     pub silent_nodes: Vec<MemberId>,
-    /// Whether a node of the cluster runs an older release that cannot read all journal records of
-    /// this release.
-    pub has_old_nodes: bool,
+    /// A node of the cluster that may not be able to read all journal records of this release.
+    pub incompatible_node: Option<IncompatibleNode>,
+}
+
+/// A node that keeps the primary from writing the journal records of newer releases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IncompatibleNode {
+    /// The node has reported an older release.
+    #[error("node {0} runs an older one; upgrade all nodes first")]
+    Old(MemberId),
+    /// The node has not reported since the primary's process started.
+    #[error(
+        "node {0} has not reported its version; try again once it runs, or remove it with \
+         `corelane cluster remove {0}`"
+    )]
+    Unknown(MemberId),
 }
 
 impl Topology {

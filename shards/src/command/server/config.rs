@@ -36,6 +36,16 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
         return Err(CommandError::Syntax);
     }
     let args = *c.args;
+    // The primary's password replaces that of a replica. Cluster clients send it to all nodes.
+    let mut names = args.from(2).step_by(2);
+    if c.shard.replica.is_some()
+        && !c.shard.is_sharded()
+        && names.any(|name| name.eq_ignore_ascii_case(b"requirepass"))
+    {
+        return Err(CommandError::Text(
+            "READONLY A replica has the password of its primary; set it there",
+        ));
+    }
     let settings = c.node.change_settings(&mut |old| changed(&args, old))?;
     c.shard.set_settings(settings);
     c.reply.ok();
@@ -111,6 +121,11 @@ pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
     let is = |at: usize, word: &str| c.args.at(at).eq_ignore_ascii_case(word.as_bytes());
     if !(is(1, "no") && is(2, "one")) {
         return Err(CommandError::Text("ERR Replication is not supported, only REPLICAOF NO ONE"));
+    }
+    if c.shard.replica.is_some() {
+        return Err(CommandError::Text(
+            "ERR A replica cannot promote itself; run `corelane cluster failover`",
+        ));
     }
     c.reply.ok();
     Ok(())

@@ -279,7 +279,7 @@ impl Shard {
 
     /// Whether this node is a primary that may journal scripts and stamps.
     fn stores_scripts(&self) -> bool {
-        self.replication.as_ref().is_some_and(|it| !it.topology.has_old_nodes)
+        self.replication.as_ref().is_some_and(|it| it.topology.incompatible_node.is_none())
             && self.availability == Availability::Open
     }
 

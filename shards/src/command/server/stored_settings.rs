@@ -58,10 +58,10 @@ impl Shard {
     /// journal records for stored settings, JSON, memcached items and idempotent stream producers.
     pub(in crate::command) fn check_new_formats(&self) -> Result<(), CommandError> {
         let Some(replication) = &self.replication else { return Ok(()) };
-        if replication.topology.has_old_nodes {
-            return Err(CommandError::Text(
-                "ERR this needs a newer version of Corelane on all nodes; upgrade all nodes first, and start or remove those that are down",
-            ));
+        if let Some(node) = replication.topology.incompatible_node {
+            let text =
+                format!("ERR this needs a newer version of Corelane on all nodes, and {node}");
+            return Err(CommandError::Other(text));
         }
         if !replication.has_new_records.load(Ordering::Relaxed) {
             replication.has_new_records.store(true, Ordering::Relaxed);
