@@ -210,6 +210,9 @@ pub(crate) struct ServeOptions {
     /// primary that owns its keys. Default: none.
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = address_as_in("127.0.0.1:6378"))]
     pub(crate) resp_proxy: Option<SocketAddr>,
+    /// Like --resp-proxy, and instead of it, but with TLS. Default: none.
+    #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "tls_cert", conflicts_with = "resp_proxy", value_parser = address_as_in("127.0.0.1:6378"))]
+    pub(crate) resp_proxy_tls: Option<SocketAddr>,
     /// File with the password that Redis clients need.
     #[arg(long, help_heading = CACHE, value_name = "FILE")]
     pub(crate) requirepass_file: Option<PathBuf>,

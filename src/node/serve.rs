@@ -141,6 +141,7 @@ fn serve(
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
     let limits = start_limits(options, &mut shards, &control.links, &served, &storage)?;
+    let certificates = shards.certificates.clone();
     let shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.links.directory().clone();
     let replication = replication::set_up(
@@ -187,9 +188,14 @@ fn serve(
     jobs.service.begin(control.jobs, control.revision)?;
     inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
     if let Some(listener) = sentinel {
-        let name = options.replica.sentinel_name.clone();
-        crate::node::sentinel::start(listener, name, replication.clone(), shards.settings.clone())
-            .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
+        crate::node::sentinel::start(
+            listener,
+            &options.replica,
+            &replication,
+            &shards,
+            certificates,
+        )
+        .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
     }
     acme::start(options, &control.plane, storage.path.clone(), &control.orders)?;
     // Flush so that all startup messages precede `ready`.

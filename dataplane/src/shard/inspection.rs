@@ -1,4 +1,4 @@
-//! Requests through which the control plane polls a shard's taps and reads its keys.
+//! Requests through which the control plane polls a shard's taps, reads its keys and checks passwords.
 
 #![forbid(unsafe_code)]
 
@@ -24,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 pub(super) struct Inspection {
     taps: Mailbox<Form<TapPoll, TapBatch>>,
     keys: Mailbox<Form<(DbId, KeyQuery), KeyReport>>,
+    /// A user name and a password.
+    logins: Mailbox<Form<[Vec<u8>; 2], Option<bool>>>,
 }
 
 /// A request, and the place for its response.
@@ -63,6 +65,12 @@ impl ShardHandle {
     pub fn browse_keys(&self, db: DbId, query: KeyQuery, waker: &Waker) -> Option<KeyReport> {
         ask(&self.inspection.keys, (db, query), waker).filter(|report| !report.is_loading)
     }
+
+    /// Checks the password of an ACL user, and blocks until the shard responds. `None` if the shard
+    /// is stalled, or is loading its keys.
+    pub fn check_login(&self, user: &[u8], password: &[u8], waker: &Waker) -> Option<bool> {
+        ask(&self.inspection.logins, [user, password].map(Vec::from), waker).flatten()
+    }
 }
 
 impl<D: Driver> EventLoop<D> {
@@ -83,6 +91,9 @@ impl<D: Driver> EventLoop<D> {
                 }
                 batch
             });
+        });
+        inspection.logins.respond(|form| {
+            form.fill(|[user, password]| self.shard.accepts_login(user, password));
         });
         inspection
             .keys

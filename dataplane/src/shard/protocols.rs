@@ -93,9 +93,11 @@ impl Service {
     /// The reply to a plaintext client on a TLS listener.
     pub(super) fn plaintext_rejection(self) -> Option<&'static [u8]> {
         match self {
-            Self::Resp(_) | Self::Direct => Some(resp_server::PLAINTEXT_REJECTION),
+            Self::Resp(_) | Self::Direct | Self::RespProxy => {
+                Some(resp_server::PLAINTEXT_REJECTION)
+            }
             Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
-            Self::Tcp(_) | Self::Rls | Self::Memcached | Self::RespProxy => None,
+            Self::Tcp(_) | Self::Rls | Self::Memcached => None,
         }
     }
 

@@ -54,6 +54,12 @@ impl Shard {
         !before.has_same_login(self.users.default_user())
     }
 
+    /// Whether an ACL user may log in with a password. `None` while the users may be outdated.
+    pub fn accepts_login(&self, name: &[u8], password: &[u8]) -> Option<bool> {
+        (self.availability != Availability::Loading)
+            .then(|| self.users.get(name).is_some_and(|user| user.accepts(password)))
+    }
+
     /// Whether a client's user has been removed, or may no longer have the client's subscriptions.
     pub fn has_revoked(&self, session: &Session) -> bool {
         let user = self.users.get(session.username());

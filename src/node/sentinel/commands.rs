@@ -23,6 +23,10 @@ enum SentinelError {
     Unauthenticated,
     #[error("WRONGPASS invalid username-password pair or user is disabled.")]
     WrongPassword,
+    #[error("LOADING This node cannot check ACL users now")]
+    UsersUnavailable,
+    #[error("NOPERM Only the default user may start a failover on the Sentinel")]
+    NotDefaultUser,
     #[error("NOPROTO unsupported protocol version")]
     Protocol,
     #[error("ERR unknown command '{0}'; a Sentinel has no keys")]
@@ -48,6 +52,8 @@ pub(super) struct Client {
     id: i64,
     name: Vec<u8>,
     pub(super) is_authenticated: bool,
+    /// Whether the client has logged in as an ACL user, and so may only read.
+    is_acl_user: bool,
     pub(super) is_closing: bool,
     pub(super) reply: Reply,
     channels: BTreeSet<Vec<u8>>,
@@ -64,6 +70,7 @@ impl Client {
             id,
             name: Vec::new(),
             is_authenticated: sentinel.settings.subscribe().get().requirepass.is_empty(),
+            is_acl_user: false,
             is_closing: false,
             reply: Reply::default(),
             channels: BTreeSet::new(),
@@ -124,14 +131,20 @@ impl Client {
         Ok(())
     }
 
-    /// Checks the node's Redis password. Without one, any login succeeds, since some clients send
-    /// the Sentinel the credentials of the cache.
+    /// Checks the node's Redis password, or that of an ACL user. Without the former, any login
+    /// succeeds, since some clients send the Sentinel the credentials of the cache.
     fn login(&mut self, sentinel: &Sentinel, user: &[u8], password: &[u8]) -> Done {
-        let settings = sentinel.settings.subscribe();
-        let expected = &settings.get().requirepass;
-        // The time to compare digests reveals nothing about the password.
-        let is_valid = user == b"default" && Sha256::digest(password) == Sha256::digest(expected);
-        (is_valid || expected.is_empty()).then_some(()).ok_or(SentinelError::WrongPassword)?;
+        let expected = sentinel.settings.subscribe().get().requirepass.clone();
+        let is_acl_user = !expected.is_empty() && user != b"default";
+        let (shard, waker) = &sentinel.shard;
+        let is_valid = if is_acl_user {
+            shard.check_login(user, password, waker).ok_or(SentinelError::UsersUnavailable)?
+        } else {
+            // The time to compare digests reveals nothing about the password.
+            expected.is_empty() || Sha256::digest(password) == Sha256::digest(&expected)
+        };
+        is_valid.then_some(()).ok_or(SentinelError::WrongPassword)?;
+        self.is_acl_user = is_acl_user;
         self.is_authenticated = true;
         Ok(())
     }
@@ -288,6 +301,7 @@ impl Client {
                 reply.simple("OK The primary serves, and a replica can take over");
             }
             ("ckquorum", 1) => return Err(SentinelError::NoQuorum),
+            ("failover", 1) if self.is_acl_user => return Err(SentinelError::NotDefaultUser),
             ("failover", 1) if known()?.is_serving && can_fail_over(known()?) => {
                 sentinel.replication.request_failover(Successor::Any);
                 reply.ok();

@@ -12,17 +12,23 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
 use dataplane::replication::{Replication, Roster};
 use dataplane::resp::{Parser, ParserLimits, Step};
+use dataplane::shard::ShardHandle;
+use dataplane::tls::TlsConfigs;
 use shards::command::Args;
 use shards::settings::Settings;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, broadcast, watch};
+use tokio_rustls::TlsAcceptor;
 
+use crate::node::startup::shard_threads::ShardThreads;
 use commands::Client;
 use events::SentinelEvent;
+use options::ReplicaOptions;
 
 /// How often the roster is compared with the last one.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,6 +48,10 @@ struct Sentinel {
     port: u16,
     replication: Arc<Replication>,
     settings: Publisher<Settings>,
+    /// The node's certificates, if the port has TLS.
+    certificates: Option<Publisher<TlsConfigs>>,
+    /// The first shard, which checks the passwords of ACL users.
+    shard: (Arc<ShardHandle>, Waker),
     /// The roster for which events have been published.
     roster: watch::Sender<Option<Arc<Roster>>>,
     events: broadcast::Sender<SentinelEvent>,
@@ -50,19 +60,22 @@ struct Sentinel {
 /// Serves Sentinel clients on a new thread, until replication is closed.
 pub(crate) fn start(
     listener: std::net::TcpListener,
-    name: String,
-    replication: Arc<Replication>,
-    settings: Publisher<Settings>,
+    options: &ReplicaOptions,
+    replication: &Arc<Replication>,
+    shards: &ShardThreads,
+    certificates: Publisher<TlsConfigs>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     listener.set_nonblocking(true)?;
     let sentinel = Arc::new(Sentinel {
-        name,
+        name: options.sentinel_name.clone(),
         port: listener.local_addr()?.port(),
         roster: watch::Sender::new(replication.roster()),
         events: broadcast::Sender::new(MAX_WAITING_EVENTS),
-        replication,
-        settings,
+        replication: replication.clone(),
+        settings: shards.settings.clone(),
+        certificates: options.sentinel_tls.map(|_| certificates),
+        shard: (shards.handles[0].clone(), shards.wakers[0].clone()),
     });
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
     let run = move || {
@@ -96,19 +109,33 @@ async fn accept(listener: TcpListener, sentinel: Arc<Sentinel>) {
         let (place, sentinel) = (places.clone().try_acquire_owned(), sentinel.clone());
         tokio::task::spawn_local(async move {
             match place {
-                Ok(_place) => serve(socket, &sentinel, id).await,
+                Ok(_place) => open(socket, &sentinel, id).await,
                 Err(_) => socket.write_all(b"-ERR max number of clients reached\r\n").await,
             }
         });
     }
 }
 
-async fn serve(mut socket: TcpStream, sentinel: &Sentinel, id: i64) -> io::Result<()> {
+async fn open(socket: TcpStream, sentinel: &Sentinel, id: i64) -> io::Result<()> {
     socket.set_nodelay(true)?;
     rustix::net::sockopt::set_socket_keepalive(&socket, true)?;
     rustix::net::sockopt::set_tcp_keepidle(&socket, 6 * CLIENT_TIMEOUT)?;
+    let Some(certificates) = &sentinel.certificates else {
+        return serve(socket, sentinel, id).await;
+    };
+    // A lasting subscription would keep replaced certificates alive.
+    let config = certificates.subscribe().get().resp.as_ref().map(|it| it.any().clone());
+    let handshake = TlsAcceptor::from(config.ok_or(io::ErrorKind::NotConnected)?).accept(socket);
+    serve(tokio::time::timeout(CLIENT_TIMEOUT, handshake).await??, sentinel, id).await
+}
+
+async fn serve(
+    mut socket: impl AsyncRead + AsyncWrite + Unpin,
+    sentinel: &Sentinel,
+    id: i64,
+) -> io::Result<()> {
     let (mut client, mut events) = (Client::new(id, sentinel), sentinel.events.subscribe());
-    let (mut requests, mut buffer) = (Requests::default(), [0; READ_BYTES]);
+    let (mut requests, mut buffer) = (RequestBuffer::default(), [0; READ_BYTES]);
     let login_deadline = tokio::time::Instant::now() + CLIENT_TIMEOUT;
     while !client.is_closing {
         tokio::select! {
@@ -121,19 +148,20 @@ async fn serve(mut socket: TcpStream, sentinel: &Sentinel, id: i64) -> io::Resul
         }
         let output = std::mem::take(&mut client.reply.bytes);
         tokio::time::timeout(CLIENT_TIMEOUT, socket.write_all(&output)).await??;
+        tokio::time::timeout(CLIENT_TIMEOUT, socket.flush()).await??;
     }
-    Ok(())
+    tokio::time::timeout(CLIENT_TIMEOUT, socket.shutdown()).await?
 }
 
 /// A client's incomplete request.
 #[derive(Default)]
-struct Requests {
+struct RequestBuffer {
     parser: Parser,
     input: Vec<u8>,
     spans: Vec<shards::command::Span>,
 }
 
-impl Requests {
+impl RequestBuffer {
     /// Adds received bytes, and executes the complete requests.
     fn receive(&mut self, bytes: &[u8], client: &mut Client, sentinel: &Sentinel) {
         self.input.extend_from_slice(bytes);

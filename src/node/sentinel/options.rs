@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use shards::settings::Settings;
 
-use crate::node::options::{CACHE, CONTROL, address_as_in};
+use crate::node::options::{CACHE, CONTROL, TLS, address_as_in};
 
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("sentinel_port").args(["sentinel", "sentinel_tls"])))]
 pub(crate) struct ReplicaOptions {
     /// Address for Redis clients that need the node's true role. On a replica it serves reads and rejects
     /// writes, while the Redis port leads to the primary. Default: none.
@@ -18,8 +19,14 @@ pub(crate) struct ReplicaOptions {
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = address_as_in("127.0.0.1:26379"))]
     pub(crate) sentinel: Option<SocketAddr>,
     /// Name under which clients of --sentinel find the cache.
-    #[arg(long, help_heading = CACHE, value_name = "NAME", default_value = "default", requires = "sentinel", value_parser = service_name)]
+    #[arg(long, help_heading = CACHE, value_name = "NAME", default_value = "default", requires = "sentinel_port", value_parser = service_name)]
     pub(crate) sentinel_name: String,
+    /// Like --resp-direct, and instead of it, but with TLS. Default: none.
+    #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "tls_cert", conflicts_with = "resp_direct", value_parser = address_as_in("127.0.0.1:6381"))]
+    pub(crate) resp_direct_tls: Option<SocketAddr>,
+    /// Like --sentinel, and instead of it, but with TLS. Default: none.
+    #[arg(long, help_heading = TLS, value_name = "ADDRESS", requires = "tls_cert", value_parser = address_as_in("127.0.0.1:26379"))]
+    pub(crate) sentinel_tls: Option<SocketAddr>,
     /// Availability zone of this node. Replicas and Raft voters are spread over the zones. Default: none.
     #[arg(long, alias = "availability-zone", help_heading = CONTROL, value_name = "NAME", value_parser = zone)]
     zone: Option<String>,
@@ -46,8 +53,12 @@ impl ReplicaOptions {
         if let Some(zone) = &self.zone {
             settings.availability_zone = zone.clone().into_bytes();
         }
-        for (flag, address) in [("--resp-direct", self.resp_direct), ("--sentinel", self.sentinel)]
-        {
+        for (flag, address) in [
+            ("--resp-direct", self.resp_direct),
+            ("--resp-direct-tls", self.resp_direct_tls),
+            ("--sentinel", self.sentinel),
+            ("--sentinel-tls", self.sentinel_tls),
+        ] {
             if let Some(address) = address.filter(|address| !address.ip().is_loopback())
                 && settings.requirepass.is_empty()
             {

@@ -130,22 +130,11 @@ pub(crate) fn open(
     };
     let resp = taken.listen_for_flag("--resp", options.resp.address())?;
     let resp_tls = taken.listen_for_flag("--resp-tls", options.resp_tls_address())?;
-    let mut further = Vec::new();
-    for (first, tls) in
-        [(options.resp.address(), None), (options.resp_tls_address(), Some(TlsProfile::Resp))]
-    {
-        let Some(first) = first else { continue };
-        for ip in server.iter().flat_map(|server| server.addresses.iter().skip(1)) {
-            let listener = Listener { service: Service::Resp(ServerMode::Standalone), tls };
-            further.push((taken.listen("bind", (*ip, first.port()).into())?, listener));
-        }
-    }
-    let memcached = taken.listen_for_flag("--memcached", options.memcached.address)?;
-    let memcached_address = memcached.as_ref().map(address_of).transpose()?;
-    further.extend(memcached.map(|socket| (socket, Listener::plain(Service::Memcached))));
-    let proxy = taken.listen_for_flag("--resp-proxy", options.resp_proxy)?;
-    let resp_proxy = proxy.as_ref().map(address_of).transpose()?;
-    further.extend(proxy.map(|socket| (socket, Listener::plain(Service::RespProxy))));
+    let further = open_further(options, &mut taken)?;
+    let address_for = |service| {
+        let found = further.iter().find(|(_, listener)| listener.service == service);
+        found.map(|(socket, _)| address_of(socket)).transpose()
+    };
     let rls = taken.listen_for_flag("--rls", options.rls)?;
     let (http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
@@ -153,24 +142,13 @@ pub(crate) fn open(
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
     let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
-    let sentinel = taken.listen_for_flag("--sentinel", options.replica.sentinel)?;
-    let direct = taken.listen_for_flag("--resp-direct", options.replica.resp_direct)?;
-    let resp_direct = direct.as_ref().map(address_of).transpose()?;
-    further.extend(direct.map(|socket| (socket, Listener::plain(Service::Direct))));
+    let sentinel = options.replica.sentinel.or(options.replica.sentinel_tls);
+    let sentinel = taken.listen_for_flag("--sentinel", sentinel)?;
     let key_shards = shards.min(options.key_shards.fixed().unwrap_or(shards));
     let cluster_tls = Cluster::open_tls(options.cluster_tls, key_shards, &mut taken)?;
     // Last, so that the default cluster ports cannot take a port that the user has named.
     let cluster = Cluster::open(options.cluster_flag(), key_shards, &mut taken)?;
-    let resp_socket = options.resp_socket.as_deref().map(|path| {
-        let socket = inherited.iter().find(|socket| socket.label == SharedSocket::UNIX);
-        socket
-            .map_or_else(
-                || super::unix_socket::listen(path, server.and_then(|it| it.socket_mode)),
-                |it| it.fd.try_clone().map(Into::into),
-            )
-            .map_err(|error| format!("--resp-socket {}: {error}", path.display()))
-    });
-    let resp_socket = resp_socket.transpose()?;
+    let resp_socket = open_unix_socket(options, inherited)?;
     let example = loaded.example.as_ref();
     let request = example.and_then(|it| {
         let at = http.at(it.port)?;
@@ -179,8 +157,8 @@ pub(crate) fn open(
     let addresses = Addresses {
         resp: resp.as_ref().map(address_of).transpose()?,
         resp_tls: resp_tls.as_ref().map(address_of).transpose()?,
-        memcached: memcached_address,
-        resp_proxy,
+        memcached: address_for(Service::Memcached)?,
+        resp_proxy: address_for(Service::RespProxy)?,
         cluster: cluster.addresses,
         cluster_tls: cluster_tls.addresses,
         no_cluster: cluster.missing,
@@ -191,7 +169,7 @@ pub(crate) fn open(
         rls: rls.as_ref().map(address_of).transpose()?,
         admin: admin.as_ref().map(address_of).transpose()?,
         admin_tls: admin_tls.as_ref().map(address_of).transpose()?,
-        resp_direct,
+        resp_direct: address_for(Service::Direct)?,
         sentinel: sentinel.as_ref().map(address_of).transpose()?,
     };
     let (cluster, cluster_tls) = (cluster.listeners, cluster_tls.listeners);
@@ -213,6 +191,46 @@ pub(crate) fn open(
         ports,
     };
     Ok((sockets, addresses))
+}
+
+/// Binds the listeners of [`BoundSockets::further`].
+fn open_further(
+    options: &ServeOptions,
+    taken: &mut PortRegistry,
+) -> Result<Vec<(TcpListener, Listener)>, String> {
+    let (mut further, server) = (Vec::new(), options.redis_server.as_deref());
+    for (first, tls) in
+        [(options.resp.address(), None), (options.resp_tls_address(), Some(TlsProfile::Resp))]
+    {
+        let Some(first) = first else { continue };
+        for ip in server.iter().flat_map(|server| server.addresses.iter().skip(1)) {
+            let listener = Listener { service: Service::Resp(ServerMode::Standalone), tls };
+            further.push((taken.listen("bind", (*ip, first.port()).into())?, listener));
+        }
+    }
+    let replica = &options.replica;
+    for (flag, service, plain, secure) in [
+        ("--memcached", Service::Memcached, options.memcached.address, None),
+        ("--resp-proxy", Service::RespProxy, options.resp_proxy, options.resp_proxy_tls),
+        ("--resp-direct", Service::Direct, replica.resp_direct, replica.resp_direct_tls),
+    ] {
+        let listener = Listener { service, tls: secure.map(|_| TlsProfile::Resp) };
+        further.extend(taken.listen_for_flag(flag, plain.or(secure))?.map(|it| (it, listener)));
+    }
+    Ok(further)
+}
+
+fn open_unix_socket(
+    options: &ServeOptions,
+    inherited: &[SharedSocket],
+) -> Result<Option<UnixListener>, String> {
+    let Some(path) = options.resp_socket.as_deref() else { return Ok(None) };
+    let mode = options.redis_server.as_deref().and_then(|server| server.socket_mode);
+    let socket = match inherited.iter().find(|socket| socket.label == SharedSocket::UNIX) {
+        Some(socket) => socket.fd.try_clone().map(Into::into),
+        None => super::unix_socket::listen(path, mode),
+    };
+    socket.map(Some).map_err(|error| format!("--resp-socket {}: {error}", path.display()))
 }
 
 /// Banner lines with the number of routes and jobs, and how to change them.
@@ -307,51 +325,23 @@ pub(crate) fn require_password(options: &ServeOptions, settings: &Settings) -> R
     if options.redis_server.is_some() {
         return Ok(()); // `protected-mode` applies instead
     }
-    if let Listen::At(resp) = options.resp
-        && !resp.ip().is_loopback()
-        && settings.requirepass.is_empty()
-    {
-        return Err(format!(
-            "--resp {resp}: open to the network without a password; add --requirepass-file or listen \
-             on 127.0.0.1"
-        ));
-    }
-    if let Some(address) = options.resp_tls_address()
-        && !address.ip().is_loopback()
-        && settings.requirepass.is_empty()
-    {
-        return Err(format!(
-            "--resp-tls {address}: open to the network without a password; add \
-             --requirepass-file or listen on 127.0.0.1"
-        ));
-    }
-    if let Some(address) = options.resp_proxy
-        && !address.ip().is_loopback()
-        && settings.requirepass.is_empty()
-    {
-        return Err(format!(
-            "--resp-proxy {address}: open to the network without a password; add \
-             --requirepass-file or listen on 127.0.0.1"
-        ));
-    }
-    let cluster = match options.cluster {
-        Some(Listen::At(address)) => address,
-        Some(Listen::Off) | None => ports::DEFAULT,
-    };
-    if !cluster.ip().is_loopback() && settings.requirepass.is_empty() {
-        return Err(format!(
-            "--cluster {cluster}: open to the network without a password; add \
-             --requirepass-file or listen on 127.0.0.1"
-        ));
-    }
-    if let Some(address) = options.cluster_tls
-        && !address.ip().is_loopback()
-        && settings.requirepass.is_empty()
-    {
-        return Err(format!(
-            "--cluster-tls {address}: open to the network without a password; add \
-             --requirepass-file or listen on 127.0.0.1"
-        ));
+    let cluster = options.cluster.and_then(|it| it.address()).unwrap_or(ports::DEFAULT);
+    for (flag, address) in [
+        ("--resp", options.resp.address()),
+        ("--resp-tls", options.resp_tls_address()),
+        ("--resp-proxy", options.resp_proxy),
+        ("--resp-proxy-tls", options.resp_proxy_tls),
+        ("--cluster", Some(cluster)),
+        ("--cluster-tls", options.cluster_tls),
+    ] {
+        if let Some(address) = address.filter(|address| !address.ip().is_loopback())
+            && settings.requirepass.is_empty()
+        {
+            return Err(format!(
+                "{flag} {address}: open to the network without a password; add \
+                 --requirepass-file or listen on 127.0.0.1"
+            ));
+        }
     }
     if let Listen::At(admin) = options.admin
         && !admin.ip().is_loopback()
