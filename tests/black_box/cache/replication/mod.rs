@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use support::commands::{Message, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
-use support::{Client, Node, Options, Value, comes_about, eventually, resp};
+use support::{Client, Node, Options, Value, comes_about, eventually, http, resp};
 
 use crate::control::control_plane::{settled, token};
 
@@ -128,15 +128,20 @@ impl Cluster {
     fn wait_until_in_sync(&self) -> usize {
         let mut primary = None;
         eventually("all running nodes are in sync", SOON, || {
-            let is_primary = |node| counter(node, "corelane_replication_role", &["primary"]) == 1;
-            primary = self.running().find(|(_, node)| is_primary(node)).map(|(n, _)| n);
-            let count = self.running().count() as u64;
-            let state = |node| {
-                ["epoch", "in_sync", "has_primary", "in_sync_copies"].map(|name| gauge(node, name))
+            let pages = self.running().map(|(n, node)| (n, http::get(node.admin, "/metrics").2));
+            let pages: Vec<_> = pages.collect();
+            let value = |page: &str, name: &str| -> Option<usize> {
+                let (_, rest) = page.split_once(&format!("\ncorelane_replication_{name} "))?;
+                rest.lines().next()?.parse().ok()
             };
-            primary.is_some_and(|primary| {
-                let epoch = gauge(self.node(primary), "epoch");
-                self.running().all(|(_, node)| state(node) == [epoch, 1, 1, count])
+            let state = |page: &str| {
+                ["epoch", "in_sync", "has_primary", "in_sync_copies"].map(|name| value(page, name))
+            };
+            let found = pages.iter().find(|it| value(&it.1, "role{role=\"primary\"}") == Some(1));
+            primary = found.map(|(n, _)| *n);
+            found.is_some_and(|(_, page)| {
+                let expected = [value(page, "epoch"), Some(1), Some(1), Some(pages.len())];
+                pages.iter().all(|(_, page)| state(page) == expected)
             })
         });
         primary.expect("a primary")

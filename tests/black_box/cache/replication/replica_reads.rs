@@ -1,10 +1,12 @@
 //! The direct port and the Sentinel port: reads on replicas, true roles, and requested failovers.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
+use support::certificates::Authority;
 use support::commands::run_with;
 use support::{Client, Value, eventually, resp, root, tools};
 
@@ -70,9 +72,11 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
         "BLPOP l 0",
         "XREAD BLOCK 0 STREAMS s $",
         "CLIENT TRACKING ON",
+        "CONFIG SET requirepass other",
     ] {
         assert!(reader.call(other).text().starts_with("READONLY"), "{other}");
     }
+    assert!(reader.call("REPLICAOF NO ONE").text().contains("cluster failover"));
 
     // These keys belong to several shards, and the replica has them when they expire.
     for key in ["w", "x", "y", "z"] {
@@ -99,16 +103,27 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
     assert_eq!(subscriber.reply().items()[2].text(), "hello");
 }
 
-/// Reads a counter on one node until `is_done`. No reply may be older than one seen before.
-fn read_counter(n: usize, newest: &AtomicI64, is_done: &AtomicBool) {
+/// Repeats a command that returns the counter until `is_done`, and reconnects after failovers. No
+/// reply may be older than one seen before.
+fn follow_counter(address: SocketAddr, command: &str, newest: &AtomicI64, is_done: &AtomicBool) {
     while !is_done.load(Ordering::SeqCst) {
-        let known = newest.load(Ordering::SeqCst);
-        if let Some(value) = try_call(direct(n), "GET counter") {
-            let value = value.text().parse().expect("a number");
-            assert!(value >= known, "node {n} has read {value} after {known}");
-            newest.fetch_max(value, Ordering::SeqCst);
+        let mut client = Client::connect(address);
+        let mut call = |command: &str| {
+            client.stream.write_all(format!("{command}\r\n").as_bytes()).ok()?;
+            client.try_reply().ok()?.filter(|reply| !reply.is_error())
+        };
+        let mut is_open = call("READONLY").is_some();
+        while is_open && !is_done.load(Ordering::SeqCst) {
+            let known = newest.load(Ordering::SeqCst);
+            let value = call(command).map(|reply| match reply {
+                Value::Int(value) => value,
+                reply => reply.text().parse().expect("a number"),
+            });
+            assert!(value.is_none_or(|it| it >= known), "{address}: {value:?} after {known}");
+            newest.fetch_max(value.unwrap_or(0), Ordering::SeqCst);
+            is_open = value.is_some();
+            std::thread::sleep(Duration::from_millis(5));
         }
-        std::thread::sleep(Duration::from_millis(2));
     }
 }
 
@@ -118,7 +133,7 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
         let primary = cluster.wait_until_in_sync();
         let wanted = (primary + 2) % 3;
         request(primary, wanted)
-            && support::comes_about(Duration::from_secs(4), || {
+            && support::comes_about(Duration::from_secs(1), || {
                 cluster.wait_until_in_sync() != primary
             })
             && (!is_targeted || cluster.wait_until_in_sync() == wanted)
@@ -134,7 +149,6 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn replicas_serve_current_reads_through_requested_failovers() {
     /// Ends the threads also when the test fails.
     struct Stop<'a>(&'a AtomicBool);
@@ -154,16 +168,10 @@ fn replicas_serve_current_reads_through_requested_failovers() {
             (&AtomicI64::new(0), &AtomicBool::new(false), cluster.node(0).resp);
         std::thread::scope(|scope| {
             let _stop = Stop(is_done);
-            for n in 0..3 {
-                scope.spawn(move || read_counter(n, newest, is_done));
+            for address in (0..3).map(direct).chain([cluster.node(1).resp]) {
+                scope.spawn(move || follow_counter(address, "GET counter", newest, is_done));
             }
-            scope.spawn(move || {
-                while !is_done.load(Ordering::SeqCst) {
-                    let value = try_call(any, "INCR counter").map_or(0, |value| value.int());
-                    newest.fetch_max(value, Ordering::SeqCst);
-                    std::thread::sleep(Duration::from_millis(2));
-                }
-            });
+            scope.spawn(move || follow_counter(any, "INCR counter", newest, is_done));
             let admin = cluster.node(0).admin;
             let by_cli = |_, to: usize| {
                 run_with(admin, &["cluster", "failover", &(to + 1).to_string()], "").good
@@ -187,7 +195,6 @@ fn replicas_serve_current_reads_through_requested_failovers() {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
     isolated(|| {
         let cluster = start();
@@ -197,6 +204,7 @@ fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
         node.env("NODE_PATH", tools::node_modules());
         for (mut command, script) in [
             (Command::new(tools::python()), "sentinel_roles.py"),
+            (Command::new("ruby"), "sentinel_roles.rb"),
             (node, "ioredis_switch_master.js"),
         ] {
             command.arg(root().join("tests/clients").join(script));
@@ -206,5 +214,30 @@ fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
             let text = tools::must(command.args(cluster.running().map(describe)), 3 * SOON);
             assert!(text.lines().any(|line| line == "ok"), "{text}");
         }
+    });
+}
+
+#[test]
+fn the_sentinel_direct_and_proxy_ports_speak_tls_to_acl_users() {
+    isolated(|| {
+        let authority = Authority::new();
+        let certificate = authority.issue("node", "localhost");
+        let cluster = Cluster::start(|n, mut options| {
+            options.password = Some("secret".into());
+            options.args.extend(certificate.flags());
+            let flags = format!(
+                "--https off --resp-tls off --resp-direct-tls {} --sentinel-tls {} \
+                 --resp-proxy-tls 127.0.0.1:{}",
+                direct(n),
+                sentinel(n),
+                6481 + n
+            );
+            options.args.extend(flags.split(' ').map(String::from));
+            options
+        });
+        cluster.replicate("");
+        let mut command = Command::new(tools::python());
+        command.arg(root().join("tests/clients/sentinel_tls.py")).arg(authority.file());
+        assert!(tools::must(&mut command, 3 * SOON).lines().any(|line| line == "ok"));
     });
 }

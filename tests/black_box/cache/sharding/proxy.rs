@@ -1,11 +1,13 @@
 //! Plain clients on the proxy port (`--resp-proxy`).
 
 use std::collections::BTreeSet;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use support::http_node::counter;
 use support::resp::{render, request};
-use support::{Client, Value, eventually};
+use support::{Client, Node, Value, eventually};
 
 use super::super::replication::try_call;
 use super::{Cluster, SOON, gauge, has_role, isolated, unreplicated};
@@ -13,6 +15,7 @@ use super::{Cluster, SOON, gauge, has_role, isolated, unreplicated};
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven',function()return(7)end)";
 
 /// Commands and the beginnings of their replies. The keys `d` and `b` are on different primaries.
+/// `#` makes the users of each run unique, since a late merge could replace a newer version for a moment.
 const CONVERSATION: &str = r#"
     MSET d 1 b 2 c 3 => +OK
     MGET c missing b d => ["3" $-1 "2" "1"]
@@ -23,6 +26,8 @@ const CONVERSATION: &str = r#"
     KEYS * => ["b"]
     RANDOMKEY => "b"
     EVAL return(redis.call('incr',KEYS[1])) 1 b => :3
+    EVAL redis.call('incr',KEYS[1])return(redis.error_reply('MOVED\32'..ARGV[1]..'\32x:1')) 1 {b}n 3300 => -MOVED 3300 x:1
+    GETDEL {b}n => "1"
     MULTI => +OK
     INCR {d}1 => +QUEUED
     GET {d}1 => +QUEUED
@@ -43,18 +48,18 @@ const CONVERSATION: &str = r#"
     BLPOP list 0.01 => *-1
     CLUSTER SLOTS => -ERR This instance has cluster support disabled
     MONITOR => -ERR 'monitor' is not supported
-    ACL SETUSER reader on >secret ~b +get => +OK
-    AUTH reader wrong => -WRONGPASS
-    AUTH reader secret => +OK
+    ACL SETUSER reader# on >secret ~b +get => +OK
+    AUTH reader# wrong => -WRONGPASS
+    AUTH reader# secret => +OK
     GET b => "5"
     GET d => -NOPERM
     MULTI => -NOPERM
     RESET => +RESET
-    ACL SETUSER writer reset on nopass ~* +@all => +OK
-    AUTH writer any => +OK
+    ACL SETUSER writer# reset on nopass ~* +@all => +OK
+    AUTH writer# any => +OK
     MULTI => +OK
     DISCARD => +OK
-    ACL SETUSER writer -multi => +OK
+    ACL SETUSER writer# -multi => +OK
     MULTI => +OK
     INCR b => +QUEUED
     EXEC => -EXECABORT
@@ -76,8 +81,10 @@ fn proxy(n: usize) -> SocketAddr {
     ([127, 0, 0, 1], 6481 + n as u16).into()
 }
 
-fn converse(client: &mut Client) {
-    let steps = CONVERSATION.lines().filter_map(|line| line.trim().split_once(" => "));
+fn converse(node: usize) {
+    let (mut client, text) =
+        (Client::connect(proxy(node)), CONVERSATION.replace('#', &node.to_string()));
+    let steps = text.lines().filter_map(|line| line.trim().split_once(" => "));
     let words = |(command, _): (&str, &str)| request(&command.split(' ').collect::<Vec<_>>());
     client.send(&steps.clone().flat_map(words).collect::<Vec<_>>());
     for (command, expected) in steps {
@@ -98,6 +105,22 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
     }
 }
 
+fn is_unknown(reply: &Value) -> bool {
+    reply.is_error() && reply.text().contains("may or may not")
+}
+
+/// Checks that a replica without a direct port serves reads after READONLY, between relayed writes.
+fn check_reads_after_readonly(replica: &Node) {
+    let local_reads = || counter(replica, "corelane_replica_reads_total", &[]);
+    eventually("the replica serves the reads itself", SOON, || {
+        let (mut client, before) = (Client::connect(replica.resp), local_reads());
+        client.send(b"SELECT 2\r\nREADONLY\r\nSET n 1\r\nGET n\r\nINCR n\r\nGET n\r\n");
+        let replies = (0..6).map_while(|_| client.try_reply().ok().flatten());
+        let replies: Vec<_> = replies.map(|reply| render(&reply)).collect();
+        replies == ["+OK", "+OK", "+OK", "\"1\"", ":2", "\"2\""] && local_reads() == before + 2
+    });
+}
+
 /// Appends rising numbers to 20 lists through one pipelining connection while `disturb` runs. Each
 /// acknowledged number must then be there once and in order.
 fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
@@ -108,8 +131,19 @@ fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
         while !is_stopped.load(Ordering::Relaxed) {
             let push =
                 |n: usize| request(&["RPUSH", &format!("log:{}", n % LISTS), &n.to_string()]);
-            client.send(&(replies.len()..).take(3 * LISTS).flat_map(push).collect::<Vec<_>>());
-            let round = client.replies(3 * LISTS);
+            let requests: Vec<u8> = (replies.len()..).take(3 * LISTS).flat_map(push).collect();
+            let _ = client.stream.write_all(&requests);
+            let mut round: Vec<_> =
+                (0..3 * LISTS).map_while(|_| client.try_reply().ok().flatten()).collect();
+            if round.len() < 3 * LISTS {
+                // The failover after a lost write took too long. The rest was not executed.
+                assert!(
+                    replies.iter().chain(&round).any(is_unknown),
+                    "closed without a lost write"
+                );
+                round.resize(3 * LISTS, Value::Error("closed".into()));
+                client = Client::connect(address);
+            }
             rounds.fetch_add((!round.iter().any(Value::is_error)).into(), Ordering::Relaxed);
             replies.extend(round);
         }
@@ -137,9 +171,8 @@ fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
             stored.items().iter().map(|it| it.text().parse().expect("no error")).collect();
         assert!(stored.is_sorted_by(|a, b| a < b), "log:{list} repeats or reorders: {stored:?}");
         for (n, reply) in replies.iter().enumerate().skip(list).step_by(LISTS) {
-            let is_unknown = reply.is_error() && reply.text().contains("may or may not");
             let is_stored = stored.binary_search(&n).is_ok();
-            assert!(is_unknown || is_stored != reply.is_error(), "{n}: {reply:?}");
+            assert!(is_unknown(reply) || is_stored != reply.is_error(), "{n}: {reply:?}");
         }
     }
     assert_eq!(scan(&mut client).len(), LISTS);
@@ -161,17 +194,20 @@ fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn plain_clients_and_definitions_follow_a_rebalancing() {
     isolated(|| {
         let cluster = start(&unreplicated(2));
         cluster.wait_until_balanced(2, 0);
-        (0..3).for_each(|n| converse(&mut Client::connect(proxy(n))));
+        (0..3).for_each(converse);
 
         // Each definition goes to one primary only.
         let primaries: Vec<_> = cluster.primaries().map(|node| node.resp).collect();
         let [mut first, mut second] = [0, 1].map(|n| Client::connect(primaries[n]));
         assert_eq!(first.command(&["FUNCTION", "LOAD", LIBRARY]).text(), "lib");
+        assert_eq!(second.call("ACL SETUSER reader on >secret"), Value::ok());
+        eventually("the user is shared", SOON, || {
+            try_call(primaries[0], "AUTH reader secret").is_some()
+        });
         assert_eq!(first.call("ACL DELUSER reader"), Value::Int(1));
         assert_eq!(second.call("ACL SETUSER app on >secret ~* +@all"), Value::ok());
         let sha = second.call("SCRIPT LOAD return(8)").text();
@@ -212,10 +248,14 @@ fn plain_clients_and_definitions_follow_a_rebalancing() {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
+        eventually("a replica is in sync", SOON, || {
+            cluster.running().all(|node| gauge(node, "in_sync_copies") == 3)
+        });
+        let replica = cluster.running().find(|node| has_role(node, "replica"));
+        check_reads_after_readonly(replica.expect("a replica"));
         let mut primary = None;
         eventually("all copies are in sync", SOON, || {
             primary = (0..3).find(|n| has_role(cluster.node(*n), "primary"));

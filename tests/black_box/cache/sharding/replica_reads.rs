@@ -31,7 +31,6 @@ fn read_around_readonly(replica: SocketAddr, key: &str) -> Option<[String; 3]> {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn a_replica_serves_its_slots_after_readonly_and_takes_over_on_request() {
     isolated(|| {
         let cluster = Cluster::start(4, 6381);
@@ -56,7 +55,7 @@ fn a_replica_serves_its_slots_after_readonly_and_takes_over_on_request() {
         eventually("the replica has taken over", 3 * SOON, || {
             owners(&cluster, "a").is_some_and(|[_, replica]| {
                 try_call(replica, "CLUSTER FAILOVER").is_some()
-                    && comes_about(SOON / 5, || has_role(node(replica), "primary"))
+                    && comes_about(SOON / 20, || has_role(node(replica), "primary"))
             })
         });
         eventually("the former primary serves reads", SOON, || {
