@@ -149,6 +149,9 @@ pub(crate) fn restore_all(
             );
         }
     }
+    if Server::connect(&cache)?.is_sharded()? {
+        require_database_zero(directory)?;
+    }
     let written: Written =
         admin.post("/api/v1/cluster/restore", &configuration).map_err(|error| error.to_string())?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
@@ -157,6 +160,19 @@ pub(crate) fn restore_all(
         format!("{reason}\nthe restore is incomplete; repeat it with --replace")
     })?;
     print_text(&format!("{} restored\n", contents(&configuration, users, &left_out, keys)))
+}
+
+/// Fails if the backup has keys that a sharded cache cannot take.
+fn require_database_zero(directory: &Path) -> Result<(), String> {
+    source::read_file(&locate(directory, KEYS), &mut LeftOut::default(), &mut |keys| {
+        keys.iter().find(|key| key.db != 0).map_or(Ok(()), |key| {
+            Err(format!(
+                "the backup has keys in database {}, and a sharded cache has only database 0; \
+                 nothing was restored; apply `primaries: 1` first",
+                key.db
+            ))
+        })
+    })
 }
 
 /// Waits until the sets have their slots and replicas. A degraded cache is used after a timeout.

@@ -91,6 +91,12 @@ fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
             assert!(run(node, "get ScheduledJob note").good);
         }
         assert!(try_call(single.resp, "PING").is_none());
+
+        let mut client = support::Client::connect(single.resp);
+        ["AUTH own", "SELECT 2", "SET other 1"].iter().for_each(|command| _ = client.call(command));
+        assert!(run(&single, &format!("cluster backup --all {backup}")).good);
+        let output = run(new.any(), &format!("{restore} --replace"));
+        assert!(!output.good && output.err.contains("nothing was restored"), "{output:?}");
     });
 }
 
