@@ -59,10 +59,13 @@ impl RequestKind {
             | "publish" | "sentinel" | "config|get" | "client|id" | "client|info"
             | "client|getname" | "client|setname" | "client|setinfo" => Self::ForPrimary,
             name if name.starts_with("command") => Self::ForPrimary,
+            // An unknown subcommand, which clients send to probe for features.
+            _ if spec.flags.has(Flags::CONTAINER) => Self::ForPrimary,
             _ => match spec.group {
                 Group::Scripting | Group::Limits | Group::Cluster => Self::ForPrimary,
                 Group::PubSub | Group::Memcached => Self::Opaque,
                 _ if spec.flags.has(Flags::WRITE) => Self::ForPrimary,
+                Group::Server if spec.name != "dbsize" => Self::Opaque,
                 _ if !spec.flags.has(Flags::READONLY) => Self::Opaque,
                 _ if in_transaction || spec.keys.is_none() || spec.flags.has(Flags::BLOCKING) => {
                     Self::ForPrimary
