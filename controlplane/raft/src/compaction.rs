@@ -8,9 +8,10 @@ use openraft::async_runtime::WatchReceiver;
 use super::log_store::LogStore;
 use super::machine::Machine;
 use super::network::Raft;
+use crate::NodeId;
 
-/// Log size that triggers a snapshot. A larger snapshot raises the limit to its own size, so that
-/// it is not rewritten constantly.
+/// Log size that triggers a snapshot. A larger snapshot raises the limit to about its own size, so
+/// that it is not rewritten constantly.
 pub(super) const MAX_BYTES: usize = 32 << 20;
 /// Log bytes retained after a snapshot, for followers that lag slightly.
 const KEPT_BYTES: usize = 8 << 20;
@@ -27,9 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Compacts the log whenever it exceeds its size limit.
-pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine) {
+pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine, node: NodeId) {
     loop {
-        log.set_limit(machine.snapshot_bytes().max(MAX_BYTES));
+        log.set_limit(log_limit(machine.snapshot_bytes(), node));
         wait(&log).await;
         let Some(last) = log.last_before(KEPT_BYTES) else { continue };
         machine.allow_snapshot();
@@ -52,6 +53,13 @@ pub(super) async fn compact_log(raft: Raft, log: LogStore, machine: Machine) {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The log size that triggers a snapshot. The members of a group have equal logs, so the limit
+/// depends on the node's ID: otherwise all would be slowed by their snapshots at the same time.
+fn log_limit(snapshot_bytes: usize, node: NodeId) -> usize {
+    let reduction = snapshot_bytes / 16 * (node % 5) as usize;
+    (snapshot_bytes - reduction).max(MAX_BYTES)
 }
 
 /// Waits until the log exceeds its limit, or is large and idle.

@@ -149,7 +149,7 @@ impl Group {
         let dialer = Dialer { endpoint, service, pools: Default::default() };
         let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
         let raft = raft.map_err(|error| error.to_string())?;
-        tokio::spawn(compact_log(raft.clone(), log, machine));
+        tokio::spawn(compact_log(raft.clone(), log, machine, node));
         let last_contact: Arc<LastContact> = Arc::default();
         tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
         tokio::spawn(complete_changes(raft.clone()));

@@ -19,6 +19,10 @@ use crate::stored_file;
 /// Commands above this size are applied on a blocking thread, so that heartbeats continue.
 const LONG_COMMAND: usize = 64 << 10;
 
+/// Nice value of the thread that builds a snapshot, which takes seconds for a large state and must
+/// not delay commits. On a contended core the thread still gets a tenth.
+const SNAPSHOT_NICE: i32 = 10;
+
 /// The state machine of a Raft group. It must be deterministic: no clock, randomness or file
 /// access.
 pub trait StateMachine: Send + 'static {
@@ -166,13 +170,18 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
             (state.meta.clone(), state.machine.snapshot())
         };
         let machine = self.clone();
-        // On a blocking thread, so that heartbeats continue.
-        let built = tokio::task::spawn_blocking(move || {
+        let build = move || {
+            // The nice value is per thread and cannot be lowered again, so a pool thread won't do.
+            let _ = rustix::process::nice(SNAPSHOT_NICE);
             let snapshot = Snapshot { meta, snapshot: write() };
             machine.save(&snapshot);
             machine.handle(snapshot.meta)
-        });
-        Ok(built.await?)
+        };
+        let (sender, built) = tokio::sync::oneshot::channel();
+        std::thread::Builder::new()
+            .name("snapshot".into())
+            .spawn(move || _ = sender.send(build()))?;
+        built.await.map_err(io::Error::other)
     }
 }
 

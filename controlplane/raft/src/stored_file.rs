@@ -21,6 +21,9 @@ const MAGIC: &str = "corelane";
 const VERSION: &str = "1";
 /// Size of the write buffer.
 const BUFFER: usize = 64 << 10;
+/// A large file is synced after this many bytes. One sync of hundreds of megabytes would stall the
+/// syncs of a Raft log on the same disk.
+const SYNC_BYTES: u64 = 4 << 20;
 
 /// Why a file cannot be read.
 #[derive(Debug)]
@@ -98,7 +101,11 @@ struct Body<'a> {
 
 impl Write for Body<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.to.write(bytes)?;
+        let room = SYNC_BYTES - self.length % SYNC_BYTES;
+        if room == SYNC_BYTES && self.length > 0 {
+            self.to.sync_data()?;
+        }
+        let written = self.to.write(&bytes[..bytes.len().min(room as usize)])?;
         self.sum = crc32c::crc32c_append(self.sum, &bytes[..written]);
         self.length += written as u64;
         Ok(written)
