@@ -24,11 +24,8 @@ pub(super) fn convert(
             notes.push(format!("{name}: left out: volumeMounts: the {kind} volume at {path}"));
             continue;
         };
-        for pointer in ["/hostPath/type", "/secret/optional", "/secret/defaultMode"] {
-            if volume.is_some_and(|volume| volume.pointer(pointer).is_some_and(has_effect)) {
-                let field = pointer[1..].replace('/', ".");
-                notes.push(format!("{name}: left out: {field} of the volume at {path}"));
-            }
+        for field in volume.into_iter().flat_map(|volume| dropped_settings(volume, mount)) {
+            notes.push(format!("{name}: left out: {field} of the volume at {path}"));
         }
         for mut entry in converted {
             if let Some(path) = entry["hostPath"].as_str() {
@@ -71,11 +68,51 @@ fn entries(volume: &Value, mount: &Value) -> Option<Vec<Value>> {
     }
 }
 
+/// The names of the settings of a volume and of its mount that [`entries`] does not convert.
+fn dropped_settings(volume: &Value, mount: &Value) -> Vec<String> {
+    let secret_items = items(&volume["secret"]["items"]).iter();
+    let secret_items = secret_items.map(|item| ("secret.items[].", item, &["key", "path"][..]));
+    let objects: [(&str, &Value, &[&str]); 4] = [
+        ("hostPath.", &volume["hostPath"], &["path"]),
+        ("emptyDir.", &volume["emptyDir"], &[]),
+        ("secret.", &volume["secret"], &["secretName", "items"]),
+        ("", mount, &["name", "mountPath", "subPath", "readOnly"]),
+    ];
+    let mut dropped = Vec::new();
+    for (prefix, object, converted) in objects.into_iter().chain(secret_items) {
+        let fields = object.as_object().into_iter().flatten();
+        let fields = fields
+            .filter(|(field, value)| !converted.contains(&field.as_str()) && has_effect(value));
+        dropped.extend(fields.map(|(field, _)| format!("{prefix}{field}")));
+    }
+    dropped.dedup();
+    dropped
+}
+
 /// Whether a volume option differs from the default that the API server fills in.
 fn has_effect(option: &Value) -> bool {
-    *option != "" && *option != false && *option != 0o644
+    !option.is_null() && *option != "" && *option != "None" && *option != false && *option != 0o644
 }
 
 fn join(directory: &str, name: &str) -> String {
     format!("{}/{name}", directory.trim_end_matches('/'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_dropped_setting_is_named() {
+        let mount = json!({"name": "a", "mountPath": "/a", "readOnly": true});
+        let item = json!({"key": "k", "path": "k", "mode": 256});
+        for (volume, expected) in [
+            (json!({"emptyDir": {"medium": "Memory"}}), "emptyDir.medium"),
+            (json!({"emptyDir": {"medium": "", "sizeLimit": "1Mi"}}), "emptyDir.sizeLimit"),
+            (json!({"secret": {"defaultMode": 420, "items": [item, item]}}), "secret.items[].mode"),
+            (json!({"hostPath": {"path": "/a", "type": "Socket"}}), "hostPath.type"),
+        ] {
+            assert_eq!(dropped_settings(&volume, &mount), [expected]);
+        }
+    }
 }

@@ -11,6 +11,9 @@ const MAX_MESSAGE_BYTES: usize = 2_000;
 /// Maximum length of a chat message's headline, which precedes the run's output.
 const MAX_HEADLINE_BYTES: usize = 1_000;
 
+/// Returns the replacement of a character that is special in a chat service.
+type Escape = fn(char) -> Option<&'static str>;
+
 pub(super) fn payload(notification: &Notification) -> Value {
     let incident = &notification.incident;
     // Without this, an `@everyone` in the output would notify a whole Discord server.
@@ -27,12 +30,12 @@ pub(super) fn payload(notification: &Notification) -> Value {
             "cause": incident.cause,
             "output": incident.output,
             "text": slack_text(incident),
-            "content": markdown(incident),
+            "content": discord_text(incident),
             "allowed_mentions": no_mentions,
         }),
         MessageFormat::Slack => json!({"text": slack_text(incident)}),
         MessageFormat::Discord => {
-            json!({"content": markdown(incident), "allowed_mentions": no_mentions})
+            json!({"content": discord_text(incident), "allowed_mentions": no_mentions})
         }
         MessageFormat::Teams => adaptive_card(incident),
     }
@@ -62,19 +65,44 @@ fn shown_output(incident: &Incident, max_bytes: usize) -> Option<&str> {
 }
 
 /// Formats an incident as Markdown: the headline, and as much output as fits into
-/// [`MAX_MESSAGE_BYTES`].
-fn markdown(incident: &Incident) -> String {
-    let (headline, fences) = (headline(incident), "\n```\n\n```".len());
-    match shown_output(incident, MAX_MESSAGE_BYTES - headline.len() - fences) {
-        // Backticks in the output would end the code block.
-        Some(output) => format!("{headline}\n```\n{}\n```", output.replace('`', "'")),
-        None => headline,
-    }
+/// [`MAX_MESSAGE_BYTES`] after `escape` has replaced special characters.
+fn markdown(incident: &Incident, escape: Escape) -> String {
+    let headline = escape_within(headline(incident).chars(), escape, MAX_HEADLINE_BYTES).concat();
+    let Some(output) = shown_output(incident, MAX_MESSAGE_BYTES) else { return headline };
+    // Backticks in the output would end the code block.
+    let output = output.replace('`', "'");
+    let room = MAX_MESSAGE_BYTES - headline.len() - "\n```\n\n```".len();
+    let tail: String =
+        escape_within(output.chars().rev(), escape, room).into_iter().rev().collect();
+    format!("{headline}\n```\n{tail}\n```")
+}
+
+/// Escapes each character, for as long as the results have at most `max_bytes` in all.
+fn escape_within(
+    text: impl Iterator<Item = char>,
+    escape: Escape,
+    max_bytes: usize,
+) -> Vec<String> {
+    let escaped = text.map(|it| escape(it).map_or_else(|| it.to_string(), str::to_owned));
+    let fitting = escaped.scan(0, |bytes, it| {
+        *bytes += it.len();
+        (*bytes <= max_bytes).then_some(it)
+    });
+    fitting.collect()
 }
 
 /// The message for Slack, which reads `&`, `<` and `>` as links and mentions.
 fn slack_text(incident: &Incident) -> String {
-    markdown(incident).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    markdown(incident, |character| match character {
+        '&' => Some("&amp;"),
+        '<' => Some("&lt;"),
+        '>' => Some("&gt;"),
+        _ => None,
+    })
+}
+
+fn discord_text(incident: &Incident) -> String {
+    markdown(incident, |_| None)
 }
 
 /// The message for a workflow of Microsoft Teams. Text runs are not parsed as Markdown.
@@ -111,9 +139,15 @@ mod tests {
         );
         let long =
             Incident { output: "ä".repeat(3_000) + "end", cause: "ö".repeat(3_000), ..incident };
-        let message = markdown(&long);
+        let message = discord_text(&long);
         assert!(message.len() <= MAX_MESSAGE_BYTES && message.ends_with("äend\n```"), "{message}");
         let card = &adaptive_card(&long)["attachments"][0]["content"];
         assert_eq!(card["body"][0]["inlines"][0]["text"], headline(&long));
+        let message =
+            slack_text(&Incident { output: "<".repeat(3_000), cause: "&".repeat(900), ..long });
+        assert!(
+            message.len() <= MAX_MESSAGE_BYTES && message.contains("&amp;\n```\n&lt;"),
+            "{message}"
+        );
     }
 }
