@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::command::find_program;
-use super::step_outputs;
 use super::volumes::Mount;
+use super::{process_tree, reaper, step_outputs};
 use crate::light::JOIN_VARIABLE;
 use crate::schedule::CommandSpec;
 
@@ -95,31 +95,45 @@ impl<'a> Container<'a> {
     /// Kills and removes the container, and waits until it is gone.
     pub(super) async fn remove(mut self) {
         self.has_exited = true;
-        if let Some(mut child) = start_removal(self.engine, &self.tree) {
-            let wait = tokio::task::spawn_blocking(move || child.wait());
-            let _ = tokio::time::timeout(REMOVE_TIMEOUT, wait).await;
-        }
+        let (engine, tree) = (self.engine.to_owned(), self.tree.clone());
+        let removal = tokio::task::spawn_blocking(move || remove_all([(&*engine, &*tree)]));
+        let _ = tokio::time::timeout(REMOVE_TIMEOUT, removal).await;
     }
 }
 
 impl Drop for Container<'_> {
     fn drop(&mut self) {
-        if !self.has_exited
-            && let Some(mut child) = start_removal(self.engine, &self.tree)
-        {
-            // Without a thread the process stays a zombie, which is harmless.
-            let _ = std::thread::Builder::new().spawn(move || child.wait());
+        if !self.has_exited {
+            reaper::remove_container(self.engine, &self.tree);
         }
     }
 }
 
-/// Starts killing and removing an attempt's container. `tree` is the ID that marks the attempt's
-/// processes and container.
-pub(super) fn start_removal(engine: &Path, tree: &str) -> Option<Child> {
-    let mut command = engine_command(engine);
-    command.args(["rm", "--force", &container_name(tree)]).process_group(0);
-    let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    child.inspect_err(|error| tracing::warn!("cannot remove a container: {error}")).ok()
+/// Kills and removes containers whose `run` commands have ended, and blocks until they are gone.
+/// Each is given by its engine and by the ID that marks its attempt.
+pub(super) fn remove_all<'a>(containers: impl IntoIterator<Item = (&'a Path, &'a str)>) {
+    let (mut names, mut removals) = (Vec::new(), Vec::new());
+    for (engine, tree) in containers {
+        let (mut command, name) = (engine_command(engine), container_name(tree));
+        command.args(["rm", "--force", &name]).process_group(0);
+        match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+            Ok(child) => removals.push(child),
+            Err(error) => tracing::warn!("cannot remove a container: {error}"),
+        }
+        names.push(name);
+    }
+    removals.into_iter().for_each(|mut child| _ = child.wait());
+    kill_monitors(&names);
+}
+
+/// Kills Podman's monitor processes of these containers, with their children. If `podman run` is
+/// killed while the runtime creates the container, Podman has no record of them, and they would
+/// wait for the container's start forever.
+fn kill_monitors(names: &[String]) {
+    process_tree::kill_by_command_line(|words| {
+        words.first().is_some_and(|program| Path::new(program).ends_with("conmon"))
+            && names.iter().any(|name| words.contains(&name.as_str()))
+    });
 }
 
 /// Builds a command for the container engine. It keeps the worker's environment, which holds the
@@ -232,5 +246,22 @@ mod tests {
             "--workdir=/srv --user=1000 --cpus=1.050 --memory=1073741824 --memory-swap=1073741824 \
              --pids-limit=9 --entrypoint=sh report:1 -e --all"
         );
+    }
+
+    #[test]
+    fn the_monitor_of_a_half_created_container_is_killed_with_its_children() {
+        let name = container_name(&format!("{:x}-7", crate::runtime::random()));
+        let start = |name: &str, script: &str| {
+            let mut command = Command::new("sh");
+            command.arg0("/usr/bin/conmon").args(["-c", script, name]);
+            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+            child
+        };
+        let monitor = start(&name, "(sleep 100; echo survived) & echo; wait");
+        let other = start(&format!("{name}0"), "echo; read line; echo survived");
+        kill_monitors(&[name]);
+        let rest = [monitor, other].map(|child| child.wait_with_output().unwrap().stdout);
+        assert_eq!(rest, [&b""[..], b"survived\n"]);
     }
 }

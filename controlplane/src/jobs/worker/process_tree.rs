@@ -58,9 +58,40 @@ pub(super) fn kill_marked(is_target: impl Fn(&str) -> bool) {
 
 /// The processes whose [`VARIABLE`] satisfies `is_target`.
 pub(super) fn marked(is_target: impl Fn(&str) -> bool) -> impl Iterator<Item = Pid> {
+    all_processes().filter(move |pid| is_marked(*pid, &is_target))
+}
+
+/// Kills each process whose command line satisfies `is_target`, and its descendants.
+pub(super) fn kill_by_command_line(is_target: impl Fn(&[&str]) -> bool) {
+    let matches = |pid: &Pid| {
+        let line = fs::read_to_string(format!("/proc/{}/cmdline", pid.as_raw_pid()));
+        line.is_ok_and(|line| is_target(&line.split('\0').collect::<Vec<_>>()))
+    };
+    let mut pending: Vec<Pid> = all_processes().filter(matches).collect();
+    let mut stopped = Vec::new();
+    // A stopped process starts no further child, and does not free the IDs of its children.
+    while let Some(pid) = pending.pop() {
+        if kill_process(pid, Signal::STOP).is_ok() {
+            stopped.push(pid);
+            pending.extend(all_processes().filter(|child| parent(*child) == Some(pid)));
+        }
+    }
+    stopped.into_iter().rev().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+}
+
+fn all_processes() -> impl Iterator<Item = Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    pids.filter(move |pid| is_marked(*pid, &is_target))
+    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+}
+
+fn parent(pid: Pid) -> Option<Pid> {
+    Pid::from_raw(status_field(pid, "PPid:")?.parse().ok()?)
+}
+
+/// The value of the line that begins with `name` in `/proc/PID/status`.
+pub(super) fn status_field(pid: Pid, name: &str) -> Option<String> {
+    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_pid())).ok()?;
+    status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
 }
 
 fn is_marked(pid: Pid, is_target: &impl Fn(&str) -> bool) -> bool {

@@ -101,12 +101,7 @@ impl Registry {
 
 impl Helper {
     fn start() -> io::Result<Self> {
-        let mut command = Command::new("/proc/self/exe");
-        // In its own group, so that a signal to the node's group spares it.
-        command.arg0("corelane").arg(REAP).current_dir("/").process_group(0);
-        let helper = Self(
-            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?,
-        );
+        let helper = Self(spawn_helper()?);
         if let Some(pipe) = &helper.0.stdin {
             fcntl_setfl(pipe, OFlags::NONBLOCK)?;
         }
@@ -123,6 +118,26 @@ impl Drop for Helper {
         // Killed before its pipe closes, so that it spares the running commands.
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+fn spawn_helper() -> io::Result<Child> {
+    let mut command = Command::new("/proc/self/exe");
+    // In its own group, so that a signal to the node's group spares it.
+    command.arg0("corelane").arg(REAP).current_dir("/").process_group(0);
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
+/// Removes the container of an aborted attempt from a helper process of its own, since the node
+/// may be about to exit.
+pub(super) fn remove_container(engine: &Path, tree: &str) {
+    let line = format!("{tree} 0 {}\n", engine.display());
+    let started = spawn_helper().and_then(|mut helper| {
+        helper.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(line.as_bytes())?;
+        std::thread::Builder::new().spawn(move || helper.wait())
+    });
+    if let Err(error) = started {
+        tracing::warn!("cannot remove a container: {error}");
     }
 }
 
@@ -144,9 +159,7 @@ pub fn reap() {
     running.values().filter_map(|(group, _)| *group).for_each(process_tree::kill_group);
     process_tree::kill_marked(|tree| running.contains_key(tree));
     running.keys().for_each(|tree| step_outputs::remove_left_over(None, &format!("{tree}-")));
-    let removals: Vec<Child> = running
-        .iter()
-        .filter_map(|(tree, (_, engine))| container::start_removal(engine.as_ref()?, tree))
-        .collect();
-    removals.into_iter().for_each(|mut child| _ = child.wait());
+    container::remove_all(
+        running.iter().filter_map(|(tree, (_, engine))| Some((engine.as_deref()?, tree.as_str()))),
+    );
 }

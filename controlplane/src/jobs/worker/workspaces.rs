@@ -1,17 +1,19 @@
 //! The directories that the steps of graph runs share on this worker.
 //!
 //! ```text
-//! ROOT/RUN/files    ROOT is only traversable, RUN belongs to the user of the latest step, and
+//! ROOT/RUN/files    ROOT is only traversable, RUN is open to the users of the steps, and
 //!                   `files` is writable for all, since a container may run as any user
 //! ROOT/RUN/volume-NAME   a volume with `workspacePath`. No container mounts its parent, so none can
 //!                        replace it with a link.
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::process::getuid;
 
 use crate::jobs::scheduler::WorkspaceUse;
@@ -127,9 +129,10 @@ impl Workspace {
         self.directory.join("files")
     }
 
-    /// Lets a command that runs as another user enter the workspace.
+    /// Lets a command that runs as another user enter the workspace. On a filesystem without
+    /// ACLs, the user of an earlier step loses access.
     pub(super) fn give_to(&self, user: u32) -> io::Result<()> {
-        chown(&self.directory, Some(user), None)
+        allow_traversal(&self.directory, user).or_else(|_| chown(&self.directory, Some(user), None))
     }
 
     /// Creates a volume's subdirectory in the workspace. Fails if an earlier step has put a symlink
@@ -140,6 +143,26 @@ impl Workspace {
         let is_directory = fs::symlink_metadata(&path)?.is_dir();
         is_directory.then_some(path).ok_or_else(|| io::ErrorKind::NotADirectory.into())
     }
+}
+
+/// Adds `user` to the POSIX ACL of a private directory, with the permission to traverse it.
+fn allow_traversal(directory: &Path, user: u32) -> rustix::io::Result<()> {
+    // Linux stores a version and sorted entries of a tag, permissions and an ID, little-endian.
+    const ATTRIBUTE: &str = "system.posix_acl_access";
+    const VERSION: [u8; 4] = 2u32.to_le_bytes();
+    const OWNER: [u8; 4] = [0x01, 0, 0o7, 0];
+    const USER: [u8; 4] = [0x02, 0, 0o1, 0];
+    const GROUP_MASK_OTHERS: [[u8; 4]; 3] = [[0x04, 0, 0, 0], [0x10, 0, 0o1, 0], [0x20, 0, 0, 0]];
+    let mut stored = [0; 4_096];
+    let length = getxattr(directory, ATTRIBUTE, &mut stored[..]).unwrap_or(0);
+    let words = stored[..length].as_chunks::<4>().0;
+    let entries = words.get(1..).unwrap_or_default().chunks_exact(2);
+    let known = entries.filter(|entry| entry[0] == USER).map(|entry| u32::from_le_bytes(entry[1]));
+    let users: BTreeSet<u32> = known.chain([user]).collect();
+    let mut acl = vec![VERSION, OWNER, [0xff; 4]];
+    acl.extend(users.into_iter().flat_map(|user| [USER, user.to_le_bytes()]));
+    acl.extend(GROUP_MASK_OTHERS.into_iter().flat_map(|entry| [entry, [0xff; 4]]));
+    setxattr(directory, ATTRIBUTE, acl.as_flattened(), XattrFlags::empty())
 }
 
 /// Creates a directory with exactly this mode, unless the path exists.
