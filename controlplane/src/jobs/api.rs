@@ -264,11 +264,11 @@ pub(super) fn act(
         JobRequest::Resume(job) => scheduler.pause(&job, false).map(|()| Vec::new()),
         JobRequest::Backfill { job, from, to } => {
             let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
-            scheduler.backfill(&job, range, now)
+            scheduler.backfill(&job, range, None, now)
         }
         JobRequest::Rerun { job, from, to, runs } => {
             let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
-            scheduler.rerun(&job, range, Some(runs), now)
+            scheduler.backfill(&job, range, Some(runs), now)
         }
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),

@@ -1,14 +1,15 @@
 //! A run's log output and the key-value outputs for dependent jobs, and the size budget for log
-//! output in the replicated state.
+//! output and lists in the replicated state.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::protocol::MAX_OUTPUTS_BYTES;
 use super::state::RunId;
 use crate::schedule::Variables;
 
-/// Maximum total size of run output in the replicated state.
+/// Maximum total size of run output in the replicated state, and separately of long lists.
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
 /// Memory overhead of one stored output, in addition to its text.
 const ENTRY_BYTES: usize = 128;
@@ -27,7 +28,19 @@ pub struct RunResult {
     pub omitted: Option<u64>,
 }
 
-/// Tracks the size of each run's stored output against [`MAX_OUTPUT_BYTES`].
+impl RunResult {
+    /// The total size of the values that only a `withItemsFrom` list can reach.
+    pub(super) fn list_bytes(&self) -> usize {
+        self.values.values().map(String::len).filter(|bytes| *bytes > MAX_OUTPUTS_BYTES).sum()
+    }
+
+    /// Drops the values that [`Self::list_bytes`] counts.
+    pub(super) fn drop_lists(&mut self) {
+        self.values.retain(|_, value| value.len() <= MAX_OUTPUTS_BYTES);
+    }
+}
+
+/// Tracks the size of each run's stored output or lists against [`MAX_OUTPUT_BYTES`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OutputBudget {
     sizes: BTreeMap<RunId, usize>,
@@ -44,10 +57,12 @@ impl OutputBudget {
         }
     }
 
-    /// The oldest run with output, if the budget is exceeded. The caller drops that output.
-    pub(super) fn evict(&mut self) -> Option<RunId> {
-        let (&oldest, _) =
-            self.sizes.first_key_value().filter(|_| self.total > MAX_OUTPUT_BYTES)?;
+    /// The oldest evictable run, if the budget is exceeded. The caller drops that run's data.
+    pub(super) fn evict(&mut self, is_evictable: impl Fn(RunId) -> bool) -> Option<RunId> {
+        if self.total <= MAX_OUTPUT_BYTES {
+            return None;
+        }
+        let oldest = self.sizes.keys().copied().find(|run| is_evictable(*run))?;
         self.set(oldest, 0);
         Some(oldest)
     }
@@ -63,8 +78,8 @@ mod tests {
         for run in [2, 1, 2] {
             budget.set(RunId(run), MAX_OUTPUT_BYTES / 3);
         }
-        assert_eq!(budget.evict(), None);
+        assert_eq!(budget.evict(|_| true), None);
         budget.set(RunId(3), MAX_OUTPUT_BYTES / 3);
-        assert_eq!([budget.evict(), budget.evict()], [Some(RunId(1)), None]);
+        assert_eq!([budget.evict(|_| true), budget.evict(|_| true)], [Some(RunId(1)), None]);
     }
 }

@@ -11,7 +11,7 @@ fn pool(slots: usize) -> String {
 
 fn backfill(harness: &mut Harness, job: &str) -> usize {
     let range = (at("2026-12-01T00:00:00Z"), at("2026-12-05T00:00:00Z"));
-    harness.scheduler.backfill(job, range, harness.now).expect("a backfill").len()
+    harness.scheduler.backfill(job, range, None, harness.now).expect("a backfill").len()
 }
 
 #[test]

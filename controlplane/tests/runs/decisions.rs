@@ -214,13 +214,19 @@ fn a_backfill_skips_instants_that_already_ran() {
     script.after(3_600, "a#1:1");
     script.after(600, "");
     let range = (at("2026-12-31T23:00:00Z"), at("2027-01-01T01:00:00Z"));
-    let runs = script.scheduler.backfill("a", range, script.now);
+    let runs = script.scheduler.backfill("a", range, None, script.now);
     assert_eq!(runs, Ok(vec![RunId(2), RunId(3)]));
     script.after(0, "a#2:2 a#3:3");
     assert!(
-        script.scheduler.backfill("a", (range.0, at("2028-01-01T00:00:00Z")), script.now).is_err()
+        script
+            .scheduler
+            .backfill("a", (range.0, at("2028-01-01T00:00:00Z")), None, script.now)
+            .is_err()
     );
-    assert!(script.scheduler.backfill("a", (range.1, range.0), script.now).is_err(), "reversed");
+    assert!(
+        script.scheduler.backfill("a", (range.1, range.0), None, script.now).is_err(),
+        "reversed"
+    );
 }
 
 /// An `@every` interval extends back before the job's creation, and overlapping backfills run each
@@ -230,7 +236,8 @@ fn an_interval_schedule_can_be_backfilled() {
     let mut script = Script::new(vec![job("a", "@every 90m")]);
     script.after(10, "");
     let backfill = |script: &mut Script, from, to| {
-        let runs = script.scheduler.backfill("a", (at(from), at(to)), script.now).expect("a range");
+        let runs =
+            script.scheduler.backfill("a", (at(from), at(to)), None, script.now).expect("a range");
         let scheduled = |run: &RunId| script.scheduler.state().run(*run).expect("a run").scheduled;
         runs.iter().map(|run| scheduled(run).to_string()).collect::<Vec<_>>()
     };
@@ -261,10 +268,10 @@ fn a_backfill_creates_a_run_for_each_item() {
     let mut script = Script::new(vec![spec]);
     script.after(10, "");
     let range = (at("2026-12-31T23:00:00Z"), at("2027-01-01T00:00:00Z"));
-    let runs = script.scheduler.backfill("a", range, script.now);
+    let runs = script.scheduler.backfill("a", range, None, script.now);
     assert_eq!(runs, Ok((1..=6).map(RunId).collect()));
     let year = (at("2026-06-01T00:00:00Z"), at("2027-01-01T00:00:00Z"));
-    let refused = script.scheduler.backfill("a", year, script.now);
+    let refused = script.scheduler.backfill("a", year, None, script.now);
     assert!(
         refused.is_err_and(|reason| reason.to_string().contains("10000")),
         "5,136 hours with three runs each"
@@ -304,7 +311,7 @@ fn a_backfill_repeats_no_success_that_left_the_history() {
     script.after(0, "");
     let range = (at("2026-12-30T00:00:00Z"), at("2027-01-04T00:00:00Z"));
     let backfill = |script: &mut Script| {
-        let runs = script.scheduler.backfill("a", range, script.now).expect("a range");
+        let runs = script.scheduler.backfill("a", range, None, script.now).expect("a range");
         runs.into_iter().map(|run| run.0).collect::<Vec<_>>()
     };
     assert_eq!(backfill(&mut script), [4, 5, 6], "those before the job was there");

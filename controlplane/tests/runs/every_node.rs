@@ -23,7 +23,7 @@ fn first_part(harness: &Harness) -> &Run {
 fn the_limit_of_a_backfill_counts_the_runs_of_all_workers() {
     let mut harness = two_workers("schedule: '* * * * *'");
     let four_days = (at("2026-12-01T00:00:00Z"), at("2026-12-05T00:00:00Z"));
-    let result = harness.scheduler.backfill("all", four_days, harness.now);
+    let result = harness.scheduler.backfill("all", four_days, None, harness.now);
     assert!(result.is_err_and(|error| error.to_string().contains("more than 10000 runs")));
 }
 

@@ -86,3 +86,43 @@ fn the_lists_of_all_items_share_one_limit() {
     let (ending, detail) = harness.newest("list");
     assert!(ending == Some(Failed) && detail.contains("the lists of all items"), "{detail}");
 }
+
+#[test]
+fn a_step_that_names_its_inputs_waits_for_a_worker_that_provides_them() {
+    let reader = "dependsOn: [each], command: {argv: [sh, -c, 'cat $CORELANE_INPUTS']}";
+    let mut harness = Harness::new(&[
+        job("each", "withItems: [a]"),
+        job("plain", "dependsOn: [each]"),
+        document("ScheduledJob", "reader", reader),
+    ]);
+    harness.offer.pipelines = false;
+    harness.fail_over();
+    harness.run("each");
+    assert_eq!(harness.end("each", Succeeded), "plain");
+    harness.offer.pipelines = true;
+    harness.fail_over();
+    assert_eq!(harness.after(0), "plain reader");
+}
+
+#[test]
+fn the_oldest_lists_leave_the_history_and_are_produced_again() {
+    let mut harness = Harness::new(&[
+        job("list", "keepRunsFor: 1h"),
+        job("gate", "dependsOn: [list], keepRunsFor: 1h"),
+        job("each", "dependsOn: [gate], withItemsFrom: {job: list, value: FILES}"),
+    ]);
+    let list = "x".repeat(2_000_000);
+    for _ in 0..35 {
+        harness.run("list");
+        harness.end_with("list", Succeeded, &[("FILES", &list), ("DAY", "1")]);
+    }
+    let value_counts = |harness: &Harness| -> Vec<usize> {
+        let runs = harness.scheduler.state().runs().filter(|(_, run)| &*run.job == "list");
+        runs.take(3).map(|(_, run)| run.result.as_ref().map_or(0, |it| it.values.len())).collect()
+    };
+    assert_eq!(value_counts(&harness), [2, 2, 2], "unfinished graph runs need their lists");
+    (0..35).for_each(|_| _ = harness.end("gate", Failed));
+    assert_eq!(value_counts(&harness), [1, 1, 2]);
+    harness.scheduler.run_again(RunId(1), harness.now).expect("a failed graph");
+    assert_eq!(harness.after(0), "list");
+}

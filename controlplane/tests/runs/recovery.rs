@@ -140,7 +140,7 @@ fn a_failed_graph_that_left_the_history_is_backfilled_again() {
     let days = (at("2024-03-01T00:00:00Z"), at("2024-03-10T00:00:00Z"));
     for (failing, expected) in [("b", 10), ("", 9), ("", 0)] {
         assert_eq!(
-            script.scheduler.backfill("a", days, script.now).expect("a range").len(),
+            script.scheduler.backfill("a", days, None, script.now).expect("a range").len(),
             expected
         );
         run_all(&mut script, failing);

@@ -10,7 +10,7 @@ use super::harness::{Harness, job};
 /// Backfills the last three days of 2026, and returns the days of the running attempts.
 fn backfill(harness: &mut Harness, rerun: Option<Rerun>) -> String {
     let range = (at("2026-12-29T00:00:00Z"), at("2026-12-31T23:00:00Z"));
-    harness.scheduler.rerun("etl", range, rerun, harness.now).expect("a valid range");
+    harness.scheduler.backfill("etl", range, rerun, harness.now).expect("a valid range");
     harness.after(0);
     running_days(harness)
 }
@@ -29,7 +29,7 @@ fn a_run_waits_for_the_rerun_of_an_awaited_graph() {
     ]);
     let day = (at("2026-12-29T00:00:00Z"), at("2026-12-29T23:00:00Z"));
     let rerun = |harness: &mut Harness, job| {
-        harness.scheduler.rerun(job, day, Some(Rerun::All), harness.now).expect("a valid range");
+        harness.scheduler.backfill(job, day, Some(Rerun::All), harness.now).expect("a valid range");
         harness.after(0)
     };
     rerun(&mut harness, "etl");
@@ -64,6 +64,49 @@ fn a_backfill_repeats_failed_or_all_graph_runs() {
     }
     assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), "");
     assert_eq!(backfill(&mut harness, Some(Rerun::All)), "29 30 31");
+}
+
+#[test]
+fn a_failed_rerun_still_counts_after_it_has_left_the_history() {
+    for steps in [&["etl"][..], &["etl", "load"]] {
+        let last = steps[steps.len() - 1];
+        let mut documents = vec![
+            job("etl", "schedule: '0 2 * * *'"),
+            job("report", &format!("schedule: '0 3 * * *', waitFor: {{jobs: [{last}]}}")),
+        ];
+        documents.extend(steps[1..].iter().map(|step| job(step, "dependsOn: [etl]")));
+        let mut harness = Harness::new(&documents);
+        for (rerun, ending) in [(None, Succeeded), (Some(Rerun::All), Failed)] {
+            assert_eq!(backfill(&mut harness, rerun), "29 30 31");
+            for step in steps.repeat(3) {
+                harness.end(step, if step == last { ending } else { Succeeded });
+            }
+        }
+        harness.fail_over();
+        let range = (at("2026-12-29T00:00:00Z"), at("2026-12-31T23:00:00Z"));
+        harness.scheduler.backfill("report", range, None, harness.now).expect("a valid range");
+        assert_eq!(harness.after(0), "");
+        assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), "29 30 31");
+    }
+}
+
+#[test]
+fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
+    let mut harness = Harness::new(&[
+        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1"),
+        job("load", "dependsOn: [etl]"),
+    ]);
+    assert_eq!(backfill(&mut harness, None), "29");
+    harness.end("etl", Succeeded);
+    assert_eq!(harness.after(2 * 3_600), "load etl");
+    harness.fail_over();
+    assert_eq!(harness.end("etl", Succeeded), "load load");
+    assert_eq!(harness.run("etl"), "load load", "the scheduled run has the place");
+    for expected in ["01", "01", "01", "30"] {
+        let oldest = harness.running[0].spec.name.clone();
+        harness.end(&oldest, Succeeded);
+        assert_eq!(running_days(&harness), expected);
+    }
 }
 
 #[test]

@@ -30,6 +30,26 @@ fn a_workspace_lasts_as_long_as_its_graph_run() {
 }
 
 #[test]
+fn an_edit_of_workspace_gives_no_step_a_wrong_directory() {
+    let documents = |fields| [job("dump", fields), job("upload", "dependsOn: [dump]")];
+    let mut harness = graph();
+    harness.run("dump");
+    harness.apply(&documents(""));
+    harness.end("dump", Succeeded);
+    assert!(harness.running[0].step.workspace.is_some(), "the run keeps its workspace");
+    harness.end("upload", Succeeded);
+    assert_eq!(harness.removed_workspaces, [RunId(1)]);
+
+    harness.run("dump");
+    harness.apply(&documents("workspace: true"));
+    assert_eq!(harness.end("dump", Succeeded), "");
+    assert!(harness.newest("upload").1.contains("before `workspace: true` was set"));
+    harness.scheduler.run_again(RunId(4), harness.now).expect("a failed graph");
+    assert_eq!(harness.after(0), "dump");
+    assert_eq!(harness.end("dump", Succeeded), "upload");
+}
+
+#[test]
 fn a_step_fails_when_the_worker_of_its_workspace_is_lost() {
     let mut harness = graph();
     harness.run("dump");

@@ -69,14 +69,14 @@ enum Response {
 
 /// The committed state of the Raft group `jobs`.
 #[derive(Clone, Debug, Default)]
-struct Agreed {
+struct CommittedState {
     epoch: u64,
     state: Arc<State>,
 }
 
 /// The snapshot format of the committed state.
 #[derive(Debug, Serialize, Deserialize)]
-struct Written {
+struct StoredSnapshot {
     epoch: u64,
     #[serde(rename = "changes", with = "as_changes")]
     state: Arc<State>,
@@ -98,12 +98,12 @@ mod as_changes {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<State>, D::Error> {
-        from.deserialize_seq(Changes).map(Arc::new)
+        from.deserialize_seq(ChangesVisitor).map(Arc::new)
     }
 
-    struct Changes;
+    struct ChangesVisitor;
 
-    impl<'de> Visitor<'de> for Changes {
+    impl<'de> Visitor<'de> for ChangesVisitor {
         type Value = State;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -122,31 +122,31 @@ mod as_changes {
 
 /// The state machine of the Raft group `jobs`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct JobsMachine(Arc<Mutex<Agreed>>);
+pub(crate) struct JobsMachine(Arc<Mutex<CommittedState>>);
 
 impl JobsMachine {
-    fn agreed(&self) -> MutexGuard<'_, Agreed> {
+    fn committed(&self) -> MutexGuard<'_, CommittedState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The latest scheduler epoch (leadership term) that this node has applied.
     pub(crate) fn epoch(&self) -> u64 {
-        self.agreed().epoch
+        self.committed().epoch
     }
 
     /// This node's copy of the committed state.
     pub(crate) fn state(&self) -> Arc<State> {
-        self.agreed().state.clone()
+        self.committed().state.clone()
     }
 
     /// Locks the committed job state for a brief read. Prefer this to [`Self::state`]: while its
     /// `Arc` is held, the next change has to copy all runs.
     pub(crate) fn lock_state(&self) -> impl Deref<Target = State> {
-        LockedState(self.agreed())
+        LockedState(self.committed())
     }
 }
 
-struct LockedState<'a>(MutexGuard<'a, Agreed>);
+struct LockedState<'a>(MutexGuard<'a, CommittedState>);
 
 impl Deref for LockedState<'_> {
     type Target = State;
@@ -156,7 +156,7 @@ impl Deref for LockedState<'_> {
     }
 }
 
-impl Agreed {
+impl CommittedState {
     fn run(&mut self, command: Command) -> Response {
         let changes = match command {
             Command::Lead(_) => {
@@ -180,21 +180,23 @@ impl Agreed {
 impl StateMachine for JobsMachine {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
         let response = match serde_json::from_slice(command) {
-            Ok(command) => self.agreed().run(command),
+            Ok(command) => self.committed().run(command),
             Err(_) => Response::Unknown,
         };
         serde_json::to_vec(&response).unwrap_or_default()
     }
 
     fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
-        let Agreed { epoch, state } = self.agreed().clone();
-        Box::new(move || serde_json::to_vec(&Written { epoch, state }).unwrap_or_default())
+        // Holding the shared state instead would make the next change clone all of it.
+        let committed = self.committed();
+        let (epoch, state) = (committed.epoch, Arc::new(committed.state.clone_for_snapshot()));
+        Box::new(move || serde_json::to_vec(&StoredSnapshot { epoch, state }).unwrap_or_default())
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
         let written = serde_json::from_slice(snapshot).map_err(|error| error.to_string())?;
-        let Written { epoch, state } = written;
-        *self.agreed() = Agreed { epoch, state };
+        let StoredSnapshot { epoch, state } = written;
+        *self.committed() = CommittedState { epoch, state };
         Ok(())
     }
 }
@@ -270,10 +272,10 @@ impl Log for GroupLog {
     }
 
     fn share(&mut self, state: &State, changes: &[Change]) {
-        let mut agreed = self.machine.agreed();
-        // A snapshot in progress holds the state; skip the sharing then.
-        if agreed.epoch == self.epoch
-            && let Some(own) = Arc::get_mut(&mut agreed.state)
+        let mut committed = self.machine.committed();
+        // Skip the sharing while a reader holds the state.
+        if committed.epoch == self.epoch
+            && let Some(own) = Arc::get_mut(&mut committed.state)
         {
             own.share_ended_runs(state, changes);
             let has_new_jobs = changes.iter().any(|it| matches!(it, Change::Schedule { .. }));
@@ -398,13 +400,13 @@ mod tests {
             let command = CommandRef::Change { epoch: 0, changes: &changes };
             let response = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
             assert_eq!(response, b"\"done\"");
-            let mut agreed = machine.agreed();
-            Arc::get_mut(&mut agreed.state)
+            let mut committed = machine.committed();
+            Arc::get_mut(&mut committed.state)
                 .expect("nobody else's")
                 .share_ended_runs(&scheduler, &changes);
-            assert_eq!(*agreed.state, scheduler);
-            let runs = std::ptr::eq(agreed.state.run(run).unwrap(), scheduler.run(run).unwrap());
-            let lists = std::ptr::eq(agreed.state.runs_of(&job), scheduler.runs_of(&job));
+            assert_eq!(*committed.state, scheduler);
+            let runs = std::ptr::eq(committed.state.run(run).unwrap(), scheduler.run(run).unwrap());
+            let lists = std::ptr::eq(committed.state.runs_of(&job), scheduler.runs_of(&job));
             assert_eq!([runs, lists], [has_ended; 2]);
         }
     }

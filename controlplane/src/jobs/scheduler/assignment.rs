@@ -302,6 +302,9 @@ impl Scheduler {
         // A later run may take the turn, but not the worker of one part.
         let is_usable = |timely: &RunId| *timely == id || need.target == Target::Any;
         let Some(id) = self.in_time(id, now).filter(is_usable) else { return };
+        if self.end_if_workspace_is_new(id, now) {
+            return;
+        }
         if !self.claim_workspace(id, worker) {
             // Another item or step has chosen the worker since this run was queued.
             return self.enqueue(id);

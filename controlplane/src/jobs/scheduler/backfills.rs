@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
 use super::request_error::{RequestError, UnknownJob};
-use crate::jobs::state::{Cause, Ending, Run, RunId};
+use crate::jobs::state::{Cause, Run, RunId};
 use crate::schedule::launch::just_before;
-use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Outcome, Schedule};
+use crate::schedule::{ConcurrencyPolicy, JobName, JobSpec, Schedule};
 
 /// Maximum number of runs that one backfill may create.
 const MAX_BACKFILL_RUNS: usize = 10_000;
@@ -29,7 +29,7 @@ pub enum Rerun {
 
 /// The graph runs of a job that are in the history, by their scheduled times.
 #[derive(Default)]
-struct Instants {
+struct InstantsInHistory {
     active: HashSet<Timestamp>,
     ended: HashSet<Timestamp>,
     /// The runs of all steps, for each instant whose latest graph run has a failure.
@@ -37,24 +37,12 @@ struct Instants {
 }
 
 impl Scheduler {
-    /// Starts the missing runs between `from` and `to`, inclusive.
+    /// Starts the missing runs between `from` and `to`, inclusive, and repeats those that `rerun`
+    /// selects. The new runs replace failed ones in the history.
     ///
     /// # Errors
     /// When the job cannot be backfilled, or the range is invalid or too long.
     pub fn backfill(
-        &mut self,
-        job: &str,
-        range: (Timestamp, Timestamp),
-        now: Timestamp,
-    ) -> Result<Vec<RunId>, RequestError> {
-        self.rerun(job, range, None, now)
-    }
-
-    /// Like [`Self::backfill`], but also repeats some runs. The new runs replace failed ones in the history.
-    ///
-    /// # Errors
-    /// As for [`Self::backfill`].
-    pub fn rerun(
         &mut self,
         job: &str,
         (from, to): (Timestamp, Timestamp),
@@ -81,6 +69,7 @@ impl Scheduler {
             return Err(RequestError::ReversedRange { from, to });
         }
         self.forget_cancelled_backfills(&name, (from, to));
+        self.forget_superseded_runs();
         let mut instants = self.instants_in_history(&name);
         if rerun.is_none() {
             instants.failed.clear();
@@ -89,10 +78,13 @@ impl Scheduler {
         let schedule = schedule.since_before(from);
         let is_all = rerun == Some(Rerun::All);
         let due = self.due_instants((spec, &schedule), (from, to), &instants, is_all)?;
+        // Dropping a failed run later would mark the instant as missing again.
+        for failed in due.iter().filter_map(|(_, at)| instants.failed.remove(at)) {
+            self.forget_steps(failed);
+        }
+        self.forget_superseded_runs();
         let first = self.state.next_run();
         for (after, at) in due {
-            // Dropping a failed run later would mark the instant as missing again.
-            instants.failed.remove(&at).into_iter().flatten().for_each(|id| self.forget(id));
             self.create(&name, at, Some(after), Cause::Backfill, now);
         }
         Ok(self.runs_since(first))
@@ -103,7 +95,7 @@ impl Scheduler {
         &self,
         (spec, schedule): (&JobSpec, &Schedule),
         (from, to): (Timestamp, Timestamp),
-        instants: &Instants,
+        instants: &InstantsInHistory,
         is_all: bool,
     ) -> Result<Vec<(Timestamp, Timestamp)>, RequestError> {
         let record = self.state.job(&spec.name).filter(|_| !is_all);
@@ -138,7 +130,7 @@ impl Scheduler {
         Ok(due)
     }
 
-    fn instants_in_history(&self, job: &JobName) -> Instants {
+    fn instants_in_history(&self, job: &JobName) -> InstantsInHistory {
         let steps = self.graphs.get(job).map_or(std::slice::from_ref(job), |graph| &graph.jobs);
         let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
         for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
@@ -149,7 +141,7 @@ impl Scheduler {
             run.into_iter()
                 .for_each(|run| graph_runs.entry(run.graph(id)).or_default().push((id, run)));
         }
-        let mut instants = Instants::default();
+        let mut instants = InstantsInHistory::default();
         for runs in graph_runs.values().filter(|runs| runs.iter().any(|(_, run)| run.job == *job)) {
             let at = runs[0].1.scheduled;
             instants.failed.remove(&at);
@@ -158,10 +150,7 @@ impl Scheduler {
                 continue;
             }
             instants.ended.insert(at);
-            if runs
-                .iter()
-                .any(|(_, run)| run.ending().map(Ending::outcome) == Some(Outcome::Failed))
-            {
+            if runs.iter().any(|(_, run)| run.has_failed()) {
                 instants.failed.insert(at, runs.iter().map(|(id, _)| *id).collect());
             }
         }

@@ -20,6 +20,8 @@ enum Limit {
     Job(JobName),
     /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
     Graph(JobName),
+    /// Like `Graph`, but without the graph runs of backfills, which must not hold up other runs.
+    RegularGraph(JobName),
     Pool(Arc<str>),
 }
 
@@ -99,16 +101,21 @@ impl Scheduler {
         own.into_iter().chain(limits.pool.map(Limit::Pool))
     }
 
-    /// The concurrency limit of the unfinished graph run that begins with `first`.
-    fn graph_limit(&self, first: RunId) -> Option<Limit> {
-        let job = &self.state.run(first).filter(|run| run.open)?.job;
-        self.known(job)?.spec.active.max_runs.map(|_| Limit::Graph(job.clone()))
+    /// The concurrency limits in which the unfinished graph run that begins with `first` holds a
+    /// slot. The run waits only for the last one.
+    fn graph_limits(&self, first: RunId) -> impl Iterator<Item = Limit> + use<> {
+        let is_limited =
+            |run: &Run| self.known(&run.job).is_some_and(|it| it.spec.active.max_runs.is_some());
+        let root = self.state.run(first).filter(|run| run.open && is_limited(run));
+        let all = root.map(|run| Limit::Graph(run.job.clone()));
+        let regular = root.filter(|run| run.cause != Cause::Backfill);
+        all.into_iter().chain(regular.map(|run| Limit::RegularGraph(run.job.clone())))
     }
 
     fn free_slots(&self, limit: &Limit) -> usize {
         let capacity = match limit {
             Limit::Pool(pool) => self.jobs.context().pools.get(pool).copied().unwrap_or(0),
-            Limit::Job(job) | Limit::Graph(job) => {
+            Limit::Job(job) | Limit::Graph(job) | Limit::RegularGraph(job) => {
                 self.known(job).and_then(|known| known.spec.active.max_runs).unwrap_or(usize::MAX)
             }
         };
@@ -125,12 +132,12 @@ impl Scheduler {
 
     fn count_graph(&mut self, step: RunId) {
         let Some(first) = self.state.run(step).map(|run| run.graph(step)) else { return };
-        self.graph_limit(first).into_iter().for_each(|limit| self.slots.set(limit, first, true));
+        self.graph_limits(first).for_each(|limit| self.slots.set(limit, first, true));
     }
 
     /// Releases the slot of a graph run. Call it while the run is still open.
     pub(super) fn release_graph(&mut self, first: RunId) {
-        self.graph_limit(first).into_iter().for_each(|limit| self.slots.set(limit, first, false));
+        self.graph_limits(first).for_each(|limit| self.slots.set(limit, first, false));
     }
 
     /// Keeps the slots of a running attempt whose job is being deleted.
@@ -177,7 +184,7 @@ impl Scheduler {
         // Later steps and repeated runs never wait for their graph's limit, which could deadlock with `Forbid`.
         let is_new = run.tries.is_none() && !matches!(run.cause, Cause::After(_));
         let first = run.batch(id);
-        let graph = is_new.then(|| self.graph_limit(first)).flatten().filter(|limit| {
+        let graph = is_new.then(|| self.graph_limits(first).last()).flatten().filter(|limit| {
             self.slots.holders.get(limit).is_none_or(|holders| !holders.contains(&first))
         });
         graph.into_iter().chain(self.attempt_limits(&run.job)).find(|it| self.free_slots(it) == 0)
@@ -230,7 +237,7 @@ impl Scheduler {
         let used = self.slots.used(&limit);
         Some(match limit {
             Limit::Job(_) => format!("the job has reached maxActiveRuns, with {used} running"),
-            Limit::Graph(_) => {
+            Limit::Graph(_) | Limit::RegularGraph(_) => {
                 format!("the graph has reached maxActiveRuns, with {used} unfinished")
             }
             Limit::Pool(pool) => match self.jobs.context().pools.get(&pool) {

@@ -12,6 +12,7 @@ use super::status::state_name;
 use super::workspaces::WorkspaceUse;
 use crate::jobs::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
 use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
+use crate::jobs::worker::INPUTS_VARIABLE;
 use crate::schedule::pipeline::{ListError, append_items};
 use crate::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
 
@@ -59,6 +60,14 @@ pub(super) enum OutputsTooLarge {
 /// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
 /// dependency graph. All items of a step share them.
 pub(super) type InputsCache = Option<((JobName, RunId), Result<Arc<str>, InputsTooLarge>)>;
+
+/// Whether the command line of a dependent job names `CORELANE_INPUTS`. A script file may read the
+/// variable too, but then cannot be told from one that predates it.
+pub(super) fn mentions_inputs(spec: &JobSpec) -> bool {
+    let Action::Command(command) = &spec.action else { return false };
+    !spec.depends_on.is_empty()
+        && command.argv.iter().chain(&command.args).any(|word| word.contains(INPUTS_VARIABLE))
+}
 
 impl Scheduler {
     /// The `withItemsFrom` items of a step, in the dependency graph run whose root run is `first`.
@@ -120,6 +129,17 @@ impl Scheduler {
         let has_failed = run.part.is_none() && run.ending() == Some(Ending::Failed);
         let known = has_failed.then(|| self.known(&run.job))??;
         Some(known.spec.pipeline.items_from.as_ref()?.job.clone())
+    }
+
+    /// The step from which `job` takes its items in the graph run `first`, if that step has
+    /// succeeded and its list is not stored.
+    pub(super) fn source_of_missing_list(&self, job: &JobName, first: RunId) -> Option<JobName> {
+        let source = self.known(job)?.spec.pipeline.items_from.clone()?;
+        let is_missing = self.runs_in_item_order(&source.job, first).any(|run| {
+            run.ending() == Some(Ending::Succeeded)
+                && run.result.as_ref().is_none_or(|it| !it.values.contains_key(&source.value))
+        });
+        is_missing.then_some(source.job)
     }
 
     /// The keys of a run's output values that later steps use as `withItemsFrom` lists.

@@ -45,9 +45,9 @@ pub(super) struct GraphProgress {
 }
 
 /// The runs to repeat when a failed dependency graph run is rerun: the failed steps and those
-/// downstream of them. See [`Scheduler::again`].
+/// downstream of them. See [`Scheduler::runs_to_repeat`].
 #[derive(Debug, Default)]
-pub(super) struct Again {
+pub(super) struct RunsToRepeat {
     pub(super) failed: Vec<RunId>,
     pub(super) later: Vec<RunId>,
 }
@@ -247,24 +247,27 @@ impl Scheduler {
 
     /// The runs to repeat in a failed graph run: the failed steps, and the steps downstream of
     /// them, which are recreated.
-    pub(super) fn again(&self, first: RunId) -> Again {
+    pub(super) fn runs_to_repeat(&self, first: RunId) -> RunsToRepeat {
         let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job));
-        let Some(graph) = graph else { return Again::default() };
+        let Some(graph) = graph else { return RunsToRepeat::default() };
         let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
-        let has_failed = |id: &RunId| ending(id).map(Ending::outcome) == Some(Outcome::Failed);
+        let has_failed = |id: &RunId| self.state.run(*id).is_some_and(Run::has_failed);
         let runs: Vec<Vec<RunId>> =
             graph.jobs.iter().map(|job| self.runs_in_graph(job, first)).collect();
         let steps = || (0..).map(NodeId).zip(&runs);
         let failed = steps().filter(|(_, runs)| runs.iter().any(has_failed));
         let failed: Vec<NodeId> = failed.map(|(step, _)| step).collect();
-        // Successful steps run again if their list was invalid, or if their files are gone.
+        // Successful steps run again if their list is invalid or was dropped, or if their files are gone.
         let sources = runs.iter().flatten().filter_map(|id| self.source_of_invalid_list(*id));
+        let recreated = graph.jobs.iter().zip(graph.dag.after(&failed)).filter(|(_, is)| *is);
+        let sources =
+            sources.chain(recreated.filter_map(|(job, _)| self.source_of_missing_list(job, first)));
         let mut outdated: Vec<NodeId> =
             sources.filter_map(|job| graph.nodes.get(&job).copied()).collect();
         outdated
             .extend((!failed.is_empty() && self.is_workspace_removed(first)).then_some(NodeId(0)));
         let is_after = graph.dag.after(&[&failed[..], &outdated].concat());
-        let mut again = Again::default();
+        let mut again = RunsToRepeat::default();
         for (step, runs) in steps() {
             if !is_after[step.0 as usize] {
                 let is_outdated = |id: &RunId| outdated.contains(&step) && ending(id).is_some();

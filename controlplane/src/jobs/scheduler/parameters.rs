@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use super::fan_out::mentions_inputs;
 use super::workspaces::can_use_workspace;
 use super::{RequestError, Scheduler};
 use crate::jobs::state::{Cause, Change, Run, RunId};
@@ -164,7 +165,11 @@ impl Scheduler {
         let is_list = self.list_keys(id).iter().any(|key| key == name);
         graph.jobs.iter().filter_map(|job| self.known(job)).any(|known| {
             known.spec.depends_on.contains(&run.job)
-                && (is_list || is_input || is_inherited || known.spec.parameters.contains_key(name))
+                && (is_list
+                    || is_input
+                    || is_inherited
+                    || known.spec.parameters.contains_key(name)
+                    || run.part.is_some() && mentions_inputs(&known.spec))
         })
     }
 

@@ -3,7 +3,7 @@
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
-use super::graphs::Again;
+use super::graphs::RunsToRepeat;
 use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
@@ -33,7 +33,7 @@ impl Scheduler {
         let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
         let ending = run.ending().ok_or(RequestError::StillActive(id))?;
-        let Again { mut failed, mut later } = self.again(first);
+        let RunsToRepeat { mut failed, mut later } = self.runs_to_repeat(first);
         let is_alone = ending.outcome() == Outcome::Failed
             && !failed.iter().chain(&later).any(|other| *other == id);
         if is_alone {

@@ -118,7 +118,7 @@ impl Scheduler {
     /// Undoes the skipping of steps in the dependency graph run whose root run is `first`, so that
     /// they are evaluated again when `step` ends.
     fn reopen_graph(&mut self, first: RunId, step: RunId) {
-        let later = self.again(first).later;
+        let later = self.runs_to_repeat(first).later;
         let is_left_out = |id: &RunId| {
             let ending = self.state.run(*id).and_then(Run::ending);
             *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::fan_out::mentions_inputs;
 pub(super) use crate::job_index::kind;
 use crate::jobs::state::{Run, RunId, WorkerId};
 use crate::resources::split_name;
@@ -124,6 +125,7 @@ impl Demand {
             namespace: Some(split_name(&spec.name).0.into()),
             needs_engine,
             needs_pipelines: !volumes.is_empty()
+                || mentions_inputs(spec)
                 || spec.pipeline.has_workspace && kind(spec) != REQUESTS,
             host_paths: volumes.iter().filter_map(Volume::host_path).cloned().collect(),
         }

@@ -63,11 +63,12 @@ impl Scheduler {
         has_workspace.then_some(first)
     }
 
-    /// Whether the root job of the dependency graph run that begins with run `first` has
-    /// `workspace: true`.
+    /// Whether the graph run that begins with run `first` has a workspace, or is to get one. A run
+    /// keeps its workspace if `workspace: true` is removed meanwhile.
     fn has_workspace(&self, first: RunId) -> bool {
-        let known = self.state.run(first).and_then(|first| self.known(&first.job));
-        known.is_some_and(|known| known.spec.pipeline.has_workspace)
+        let known = || self.known(&self.state.run(first)?.job);
+        self.workspaces.contains_key(&first)
+            || known().is_some_and(|known| known.spec.pipeline.has_workspace)
     }
 
     /// Whether a dependency graph run with a workspace has ended, so that the workspace's files are
@@ -103,6 +104,22 @@ impl Scheduler {
         let must_exist =
             self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_succeeded));
         Some(WorkspaceUse { run: first, must_exist })
+    }
+
+    /// Fails a run if earlier steps of its graph ran before `workspace: true` was set, so that their
+    /// files are missing. Returns whether the run was failed.
+    pub(super) fn end_if_workspace_is_new(&mut self, id: RunId, now: Timestamp) -> bool {
+        let is_unbound =
+            self.workspace_owner(id).is_some_and(|it| !self.workspaces.contains_key(&it));
+        let is_new = is_unbound && self.workspace_use(id).is_some_and(|it| it.must_exist);
+        if is_new {
+            let detail = format!(
+                "earlier steps ran before `workspace: true` was set; `corelane job run --again {}` starts over",
+                id.0
+            );
+            self.end(id, Ending::Failed, detail, now);
+        }
+        is_new
     }
 
     /// Keeps the workspaces of a worker that shuts down, since it may only be restarting.

@@ -49,7 +49,10 @@ impl State {
             Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
             Change::Notification(change) => self.notifications.apply(change),
             Change::Submission(submission) => self.submissions.insert(submission),
-            Change::Open(run, open) => self.with_run(run, |run| run.open = open),
+            Change::Open(run, open) => {
+                self.with_run(run, |run| run.open = open);
+                self.evict_lists();
+            }
             Change::Wait(run, wait) => self.with_run(run, |run| {
                 run.wait = Some(wait);
                 run.workers.drain(..run.workers.len().saturating_sub(KEPT_CHECKS as usize));
@@ -84,14 +87,26 @@ impl State {
             return;
         }
         self.outputs.set(id, result.as_ref().map_or(0, |result| result.output.len()));
+        self.lists.set(id, result.as_ref().map_or(0, |result| result.list_bytes()));
         self.with_run(id, |run| run.result = result);
-        while let Some(oldest) = self.outputs.evict() {
+        self.evict_lists();
+        while let Some(oldest) = self.outputs.evict(|_| true) {
             self.with_run(oldest, |run| {
                 let values =
                     run.result.take().map(|result| result.values).filter(|it| !it.is_empty());
                 run.result =
                     values.map(|values| RunResult { values, ..RunResult::default() }.into());
             });
+        }
+    }
+
+    /// Drops the oldest lists while there are too many, except those of unfinished graph runs.
+    fn evict_lists(&mut self) {
+        while let Some(oldest) = self.lists.evict(|id| {
+            let root = self.runs.get(&id).and_then(|run| self.runs.get(&run.graph(id)));
+            root.is_none_or(|root| !root.open)
+        }) {
+            self.with_run(oldest, |run| run.result.iter_mut().for_each(|it| it.drop_lists()));
         }
     }
 
@@ -108,6 +123,7 @@ impl State {
         for run in runs.iter().flat_map(|runs| runs.all()) {
             self.runs.remove(&run);
             self.outputs.set(run, 0);
+            self.lists.set(run, 0);
         }
         self.notifications.remove(job);
     }
@@ -115,6 +131,7 @@ impl State {
     fn forget(&mut self, id: RunId) {
         let Some(run) = self.runs.remove(&id) else { return };
         self.outputs.set(id, 0);
+        self.lists.set(id, 0);
         if let Some(after) = run.after
             && run.ending() != Some(Ending::Succeeded)
         {

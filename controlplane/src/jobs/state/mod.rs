@@ -42,6 +42,7 @@ pub struct State {
     /// their running ones. A subset of `drained`.
     cordoned: BTreeSet<WorkerId>,
     outputs: OutputBudget,
+    lists: OutputBudget,
     notifications: Notifications,
     submissions: Submissions,
 }
@@ -58,6 +59,7 @@ impl Default for State {
             drained: BTreeSet::new(),
             cordoned: BTreeSet::new(),
             outputs: OutputBudget::default(),
+            lists: OutputBudget::default(),
             notifications: Notifications::default(),
             submissions: Submissions::default(),
         }
@@ -160,6 +162,25 @@ impl State {
     #[must_use]
     pub fn is_cordoned(&self, worker: WorkerId) -> bool {
         self.cordoned.contains(&worker)
+    }
+
+    /// A copy that is only good for [`Self::snapshot`]. It lacks the indexes, which take most of the
+    /// time of a clone.
+    pub(super) fn clone_for_snapshot(&self) -> Self {
+        Self {
+            jobs: self.jobs.clone(),
+            job_runs: FastMap::default(),
+            runs: self.runs.clone(),
+            last_run: self.last_run,
+            last_token: self.last_token,
+            documents: self.documents,
+            drained: self.drained.clone(),
+            cordoned: self.cordoned.clone(),
+            outputs: OutputBudget::default(),
+            lists: OutputBudget::default(),
+            notifications: self.notifications.clone(),
+            submissions: self.submissions.clone(),
+        }
     }
 
     /// The changes that rebuild this state from an empty one.

@@ -263,4 +263,10 @@ impl Run {
     pub fn ending(&self) -> Option<Ending> {
         if let Phase::Ended(ending, _) = self.phase { Some(ending) } else { None }
     }
+
+    /// Whether the run has ended with a failure of its own, including a cancellation.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.ending().map(Ending::outcome) == Some(Outcome::Failed)
+    }
 }

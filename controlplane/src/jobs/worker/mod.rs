@@ -38,7 +38,7 @@ use tokio::time::Instant;
 pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
 pub(super) use self::reaper::Reaper;
 pub(super) use self::session::Transport;
-pub(super) use self::step_outputs::are_valid as are_valid_outputs;
+pub(super) use self::step_outputs::{INPUTS_VARIABLE, are_valid as are_valid_outputs};
 pub(super) use self::thread::WorkerThread;
 pub(super) use self::workspaces::Workspaces;
 use super::protocol::{Assignment, AttemptResult, Order, OutputChunk, Poll, ProtocolError};

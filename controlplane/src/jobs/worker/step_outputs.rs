@@ -20,7 +20,7 @@ use crate::schedule::CommandSpec;
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
 /// The environment variable with the path of the file that holds the output values of the job's
 /// dependencies.
-pub(super) const INPUTS_VARIABLE: &str = "CORELANE_INPUTS";
+pub(in crate::jobs) const INPUTS_VARIABLE: &str = "CORELANE_INPUTS";
 /// The file name of a step's output file.
 pub(super) const FILE_NAME: &str = "output";
 const SHARED_MEMORY: &str = "/dev/shm";
