@@ -207,7 +207,7 @@ fn give_way_to_load(plan: &Plan) {
     let aside = core_affinity::set_for_current(plan.cores[0])
         && rustix::process::setpriority_process(None, LOWEST_PRIORITY).is_ok();
     if !aside {
-        eprintln!(
+        errln!(
             "corelane-bench: the disturbing client could not lower its priority or change its core"
         );
     }

@@ -5,6 +5,9 @@
 //! (Gil Tene). Each run validates itself, and exits with status 2 if the client was the bottleneck,
 //! the plan was not achieved or the machine was disturbed.
 
+#[macro_use]
+mod output;
+
 mod accuracy;
 mod agents;
 mod arrivals;
@@ -103,7 +106,7 @@ fn is_wrk_command_line() -> bool {
 
 fn main() -> ExitCode {
     if let Err(error) = interrupt::end_with_reader() {
-        eprintln!("corelane-bench: signals: {error}");
+        errln!("corelane-bench: signals: {error}");
     }
     let done = match is_wrk_command_line().then(WrkOptions::try_parse) {
         None => Cli::parse().command.run(),
@@ -114,12 +117,17 @@ fn main() -> ExitCode {
             return ExitCode::from(u8::from(usage.use_stderr()));
         }
     };
+    let done = match (done, output::stdout_error()) {
+        (done, None) => done,
+        (Ok(_), Some(error)) => Err(format!("standard output: {error}")),
+        (Err(message), Some(error)) => Err(format!("{message}; standard output: {error}")),
+    };
     match done {
         Ok(Verdict::Valid) => ExitCode::SUCCESS,
         Ok(Verdict::Invalid) => ExitCode::from(2),
         Ok(Verdict::ThresholdMissed) => ExitCode::from(3),
         Err(message) => {
-            eprintln!("corelane-bench: {message}");
+            errln!("corelane-bench: {message}");
             ExitCode::FAILURE
         }
     }

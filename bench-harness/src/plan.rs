@@ -274,7 +274,7 @@ fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<Cor
         return Ok(cores.into_iter().cycle().take(threads).collect());
     }
     if cores.len() < threads {
-        eprintln!(
+        errln!(
             "corelane-bench: {threads} threads on {} cores would wait for each other: {} run",
             cores.len(),
             cores.len()

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use shards::time::Nanos;
 
-use crate::record::{Record, UNBOUNDED};
+use crate::record::{Record, UNBOUNDED, Window};
 use crate::units::show_ns;
 
 /// Refresh interval of the progress line.
@@ -24,7 +24,7 @@ const BUCKETS: usize = 42 << SUB_BUCKET_BITS;
 #[derive(Debug)]
 #[repr(align(64))]
 pub(crate) struct LiveCounts {
-    sent: AtomicU64,
+    responses: AtomicU64,
     outstanding: AtomicU64,
     failed: AtomicU64,
     latencies: [AtomicU64; BUCKETS],
@@ -32,19 +32,23 @@ pub(crate) struct LiveCounts {
 
 impl Default for LiveCounts {
     fn default() -> Self {
-        let (sent, outstanding, failed) = Default::default();
-        Self { sent, outstanding, failed, latencies: [const { AtomicU64::new(0) }; BUCKETS] }
+        let (responses, outstanding, failed) = Default::default();
+        Self { responses, outstanding, failed, latencies: [const { AtomicU64::new(0) }; BUCKETS] }
     }
 }
 
 impl LiveCounts {
     pub(crate) fn note(&self, record: &Record, outstanding: u64) {
-        self.sent.store(record.counts.sent, Ordering::Relaxed);
         self.outstanding.store(outstanding, Ordering::Relaxed);
         let counts = &record.counts;
         if !counts.wrong.is_empty() || counts.unanswered > 0 {
             self.failed.store(counts.all_wrong() + counts.unanswered, Ordering::Relaxed);
         }
+    }
+
+    /// Counts a response. There is only one writer, so no atomic increment is needed.
+    pub(crate) fn note_response(&self) {
+        self.responses.store(self.responses.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
     /// Counts a latency. There is only one writer, so no atomic increment is needed.
@@ -60,7 +64,8 @@ impl LiveCounts {
 /// The sum of several [`LiveCounts`] at one moment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
-    sent: u64,
+    #[serde(rename = "sent")]
+    responses: u64,
     outstanding: u64,
     failed: u64,
     latencies: Vec<u64>,
@@ -71,7 +76,7 @@ impl Snapshot {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         threads.iter().fold(Self::default(), |sum, live| {
             sum.plus(&Self {
-                sent: load(&live.sent),
+                responses: load(&live.responses),
                 outstanding: load(&live.outstanding),
                 failed: load(&live.failed),
                 latencies: live.latencies.iter().map(load).collect(),
@@ -80,7 +85,7 @@ impl Snapshot {
     }
 
     pub(crate) fn plus(mut self, other: &Self) -> Self {
-        self.sent += other.sent;
+        self.responses += other.responses;
         self.outstanding += other.outstanding;
         self.failed += other.failed;
         self.latencies.resize(BUCKETS, 0);
@@ -109,8 +114,9 @@ impl Snapshot {
 
 /// Prints the progress line to stderr, and clears it on drop.
 pub(crate) struct Progress {
-    /// The length of the run, if it is known.
-    whole: Option<Duration>,
+    warmup: Duration,
+    /// The length of the measurement, if it is known.
+    duration: Option<Duration>,
     start: Instant,
     written: Instant,
     previous: Snapshot,
@@ -119,12 +125,14 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Creates the progress line for a run of length `span`. It prints nothing if `quiet` is set or
-    /// stderr is not a terminal.
-    pub(crate) fn new(span: Nanos, quiet: bool) -> Self {
+    /// Creates the progress line for a run with this measurement window. It prints nothing if `quiet`
+    /// is set or stderr is not a terminal.
+    pub(crate) fn new(measured: Window, quiet: bool) -> Self {
         let now = Instant::now();
         Self {
-            whole: (span < UNBOUNDED).then(|| Duration::from_nanos(span.0)),
+            warmup: Duration::from_nanos(measured.from.0),
+            duration: (measured.to < UNBOUNDED)
+                .then(|| Duration::from_nanos(measured.to.since(measured.from).0)),
             start: now,
             written: now,
             previous: Snapshot::default(),
@@ -154,13 +162,16 @@ impl Progress {
 
     /// Formats the line. The rate and the latencies are those of the last `interval`.
     fn line(&self, elapsed: Duration, interval: Duration, now: &Snapshot) -> String {
-        let time = match self.whole {
-            Some(whole) => {
-                format!("{} of {:.0}", elapsed.min(whole).as_secs(), whole.as_secs_f64())
-            }
-            None => elapsed.as_secs().to_string(),
+        let time_of = |elapsed: Duration, whole: Duration| {
+            format!("{} of {:.0}", elapsed.min(whole).as_secs(), whole.as_secs_f64())
         };
-        let rate = now.sent.saturating_sub(self.previous.sent) as f64 / interval.as_secs_f64();
+        let time = match (elapsed.checked_sub(self.warmup), self.duration) {
+            (None, _) => format!("warm-up {}", time_of(elapsed, self.warmup)),
+            (Some(measured), Some(duration)) => time_of(measured, duration),
+            (Some(measured), None) => measured.as_secs().to_string(),
+        };
+        let rate =
+            now.responses.saturating_sub(self.previous.responses) as f64 / interval.as_secs_f64();
         let [p50, p99] = [0.5, 0.99].map(|quantile| now.quantile_since(&self.previous, quantile));
         let Snapshot { outstanding, failed, .. } = now;
         format!(
@@ -184,13 +195,16 @@ mod tests {
     #[test]
     fn the_line_shows_the_latency_of_the_last_interval() {
         let (live, second) = ([LiveCounts::default()], Duration::from_secs);
-        let mut progress = Progress::new(Nanos(30 * Nanos::SECOND.0), true);
+        let [from, to] = [2, 32].map(|seconds| Nanos(seconds * Nanos::SECOND.0));
+        let mut progress = Progress::new(Window { from, to }, true);
+        let early = progress.line(second(1), second(1), &Snapshot::of(&live));
+        assert!(early.starts_with("warm-up 1 of 2 s, 0 requests/s"), "{early}");
         (0..999).for_each(|_| live[0].note_latency(Nanos(u64::MAX)));
         progress.previous = Snapshot::of(&live);
         [1, 1, 20].into_iter().for_each(|ms| live[0].note_latency(Nanos(ms * 1_020_000)));
-        live[0].sent.store(20_000, Ordering::Relaxed);
+        (0..20_000).for_each(|_| live[0].note_response());
         assert_eq!(
-            progress.line(second(15), second(1), &Snapshot::of(&live)),
+            progress.line(second(17), second(1), &Snapshot::of(&live)),
             "15 of 30 s, 20000 requests/s, p50 1.03ms, p99 20.45ms, 0 in flight, 0 failed"
         );
     }

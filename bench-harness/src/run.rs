@@ -125,7 +125,7 @@ pub(crate) fn run(
     quiet: bool,
 ) -> Result<Outcome, String> {
     // No progress line with `--disturb`, because the run's length is not known in advance.
-    let mut progress = Progress::new(plan.measured().to, quiet || disturb.is_some());
+    let mut progress = Progress::new(plan.measured(), quiet || disturb.is_some());
     run_supervised(plan, disturb, interrupt, &mut progress)
 }
 

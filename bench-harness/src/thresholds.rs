@@ -119,7 +119,7 @@ impl Baseline {
             return Err(BaselineError::OtherLoad { path: path.into(), saved, planned });
         }
         if !baseline.valid {
-            eprintln!("corelane-bench: the baseline was INVALID, so it may hide a regression");
+            errln!("corelane-bench: the baseline was INVALID, so it may hide a regression");
         }
         Ok(baseline)
     }

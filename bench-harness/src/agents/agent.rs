@@ -54,7 +54,7 @@ impl AgentOptions {
             _ => TcpListener::bind(&self.listen),
         }
         .map_err(failed)?;
-        println!("agent listening on {}", listener.local_addr().map_err(failed)?);
+        outln!("agent listening on {}", listener.local_addr().map_err(failed)?);
         let agent = &Agent { token, running: Mutex::new(()), sessions: AtomicUsize::new(0) };
         std::thread::scope(|scope| {
             loop {
@@ -81,7 +81,7 @@ struct Agent {
 impl Agent {
     fn serve(&self, stream: TcpStream, peer: SocketAddr) {
         if let Err(error) = self.session(stream) {
-            eprintln!("corelane-bench: coordinator {peer}: {error}");
+            errln!("corelane-bench: coordinator {peer}: {error}");
         }
         self.sessions.fetch_sub(1, Ordering::Relaxed);
     }

@@ -140,8 +140,7 @@ impl Coordinator {
         let files = files.map(|(path, content)| (path, BASE64_STANDARD.encode(content))).collect();
         let job = Job { options: load.clone(), dialect: load.dialect, lane: Lane::WHOLE, files };
         let mut states: Vec<_> = self.addresses.iter().map(|_| AgentState::Preparing).collect();
-        let (mut progress, mut began) =
-            (Progress::new(plan.measured().to, quiet), SystemTime::now());
+        let (mut progress, mut began) = (Progress::new(plan.measured(), quiet), SystemTime::now());
         let mut snapshots = vec![Snapshot::default(); states.len()];
         std::thread::scope(|scope| {
             let (sender, updates) = channel();

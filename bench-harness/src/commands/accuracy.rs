@@ -12,19 +12,19 @@ use crate::verdict::Verdict;
 pub(crate) fn run() -> Result<Verdict, String> {
     let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
     let report = check(&interrupt)?;
-    println!("{:64} {:>10} {:>10} {:>10}", "", "measured", "known", "within");
+    outln!("{:64} {:>10} {:>10} {:>10}", "", "measured", "known", "within");
     for check in &report.checks {
         let [measured, known, within] =
             [check.measured, check.known, check.within].map(|us| show_ns(us * 1e3));
         let remark = if check.holds() { "" } else { "  MISSED" };
-        println!("{:64} {measured:>10} {known:>10} {within:>10}{remark}", check.what);
+        outln!("{:64} {measured:>10} {known:>10} {within:>10}{remark}", check.what);
     }
     for reason in &report.warnings {
-        println!("INVALID: {reason}");
+        outln!("INVALID: {reason}");
     }
     let fine = report.warnings.is_empty() && report.checks.iter().all(|check| check.holds());
     if fine {
-        println!("VALID");
+        outln!("VALID");
         return Ok(Verdict::Valid);
     }
     Ok(Verdict::Invalid)

@@ -7,6 +7,7 @@ use clap::Args;
 use crate::compare::{Comparison, METRICS, Program, check_counting};
 use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
+use crate::output;
 use crate::verdict::Verdict;
 
 /// Default maximum number of runs that are repeated after a disturbance.
@@ -108,18 +109,18 @@ impl CompareOptions {
             repeats: self.repeats,
         };
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
-        let results = comparison.run(&interrupt, &mut |note| eprintln!("# {note}"))?;
-        print!("{}", results.text());
+        let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"))?;
+        out!("{}", results.text());
         if let Some(path) = &self.markdown {
-            std::fs::write(path, results.markdown())
+            output::write_file(path, results.markdown())
                 .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
         }
         let warnings = results.warnings(&METRICS);
         if warnings.is_empty() {
-            println!("VALID");
+            outln!("VALID");
             return Ok(Verdict::Valid);
         }
-        warnings.iter().for_each(|doubt| println!("{doubt}"));
+        warnings.iter().for_each(|doubt| outln!("{doubt}"));
         Ok(Verdict::Invalid)
     }
 }

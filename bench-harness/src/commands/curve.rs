@@ -138,7 +138,7 @@ impl CurveOptions {
 
     /// Prints a line to stdout, or to stderr if stdout carries JSON.
     fn report(&self, line: &str) {
-        if self.outputs.json_to_stdout() { eprintln!("{line}") } else { println!("{line}") }
+        if self.outputs.json_to_stdout() { errln!("{line}") } else { outln!("{line}") }
     }
 
     /// Tries one rate, repeating the run while it is disturbed.

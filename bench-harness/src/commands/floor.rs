@@ -63,7 +63,7 @@ impl FloorOptions {
         };
         let failed = |error: std::io::Error| format!("floor: port {}: {error}", listen.port);
         let listener = TcpListener::bind(("127.0.0.1", listen.port)).map_err(failed)?;
-        println!("listening on {}", listener.local_addr().map_err(failed)?);
+        outln!("listening on {}", listener.local_addr().map_err(failed)?);
         serve(&listener, &kind).map_err(failed)
     }
 }

@@ -9,6 +9,7 @@ use super::compare::{REPEATS, ROUNDS};
 use crate::compare::{Comparison, check_counting, sweep};
 use crate::interrupt::Interrupt;
 use crate::machine;
+use crate::output;
 use crate::peers::{
     BENCHMARKS, Benchmark, COMMANDS_TITLE, Installed, is_peer, missing, put, table,
 };
@@ -72,30 +73,30 @@ impl PeersOptions {
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let installed = Installed::new(self.programs.clone())?;
         for program in missing(&installed)? {
-            eprintln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
+            errln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
         }
-        let calls = check_counting().inspect_err(|reason| eprintln!("# no system calls: {reason}"));
+        let calls = check_counting().inspect_err(|reason| errln!("# no system calls: {reason}"));
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let wanted = |benchmark: &&Benchmark| {
             self.benchmarks.is_empty() || self.benchmarks.contains(&benchmark.name)
         };
         let mut verdict = Verdict::Valid;
         for benchmark in BENCHMARKS.iter().filter(wanted) {
-            println!("\n{}", benchmark.title);
+            outln!("\n{}", benchmark.title);
             let comparison = self.comparison(benchmark, &installed, calls.is_ok())?;
-            let results = comparison.run(&interrupt, &mut |note| eprintln!("# {note}"));
+            let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"));
             let results = match results {
                 Ok(results) => results,
                 // Continue with the other comparisons, which take minutes each.
                 Err(reason) => {
-                    println!("INVALID: {reason}");
+                    outln!("INVALID: {reason}");
                     verdict = Verdict::Invalid;
                     continue;
                 }
             };
             let warnings = results.warnings(benchmark.metrics());
-            print!("{}", results.text());
-            warnings.iter().for_each(|doubt| println!("{doubt}"));
+            out!("{}", results.text());
+            warnings.iter().for_each(|doubt| outln!("{doubt}"));
             if !warnings.is_empty() {
                 verdict = Verdict::Invalid;
             }
@@ -120,11 +121,12 @@ impl PeersOptions {
         let [corelane, .., peer, _null_server] = &servers[..] else {
             return Err(format!("`{COMMANDS}` needs valkey-server or redis-server"));
         };
-        println!(
+        outln!(
             "\n{COMMANDS_TITLE}: CPU us of {} and {}, and their ratio",
-            corelane.name, peer.name
+            corelane.name,
+            peer.name
         );
-        let mut print = |row: &str| println!("{row}");
+        let mut print = |row: &str| outln!("{row}");
         let table = sweep([corelane, peer], self.rounds, &self.filter, interrupt, &mut print);
         self.write((COMMANDS, COMMANDS_TITLE), &table.map_err(|error| error.to_string())?, &[])
     }
@@ -150,7 +152,7 @@ impl PeersOptions {
         let command = format!("corelane-bench peers {name}{rounds}");
         let mut section = format!("`{command}` on {}\n\n{metrics}", machine::name());
         warnings.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
-        std::fs::write(path, put(&page, title, &section)).map_err(failed)
+        output::write_file(path, put(&page, title, &section)).map_err(failed)
     }
 
     fn comparison(

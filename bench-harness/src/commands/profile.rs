@@ -74,7 +74,7 @@ impl ProfileOptions {
         };
         for (kind, folded) in &kinds {
             for file in graphs.write(kind, folded)? {
-                println!("{}", file.display());
+                outln!("{}", file.display());
             }
         }
         kinds.iter().for_each(|(kind, folded)| list(kind, folded));
@@ -84,8 +84,8 @@ impl ProfileOptions {
 
 /// Prints the most expensive functions as a Markdown table.
 fn list(kind: &str, folded: &Folded) {
-    println!("\n| {kind}, with what it calls | share |\n| --- | --- |");
+    outln!("\n| {kind}, with what it calls | share |\n| --- | --- |");
     for (function, share) in widest(folded, LISTED) {
-        println!("| `{function}` | {:.1} % |", share * 100.0);
+        outln!("| `{function}` | {:.1} % |", share * 100.0);
     }
 }

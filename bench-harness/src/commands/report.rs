@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::Value;
 
+use crate::output;
 use crate::report::page;
 use crate::verdict::Verdict;
 
@@ -29,7 +30,7 @@ impl ReportOptions {
         for result in &self.results {
             runs.extend(read(result)?);
         }
-        std::fs::write(&self.html, page(&runs))
+        output::write_file(&self.html, page(&runs))
             .map_err(|error| format!("--html {}: {error}", self.html.display()))?;
         Ok(Verdict::Valid)
     }

@@ -9,6 +9,7 @@ use super::peers::program;
 use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::options::LoadOptions;
+use crate::output;
 use crate::peers::{Installed, missing};
 use crate::plan::Plan;
 use crate::scaling::{Experiment, ScalingError, Server, WORKLOADS, chart, table};
@@ -65,17 +66,17 @@ impl ScalingOptions {
         missing(&installed)?;
         let (servers, absent) = Server::find(&installed, self.spread);
         for program in absent {
-            eprintln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
+            errln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
         }
         let experiment = self.experiment(servers)?;
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let machine = machine::name();
         let draw = |all: &[_]| {
-            std::fs::write(&self.output, chart(all, &machine))
+            output::write_file(&self.output, chart(all, &machine))
                 .map_err(|error| format!("--output {}: {error}", self.output.display()))
         };
         draw(&[])?;
-        println!(
+        outln!(
             "{machine}\nCores of the servers: {}. Cores of the load: {}.",
             experiment.server_cores.len(),
             experiment.load_cores.len()
@@ -84,18 +85,18 @@ impl ScalingOptions {
         let is_named = |name: &str| self.workloads.iter().any(|named| named == name);
         for workload in WORKLOADS.iter().filter(|it| self.workloads.is_empty() || is_named(it.name))
         {
-            println!("\n### {}", workload.title);
+            outln!("\n### {}", workload.title);
             match experiment.run(workload, &interrupt) {
                 Ok(curves) => {
-                    print!("{}", table(&curves));
+                    out!("{}", table(&curves));
                     all.push(curves);
                     draw(&all)?;
                 }
                 Err(error @ ScalingError::NoBullMq) if !is_named(workload.name) => {
-                    println!("Left out. {error}");
+                    outln!("Left out. {error}");
                 }
                 Err(error) => {
-                    println!("INVALID: {error}");
+                    outln!("INVALID: {error}");
                     verdict = Verdict::Invalid;
                 }
             }
@@ -103,7 +104,7 @@ impl ScalingOptions {
                 return Ok(Verdict::Invalid);
             }
         }
-        println!("\nThe curves are in {}", self.output.display());
+        outln!("\nThe curves are in {}", self.output.display());
         Ok(verdict)
     }
 

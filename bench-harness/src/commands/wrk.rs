@@ -26,7 +26,7 @@ impl WrkOptions {
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let mut load = self.run.scenario.load()?;
         if self.version {
-            println!("corelane-bench {}", env!("CARGO_PKG_VERSION"));
+            outln!("corelane-bench {}", env!("CARGO_PKG_VERSION"));
         }
         if load.url.is_none() && load.targets.is_none() {
             let usage = "expected a URL, as in: corelane-bench -t2 -c100 -d30s -R2000 URL";

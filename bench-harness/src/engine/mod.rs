@@ -9,6 +9,7 @@ mod drain;
 mod events;
 mod link;
 mod open;
+mod pauses;
 mod results;
 mod routing;
 
@@ -31,6 +32,7 @@ use crate::progress::LiveCounts;
 use crate::record::Record;
 use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
+use pauses::PauseDetector;
 use routing::Unrouted;
 
 /// Timeout of the initial connections.
@@ -117,6 +119,7 @@ pub(crate) struct Engine<'a, D, C: Client> {
     has_retired_links: bool,
     last_sent: Nanos,
     checked_at: Nanos,
+    pauses: PauseDetector,
     start: Nanos,
     record: Record,
     stop: &'a AtomicBool,
@@ -149,6 +152,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             has_retired_links: false,
             last_sent: Nanos(0),
             checked_at: Nanos(0),
+            pauses: PauseDetector::new(Nanos(0)),
             start: Nanos(0),
             record,
             stop,
@@ -307,6 +311,15 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> Result<(), String> {
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
+        // Replies that arrived during a pause were read late, through no fault of the server.
+        if let Some(pause) = self.pauses.observe(wait, now)
+            && self.outstanding > 0
+        {
+            let measured = now.since(self.start.after(self.record.measured.from));
+            if measured > Nanos(0) {
+                self.record.lateness.record(pause.min(measured));
+            }
+        }
         for event in events.drain(..) {
             self.handle(event, now)?;
         }

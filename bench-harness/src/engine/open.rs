@@ -4,6 +4,7 @@ use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;
+use super::pauses::PauseDetector;
 use crate::clients::Client;
 use crate::record::{Finished, Record};
 
@@ -30,6 +31,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     ) -> Result<Record, String> {
         self.start = start;
         self.ready_since = start;
+        self.pauses = PauseDetector::new(clock::monotonic());
         let mut times = times.peekable();
         let end = start.after(span);
         let (mut events, mut give_up, mut due_until) = (Vec::new(), None, start);
@@ -104,7 +106,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             // lateness.
             let free = self.ready_since.max(due);
             self.record.counts.queued += u64::from(free > due);
-            self.record.note_lateness(self.since_start(due), self.last_sent.since(free));
+            let lateness = self.last_sent.since(free).max(self.pauses.delay_of(due));
+            self.record.note_lateness(self.since_start(due), lateness);
             self.flush(index);
             now = clock::monotonic();
             self.mark_ready(index, self.ready_since);

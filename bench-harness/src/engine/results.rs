@@ -42,6 +42,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             return Ok(true);
         }
         self.has_replies = true;
+        self.live.note_response();
         let (record, is_wrong) = (&mut self.record, matches!(verdict, Verdict::Wrong(_)));
         let is_overdue = self.share.is_overdue(&waiting, now);
         record.counts.sockets.timeout += u64::from(is_overdue);

@@ -106,7 +106,7 @@ fn received(conns: &mut [Option<Conn>], fd: usize, buffer: &mut [u8]) {
                 Ok(b"") => true,
                 Ok(replies) => conn.stream.write_all(replies).is_ok(),
                 Err(reason) => {
-                    eprintln!("corelane-bench: floor: {reason}");
+                    errln!("corelane-bench: floor: {reason}");
                     false
                 }
             };

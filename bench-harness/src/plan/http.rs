@@ -54,7 +54,7 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
         let replay = Replay::read(path, options)?;
         if replay.skipped.skipped > 0 {
             for note in replay.skipped.errors.iter().chain([&replay.skipped.to_string()]) {
-                eprintln!("corelane-bench: {}: {note}", path.display());
+                errln!("corelane-bench: {}: {note}", path.display());
             }
         }
         return Ok((Vec::new(), Some(replay)));
@@ -73,10 +73,7 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
                 .is_some_and(|to| !format!("{url}/").starts_with(&format!("{to}/")))
         };
         if entries.iter().any(is_elsewhere) && !matches!(options.role, Role::Agent(_)) {
-            eprintln!(
-                "corelane-bench: all targets go to {}, not to their own servers",
-                redact(url)
-            );
+            errln!("corelane-bench: all targets go to {}, not to their own servers", redact(url));
         }
         entries.iter_mut().for_each(|entry| entry.origin = None);
     } else if let Some(entry) = entries.iter().find(|entry| entry.origin.is_none()) {
@@ -126,7 +123,18 @@ pub(super) fn entries(
     if entries.is_empty() {
         entries.push(entry(1, &RequestOptions::default(), &target.path)?);
     }
+    for Entry { request, .. } in &mut entries {
+        let length = (!options.grpc).then_some(request.body.len());
+        request.headers.retain(|header| !is_wrong_framing(header, length));
+    }
     Ok(entries)
+}
+
+/// Whether a header line is a `Transfer-Encoding`, or a `Content-Length` other than `length`. With
+/// such a header the server would misread the request, and the next one.
+fn is_wrong_framing(header: &str, length: Option<usize>) -> bool {
+    let stated = header.split_once(':').and_then(|(_, value)| value.trim().parse::<usize>().ok());
+    targets::is_framing(header) && (stated.is_none() || stated != length)
 }
 
 /// Builds a request without headers from the scenario entry `one`, falling back to `options`.

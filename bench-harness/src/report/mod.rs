@@ -16,6 +16,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::options::Dialect;
+use crate::output;
 use crate::plan::{Plan, Work};
 use crate::run::Outcome;
 use crate::verdict::Warning;
@@ -112,19 +113,21 @@ impl Outputs {
             (false, false) => Detail::Summary,
         };
         if self.json_to_stdout() {
-            warnings.iter().for_each(|reason| eprintln!("INVALID: {reason}"));
-            failures.iter().for_each(|reason| eprintln!("FAILED: {reason}"));
+            warnings.iter().for_each(|reason| errln!("INVALID: {reason}"));
+            failures.iter().for_each(|reason| errln!("FAILED: {reason}"));
         } else {
             let is_wrk = plan.dialect == Dialect::Wrk && outcome.windows.is_none();
             let report = if is_wrk { wrk::text } else { text::text };
-            print!("{}", report(plan, outcome, warnings, detail));
-            failures.iter().for_each(|reason| println!("FAILED: {reason}"));
+            out!("{}", report(plan, outcome, warnings, detail));
+            failures.iter().for_each(|reason| outln!("FAILED: {reason}"));
         }
-        write("--hlog", &self.hlog, || hdr::log(outcome))?;
-        write("--hgrm", &self.hgrm, || Ok(hdr::percentiles(&outcome.latency()).into_bytes()))?;
         let mut document = summary(plan, outcome, warnings);
         document["failed_thresholds"] = failures.into();
-        self.write_documents(&[document], false)
+        join_errors([
+            write("--hlog", &self.hlog, || hdr::log(outcome)),
+            write("--hgrm", &self.hgrm, || Ok(hdr::percentiles(&outcome.latency()).into_bytes())),
+            self.write_documents(&[document], false),
+        ])
     }
 
     /// Writes the result documents of one or more runs as JSON and as an HTML page.
@@ -136,13 +139,20 @@ impl Outputs {
             [only] if !list => only.clone(),
             _ => Value::from(runs.to_vec()),
         };
-        if self.json_to_stdout() {
-            println!("{document:#}");
+        let json = if self.json_to_stdout() {
+            outln!("{document:#}");
+            Ok(())
         } else {
-            write("--json", &self.json, || Ok(format!("{document:#}\n").into_bytes()))?;
-        }
-        write("--html", &self.html, || Ok(page(runs).into_bytes()))
+            write("--json", &self.json, || Ok(format!("{document:#}\n").into_bytes()))
+        };
+        join_errors([json, write("--html", &self.html, || Ok(page(runs).into_bytes()))])
     }
+}
+
+/// Combines the results of independent writes into one that names every failure.
+fn join_errors(results: impl IntoIterator<Item = Result<(), String>>) -> Result<(), String> {
+    let errors: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }
 
 fn check_writable(flag: &str, path: &Path) -> Result<(), String> {
@@ -162,7 +172,8 @@ fn write(
     content: impl FnOnce() -> Result<Vec<u8>, String>,
 ) -> Result<(), String> {
     let Some(path) = path else { return Ok(()) };
-    std::fs::write(path, content()?).map_err(|error| format!("{flag} {}: {error}", path.display()))
+    output::write_file(path, content()?)
+        .map_err(|error| format!("{flag} {}: {error}", path.display()))
 }
 
 #[cfg(test)]

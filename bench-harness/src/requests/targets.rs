@@ -107,7 +107,7 @@ fn parse_line(
 
 /// Whether a header line states the body's framing. Such lines are often copied from another
 /// request, so the length is always computed instead.
-fn is_framing(header: &str) -> bool {
+pub(crate) fn is_framing(header: &str) -> bool {
     let name = header.split(':').next().unwrap_or_default();
     ["content-length", "transfer-encoding"].iter().any(|it| name.eq_ignore_ascii_case(it))
 }

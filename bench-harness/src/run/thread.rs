@@ -55,7 +55,7 @@ impl LoadThread<'_> {
     pub(super) fn run(self) {
         let core = self.shared.plan.cores[self.number];
         if !self.shared.plan.shares_cores && !core_affinity::set_for_current(core) {
-            eprintln!("corelane-bench: not pinned to core {}; results may be noisy", core.id);
+            errln!("corelane-bench: not pinned to core {}; results may be noisy", core.id);
         }
         let result = match self.shared.plan.driver.kind {
             DriverKind::Uring => self.with_driver(Uring::new),

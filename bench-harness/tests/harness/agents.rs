@@ -6,6 +6,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::Value;
 
 use super::support::{LONG_TIMEOUT, OK, Recorder, bench, error_of, file, run, serve, web};
@@ -94,6 +95,23 @@ fn a_lost_agent_makes_the_run_invalid_and_keeps_the_other_results() {
     assert_eq!(run.0.wait().unwrap().code(), Some(2));
     assert!(document["objections"].to_string().contains(&format!("agent {second} was lost")));
     assert_eq!(document["latency"]["requests"], 10);
+}
+
+#[test]
+fn an_agent_that_is_paused_while_it_awaits_a_response_is_late() {
+    let (agent, address) = agent();
+    let pid = Pid::from_child(&agent.0);
+    let server = web(move |_| {
+        kill_process(pid, Signal::STOP).unwrap();
+        waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
+        std::thread::sleep(Duration::from_millis(500));
+        kill_process(pid, Signal::CONT).unwrap();
+        OK.into()
+    });
+    let url = format!("http://{server}/");
+    let (_, document) = run(&[&url, "--agents", &address, TOKEN, "-n1", "-c1", LONG_TIMEOUT]);
+    let objections = document["objections"].to_string();
+    assert!(objections.contains(&format!("agent {address} was late")), "{objections}");
 }
 
 #[test]

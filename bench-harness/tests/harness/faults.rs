@@ -1,4 +1,4 @@
-//! Misbehaving servers are counted by kind, and do not end a run.
+//! Misbehaving servers are counted by kind and do not end a run, and a full disk loses no report.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::json;
 
-use super::support::{LONG_TIMEOUT, OK, Recorder, file, run, serve, web};
+use super::support::{LONG_TIMEOUT, OK, Recorder, bench, file, run, serve, web};
 
 #[test]
 fn a_408_on_an_idle_connection_is_counted() {
@@ -87,4 +87,22 @@ fn open_connections_follow_a_new_thread_address() {
         format!("function response() wrk.thread.addr = wrk.lookup('127.0.0.1', '{port}')[1] end");
     run(&[&first.url, "-s", &file("move.lua", script), "-n10", "-c1", LONG_TIMEOUT]);
     assert_eq!((first.count(""), second.count("")), (1, 9));
+}
+
+#[test]
+fn a_full_disk_is_named_and_loses_no_other_report() {
+    let (server, html) = (Recorder::start(), file("kept.html", "old"));
+    let args = ["run", &server.url, "-n1", "-c1", LONG_TIMEOUT, "--html", &html];
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output = bench().args(args).arg("--json=/dev/full").stdout(full).output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    assert!(message.contains("--json /dev/full: ") && message.contains("standard output: "));
+    let page = std::fs::read(&html).unwrap();
+    assert!(page.len() > 4_096);
+
+    let mut limited = std::process::Command::new("sh");
+    limited.args(["-c", "trap '' XFSZ; ulimit -f 1; exec \"$@\"", "sh"]).arg(bench().get_program());
+    assert_eq!(limited.args(args).output().unwrap().status.code(), Some(1));
+    assert!(std::fs::read(&html).unwrap() == page, "the old report was changed");
 }

@@ -20,7 +20,19 @@ fn targets_go_to_their_servers_by_weight() {
 fn a_url_on_the_command_line_gets_all_targets() {
     let (server, other) = (Recorder::start(), Recorder::start());
     let targets = file("targets.txt", format!("GET {}/a\r\nX-A: b\r\n\r\n/c\r\n", other.url));
-    run(&[&server.url, "--targets", &targets, "-n40", "-c2", "-H", "X-All: 1", LONG_TIMEOUT]);
+    run(&[
+        &server.url,
+        "--targets",
+        &targets,
+        "-n40",
+        "-c2",
+        "-H",
+        "X-All: 1",
+        "-HContent-Length: 3",
+        "-HTransfer-Encoding: chunked",
+        LONG_TIMEOUT,
+    ]);
+    assert_eq!((server.count("Content-Length"), server.count("Transfer-Encoding")), (0, 0));
     assert_eq!((server.count("X-All: 1"), other.count("")), (40, 0));
     assert!((1..40).contains(&server.count("X-A: b")));
     assert_eq!(server.count("X-A: b"), server.count("GET /a "));
