@@ -1,11 +1,11 @@
 //! Tests that every network path to a pod goes through its sidecar, and that callers present their
 //! identity on each path.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::namespace::{
-    GATEWAY, Namespace, access_policy, await_result, client, ingress, pod, pod_without_sidecar,
-    service,
+    GATEWAY, Namespace, access_policy, await_result, client, ingress, object, on_node, pod,
+    pod_without_sidecar, service, stdout_of,
 };
 
 /// Connects from the pod `from` to port 7000 of `ip`, and returns the first line received.
@@ -16,7 +16,9 @@ fn greeting(namespace: &Namespace, from: &str, ip: &str) -> String {
 #[test]
 fn policies_hold_on_every_way_to_a_pod() {
     Namespace::shared("ways", |namespace| {
-        namespace.start(&[client(), pod("db"), pod_without_sidecar("plain")]);
+        let mut db = pod("db");
+        db["spec"]["containers"][0]["readinessProbe"] = json!({"httpGet": {"port": 8080, "path": "/healthz"}, "periodSeconds": 1, "timeoutSeconds": 20});
+        namespace.start(&[client(), db, pod_without_sidecar("plain")]);
         let ip = namespace.field("pod/db", ".status.podIP");
         // The Services come after the pod, as with `kubectl expose`.
         let mut headless = service("peers", "db");
@@ -42,6 +44,11 @@ fn policies_hold_on_every_way_to_a_pod() {
         for url in urls {
             namespace.await_get("plain", url, "403");
             namespace.await_get("web", url, "db web");
+        }
+        let probe = format!("{ip}:8080/healthz");
+        assert_eq!(namespace.get("plain", &probe), "db anonymous");
+        for other in ["/below", " --header X-Forwarded-For:192.0.2.1"] {
+            assert_eq!(namespace.get("plain", &format!("{probe}{other}")), "403");
         }
         assert_eq!(greeting(namespace, "plain", &ip), "");
         assert_eq!(greeting(namespace, "web", &ip), "hello");
@@ -74,11 +81,34 @@ fn probes_and_skipped_ports_pass_a_policy_that_denies_everything() {
         let deny = access_policy("all", ("Namespace", "closed"), json!({}));
         namespace.start(&[deny, client(), db]);
         let ip = namespace.field("pod/db", ".status.podIP");
+        await_result("the skipped port", "hello", || greeting(namespace, "web", &ip));
         namespace.await_get("web", &format!("{ip}:8080"), "000");
-        assert_eq!(greeting(namespace, "web", &ip), "hello");
 
         // The copy has the containers of the pod, but not its labels.
         namespace.kubectl("debug db --copy-to=copy --set-image=app=localhost/corelane:test");
         namespace.kubectl("wait --for=condition=Ready --timeout=170s pod/copy");
+    });
+}
+
+#[test]
+fn a_token_for_another_audience_gives_no_identity() {
+    Namespace::shared("audience", |namespace| {
+        namespace.apply(&[client()]);
+        let injected = namespace.kubectl("get pod/web --output=json");
+        let changed =
+            injected.replace("\"corelane.dev/mesh\"", "\"https://kubernetes.default.svc\"");
+        let changed: Value = serde_json::from_str(&changed).expect("JSON");
+        let mut impostor = object("v1", "Pod", "impostor", changed["spec"].clone());
+        impostor["metadata"]["labels"] = json!({"corelane.dev/inject": "false"});
+        namespace.apply(&[impostor]);
+        await_result("the token is rejected", "true", || {
+            let mut logs =
+                on_node("kubectl --namespace audience logs impostor --container corelane-sidecar");
+            stdout_of(&mut logs).contains("the token is not accepted").to_string()
+        });
+        assert_eq!(
+            namespace.field("pod/impostor", ".status.initContainerStatuses[1].ready"),
+            "false"
+        );
     });
 }

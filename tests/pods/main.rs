@@ -6,10 +6,11 @@
 #![forbid(unsafe_code)]
 
 mod authentication;
+mod cache;
 mod cni;
+mod gateway_api;
 mod identity;
 mod namespace;
 mod promises;
 mod replicas;
 mod rollouts;
-mod stateful_set;

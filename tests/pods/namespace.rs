@@ -17,7 +17,7 @@ pub(crate) const SYSTEM: &str = "corelane-system";
 /// The host name of the gateway's Service.
 pub(crate) const GATEWAY: &str = "corelane.corelane-system";
 
-/// A lock on the shared Corelane installation. Tests that stop or scale one of its components hold
+/// A lock on the shared Corelane installation. Tests that stop, restart or scale one of its components hold
 /// it for writing, and all others for reading.
 static CONTROL_PLANE: RwLock<()> = RwLock::new(());
 
@@ -36,6 +36,11 @@ pub(crate) fn on_node(words: &str) -> Command {
 #[track_caller]
 pub(crate) fn must(command: &mut Command) -> String {
     tools::must(command, LIMIT)
+}
+
+/// The standard output of a command, even if the command fails.
+pub(crate) fn stdout_of(command: &mut Command) -> String {
+    String::from_utf8_lossy(&tools::run(command, LIMIT).stdout).trim().into()
 }
 
 /// Runs kubectl in the namespace of the release.
@@ -65,7 +70,7 @@ pub(crate) fn await_result(what: &str, expected: &str, mut attempt: impl FnMut()
     assert!(is_reached, "{what}: expected {expected:?}, got {last:?}");
 }
 
-/// A Kubernetes namespace with sidecar injection enabled. Its pods are deleted on drop.
+/// A test's Kubernetes namespace. Its pods are deleted on drop.
 pub(crate) struct Namespace(&'static str);
 
 impl Namespace {
@@ -81,12 +86,27 @@ impl Namespace {
         test(&Self::create(name));
     }
 
+    /// Runs a test that needs neither the gateway nor the mesh, concurrently with any other.
+    pub(crate) fn standalone(name: &'static str, test: impl FnOnce(&Self)) {
+        let namespace = Self(name);
+        namespace.apply(&[object("v1", "Namespace", name, json!({}))]);
+        test(&namespace);
+    }
+
+    /// Creates a namespace with sidecar injection, and waits until injection works.
     fn create(name: &'static str) -> Self {
         let mut object = object("v1", "Namespace", name, json!({}));
         object["metadata"]["labels"] = json!({"corelane.dev/inject": "true"});
         let account = |name| json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
         let namespace = Self(name);
         namespace.apply(&[object, account("app"), account("web")]);
+        // kube-proxy and the API server follow a new or restarted control plane with a delay.
+        await_result("the webhook", "corelane-intercept corelane-sidecar", || {
+            let trial =
+                "run trial --image=none --dry-run=server --annotations=corelane.dev/cni=false";
+            let names = "--output=jsonpath={.spec.initContainers[*].name}";
+            stdout_of(namespace.command(trial).arg(names))
+        });
         namespace
     }
 
@@ -124,8 +144,7 @@ impl Namespace {
     /// The standard output of a command in a pod, even if the command fails.
     pub(crate) fn exec(&self, pod: &str, command: &[&str]) -> String {
         let mut kubectl = self.command(&format!("exec {pod} --container app --"));
-        let output = tools::run(kubectl.args(command), LIMIT);
-        String::from_utf8_lossy(&output.stdout).trim().into()
+        stdout_of(kubectl.args(command))
     }
 
     /// Sends GET requests from `pod` for a URL with curl's globbing, each on a new connection, and

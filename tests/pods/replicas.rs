@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use crate::gateway_api::{self, GATEWAY_API};
 use crate::namespace::{
     GATEWAY, Namespace, await_result, client, in_system, ingress, must, object, on_node, pod,
     pod_without_sidecar, service, system_pods,
 };
-
-const GATEWAY_API: &str = "gateway.networking.k8s.io";
 
 /// Scales a Deployment of the release, and waits until the pods that it no longer needs have ended.
 fn scale(deployment: &str, component: &str, replicas: usize) {
@@ -20,36 +19,9 @@ fn scale(deployment: &str, component: &str, replicas: usize) {
     await_result(deployment, &replicas.to_string(), count);
 }
 
-/// A CRD of the Gateway API that accepts any content.
-fn definition(kind: &str, plural: &str, scope: &str) -> Value {
-    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    let version = json!({
-        "name": "v1",
-        "served": true,
-        "storage": true,
-        "subresources": {"status": {}},
-        "schema": {"openAPIV3Schema": schema},
-    });
-    let names = json!({"kind": kind, "plural": plural});
-    let spec = json!({"group": GATEWAY_API, "scope": scope, "names": names, "versions": [version]});
-    let name = format!("{plural}.{GATEWAY_API}");
-    let mut definition = object("apiextensions.k8s.io/v1", "CustomResourceDefinition", &name, spec);
-    definition["metadata"]["annotations"] = json!({"api-approved.kubernetes.io": "unapproved"});
-    definition
-}
-
 /// Serves the Service `shop` on port 8081 of the gateway, with one request a day for each path.
 fn add_route_with_quota(namespace: &Namespace) {
-    namespace.apply(&[
-        definition("GatewayClass", "gatewayclasses", "Cluster"),
-        definition("Gateway", "gateways", "Namespaced"),
-        definition("HTTPRoute", "httproutes", "Namespaced"),
-    ]);
-    await_result("discovery has the kinds", "3", || {
-        let kinds =
-            on_node(&format!("kubectl api-resources -o name --api-group={GATEWAY_API}")).output();
-        String::from_utf8_lossy(&kinds.expect("kubectl").stdout).lines().count().to_string()
-    });
+    gateway_api::install(namespace);
     let version = &format!("{GATEWAY_API}/v1");
     let listeners = json!([{"name": "http", "port": 8081, "protocol": "HTTP"}]);
     let rules = json!([{"backendRefs": [{"name": "shop", "port": 80}]}]);

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::namespace::{
     Namespace, access_policy, await_result, client, in_system, ingress, must, object, on_node, pod,
-    service,
+    service, stdout_of,
 };
 
 /// The host under which the gateway serves the application. It resolves to the gateway's Service.
@@ -14,7 +14,7 @@ const HOST: &str = "corelane.corelane-system.svc";
 
 #[test]
 fn a_new_ca_and_rolling_updates_fail_no_request() {
-    Namespace::shared("rolling", |namespace| {
+    Namespace::exclusive("rolling", |namespace| {
         let mut template = pod("shop");
         template["spec"]["containers"][0]["lifecycle"] =
             json!({"preStop": {"sleep": {"seconds": 5}}});
@@ -34,11 +34,10 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         namespace.kubectl("rollout status deployment/shop");
         await_result("the gateway", "200", || {
             let ip = in_system("get service corelane --output=jsonpath={.spec.clusterIP}");
-            must(on_node("curl --silent --output /dev/null --write-out %{http_code}").args([
-                &ip,
-                "--header",
-                &format!("Host:{HOST}"),
-            ]))
+            stdout_of(
+                on_node("curl --max-time 20 --silent --output /dev/null --write-out %{http_code}")
+                    .args([&ip, "--header", &format!("Host:{HOST}")]),
+            )
         });
         let mut load = client();
         load["spec"]["containers"][0]["args"] = json!(["http://shop/", format!("http://{HOST}/")]);
@@ -48,21 +47,26 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         await_result("the old CA is gone", "true", || {
             in_system("logs deployment/corelane-mesh").contains("no longer trusted").to_string()
         });
-        assert!(namespace.kubectl("logs web --container corelane-sidecar").contains("is renewed"));
+        await_result("the caller has a new certificate", "true", || {
+            namespace
+                .kubectl("logs web --container corelane-sidecar")
+                .contains("is renewed")
+                .to_string()
+        });
 
         namespace.kubectl("rollout restart deployment/shop");
         in_system(
             "rollout restart deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
         );
         namespace.kubectl("rollout status deployment/shop");
+        in_system(
+            "rollout status deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
+        );
         await_result("the old pods have ended", "2 3", || {
             let (own, system) =
                 (namespace.kubectl("get pods -l app=shop -o name"), in_system("get pods -o name"));
             format!("{} {}", own.lines().count(), system.lines().count())
         });
-        in_system(
-            "rollout status deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
-        );
         let outcomes = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
         let outcomes: BTreeMap<String, u64> = serde_json::from_str(&outcomes).expect("JSON");
         eprintln!("{outcomes:#?}");
@@ -91,10 +95,5 @@ fn a_sidecar_restarts_while_the_control_plane_is_down() {
         namespace.await_get("web", "cart", "cart web");
         in_system("scale deployment/corelane-mesh --replicas=1");
         in_system("rollout status deployment/corelane-mesh");
-        await_result("the webhook", "true", || {
-            let mut trial =
-                on_node("kubectl --namespace outage run trial --image=none --dry-run=server");
-            trial.output().is_ok_and(|output| output.status.success()).to_string()
-        });
     });
 }

@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use crate::namespace::{Namespace, await_result, directory, must, object, on_node};
+use crate::namespace::{Namespace, await_result, directory, must, object, on_node, stdout_of};
 
 #[test]
 fn the_cache_survives_a_rolling_restart() {
-    Namespace::shared("cache", |namespace| {
+    Namespace::standalone("cache", |namespace| {
         let volume = |n: u8| {
             let (name, path) = (format!("volume-{n}"), format!("/var/lib/volume-{n}"));
             must(&mut on_node(&format!("mkdir -p {path}")));
@@ -32,8 +32,7 @@ fn the_cache_survives_a_rolling_restart() {
             namespace.kubectl("exec cache-cluster-0 -- cat /etc/corelane/secret/password");
         let host = namespace.field("service/cache-cluster", ".spec.clusterIP");
         let redis = |command: &str| {
-            let output = on_node(&format!("redis-cli -h {host} -a {password} {command}")).output();
-            String::from_utf8_lossy(&output.expect("redis-cli").stdout).trim().to_owned()
+            stdout_of(&mut on_node(&format!("redis-cli -h {host} -a {password} {command}")))
         };
         await_result("SET", "OK", || redis("SET key kept"));
         namespace.kubectl("rollout restart statefulset/cache-cluster");
