@@ -226,6 +226,12 @@ fn an_unsupported_access_restriction_denies() {
         (("traefik.ingress.kubernetes.io/router.middlewares", "x"), "403", Some("AccessDenied")),
         (("enable-modsecurity", "false"), "a", Some("UnsupportedAnnotation")),
         (("configuration-snippet", "expires 1h;"), "a", Some("UnsupportedAnnotation")),
+        (
+            ("server-snippet", "add_header X-Frame-Options deny;"),
+            "a",
+            Some("UnsupportedAnnotation"),
+        ),
+        (("server-snippet", "add_header A b; deny all;"), "403", Some("AccessDenied")),
         (("cert-manager.io/cluster-issuer", "acme"), "a", None),
         (("proxy-read-timeout", "long"), "a", Some("InvalidAnnotation")),
         (("permanent-redirect", "https://new.test$request_uri"), "301", None),

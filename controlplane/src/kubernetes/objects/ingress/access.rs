@@ -44,6 +44,8 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
+/// Directives that only set response headers, whatever words their values contain.
+const HEADER_DIRECTIVES: [&str; 2] = ["add_header", "more_set_headers"];
 
 /// Builds the access policy of an Ingress path. An unsupported access restriction denies all
 /// requests, except on ACME challenge paths. `auth_error` describes an invalid authentication
@@ -99,7 +101,10 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
     if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
         return false;
     }
-    let words = value.split(|it: char| it.is_whitespace() || ";{}".contains(it));
+    let statements = value.split([';', '{', '}', '\n']).filter(|statement| {
+        statement.split_whitespace().next().is_none_or(|it| !HEADER_DIRECTIVES.contains(&it))
+    });
+    let words = statements.flat_map(str::split_whitespace);
     let mut directives = words.filter(|_| name.contains("snippet"));
     RESTRICTIONS.iter().any(|it| name.contains(it))
         || directives.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
