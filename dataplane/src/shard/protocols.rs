@@ -541,7 +541,7 @@ impl Protocols {
     fn receive_limit_outcomes<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Self { limits: Some(port), resp, http, .. } = self else { return };
         port.receive(cx, |cx, bucket, caller, outcome| match caller.waiter {
-            Waiter::Resp(id) => resp.throttle_decided(cx, id, &outcome),
+            Waiter::Resp(id) => resp.throttle_decided(cx, id, bucket, &outcome),
             _ => with(http, (), |http| http.limit_decided(bucket, caller, outcome)),
         });
     }

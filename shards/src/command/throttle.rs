@@ -14,7 +14,7 @@
 
 use crate::blocking::BlockedCommand;
 use crate::limit::managed::Outcome;
-use crate::limit::{BucketName, Rate, RateError, Tokens, Verdict};
+use crate::limit::{BucketName, LimitResult, Rate, RateError, Tokens, Verdict};
 use crate::reply::Reply;
 use crate::session::ReplyMode;
 use crate::time::Nanos;
@@ -54,6 +54,8 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     // A quantity beyond `u32` exceeds every burst.
     let cost = Tokens(u32::try_from(quantity).unwrap_or(u32::MAX));
     let decision = c.shard.limiter.hit(name, &rate, cost, c.now.mono);
+    let result = LimitResult::of(decision.verdict, false);
+    c.shard.limiter.count_throttle(name.bytes(), cost.0, c.shard.id, result);
     let (limited, retry_after) = match decision.verdict {
         Verdict::Admit => (0, -1),
         Verdict::Refuse { retry_after } => (1, seconds(retry_after)),
@@ -76,7 +78,10 @@ fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
             "ERR this rate limit cannot be used in MULTI or a script; only plain token buckets can",
         ));
     }
-    if let Some(outcome) = c.shard.limiter.decide_locally(name, throttle_cost(c.args), c.now.mono) {
+    let cost = throttle_cost(c.args);
+    if let Some(outcome) = c.shard.limiter.decide_locally(name, cost, c.now.mono) {
+        let result = LimitResult::of(outcome.verdict, outcome.is_dry_run_rejection);
+        c.shard.limiter.count_throttle(name, cost, c.shard.id, result);
         throttle_reply(&outcome, c.reply);
         return Ok(());
     }

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod bucket;
+mod counts;
 mod index;
 pub mod managed;
 mod policy;
@@ -21,10 +22,12 @@ use std::sync::Arc;
 
 pub use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
 pub use bucket::{Bucket, Decision, Verdict};
+pub use counts::{LimitCounts, LimitResult};
 pub use policy::{Policies, PolicyError};
 pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
 pub use table::{BucketHandle, BucketName, MAX_BUCKETS};
 
+use crate::ids::ShardId;
 use crate::stats::ShardStats;
 use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
@@ -80,6 +83,15 @@ impl Limiter {
     /// The rate of the configured limit that a bucket name belongs to, if any.
     pub fn rate_of(&self, name: BucketName<'_>) -> Option<Rate> {
         self.policies.rate_of(name.bytes()).copied()
+    }
+
+    /// Counts a decision of CL.THROTTLE for the configured limit that `bucket` belongs to, if any.
+    /// A query with a `cost` of 0 is no decision.
+    #[inline]
+    pub fn count_throttle(&self, bucket: &[u8], cost: u32, shard: ShardId, result: LimitResult) {
+        if let Some(counts) = self.policies.counts_of(bucket).filter(|_| cost > 0) {
+            LimitCounts::add(counts, shard, result);
+        }
     }
 
     /// The cached rate for these CL.THROTTLE parameters, if they were the last ones used.

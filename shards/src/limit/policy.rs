@@ -6,8 +6,9 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::{LimitRule, MAX_BUCKET_NAME_BYTES, Scope};
+use super::{LimitCounts, LimitRule, MAX_BUCKET_NAME_BYTES, Scope};
 use base::rate::Rate;
 
 /// The rates and rules of all configured limits. `Default` has none.
@@ -19,6 +20,8 @@ pub struct Policies {
     rules: Vec<LimitRule>,
     /// Index in `rules` of each limit whose buckets the node's limit service keeps, by limit name.
     managed: BTreeMap<Box<[u8]>, usize>,
+    /// The decision counters of each limit that has any, by limit name.
+    counts: BTreeMap<Box<[u8]>, Arc<[LimitCounts]>>,
     has_cluster_limits: bool,
 }
 
@@ -63,6 +66,25 @@ impl Policies {
         let managed = managed.map(|(index, rule)| (rule.name.as_bytes().into(), index)).collect();
         let has_cluster_limits = rules.iter().any(|rule| rule.scope != Scope::Node);
         Self { rules, managed, has_cluster_limits, ..self }
+    }
+
+    /// Adds the decision counters of the limits, in the order of [`Self::with_rules`].
+    #[must_use]
+    pub fn with_counts(self, counts: &[Option<Arc<[LimitCounts]>>]) -> Self {
+        let limits = self.rules.iter().zip(counts);
+        let counts = limits
+            .filter_map(|(rule, counts)| Some((rule.name.as_bytes().into(), counts.clone()?)))
+            .collect();
+        Self { counts, ..self }
+    }
+
+    /// The decision counters of the limit that a bucket belongs to.
+    #[inline]
+    pub(super) fn counts_of(&self, bucket: &[u8]) -> Option<&[LimitCounts]> {
+        if self.counts.is_empty() {
+            return None;
+        }
+        self.counts.get(limit_name(bucket)).map(|counts| &**counts)
     }
 
     /// The rule of the limit with this name.

@@ -336,7 +336,6 @@ impl EndpointRegistry {
             members,
             key_tables,
             breakers,
-            counts,
             places,
             rule_plans,
             has_access_policies,
@@ -345,7 +344,8 @@ impl EndpointRegistry {
             rates,
             constant_fields,
             limit_plans,
-            policies: Arc::new(policies),
+            policies: Arc::new(policies.with_counts(&counts.limits)),
+            counts,
             path_errors,
             has_reported: AtomicBool::new(false),
         };

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use routing::config::{BackendId, CompiledConfig, LimitId, RuleId};
 use shards::ids::ShardId;
+use shards::limit::LimitCounts;
 use shards::stats::Counter;
 use shards::time::Nanos;
 
-use super::limit_counts::LimitCounts;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::cache::CacheOutcome;
 use crate::proxy::exchange::Exchange;
@@ -93,7 +93,7 @@ pub(crate) struct RequestCounts {
     /// The counters of each rule's route.
     rules: Vec<Option<Counts>>,
     backends: Vec<Option<Counts>>,
-    pub(super) limits: Vec<Option<Arc<[LimitCounts]>>>,
+    pub(in crate::proxy) limits: Vec<Option<Arc<[LimitCounts]>>>,
 }
 
 impl CountRegistry {

@@ -74,6 +74,12 @@ pub(in crate::proxy) enum LimitReply {
 }
 
 impl LimitReply {
+    /// Whether the decision is already in its limit's counters. Another shard runs a check as a
+    /// CL.THROTTLE, which counts it.
+    pub(in crate::proxy) fn is_counted(&self) -> bool {
+        matches!(self, Self::Shard(_))
+    }
+
     pub(in crate::proxy) fn is_dry_run_rejection(&self) -> bool {
         matches!(self, Self::Managed(outcome) if outcome.is_dry_run_rejection)
     }
@@ -135,7 +141,11 @@ impl HttpProxy {
         } else if let Some(reply) = reply.transpose()?
             && let Some(id) = rule.limits().take(progress.limits_checked).last()
         {
-            count(id, reply.is_dry_run_rejection(), note_reply(headers, served, id, reply))?;
+            let decided = note_reply(headers, served, id, reply);
+            match reply.is_counted() {
+                true => decided?,
+                false => count(id, reply.is_dry_run_rejection(), decided)?,
+            }
         }
         for id in rule.limits().skip(exchange.routing.limits_checked) {
             exchange.routing.limits_checked += 1;

@@ -90,7 +90,9 @@ impl HttpProxy {
                     let decided = self.descriptor_status(descriptor, reply, is_probe);
                     let result =
                         LimitResult::new(decided.0.code == OK, reply.is_dry_run_rejection());
-                    self.count_descriptor(descriptor, result);
+                    if !is_probe && !reply.is_counted() {
+                        self.count_descriptor(descriptor, result);
+                    }
                     decided
                 }
                 Ok(Check::Unknown) => self.unknown_descriptor(descriptor),

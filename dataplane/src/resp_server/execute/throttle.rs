@@ -6,6 +6,7 @@ use std::collections::HashMap;
 
 use shards::blocking::BlockedCommand;
 use shards::command::{throttle_cost, throttle_reply};
+use shards::limit::LimitResult;
 use shards::limit::managed::{Operation, Outcome, Waiter};
 use shards::reply::{Protocol, Reply};
 
@@ -15,9 +16,17 @@ use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::Context;
 use crate::shard::message::ReplyTo;
 
+/// A CL.THROTTLE that waits for the limit service.
+struct PendingThrottle {
+    client: RemoteConn,
+    reply_to: ReplyTo,
+    protocol: Protocol,
+    cost: u32,
+}
+
 #[derive(Default)]
 pub(in crate::resp_server) struct PendingThrottles {
-    waiting: HashMap<u64, (RemoteConn, ReplyTo, Protocol)>,
+    waiting: HashMap<u64, PendingThrottle>,
     last_id: u64,
 }
 
@@ -31,8 +40,9 @@ impl RespServer {
     ) {
         let (pending, args) = (&mut self.pending_throttles, command.args.as_args());
         pending.last_id += 1;
-        pending.waiting.insert(pending.last_id, (client, reply_to, command.protocol));
-        let take = Operation::Take { cost: throttle_cost(&args), lease: 0 };
+        let (protocol, cost) = (command.protocol, throttle_cost(&args));
+        pending.waiting.insert(pending.last_id, PendingThrottle { client, reply_to, protocol, cost });
+        let take = Operation::Take { cost, lease: 0 };
         cx.shard.limiter.submit(args.at(1), take, Waiter::Resp(pending.last_id));
     }
 
@@ -40,9 +50,13 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         id: u64,
+        bucket: &[u8],
         outcome: &Outcome,
     ) {
-        if let Some((client, reply_to, protocol)) = self.pending_throttles.waiting.remove(&id) {
+        if let Some(pending) = self.pending_throttles.waiting.remove(&id) {
+            let PendingThrottle { client, reply_to, protocol, cost } = pending;
+            let result = LimitResult::of(outcome.verdict, outcome.is_dry_run_rejection);
+            cx.shard.limiter.count_throttle(bucket, cost, cx.shard.id, result);
             let mut reply = Reply::new(protocol);
             throttle_reply(outcome, &mut reply);
             self.answer_blocked(cx, client, reply_to, reply);
