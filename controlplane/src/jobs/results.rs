@@ -21,6 +21,8 @@ pub(crate) struct JobResult {
     pub(crate) failures: u64,
     /// The latest failed run, unless a later start has succeeded.
     failure: Option<Failure>,
+    /// The first run of the latest start of which a run has succeeded or failed.
+    latest_batch: Option<RunId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,9 +130,17 @@ impl JobResults {
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
             result.last_success = result.last_success.max(Some(at));
+        }
+        // Overlapping runs can end in any order, and the latest start decides.
+        if result.latest_batch > Some(batch) {
+            return;
+        }
+        if ending == Ending::Succeeded {
+            result.latest_batch = Some(batch);
             // The success of another item does not make up for a failed one.
             result.failure.take_if(|failure| failure.batch != batch || failure.run == run);
         } else if ending.is_failure() {
+            result.latest_batch = Some(batch);
             result.failure =
                 Some(Failure { run, batch, cause: format!("ended as {ending:?}: {detail}") });
         }
@@ -156,6 +166,18 @@ mod tests {
     }
 
     #[test]
+    fn an_older_run_that_ends_later_changes_nothing() {
+        for (newer, older) in [(Ending::Failed, Ending::Succeeded), (Ending::Succeeded, Ending::Failed)] {
+            let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
+            results.record(&"a".into(), &end(2, 2, newer), at);
+            results.record(&"a".into(), &end(1, 1, older), at);
+            let result = &results.0["a"];
+            assert_eq!(result.failure.is_some(), newer.is_failure());
+            assert_eq!((result.last_success, result.failures), (Some(at), 1));
+        }
+    }
+
+    #[test]
     fn failing_jobs_come_first_at_the_limit() {
         let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
         for n in 0..2 * MAX_JOBS {
@@ -165,9 +187,7 @@ mod tests {
             results.record(&"late".into(), &end(2, 2, ending), at);
         }
         assert_eq!(results.0.len(), MAX_JOBS);
-        assert_eq!(
-            results.0["late"],
-            JobResult { last_success: Some(at), failures: 3, failure: None }
-        );
+        let late = &results.0["late"];
+        assert_eq!((late.last_success, late.failures, &late.failure), (Some(at), 3, &None));
     }
 }
