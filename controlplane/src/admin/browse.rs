@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::loaded::Route;
 use super::routes::{Parameter, QueryPairs, Refused, Routes, json_text, rejection, response};
 use super::{Role, Source, Visitor};
-use crate::jobs::{self, JobBrowser, JobGraph, JobPage, JobSearch};
+use crate::jobs::{self, JobBrowser, JobCursor, JobGraph, JobPage, JobSearch};
 use crate::resources::{find_kind, unknown_kind};
 pub use crate::service::Search;
 use crate::service::{ControlPlane, SlowCommands};
@@ -120,7 +120,8 @@ pub(super) fn add_routes(routes: Routes) -> Routes {
     routes.describe::<(), SlowCommands>(SLOW_COMMANDS, "get", summary, &[], Role::Read);
     let only = ("only", "Only jobs that are `failed`, `active` or `paused`.", false);
     let sort = ("sort", "`name` (default), `last` for the latest run first, or `next`.", false);
-    let parameters = [TEXT, OFFSET, LIMIT, names, only, sort];
+    let after = ("after", "The `next` of a partial page, to continue its search.", false);
+    let parameters = [TEXT, OFFSET, LIMIT, names, only, sort, after];
     routes.describe::<(), JobPage>(JOB_SEARCH, "get", "A page of jobs.", &parameters, Role::Read);
     let summary = "The steps of a graph of jobs, and their runs.";
     routes.describe::<(), JobGraph>(JOB_GRAPH, "get", summary, &graph, Role::Read);
@@ -162,13 +163,19 @@ async fn search_jobs(
             None => {
                 let (condition, order) =
                     (choice(&query, "only")?, choice(&query, "sort")?.unwrap_or_default());
-                jobs.search(JobSearch { text, condition, order, offset, limit }).await
+                let after = job_cursor(&query)?;
+                jobs.search(JobSearch { text, condition, order, offset, limit, after }).await
             }
         };
         page.map(|page| json_text(&page)).map_err(job_error)
     };
     let page = page.await;
     response(|| page).await
+}
+
+fn job_cursor(query: &QueryPairs) -> Result<Option<JobCursor>, Refused> {
+    let invalid = || rejection(StatusCode::BAD_REQUEST, "after: expected the `next` of a page".into());
+    query.get("after").map(|text| JobCursor::parse(text).ok_or_else(invalid)).transpose()
 }
 
 async fn job_graph(

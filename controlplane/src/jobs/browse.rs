@@ -3,13 +3,14 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::job_state::{JobState, lock};
-use super::scheduler::{FoundJobs, JobOrder, JobSearch};
+use super::scheduler::{JobOrder, JobSearch};
 use super::{JobError, JobQueries, JobService, JobStatus, Jobs, RunFilter, RunStatus};
 
 /// Maximum number of steps in a graph response. The steps nearest to the job are kept.
@@ -18,18 +19,24 @@ const MAX_STEPS: usize = 200;
 const MAX_STEP_RUNS: usize = 100;
 /// Maximum number of concurrent queries to a remote scheduler. Each takes a connection.
 const PARALLEL_QUERIES: usize = 10;
+/// Time after which a search with a filter or a sort returns the jobs that it has found.
+const SEARCH_TIME: Duration = Duration::from_millis(500);
 
 /// Response of `GET /api/v1/jobs/search`.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 pub(crate) struct JobPage {
     /// Why this response may be outdated.
     #[serde(skip_serializing_if = "Option::is_none")]
     stale: Option<String>,
     /// The number of jobs that match.
     total: usize,
-    /// Whether a search with `only` or `sort` has stopped after 50,000 jobs or runs.
+    /// Whether a search with `only` or `sort` has stopped before the last job. `total` then counts
+    /// only the matches so far.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
+    /// The value of `after` that continues a partial search.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
     /// The jobs on the page.
     jobs: Vec<JobStatus>,
 }
@@ -90,14 +97,8 @@ impl JobBrowser {
 
     /// A page of the jobs that match a search.
     pub(crate) async fn search(&self, search: JobSearch) -> Result<JobPage, JobError> {
-        if search.condition.is_some() || search.order != JobOrder::Name {
-            let FoundJobs { total, is_partial, jobs } = self.queries.search(search).await?;
-            return Ok(JobPage {
-                stale: self.queries.staleness(),
-                total,
-                partial: is_partial,
-                jobs,
-            });
+        if search.condition.is_some() || search.order != JobOrder::Name || search.after.is_some() {
+            return self.search_in_steps(search).await;
         }
         let JobSearch { text, offset, limit, .. } = search;
         let jobs = self.state.documents().jobs;
@@ -106,7 +107,7 @@ impl JobBrowser {
             let total = jobs.len();
             let previous = move || jobs.names_after("").take(offset).last().map(str::to_owned);
             let jobs = self.queries.job_page(blocking(previous).await?, limit).await?;
-            return Ok(JobPage { stale: self.queries.staleness(), total, partial: false, jobs });
+            return Ok(self.page(total, jobs));
         }
         let (names, total) = blocking(move || {
             let matches = || jobs.names_after("").filter(|name| name.contains(&text));
@@ -117,6 +118,30 @@ impl JobBrowser {
         Ok(JobPage { total, ..self.by_names(&names).await? })
     }
 
+    /// Runs steps of a search on the scheduler until it has a match beyond the page, has examined
+    /// all jobs, or has used up [`SEARCH_TIME`].
+    async fn search_in_steps(&self, mut search: JobSearch) -> Result<JobPage, JobError> {
+        let deadline = Instant::now() + SEARCH_TIME;
+        let (page_end, mut page) = (search.offset.saturating_add(search.limit), JobPage::default());
+        loop {
+            let step = self.queries.search(search.clone()).await?;
+            search.offset = search.offset.saturating_sub(step.total);
+            search.limit = search.limit.saturating_sub(step.jobs.len());
+            search.after = step.next;
+            page.total += step.total;
+            page.jobs.extend(step.jobs);
+            if search.after.is_none() || page.total > page_end || Instant::now() >= deadline {
+                let next = search.after.map(|cursor| cursor.to_string());
+                let (stale, partial) = (self.queries.staleness(), step.is_partial);
+                return Ok(JobPage { stale, partial, next, ..page });
+            }
+        }
+    }
+
+    fn page(&self, total: usize, jobs: Vec<JobStatus>) -> JobPage {
+        JobPage { stale: self.queries.staleness(), total, jobs, ..JobPage::default() }
+    }
+
     /// The jobs with these names. Unknown names are skipped.
     pub(crate) async fn by_names(&self, names: &[String]) -> Result<JobPage, JobError> {
         let mut jobs = Vec::new();
@@ -125,7 +150,7 @@ impl JobBrowser {
                 jobs.extend(empty_if_deleted(found)?);
             }
         }
-        Ok(JobPage { stale: self.queries.staleness(), total: jobs.len(), partial: false, jobs })
+        Ok(self.page(jobs.len(), jobs))
     }
 
     /// Returns a job's dependency graph with the step runs of `run`, or of the job's latest run by

@@ -63,7 +63,7 @@ pub use scheduler::{
     RequestError, Rerun, RunStatus, Scheduler, StepContext, UnknownJob, UnknownWorker, WorkerHello,
     WorkerStatus, WorkspaceUse,
 };
-pub(crate) use scheduler::{JobSearch, RunFilter};
+pub(crate) use scheduler::{JobCursor, JobSearch, RunFilter};
 pub use secrets::SecretValues;
 pub(crate) use service::Membership;
 pub use service::{JobService, ServiceOptions};

@@ -60,7 +60,7 @@ pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
 use self::history::DroppedBackfills;
-pub(crate) use self::job_search::{FoundJobs, JobOrder, JobSearch};
+pub(crate) use self::job_search::{FoundJobs, JobCursor, JobOrder, JobSearch};
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
 use self::queue::{Queue, Turn};

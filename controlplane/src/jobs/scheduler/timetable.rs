@@ -35,9 +35,18 @@ impl Timetable {
         due.into_iter().filter_map(|entry| entry.get(DIGITS..)).map(Into::into).collect()
     }
 
-    /// All entries in order, each as its encoded time and the name of its job.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter_after("").filter_map(|(entry, _)| entry.split_at_checked(DIGITS))
+    /// All entries in order, each as its time in milliseconds and the name of its job.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.entries_after(0, "")
+    }
+
+    /// The entries that follow the one of `job` at `at_ms`.
+    pub(crate) fn entries_after<'a>(
+        &'a self,
+        at_ms: u64,
+        job: &str,
+    ) -> impl Iterator<Item = (u64, &'a str)> + use<'a> {
+        self.0.iter_after(&entry(at_ms, job)).filter_map(|(entry, _)| decode(entry))
     }
 
     /// Schedules the scheduler to check whether `job` is due, at `at` or soon after.
@@ -53,9 +62,7 @@ impl Timetable {
     }
 
     fn first_entry(&self) -> Option<(u64, &str)> {
-        let (entry, _) = self.0.iter().next()?;
-        let (digits, job) = entry.split_at_checked(DIGITS)?;
-        Some((digits.bytes().fold(0, |ms, digit| ms << 7 | u64::from(digit)), job))
+        decode(self.0.iter().next()?.0)
     }
 
     /// The earliest time at which a queued job must be checked for being due.
@@ -78,6 +85,12 @@ fn entry(at_ms: u64, job: &str) -> String {
     let mut entry = String::with_capacity(DIGITS + job.len());
     entry.extend((0..DIGITS).rev().map(|digit| char::from((at_ms >> (7 * digit)) as u8 & 0x7f)));
     entry + job
+}
+
+/// Decodes a key of [`entry`] into its time and its job.
+fn decode(entry: &str) -> Option<(u64, &str)> {
+    let (digits, job) = entry.split_at_checked(DIGITS)?;
+    Some((digits.bytes().fold(0, |ms, digit| ms << 7 | u64::from(digit)), job))
 }
 
 /// Converts a timestamp to milliseconds since 1970.
