@@ -1,25 +1,27 @@
 //! Client calls of the jobs API.
 
-use serde::de::DeserializeOwned;
-
-use crate::api::Client;
+use crate::api::{CallError, Client};
 use crate::jobs::{JobList, JobRequest, JobResponse};
 
-/// Sends a GET request to the node.
-///
-/// # Errors
-/// The node is unreachable or rejected the request.
-pub fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
-    client.get(path).map_err(|error| error.to_string())
+/// The reason that a job request has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum JobRequestError {
+    /// The node is unreachable or has rejected the request.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// The node runs without a data directory.
+    #[error("this node has no data directory, and no jobs")]
+    NoDataDirectory,
 }
 
 /// Sends a job request, authenticated with the token in the node's data directory.
 ///
-/// # Errors The node is unreachable or rejected the request.
-pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, String> {
-    let JobList { token_file, .. } = read(client, "/api/v1/jobs?limit=0")?;
+/// # Errors
+/// See [`JobRequestError`].
+pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, JobRequestError> {
+    let JobList { token_file, .. } = client.get("/api/v1/jobs?limit=0")?;
     if token_file.is_none() {
-        return Err("this node has no data directory, and no jobs".into());
+        return Err(JobRequestError::NoDataDirectory);
     }
-    client.post_with(token_file, "/api/v1/jobs", request).map_err(|error| error.to_string())
+    Ok(client.post_with(token_file, "/api/v1/jobs", request)?)
 }

@@ -1,7 +1,7 @@
 //! Commands about the jobs of a running node, through its admin port.
 
 use clap::Args;
-use controlplane::api::{Client, jobs as client};
+use controlplane::api::Client;
 use controlplane::jobs::{
     JobList, JobRequest, JobResponse, JobStatus, PoolList, Rerun, RunList, RunStatus, WorkerId,
     WorkerList,
@@ -10,6 +10,7 @@ use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
+use super::client;
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
 use crate::stdout::print_text;

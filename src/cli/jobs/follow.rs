@@ -5,10 +5,10 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use controlplane::api::{Client, jobs as client};
+use controlplane::api::Client;
 use controlplane::jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
 
-use super::Failure;
+use super::{Failure, client};
 use super::commands::{jobs_of, runs_of};
 use super::streams::{self, report};
 use crate::cli::client::Server;

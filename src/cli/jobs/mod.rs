@@ -1,5 +1,6 @@
 //! `corelane job` and its subcommands.
 
+mod client;
 pub(crate) mod commands;
 mod follow;
 mod import;

@@ -1,9 +1,9 @@
 //! `corelane job cordon` and `drain`, and the commands that undo them.
 
 use clap::Args;
-use controlplane::api::jobs as client;
 use controlplane::jobs::{JobRequest, WorkerList};
 
+use super::client;
 use super::commands::{self, Server};
 
 /// The worker that a command is about.

@@ -28,6 +28,18 @@ pub(super) enum ConnectionError {
     Reply(RedisError),
 }
 
+impl ConnectionError {
+    /// Whether the server has closed or reset the connection.
+    pub(super) fn is_closed(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        match self {
+            Self::Closed => true,
+            Self::Io(error) => matches!(error.kind(), BrokenPipe | ConnectionReset),
+            Self::Timeout | Self::Reply(_) => false,
+        }
+    }
+}
+
 impl From<io::Error> for ConnectionError {
     fn from(error: io::Error) -> Self {
         match error.kind() {

@@ -125,6 +125,19 @@ impl Server {
         self.check(reply)
     }
 
+    /// Sends a command that may already have locked this client out. The error NOPERM and a closed
+    /// connection therefore count as success.
+    pub(super) fn query_unless_locked_out(&mut self, command: &redis::Cmd) -> Result<(), String> {
+        match self.connection.exchange(&command.get_packed_command(), 1) {
+            Ok(mut replies) => match replies.pop().unwrap_or_default() {
+                Value::ServerError(error) if error.code() == "NOPERM" => Ok(()),
+                reply => self.check(reply).map(drop),
+            },
+            Err(error) if error.is_closed() => Ok(()),
+            Err(error) => Err(format!("{}: {error}", self.name)),
+        }
+    }
+
     /// Converts an error reply into an `Err`.
     pub(super) fn check(&self, reply: Value) -> Result<Value, String> {
         let refused = match &reply {

@@ -88,14 +88,7 @@ pub(super) fn restore(text: &[u8], mut servers: Vec<&mut Server>) -> Result<usiz
         let set_user = set_user(words(line).filter(is_kept).chain(own.iter().copied()));
         first.query_one(set_user.clone())?;
         // The others may get the change from the first one earlier, and then reject this client.
-        let is_locked_out =
-            |error: &str| ["NOPERM", "closed", "reset", "pipe"].iter().any(|it| error.contains(it));
-        for server in others {
-            match server.query_one(set_user.clone()) {
-                Err(error) if !is_locked_out(&error) => return Err(error),
-                _ => {}
-            }
-        }
+        others.iter_mut().try_for_each(|server| server.query_unless_locked_out(&set_user))?;
     }
     Ok(lines.count())
 }
