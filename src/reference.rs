@@ -131,7 +131,8 @@ fn meaning(arg: &Arg) -> String {
     let takes_value = arg.get_action().takes_values();
     for value in arg.get_possible_values().iter().filter(|_| takes_value) {
         let help = value.get_help().map(ToString::to_string).unwrap_or_default();
-        let _ = write!(text, " `{}`: {}.", value.get_name(), help.trim_end_matches('.'));
+        let separator = if help.is_empty() { "" } else { ": " };
+        let _ = write!(text, " `{}`{separator}{}.", value.get_name(), help.trim_end_matches('.'));
     }
     text
 }

@@ -72,6 +72,8 @@ pub struct RecentErrors {
     pub out_of_memory: u64,
     /// Connections that were refused for lack of descriptors, or because of `maxclients`.
     pub refused_connections: u64,
+    /// Requests that were rejected because an authentication service or an issuer's keys were unavailable.
+    pub auth_unavailable: u64,
 }
 
 /// The requests of one route, as rates per second.

@@ -104,6 +104,8 @@ pub struct NodeStats {
     pub proxy_errors: BTreeMap<String, u64>,
     /// The decisions of up to 200 rate limits with the most rejections.
     pub each_limit: BTreeMap<String, LimitStats>,
+    /// Reads that the node has served as a replica.
+    pub replica_reads: u64,
 }
 
 /// The load of one shard.

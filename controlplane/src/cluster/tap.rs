@@ -22,6 +22,7 @@ pub(crate) fn poll_node(
     let mut batch = source.taps().poll(poll)?;
     let mut own = source.poll_shards(poll);
     own.events.iter_mut().for_each(|event| event.source = name.into());
+    own.stalled.iter_mut().for_each(|shard| *shard = format!("{shard} of {name}"));
     batch.append(own);
     batch.thin_out(poll.max_rate() as usize);
     Ok(batch)

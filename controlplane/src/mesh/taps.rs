@@ -108,7 +108,7 @@ impl TapHub {
             let Some(Session { poll, pending, .. }) = sessions.get_mut(&id) else { continue };
             batch.thin_out((poll.max_rate() as usize).saturating_sub(pending.events.len()));
             batch.events.iter_mut().for_each(|event| event.source = source());
-            pending.append(batch);
+            pending.append(TapBatch { stalled: Vec::new(), ..batch });
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     fn batch(events: usize) -> TapBatch {
-        TapBatch { events: vec![TapEvent::default(); events], dropped: 0 }
+        TapBatch { events: vec![TapEvent::default(); events], ..TapBatch::default() }
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         (0..MAX_TAPS as u64).for_each(|id| assert!(poll(id, false).is_ok()));
         assert_eq!(poll(99, false), Err(TapError::TooMany));
         hub.deliver(|| "web".into(), vec![(0, batch(4)), (0, batch(4)), (99, batch(1))]);
-        let TapBatch { events, dropped } = poll(0, true).unwrap();
+        let TapBatch { events, dropped, .. } = poll(0, true).unwrap();
         assert_eq!((events.len(), dropped, &*events[0].source), (5, 3, "web"));
         assert!(poll(99, false).is_ok(), "the last poll has ended a tap");
     }

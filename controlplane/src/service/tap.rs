@@ -24,6 +24,10 @@ pub struct TapReport {
     /// The nodes whose events are missing: they do not respond, run an older release, or have too
     /// many taps.
     pub missing: Vec<String>,
+    /// The shards that were too busy to respond to this poll. Their events come with a later poll,
+    /// or are lost if the stall lasts for 5 s.
+    #[serde(default)]
+    pub stalled: Vec<String>,
 }
 
 impl ControlPlane {
@@ -51,8 +55,8 @@ impl ControlPlane {
             }
         }
         source.taps().limit(poll, &mut batch);
-        let TapBatch { mut events, dropped } = batch;
+        let TapBatch { mut events, dropped, stalled } = batch;
         events.sort_by_key(|event| event.time_us);
-        Ok(TapReport { events, dropped, missing })
+        Ok(TapReport { events, dropped, missing, stalled })
     }
 }

@@ -171,6 +171,9 @@ pub struct TapEvent {
     pub operation: String,
     /// The host, path and redacted query of a request, or the first key of a command.
     pub target: String,
+    /// The first 1,024 bytes of a command's key in hexadecimal, if `target` has escaped or shortened it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_hex: Option<String>,
     /// The HTTP status; 0 if no response was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
@@ -208,12 +211,17 @@ pub struct TapBatch {
     pub events: Vec<TapEvent>,
     /// The number of matching requests that a rate limit of the tap has left out.
     pub dropped: u64,
+    /// The shards that have not responded, as in `shard 1 of node 2`. They keep their events for the
+    /// next poll.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalled: Vec<String>,
 }
 
 impl TapBatch {
-    /// Adds the events and the drop count of another batch.
+    /// Adds the contents of another batch.
     pub fn append(&mut self, mut other: Self) {
         self.events.append(&mut other.events);
+        self.stalled.append(&mut other.stalled);
         self.dropped = self.dropped.saturating_add(other.dropped);
     }
 
@@ -249,7 +257,7 @@ mod tests {
     fn thinning_keeps_evenly_spaced_events() {
         for (max, expected) in [(0, &[][..]), (2, &[3, 6]), (9, &[1, 2, 3, 4, 5, 6])] {
             let event = |time_us| TapEvent { time_us, ..TapEvent::default() };
-            let mut batch = TapBatch { events: (1..=6).map(event).collect(), dropped: 0 };
+            let mut batch = TapBatch { events: (1..=6).map(event).collect(), ..TapBatch::default() };
             batch.thin_out(max);
             let times: Vec<_> = batch.events.iter().map(|event| event.time_us).collect();
             assert_eq!((&times[..], batch.dropped), (expected, 6 - expected.len() as u64));

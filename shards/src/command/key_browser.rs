@@ -16,7 +16,7 @@ const KEYS_PER_STEP: usize = 256;
 /// Maximum work of matching one key against the pattern. A key that needs more does not match.
 const MATCH_WORK: usize = 4_096;
 /// Maximum length of a key in a listing. Longer keys are truncated.
-const MAX_KEY_BYTES: usize = 1_024;
+pub(super) const MAX_KEY_BYTES: usize = 1_024;
 /// Maximum number of elements in the preview of a collection.
 const MAX_ELEMENTS: usize = 100;
 /// Maximum length of a previewed string.

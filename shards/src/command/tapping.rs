@@ -4,10 +4,11 @@
 
 use std::net::SocketAddr;
 
+use super::key_browser::MAX_KEY_BYTES;
 use super::{Args, CommandSpec, OwnedArgs, Shard};
 use crate::glob::GlobMatcher;
 use crate::slow_log::SlowCommand;
-use crate::tap::{TapEvent, TapFilter, TapProtocol, printable};
+use crate::tap::{TapEvent, TapFilter, TapProtocol, printable, to_hex};
 use crate::time::{Nanos, Now};
 
 /// Maximum work of matching one key against a tap's pattern. A key that needs more does not match.
@@ -45,12 +46,15 @@ impl<'a> FinishedCall<'a> {
 
     fn event(&self, now: Now) -> TapEvent {
         let phases = [("queue", self.queued.0 / 1_000), ("execute", self.took.0 / 1_000)];
+        let key = first_key(self.spec, &self.args).unwrap_or_default();
+        let target = printable(key);
         TapEvent {
             time_us: now.wall_us,
             protocol: TapProtocol::Redis,
             client: self.client.map(|address| address.to_string()),
             operation: self.spec.name.to_ascii_uppercase().replace('|', " "),
-            target: first_key(self.spec, &self.args).map(printable).unwrap_or_default(),
+            key_hex: (target.as_bytes() != key).then(|| to_hex(&key[..key.len().min(MAX_KEY_BYTES)])),
+            target,
             error: self.error.map(error_code),
             duration_us: self.duration_us(),
             phases_us: phases.into_iter().map(|(name, us)| (name.into(), us)).collect(),

@@ -1,13 +1,13 @@
 //! `corelane tap`: prints the requests and commands that match a filter as they finish.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use base::tap::{
-    DEFAULT_RATE, MAX_RATE, PHASES, StatusFilter, TapEvent, TapFilter, TapPoll, TapProtocol,
+    DEFAULT_RATE, LEASE, MAX_RATE, PHASES, StatusFilter, TapEvent, TapFilter, TapPoll, TapProtocol,
 };
 use clap::{Args, ValueEnum};
 use controlplane::admin::inspect::{TAP, TapReport};
@@ -135,7 +135,7 @@ struct Printer {
     left: u64,
     /// The matches that were left out since the last note, and the time of that note.
     dropped: (u64, Instant),
-    missing: BTreeSet<String>,
+    gaps: CoverageGaps,
 }
 
 impl Printer {
@@ -145,23 +145,17 @@ impl Printer {
             format: options.output,
             left,
             dropped: (0, Instant::now()),
-            missing: BTreeSet::new(),
+            gaps: CoverageGaps::default(),
         }
     }
 
-    fn print(&mut self, TapReport { events, dropped, missing }: TapReport) -> Result<(), String> {
-        for node in
-            missing.into_iter().filter(|node| !self.missing.contains(node)).collect::<Vec<_>>()
-        {
-            eprintln!(
-                "warning: {node} is not tapped: it does not respond, runs an older release, or has too many taps"
-            );
-            self.missing.insert(node);
-        }
+    fn print(&mut self, report: TapReport) -> Result<(), String> {
+        let TapReport { events, dropped, missing, stalled } = report;
+        self.gaps.update(missing, stalled, Instant::now());
         for event in events.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
             let line = match self.format {
                 Format::Text => text(event),
-                Format::Json => serde_json::to_string(event).map_err(|error| error.to_string())?,
+                Format::Json => json(event).map_err(|error| error.to_string())?,
             };
             match writeln!(std::io::stdout(), "{line}") {
                 Ok(()) => self.left -= 1,
@@ -189,11 +183,63 @@ impl Printer {
 
     fn finish(mut self) -> Result<(), String> {
         self.note_dropped();
-        match Vec::from_iter(self.missing).join(", ") {
+        // After `--count` lines, the events that a stalled shard still holds are not needed.
+        match self.gaps.into_missing(self.left > 0).join(", ") {
             nodes if nodes.is_empty() => Ok(()),
             nodes => Err(format!("events of {nodes} may be missing")),
         }
     }
+}
+
+/// The nodes and shards whose events a tap has not received.
+#[derive(Default)]
+struct CoverageGaps {
+    /// The sources that have lost events.
+    missing: BTreeSet<String>,
+    /// The shards that are stalled now, each with the time of the first poll that it has missed.
+    stalled: BTreeMap<String, Instant>,
+}
+
+impl CoverageGaps {
+    /// Records the gaps of one poll, and warns about new ones.
+    fn update(&mut self, missing: Vec<String>, stalled: Vec<String>, now: Instant) {
+        for node in missing {
+            if self.missing.insert(node.clone()) {
+                eprintln!(
+                    "warning: {node} is not tapped: it does not respond, runs an older release, or has too many taps"
+                );
+            }
+        }
+        // A stall began up to a second before the poll that has reported it.
+        let has_expired = |since: &Instant| now - *since + Duration::from_secs(1) >= LEASE;
+        let expired = self.stalled.iter().filter(|(_, since)| has_expired(since));
+        self.missing.extend(expired.map(|(shard, _)| shard.clone()));
+        self.stalled.retain(|shard, _| stalled.contains(shard));
+        for shard in stalled {
+            self.stalled.entry(shard).or_insert_with_key(|shard| {
+                eprintln!("warning: {shard} is stalled; its events are delayed");
+                now
+            });
+        }
+    }
+
+    /// The sources that have lost events by the end of the tap.
+    fn into_missing(mut self, includes_stalled: bool) -> Vec<String> {
+        self.missing.extend(self.stalled.into_keys().filter(|_| includes_stalled));
+        Vec::from_iter(self.missing)
+    }
+}
+
+/// Formats an event as JSON, and also escapes the control characters that JSON allows in strings.
+fn json(event: &TapEvent) -> serde_json::Result<String> {
+    let mut line = String::new();
+    for letter in serde_json::to_string(event)?.chars() {
+        match letter.is_control() {
+            true => line += &format!("\\u{:04x}", u32::from(letter)),
+            false => line.push(letter),
+        }
+    }
+    Ok(line)
 }
 
 fn text(event: &TapEvent) -> String {
@@ -242,6 +288,24 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shard_is_missing_after_a_long_stall_or_at_the_end() {
+        let (mut gaps, start) = (CoverageGaps::default(), Instant::now());
+        for (second, stalled) in [(0, "short long"), (1, "long"), (6, "last")] {
+            let stalled = stalled.split(' ').map(String::from).collect();
+            gaps.update(Vec::new(), stalled, start + Duration::from_secs(second));
+        }
+        assert_eq!(gaps.into_missing(true), ["last", "long"]);
+    }
+
+    #[test]
+    fn json_lines_have_no_control_characters() {
+        let event = TapEvent { target: "\u{9b}2J".into(), ..TapEvent::default() };
+        let line = json(&event).unwrap();
+        assert!(line.is_ascii(), "{line}");
+        assert_eq!(serde_json::from_str::<TapEvent>(&line).unwrap(), event);
+    }
 
     #[test]
     fn durations_need_a_unit() {

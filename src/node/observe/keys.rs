@@ -9,14 +9,14 @@ use dataplane::driver::Waker;
 use dataplane::shard::ShardHandle;
 use shards::command::{KeyInfo, KeyQuery};
 use shards::ids::DbId;
-use shards::tap::printable;
+use shards::tap::{printable, to_hex};
 
 /// Time after which a scan returns the keys that it has found.
 const SCAN_TIME: Duration = Duration::from_millis(300);
 
-type Shards = [(Arc<ShardHandle>, Waker)];
+type ShardHandles = [(Arc<ShardHandle>, Waker)];
 
-pub(super) fn page(shards: &Shards, search: &KeySearch) -> Result<KeyPage, ShardStalled> {
+pub(super) fn page(shards: &ShardHandles, search: &KeySearch) -> Result<KeyPage, ShardStalled> {
     let (deadline, mut found) = (Instant::now() + SCAN_TIME, Vec::<KeyInfo>::new());
     let mut page = KeyPage { cursor: search.cursor, ..KeyPage::default() };
     let (mut owner, mut min_bytes) = (0, 0);
@@ -45,7 +45,7 @@ pub(super) fn page(shards: &Shards, search: &KeySearch) -> Result<KeyPage, Shard
     Some(KeyPage { keys, ..page }).filter(|page| page.cursor != 0).ok_or(ShardStalled)
 }
 
-pub(super) fn value(shards: &Shards, db: u8, key: &[u8]) -> Result<Option<KeyValue>, ShardStalled> {
+pub(super) fn value(shards: &ShardHandles, db: u8, key: &[u8]) -> Result<Option<KeyValue>, ShardStalled> {
     for (shard, waker) in shards {
         let report =
             shard.browse_keys(DbId(db), KeyQuery::Value(key.into()), waker).ok_or(ShardStalled)?;
@@ -67,7 +67,7 @@ pub(super) fn value(shards: &Shards, db: u8, key: &[u8]) -> Result<Option<KeyVal
 fn entry(KeyInfo { key, entry }: &KeyInfo) -> KeyEntry {
     KeyEntry {
         key: printable(key),
-        hex: key.iter().map(|byte| format!("{byte:02x}")).collect(),
+        hex: to_hex(key),
         kind: entry.kind.name(),
         bytes: entry.bytes,
         expires_at_ms: entry.expiry.map(|at| at.0),

@@ -39,6 +39,7 @@ pub(super) struct Totals {
     pub(super) http_errors: u64,
     pub(super) out_of_memory: u64,
     pub(super) refused_connections: u64,
+    pub(super) auth_unavailable: u64,
 }
 
 /// The recent samples and the history of a node.
@@ -85,6 +86,7 @@ impl Recorder {
             routes: routes.into_iter().take(max_routes).collect(),
             out_of_memory: new.out_of_memory.saturating_sub(old.out_of_memory),
             refused_connections: new.refused_connections.saturating_sub(old.refused_connections),
+            auth_unavailable: new.auth_unavailable.saturating_sub(old.auth_unavailable),
         }
     }
 

@@ -223,8 +223,12 @@ impl StatsSource for NodeStatsSource {
 
     fn poll_shards(&self, poll: &TapPoll) -> TapBatch {
         let mut all = TapBatch::default();
-        let batches = self.shards.iter().filter_map(|(shard, waker)| shard.poll_tap(poll, waker));
-        batches.for_each(|batch| all.append(batch));
+        for (index, (shard, waker)) in self.shards.iter().enumerate() {
+            match shard.poll_tap(poll, waker) {
+                Some(batch) => all.append(batch),
+                None => all.stalled.push(format!("shard {index}")),
+            }
+        }
         all
     }
 
@@ -288,6 +292,7 @@ fn add_counters(stats: &mut NodeStats, shard: &ShardHandle) {
     stats.cache.hits += counts.keyspace_hits.get();
     stats.cache.misses += counts.keyspace_misses.get();
     stats.cache.evicted += counts.evicted_keys.get();
+    stats.replica_reads += counts.replica_reads.get();
     stats.limits.admitted += counts.limit_admitted.get();
     stats.limits.rejected +=
         counts.limit_refused.get() + counts.limit_never.get() + counts.limit_full.get();
@@ -303,8 +308,10 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
         [&http.answered_1xx, &http.answered_2xx, &http.answered_3xx, &http.answered_4xx];
     let refused =
         [&turns.refused_clients, &turns.refused_descriptors, &shard.protocols.tcp.refused_clients];
-    let mut errors = shard.protocols.http_errors.all();
-    let refused_http = errors.find(|(cause, ..)| *cause == ProxyError::TooManyClients.label());
+    let errors = |error: ProxyError| {
+        let mut all = shard.protocols.http_errors.all();
+        all.find(|(cause, ..)| *cause == error.label()).map_or(0, |(.., count)| count)
+    };
     totals.commands += counts.commands.get();
     totals.http_requests += http.requests.get();
     totals.http_responses +=
@@ -312,7 +319,8 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
     totals.http_errors += http.answered_5xx.get();
     totals.out_of_memory += counts.refused_out_of_memory.get();
     totals.refused_connections += refused.map(|it| it.get()).iter().sum::<u64>()
-        + refused_http.map_or(0, |(.., count)| count);
+        + errors(ProxyError::TooManyClients);
+    totals.auth_unavailable += errors(ProxyError::AuthUnavailable) + errors(ProxyError::NoIssuerKeys);
 }
 
 fn add_latency(stats: &mut RequestStats, nanos: &Histogram<u64>) {

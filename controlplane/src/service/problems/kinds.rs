@@ -51,6 +51,7 @@ kinds! {
     CONNECTIONS_REFUSED "connections_refused" Critical: "Raise maxclients or the limit of open files, or close idle clients.";
     HTTP_ERRORS "http_errors" Critical: "`corelane tap --status error` shows the failing requests with their endpoints and causes.";
     BACKEND_DOWN "backend_down" Critical: "Start the backend, or correct its address. `/routes` on the admin port has its last error.";
+    AUTH_UNAVAILABLE "auth_unavailable" Critical: "Start the authentication service or the issuer of tokens, or correct its URL. `corelane tap --status 4xx` shows the routes.";
     CERTIFICATE_INVALID "certificate_invalid" Critical: "Replace the certificate. With ACME, the log says why it was not renewed.";
     CONFIG_INCOMPLETE "config_incomplete" Warning: "Correct the cause that is named, on the node or in the documents.";
     MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";

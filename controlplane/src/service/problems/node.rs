@@ -10,6 +10,8 @@ use crate::cluster::stats::BackendHealth;
 const HIGH_USE: f64 = 0.9;
 /// Free bytes above which a disk is not a problem, whatever its size.
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
+/// Number of recent requests without a reachable authentication service from which it is a problem.
+const MIN_AUTH_FAILURES: u64 = 3;
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity below which a certificate is a problem.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -90,6 +92,10 @@ fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
         let cause =
             format!("the cache has reached maxmemory: {writes} writes got an OOM error {within}");
         problems.push(kinds::CACHE_FULL.problem(subject, cause));
+    }
+    if let count @ MIN_AUTH_FAILURES.. = recent.auth_unavailable {
+        let cause = format!("cannot verify credentials: {count} requests were rejected {within}");
+        problems.push(kinds::AUTH_UNAVAILABLE.problem(subject, cause));
     }
     if recent.refused_connections > 0 {
         let count = recent.refused_connections;
