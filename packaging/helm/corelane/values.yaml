@@ -37,6 +37,8 @@ monitoring:
   serviceMonitor:
     enabled: false
     interval: 30s
+    # With the mesh: also a PodMonitor for the injected sidecars of all namespaces.
+    sidecars: true
   # A PrometheusRule with the alerts of packaging/alerts.yaml.
   prometheusRule:
     enabled: false

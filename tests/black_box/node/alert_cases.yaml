@@ -38,6 +38,7 @@ tests:
   input_series:
   - {series: 'corelane_route_requests_total{job="c",instance="a",route="shop",class="2xx"}', values: '0+100x40'}
   - {series: 'corelane_route_requests_total{job="c",instance="a",route="shop",class="5xx"}', values: '0+1x9 10+10x30'}
+  - {series: 'corelane_route_requests_total{job="c",instance="a",route="quiet",class="5xx"}', values: '0+1x40'}
   alert_rule_test:
   - {alertname: CorelaneRouteErrors, eval_time: 9m}
   - alertname: CorelaneRouteErrors

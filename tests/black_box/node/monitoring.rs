@@ -10,7 +10,9 @@ use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
 use support::node::binary;
-use support::{Node, Options, eventually, http, root, tools};
+use support::{Node, Options, eventually, http, tools};
+
+use super::alerts::Scrape;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -26,37 +28,6 @@ fn start(dir: &Folder, upstream: &Upstream, flags: &[&str]) -> (Node, ControlApi
     let api = ControlApi::new(node.admin, &data);
     api.apply(&manifests(&[upstream.addr], "", POLICY)).expect("the documents are valid");
     (node, api)
-}
-
-/// Checks with promtool that the alert rules fire for each of `kinds` while a node's metrics stay as
-/// they are in `page`.
-fn assert_alerts(dir: &Folder, page: &str, alerts: &[(&str, &[&str])]) {
-    let samples = page.lines().filter(|line| line.starts_with("corelane_problems"));
-    let series = samples
-        .filter_map(|line| line.rsplit_once(' '))
-        .map(|(series, value)| json!({"series": series, "values": format!("{value}x10")}));
-    let queries = alerts.iter().flat_map(|(alert, kinds)| {
-        kinds.iter().map(move |kind| {
-            let expr = format!(
-                r#"count(ALERTS{{alertname="{alert}",kind="{kind}",alertstate="firing"}})"#
-            );
-            json!({"expr": expr, "eval_time": "7m", "exp_samples": [{"labels": "{}", "value": 1}]})
-        })
-    });
-    let test = json!({
-        "interval": "1m",
-        "input_series": series.collect::<Vec<_>>(),
-        "promql_expr_test": queries.collect::<Vec<_>>(),
-    });
-    let file = json!({"rule_files": [root().join("packaging/alerts.yaml")], "tests": [test]});
-    let file = dir.write("faults.yaml", &file.to_string());
-    tools::must(Command::new("promtool").args(["test", "rules"]).arg(file), LIMIT);
-}
-
-#[test]
-fn each_alert_fires_for_its_series() {
-    let cases = root().join("tests/black_box/node/alert_cases.yaml");
-    tools::must(Command::new("promtool").args(["test", "rules"]).arg(cases), LIMIT);
 }
 
 #[test]
@@ -110,20 +81,26 @@ fn faults_reach_status_and_the_alerts() {
     let succeeds = |flags: &[&str]| run_with(node.admin, &[&["status"], flags].concat(), "").good;
     assert!(succeeds(&["--exit-code"]) && succeeds(&["--strict"]));
     assert!(!succeeds(&["--strict", "--exit-code"]));
-    let critical = ("CorelaneCriticalProblem", &["cache_full", "http_errors"][..]);
-    assert_alerts(&dir, &page, &[critical, ("CorelaneProblem", &["job_blocked", "job_failed"])]);
+    let alerts = [
+        "CorelaneCriticalProblem/cache_full",
+        "CorelaneCriticalProblem/http_errors",
+        "CorelaneProblem/job_blocked",
+        "CorelaneProblem/job_failed",
+    ];
+    Scrape::parse(&page).assert_alerts(&dir, &alerts, &["CorelaneCriticalProblem/no_quorum"]);
 
     assert!(page.contains("corelane_job_last_success_timestamp_seconds{job_name=\"stuck\"} 0\n"));
     assert_eq!(node.metric("corelane_maxmemory_bytes"), f64::from(8 << 20));
     assert!(
         node.metric("process_resident_memory_bytes") > 4e6 && node.metric("process_open_fds") > 3.0
     );
-    let decisions =
-        |result| counter(&node, "corelane_limit_decisions_total", &["limit=\"hourly\"", result]);
-    assert_eq!(decisions("result=\"admitted\""), 2);
-    assert!(decisions("result=\"dry_run_rejected\"") >= 3);
+    assert_job_searches(&node);
+}
+
+fn assert_job_searches(node: &Node) {
+    assert_eq!(http::get(node.admin, "/api/v1/jobs/search?after=x").0, 400);
     for (query, first) in
-        [("only=failed", "failing"), ("sort=last", "failing"), ("sort=next&q=uck", "stuck")]
+        [("only=failed", "failing"), ("sort=last", "failing"), ("sort=next&q=uck", "stuck"), ("after=0:failing", "stuck")]
     {
         let page = http::get(node.admin, &format!("/api/v1/jobs/search?{query}")).2;
         let page: Value = serde_json::from_str(&page).expect("JSON");
@@ -133,6 +110,28 @@ fn faults_reach_status_and_the_alerts() {
             "{query}"
         );
     }
+}
+
+#[test]
+fn each_limit_counts_requests_and_throttle_commands_once() {
+    let (dir, upstream) = (Folder::new(), Upstream::start());
+    let (node, api) = start(&dir, &upstream, &["--shards", "3", "--key-shards", "3"]);
+    let enforced = POLICY.replace("trial", "enforced").replace("  dryRun: true\n", "");
+    api.apply(&enforced.replace("hourly, rate: 2,", "plain, rate: 9,")).expect("a valid policy");
+    // The connections land on several shards, so some checks travel to the bucket's shard.
+    (0..8).for_each(|_| _ = HttpClient::connect(node.http[0]).get("/bytes/1"));
+    let mut redis = node.client();
+    for bucket in ["plain", "plain", "plain", "hourly", "unconfigured"] {
+        redis.call(&format!("CL.THROTTLE {bucket} 0 1 1 0"));
+        redis.call(&format!("CL.THROTTLE {bucket} 0 1 1"));
+    }
+    let decisions = |limit: &str| {
+        ["admitted", "rejected", "dry_run_rejected"].map(|result| {
+            let labels = format!("limit=\"{limit}\",result=\"{result}\"");
+            counter(&node, "corelane_limit_decisions_total", &[&labels])
+        })
+    };
+    assert_eq!([decisions("plain"), decisions("hourly")], [[9, 2, 0], [2, 0, 7]]);
 }
 
 /// Runs `corelane tap` with these flags, and repeats `traffic` until it has printed one event.
@@ -168,6 +167,7 @@ fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
         redis.call("AUTH hunter2");
         redis.call("SET greeting hunter2");
         redis.call("LPUSH greeting hunter2");
+        redis.command(&["GETDEL", "a\tb"]);
         redis.call("MSET a hunter2 b hunter2 c hunter2");
     };
     let failed = tap(&node, "--route test --status 5xx", &mut traffic);
@@ -188,6 +188,7 @@ fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
         let event = tap(&node, flags, &mut traffic);
         assert_eq!(json!([event["operation"], event["target"], event["error"]]), expected);
     }
+    assert_eq!(tap(&node, "--command getdel", &mut traffic)["keyHex"], "610962");
     assert!(
         run_with(node.admin, &["tap", "--token", "wrong"], "")
             .err
@@ -196,6 +197,11 @@ fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
     let conflict = api.post("/api/v1/tap", &json!({"id": 1, "filter": {"route": "a", "key": "b"}}));
     assert!(matches!(conflict, Err(ApiError::Refused(400, _))), "{conflict:?}");
 
+    assert_key_browser(&dir, &node, &api);
+}
+
+fn assert_key_browser(dir: &Folder, node: &Node, api: &ControlApi) {
+    let mut redis = node.client();
     (0..300)
         .for_each(|n| _ = redis.call(&format!("HSET user:{n} name {}", "x".repeat(10 * n + 1))));
     let all_pages = |query: &str| {

@@ -26,6 +26,7 @@ groups:
     expr: |
       sum by (job, route) (rate(corelane_route_requests_total{class="5xx"}[5m]))
         / sum by (job, route) (rate(corelane_route_requests_total[5m])) > 0.05
+        and sum by (job, route) (increase(corelane_route_requests_total{class="5xx"}[5m])) >= 10
     for: 5m
     labels: {severity: warning}
     annotations:

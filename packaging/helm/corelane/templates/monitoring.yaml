@@ -36,6 +36,28 @@ spec:
     interval: {{ $monitoring.serviceMonitor.interval | default "30s" }}
     # Keeps the label `service` of corelane_service_requests_total.
     honorLabels: true
+{{- if and .Values.mesh.enabled (dig "serviceMonitor" "sidecars" true $monitoring) }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ $name }}-sidecars
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  namespaceSelector: {any: true}
+  selector:
+    matchLabels: {corelane.dev/injected: "true"}
+  podMetricsEndpoints:
+  - path: /metrics
+    interval: {{ $monitoring.serviceMonitor.interval | default "30s" }}
+    honorLabels: true
+    # The sidecar declares no port, so its address is built from the pod's IPv4 or IPv6 address.
+    relabelings:
+    - {action: keep, sourceLabels: [__meta_kubernetes_pod_container_name], regex: corelane-sidecar}
+    - {action: replace, sourceLabels: [__meta_kubernetes_pod_ip], regex: '([^:]+)', replacement: '$1:15020', targetLabel: __address__}
+    - {action: replace, sourceLabels: [__meta_kubernetes_pod_ip], regex: '(.*:.*)', replacement: '[$1]:15020', targetLabel: __address__}
+{{- end }}
 {{- end }}
 {{- if dig "prometheusRule" "enabled" false $monitoring }}
 ---
