@@ -45,7 +45,7 @@ export interface Query<T> {
 
 interface QueryOptions {
   body?: unknown;
-  /** 0 sends the request only once. */
+  /** 0 repeats the request only after an outage. */
   intervalMs?: number;
 }
 
@@ -66,6 +66,7 @@ export function useQuery<T>(path: string | undefined, options: QueryOptions = {}
         // Old data is still useful during an outage, but not after a deletion or a sign-out.
         const isOutage = error.status === 0 || error.status >= 500;
         if (isActive()) setState((old) => ({ path, error, data: isOutage && old.path === path ? old.data : undefined }));
+        if (isOutage) return intervalMs || POLL_INTERVAL_MS;
       }
       return intervalMs || undefined;
     });

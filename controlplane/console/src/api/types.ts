@@ -73,6 +73,7 @@ export interface NodeStats {
   responseCache?: Usage;
   proxyErrors?: Record<string, number>;
   eachLimit?: Record<string, NodeStats["limits"]>;
+  replicaReads?: number;
 }
 
 export interface Usage {
@@ -110,6 +111,7 @@ export interface TapReport {
   events: TapEvent[];
   dropped: number;
   missing: string[];
+  stalled: string[];
 }
 
 export interface TapEvent {
@@ -119,6 +121,7 @@ export interface TapEvent {
   client?: string;
   operation: string;
   target: string;
+  keyHex?: string;
   status?: number;
   error?: string;
   route?: string;
@@ -234,6 +237,7 @@ export interface JobPage {
   stale?: string;
   total: number;
   partial?: boolean;
+  next?: string;
   jobs: Job[];
 }
 

@@ -143,6 +143,9 @@ export function Loaded<T>({ query, children }: { query: Query<T>; children: (dat
 }
 
 /** Edits the parameter `q` of the URL. */
+/** Resets the parameters of the URL that select a page. */
+const FIRST_PAGE = { offset: undefined, after: undefined, before: undefined };
+
 export function SearchBox({ label }: { label: string }) {
   return (
     <input
@@ -151,7 +154,7 @@ export function SearchBox({ label }: { label: string }) {
       aria-keyshortcuts="/"
       placeholder={label}
       value={useParam("q")}
-      onInput={(event) => navigate(urlWith({ q: event.currentTarget.value, offset: undefined }), "replaceState")}
+      onInput={(event) => navigate(urlWith({ q: event.currentTarget.value, ...FIRST_PAGE }), "replaceState")}
     />
   );
 }
@@ -162,7 +165,7 @@ export function Choice({ param, label, options }: { param: string; label: string
     <select
       aria-label={label}
       value={useParam(param)}
-      onChange={(event) => navigate(urlWith({ [param]: event.currentTarget.value, offset: undefined }), "replaceState")}
+      onChange={(event) => navigate(urlWith({ [param]: event.currentTarget.value, ...FIRST_PAGE }), "replaceState")}
     >
       {Object.entries(options).map(([value, text]) => (
         <option key={value} value={value}>
@@ -179,7 +182,7 @@ export function Tabs({ label, tabs }: { label: string; tabs: Record<string, stri
   return (
     <nav class="tabs" aria-label={label}>
       {Object.entries(tabs).map(([view, title]) => (
-        <Link key={view} to={urlWith({ view, offset: undefined })} current={view === current}>
+        <Link key={view} to={urlWith({ view, ...FIRST_PAGE })} current={view === current}>
           {title}
         </Link>
       ))}
@@ -202,6 +205,23 @@ export function Pager({ total, size = PAGE_SIZE }: { total: number; size?: numbe
       </button>
       <button type="button" disabled={offset + size >= total} onClick={() => go(offset + size)}>
         Next
+      </button>
+    </footer>
+  );
+}
+
+/** Buttons for a search that stops early. The URL's parameter `param` holds its cursor, and `next` is the cursor that continues it. */
+export function Continuation({ param, next, label }: { param: "after" | "before"; next?: string | number; label: string }) {
+  const isContinued = useParam(param) !== "";
+  if (!isContinued && next === undefined) return null;
+  return (
+    <footer class="pager">
+      <span class="muted">{next === undefined ? "This is the last part of the results." : "The results are partial."}</span>
+      <button type="button" disabled={!isContinued} onClick={() => navigate(urlWith(FIRST_PAGE))}>
+        Back to the start
+      </button>
+      <button type="button" disabled={next === undefined} onClick={() => navigate(urlWith({ ...FIRST_PAGE, [param]: next }))}>
+        {label}
       </button>
     </footer>
   );

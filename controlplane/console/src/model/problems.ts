@@ -24,6 +24,7 @@ export function detailsOf({ kind, subject }: Problem): string | undefined {
   if (kind === "http_errors") {
     return viewUrl("tap", { protocol: "http", status: "error", route: noun === "Route" ? name : undefined, service: noun === "Service" ? name : undefined });
   }
+  if (kind === "auth_unavailable") return viewUrl("tap", { protocol: "http", status: "4xx" });
   if (noun === "Job") return viewUrl(`jobs/${name}`);
   if (noun === "Service") return viewUrl("services", { q: name });
   if (noun === "Backend") return viewUrl("routes", { q: name });

@@ -71,6 +71,7 @@ function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }
       <td class="number">{orUnknown(cache?.epoch, count)}</td>
       <td class="number">{orUnknown(cache?.offset, count)}</td>
       <td class="number">{cache?.role === "replica" ? count(cache.lag) : UNKNOWN}</td>
+      <td class="number">{orUnknown(cache && stats?.replicaReads, count)}</td>
       <td class="number">{stats ? `${stats.placement?.keyShards ?? stats.shards.length} of ${stats.shards.length}` : UNKNOWN}</td>
     </tr>
   );
@@ -133,7 +134,7 @@ export function Cache({ cluster }: { cluster: Cluster }) {
         <Chart spec={HIT_RATE} history={history} />
       </div>
       <Card title="Nodes">
-        <Table columns={["Node", "Role", "State", "Memory", "#Keys", "#Slots", "#Epoch", "#Offset", "#Lag", "#Key shards"]}>
+        <Table columns={["Node", "Role", "State", "Memory", "#Keys", "#Slots", "#Epoch", "#Offset", "#Lag", "#Replica reads", "#Key shards"]}>
           {status.nodes.map((node) => (
             <NodeRow key={node.name} node={node} stats={stats.nodes[node.name]} />
           ))}

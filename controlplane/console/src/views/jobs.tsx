@@ -2,14 +2,14 @@
 
 import { useQuery } from "../api/poll";
 import type { Job, JobPage, Run } from "../api/types";
-import { Card, Choice, Empty, Loaded, Notice, PageHeader, Pager, SearchBox, Table, Tabs, Time } from "../components/basics";
+import { Card, Choice, Continuation, Empty, Loaded, Notice, PageHeader, Pager, SearchBox, Table, Tabs, Time } from "../components/basics";
 import { plural, UNKNOWN } from "../format";
 import { lastRun } from "../model/runs";
 import { Link, useNumberParam, useParam, useSegments, viewUrl, withQuery } from "../router";
 import { JobDetails } from "./job";
 import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
 
-const MAX_FAILED_RUNS = 200;
+const RUNS_PER_STATE = 100;
 const TABS = { "": "All jobs", failed: "Failed runs" };
 const FILTERS = { "": "Any state", failed: "Last run failed", active: "Running or waiting", paused: "Paused" };
 const ORDERS = { "": "By name", last: "By last run", next: "By next run" };
@@ -51,10 +51,13 @@ function JobRow({ job }: { job: Job }) {
 
 function JobList() {
   const [q, only, sort, offset] = [useParam("q"), useParam("only"), useParam("sort"), useNumberParam("offset")];
-  const page = useQuery<JobPage>(withQuery("jobs/search", { q, only, sort, offset }));
+  const after = useParam("after");
+  const page = useQuery<JobPage>(withQuery("jobs/search", { q, only, sort, offset, after }));
+  // The pager continues a search by itself while it has further matches.
+  const isLastPage = page.data !== undefined && offset + page.data.jobs.length >= page.data.total;
   const controls = (
     <>
-      {page.data && <span>{plural(page.data.total, "job")}</span>}
+      {page.data && <span>{(page.data.partial || after ? "At least " : "") + plural(page.data.total, "job")}</span>}
       <Choice param="only" label="Filter" options={FILTERS} />
       <Choice param="sort" label="Sort" options={ORDERS} />
     </>
@@ -62,10 +65,10 @@ function JobList() {
   return (
     <>
       {page.data?.stale && <Notice tone="warn">{page.data.stale}</Notice>}
-      {page.data?.partial && <Notice tone="neutral">Filters and sorting cover the first 50,000 jobs, or the latest 50,000 runs.</Notice>}
       <Card title="Scheduled jobs" aside={controls}>
         <Loaded query={page}>
-          {({ total, jobs }) => {
+          {({ total, jobs, partial }) => {
+            if (total === 0 && (partial || after)) return <Empty title="No match in this part of the jobs" />;
             if (total === 0 && (q || only || sort)) return <Empty title="No job matches the search" />;
             return total === 0 ? (
               <Empty title="No jobs yet">
@@ -83,28 +86,32 @@ function JobList() {
             );
           }}
         </Loaded>
+        {isLastPage && <Continuation param="after" next={page.data?.next} label="Search further" />}
       </Card>
     </>
   );
 }
 
 function useRuns(state: string) {
-  return useQuery<{ runs: Run[] }>(withQuery("jobs/runs", { state, limit: MAX_FAILED_RUNS }), { intervalMs: 5_000 });
+  const path = withQuery("jobs/runs", { state, limit: RUNS_PER_STATE, before: useNumberParam("before") || undefined });
+  return useQuery<{ runs: Run[]; next?: number }>(path, { intervalMs: 5_000 });
 }
 
 function FailedRuns() {
   const q = useParam("q");
   const queries = [useRuns("Failed"), useRuns("TimedOut"), useRuns("Unknown")] as const;
   const all = queries.flatMap(({ data }) => data?.runs ?? []).toSorted((one, other) => other.run - one.run);
-  const runs = all.slice(0, MAX_FAILED_RUNS).filter((run) => run.job.includes(q));
+  // All three lists are complete only down to the highest of their cursors.
+  const oldest = Math.max(...queries.map(({ data }) => data?.next ?? 0));
+  const runs = all.filter((run) => run.run >= oldest && run.job.includes(q.trim().toLowerCase()));
   // A node without jobs responds with 404.
   const query = queries[0].error?.status === 404 ? { data: { runs: [] } } : queries[0];
   return (
-    <Card title="Failed runs" aside={all.length >= MAX_FAILED_RUNS && `The latest ${MAX_FAILED_RUNS}`}>
+    <Card title="Failed runs">
       <Loaded query={query}>
         {() =>
           runs.length === 0 ? (
-            <Empty title="No failed runs" />
+            <Empty title={oldest > 0 ? "No failed runs in this part of the history" : "No failed runs"} />
           ) : (
             <Table columns={["Job", "State", "Cause", "Ended", "#Actions"]}>
               {runs.map((run) => (
@@ -129,6 +136,7 @@ function FailedRuns() {
           )
         }
       </Loaded>
+      <Continuation param="before" next={oldest || undefined} label="Older runs" />
     </Card>
   );
 }

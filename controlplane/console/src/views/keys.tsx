@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { type ApiError, request, token } from "../api/client";
-import { repeat, useQuery } from "../api/poll";
+import { POLL_INTERVAL_MS, repeat, useQuery } from "../api/poll";
 import type { KeyEntry, KeyPage, KeyValue, TapReport } from "../api/types";
 import { Badge, Card, Empty, Loaded, Meter, PageHeader, SearchBox, Table, Tabs, Time } from "../components/basics";
 import { SignInButton } from "../components/sign-in";
@@ -17,6 +17,8 @@ const ROWS = 50;
 const SCAN_PAUSE_MS = 100;
 const SAMPLE_RATE = 1_000;
 const MAX_COUNTED_KEYS = 5_000;
+/** The API shortens the `hex` of a key to this length. */
+const MAX_HEX_DIGITS = 2_048;
 const TABS = { "": "Browse", largest: "Largest", hottest: "Hottest" };
 
 /** Scans until it has found `wanted` keys, or through all keys for the largest ones. */
@@ -34,19 +36,26 @@ function useScan(match: string, db: number, isBySize: boolean, wanted: number) {
         if (isActive()) setState({ data: found });
         return page.cursor !== 0 && (isBySize || keys.length < wanted) ? SCAN_PAUSE_MS : undefined;
       } catch (thrown) {
-        if (isActive()) setState({ error: thrown as ApiError });
-        return undefined;
+        const error = thrown as ApiError;
+        if (isActive()) setState({ error });
+        // A shard that is busy or loading gives 503.
+        return error.status === 503 ? POLL_INTERVAL_MS : undefined;
       }
     });
   }, [match, db, isBySize, wanted, bearer]);
   return state;
 }
 
+/** A key as a link to its value. A key that may have been shortened has no link. */
+function KeyLink({ text, hex }: { text: string; hex: string }) {
+  return hex.length < MAX_HEX_DIGITS ? <Link to={urlWith({ hex })}>{text || '""'}</Link> : <>{text}</>;
+}
+
 function KeyRow({ entry, selected }: { entry: KeyEntry; selected: string }) {
   return (
     <tr class={entry.hex === selected ? "selected" : undefined}>
       <th scope="row" class="mono wrap">
-        <Link to={urlWith({ hex: entry.hex })}>{entry.key || '""'}</Link>
+        <KeyLink text={entry.key} hex={entry.hex} />
       </th>
       <td>
         <Badge tone="neutral">{entry.type}</Badge>
@@ -89,20 +98,28 @@ function KeyList({ match, isBySize }: { match: string; isBySize: boolean }) {
   );
 }
 
-const NO_COUNTS: [key: string, commands: number][] = [];
-
-/** Counts the sampled commands of each key, the highest count first. */
-function countKeys(counted: typeof NO_COUNTS, { events }: TapReport): typeof NO_COUNTS {
-  const counts = new Map(counted);
-  for (const { target, weight } of events) counts.set(target, (counts.get(target) ?? 0) + weight);
-  return [...counts].toSorted((one, other) => other[1] - one[1]).slice(0, MAX_COUNTED_KEYS);
+interface KeyCount {
+  text: string;
+  hex: string;
+  commands: number;
 }
+
+const NO_COUNTS: KeyCount[] = [];
 
 const hexOf = (text: string) => Array.from(new TextEncoder().encode(text), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
+/** Counts the sampled commands of each key, the highest count first. */
+function countKeys(counted: KeyCount[], { events }: TapReport): KeyCount[] {
+  const counts = new Map(counted.map((key) => [key.hex, key]));
+  for (const { target: text, keyHex: hex = hexOf(text), weight } of events) {
+    counts.set(hex, { text, hex, commands: (counts.get(hex)?.commands ?? 0) + weight });
+  }
+  return [...counts.values()].toSorted((one, other) => other.commands - one.commands).slice(0, MAX_COUNTED_KEYS);
+}
+
 function HotKeys({ match }: { match: string }) {
   const query = useTap({ key: match }, SAMPLE_RATE, false, NO_COUNTS, countKeys);
-  const total = sum(query.data ?? [], ([, commands]) => commands);
+  const total = sum(query.data ?? [], ({ commands }) => commands);
   return (
     <Card title="Hottest keys" aside="Estimates for all nodes and databases">
       <Loaded query={query}>
@@ -111,13 +128,13 @@ function HotKeys({ match }: { match: string }) {
             <Empty title="Waiting for commands" />
           ) : (
             <Table columns={["Key", "Share of commands"]}>
-              {counts.slice(0, ROWS).map(([key, commands]) => (
-                <tr key={key}>
+              {counts.slice(0, ROWS).map(({ text, hex, commands }) => (
+                <tr key={hex}>
                   <th scope="row" class="mono wrap">
-                    <Link to={urlWith({ hex: hexOf(key) })}>{key}</Link>
+                    <KeyLink text={text} hex={hex} />
                   </th>
                   <td>
-                    <Meter share={commands / (counts[0]?.[1] ?? 1)} label={percent(commands / total)} />
+                    <Meter share={commands / (counts[0]?.commands ?? 1)} label={percent(commands / total)} />
                   </td>
                 </tr>
               ))}

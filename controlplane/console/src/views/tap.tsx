@@ -15,11 +15,11 @@ const PROTOCOLS = { "": "HTTP and Redis", http: "HTTP", redis: "Redis" };
 const STATUSES = { "": "Any result", error: "Errors", "5xx": "5xx", "4xx": "4xx", "2xx": "2xx" };
 const DURATIONS = { "": "Any duration", 1: "Slower than 1 ms", 10: "Slower than 10 ms", 100: "Slower than 100 ms", 1000: "Slower than 1 s" };
 
-const NOTHING: TapReport = { events: [], dropped: 0, missing: [] };
+const NOTHING: TapReport = { events: [], dropped: 0, missing: [], stalled: [] };
 
 /** Keeps the newest events first. */
-function prepend(seen: TapReport, { events, dropped, missing }: TapReport): TapReport {
-  return { events: [...events.toReversed(), ...seen.events].slice(0, MAX_ROWS), dropped: seen.dropped + dropped, missing };
+function prepend(seen: TapReport, { events, dropped, ...gaps }: TapReport): TapReport {
+  return { events: [...events.toReversed(), ...seen.events].slice(0, MAX_ROWS), dropped: seen.dropped + dropped, ...gaps };
 }
 
 function TextFilter({ param, label }: { param: string; label: string }) {
@@ -87,7 +87,7 @@ export function Tap() {
     slowerThanUs: useNumberParam("slower") * 1_000,
   };
   const query = useTap(filter, RATE, isPaused, NOTHING, prepend);
-  const { dropped, missing } = query.data ?? NOTHING;
+  const { dropped, missing, stalled } = query.data ?? NOTHING;
   return (
     <>
       <PageHeader title="Tap" subtitle="Live requests and commands of all nodes and sidecars. Headers and values stay hidden.">
@@ -104,6 +104,7 @@ export function Tap() {
         <TextFilter param="key" label="Key pattern" />
       </div>
       {missing.length > 0 && <Notice tone="warn">Not tapped: {missing.join(", ")}.</Notice>}
+      {stalled.length > 0 && <Notice tone="warn">Stalled, so their events are delayed: {stalled.join(", ")}.</Notice>}
       <Card title="Requests" aside={dropped > 0 && `${count(dropped)} more matched, above ${RATE} a second`}>
         <Loaded query={query}>
           {({ events }) =>
