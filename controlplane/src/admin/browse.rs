@@ -174,7 +174,8 @@ async fn search_jobs(
 }
 
 fn job_cursor(query: &QueryPairs) -> Result<Option<JobCursor>, Refused> {
-    let invalid = || rejection(StatusCode::BAD_REQUEST, "after: expected the `next` of a page".into());
+    let invalid =
+        || rejection(StatusCode::BAD_REQUEST, "after: expected the `next` of a page".into());
     query.get("after").map(|text| JobCursor::parse(text).ok_or_else(invalid)).transpose()
 }
 

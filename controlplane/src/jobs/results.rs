@@ -167,7 +167,9 @@ mod tests {
 
     #[test]
     fn an_older_run_that_ends_later_changes_nothing() {
-        for (newer, older) in [(Ending::Failed, Ending::Succeeded), (Ending::Succeeded, Ending::Failed)] {
+        for (newer, older) in
+            [(Ending::Failed, Ending::Succeeded), (Ending::Succeeded, Ending::Failed)]
+        {
             let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
             results.record(&"a".into(), &end(2, 2, newer), at);
             results.record(&"a".into(), &end(1, 1, older), at);

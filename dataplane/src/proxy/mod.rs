@@ -77,10 +77,10 @@ pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
 pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
-pub use shards::limit::LimitResult;
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub use policy::session::SessionKey;
+pub use shards::limit::LimitResult;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 

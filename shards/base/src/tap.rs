@@ -257,7 +257,8 @@ mod tests {
     fn thinning_keeps_evenly_spaced_events() {
         for (max, expected) in [(0, &[][..]), (2, &[3, 6]), (9, &[1, 2, 3, 4, 5, 6])] {
             let event = |time_us| TapEvent { time_us, ..TapEvent::default() };
-            let mut batch = TapBatch { events: (1..=6).map(event).collect(), ..TapBatch::default() };
+            let mut batch =
+                TapBatch { events: (1..=6).map(event).collect(), ..TapBatch::default() };
             batch.thin_out(max);
             let times: Vec<_> = batch.events.iter().map(|event| event.time_us).collect();
             assert_eq!((&times[..], batch.dropped), (expected, 6 - expected.len() as u64));

@@ -53,7 +53,8 @@ impl<'a> FinishedCall<'a> {
             protocol: TapProtocol::Redis,
             client: self.client.map(|address| address.to_string()),
             operation: self.spec.name.to_ascii_uppercase().replace('|', " "),
-            key_hex: (target.as_bytes() != key).then(|| to_hex(&key[..key.len().min(MAX_KEY_BYTES)])),
+            key_hex: (target.as_bytes() != key)
+                .then(|| to_hex(&key[..key.len().min(MAX_KEY_BYTES)])),
             target,
             error: self.error.map(error_code),
             duration_us: self.duration_us(),

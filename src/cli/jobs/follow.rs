@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use controlplane::api::Client;
 use controlplane::jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
 
-use super::{Failure, client};
 use super::commands::{jobs_of, runs_of};
 use super::streams::{self, report};
+use super::{Failure, client};
 use crate::cli::client::Server;
 
 /// Polling interval for new output.

@@ -45,7 +45,11 @@ pub(super) fn page(shards: &ShardHandles, search: &KeySearch) -> Result<KeyPage,
     Some(KeyPage { keys, ..page }).filter(|page| page.cursor != 0).ok_or(ShardStalled)
 }
 
-pub(super) fn value(shards: &ShardHandles, db: u8, key: &[u8]) -> Result<Option<KeyValue>, ShardStalled> {
+pub(super) fn value(
+    shards: &ShardHandles,
+    db: u8,
+    key: &[u8],
+) -> Result<Option<KeyValue>, ShardStalled> {
     for (shard, waker) in shards {
         let report =
             shard.browse_keys(DbId(db), KeyQuery::Value(key.into()), waker).ok_or(ShardStalled)?;

@@ -318,9 +318,10 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
         responses.map(|it| it.get()).iter().sum::<u64>() + http.answered_5xx.get();
     totals.http_errors += http.answered_5xx.get();
     totals.out_of_memory += counts.refused_out_of_memory.get();
-    totals.refused_connections += refused.map(|it| it.get()).iter().sum::<u64>()
-        + errors(ProxyError::TooManyClients);
-    totals.auth_unavailable += errors(ProxyError::AuthUnavailable) + errors(ProxyError::NoIssuerKeys);
+    totals.refused_connections +=
+        refused.map(|it| it.get()).iter().sum::<u64>() + errors(ProxyError::TooManyClients);
+    totals.auth_unavailable +=
+        errors(ProxyError::AuthUnavailable) + errors(ProxyError::NoIssuerKeys);
 }
 
 fn add_latency(stats: &mut RequestStats, nanos: &Histogram<u64>) {

@@ -99,9 +99,12 @@ fn faults_reach_status_and_the_alerts() {
 
 fn assert_job_searches(node: &Node) {
     assert_eq!(http::get(node.admin, "/api/v1/jobs/search?after=x").0, 400);
-    for (query, first) in
-        [("only=failed", "failing"), ("sort=last", "failing"), ("sort=next&q=uck", "stuck"), ("after=0:failing", "stuck")]
-    {
+    for (query, first) in [
+        ("only=failed", "failing"),
+        ("sort=last", "failing"),
+        ("sort=next&q=uck", "stuck"),
+        ("after=0:failing", "stuck"),
+    ] {
         let page = http::get(node.admin, &format!("/api/v1/jobs/search?{query}")).2;
         let page: Value = serde_json::from_str(&page).expect("JSON");
         assert_eq!(

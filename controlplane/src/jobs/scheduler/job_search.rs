@@ -107,7 +107,12 @@ impl Scheduler {
     }
 
     /// Up to `max` positions in `order` that follow `after`, as the fields of a [`JobCursor`].
-    fn candidates(&self, order: JobOrder, after: Option<&JobCursor>, max: usize) -> Vec<(u64, &str)> {
+    fn candidates(
+        &self,
+        order: JobOrder,
+        after: Option<&JobCursor>,
+        max: usize,
+    ) -> Vec<(u64, &str)> {
         let (number, job) = after.map_or((0, ""), |cursor| (cursor.number, &cursor.job));
         match order {
             JobOrder::Name => self.jobs.names_after(job).take(max).map(|job| (0, job)).collect(),

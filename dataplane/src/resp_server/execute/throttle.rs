@@ -41,7 +41,9 @@ impl RespServer {
         let (pending, args) = (&mut self.pending_throttles, command.args.as_args());
         pending.last_id += 1;
         let (protocol, cost) = (command.protocol, throttle_cost(&args));
-        pending.waiting.insert(pending.last_id, PendingThrottle { client, reply_to, protocol, cost });
+        pending
+            .waiting
+            .insert(pending.last_id, PendingThrottle { client, reply_to, protocol, cost });
         let take = Operation::Take { cost, lease: 0 };
         cx.shard.limiter.submit(args.at(1), take, Waiter::Resp(pending.last_id));
     }
