@@ -4,7 +4,7 @@ groups:
 - name: corelane
   rules:
   - alert: CorelaneDown
-    expr: up{job=~".*corelane.*"} == 0 or (up == 0 and on (job, instance) last_over_time(corelane_info[1d]))
+    expr: up{job=~".*corelane.*",job!~".*-sidecars"} == 0 or (up == 0 and on (job, instance) last_over_time(corelane_info[1d]))
     for: 1m
     labels: {severity: critical}
     annotations:

@@ -5,7 +5,9 @@ use serde::Serialize;
 
 /// The error for a shard that does not respond in time.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("a shard is loading its keys, or is too busy to respond; try again")]
+#[error(
+    "this node is a replica, is loading its keys, or is too busy; try again, or ask the primary"
+)]
 pub struct ShardStalled;
 
 /// Selects the keys of a [`KeyPage`].

@@ -5,6 +5,7 @@ tests:
   input_series:
   - {series: 'up{job="c",instance="a"}', values: '1x9 0x30'}
   - {series: 'corelane_info{job="c",instance="a"}', values: '1x9'}
+  - {series: 'up{job="corelane-system/corelane-sidecars",instance="s"}', values: '0x40'}
   - {series: 'up{job="other",instance="b"}', values: '0x40'}
   alert_rule_test:
   - {alertname: CorelaneDown, eval_time: 9m}

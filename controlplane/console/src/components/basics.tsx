@@ -142,10 +142,10 @@ export function Loaded<T>({ query, children }: { query: Query<T>; children: (dat
   );
 }
 
-/** Edits the parameter `q` of the URL. */
 /** Resets the parameters of the URL that select a page. */
 const FIRST_PAGE = { offset: undefined, after: undefined, before: undefined };
 
+/** Edits the parameter `q` of the URL. */
 export function SearchBox({ label }: { label: string }) {
   return (
     <input

@@ -12,7 +12,7 @@ import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-con
 const RUNS_PER_STATE = 100;
 const TABS = { "": "All jobs", failed: "Failed runs" };
 const FILTERS = { "": "Any state", failed: "Last run failed", active: "Running or waiting", paused: "Paused" };
-const ORDERS = { "": "By name", last: "By last run", next: "By next run" };
+const ORDERS = { "": "Default order", name: "By name", last: "By last run", next: "By next run" };
 
 function JobRow({ job }: { job: Job }) {
   const last = lastRun(job);
@@ -50,7 +50,9 @@ function JobRow({ job }: { job: Job }) {
 }
 
 function JobList() {
-  const [q, only, sort, offset] = [useParam("q"), useParam("only"), useParam("sort"), useNumberParam("offset")];
+  const [q, only, order, offset] = [useParam("q"), useParam("only"), useParam("sort"), useNumberParam("offset")];
+  // A search through the latest runs finds these jobs sooner than one through all names.
+  const sort = order || (only === "failed" || only === "active" ? "last" : "");
   const after = useParam("after");
   const page = useQuery<JobPage>(withQuery("jobs/search", { q, only, sort, offset, after }));
   // The pager continues a search by itself while it has further matches.

@@ -36,12 +36,11 @@ struct Observations {
 impl ControlPlane {
     /// The status of all nodes with their problems. A frozen node delays it by some seconds.
     pub(crate) fn status_with_problems(&self) -> Status {
-        let instances = self.instances().items;
         let seen = Observations {
             status: self.status(),
             health: self.by_node(Cluster::health, |source| source.health()),
-            edges: if instances.is_empty() { Vec::new() } else { self.edges().edges },
-            instances,
+            edges: self.edges().edges,
+            instances: self.instances().items,
             now: raft::now_ms() / 1_000,
         };
         Status { problems: Some(seen.problems()), ..seen.status }

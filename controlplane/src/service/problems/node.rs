@@ -10,8 +10,6 @@ use crate::cluster::stats::BackendHealth;
 const HIGH_USE: f64 = 0.9;
 /// Free bytes above which a disk is not a problem, whatever its size.
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
-/// Number of recent requests without a reachable authentication service from which it is a problem.
-const MIN_AUTH_FAILURES: u64 = 3;
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity below which a certificate is a problem.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -93,7 +91,8 @@ fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
             format!("the cache has reached maxmemory: {writes} writes got an OOM error {within}");
         problems.push(kinds::CACHE_FULL.problem(subject, cause));
     }
-    if let count @ MIN_AUTH_FAILURES.. = recent.auth_unavailable {
+    if is_failing(recent.auth_unavailable as f64, recent.http.1 as f64) {
+        let count = recent.auth_unavailable;
         let cause = format!("cannot verify credentials: {count} requests were rejected {within}");
         problems.push(kinds::AUTH_UNAVAILABLE.problem(subject, cause));
     }
