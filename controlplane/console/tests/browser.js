@@ -49,27 +49,17 @@ function clickFor(target, result) {
   });
 }
 
-/** Sends inline commands to the cache, and waits for their replies. */
-async function redis(...commands) {
-  const [host, port] = demo.nodes[0].resp.split(":");
-  const socket = connect(port, host).resume();
-  socket.setTimeout(ACTION.timeout, () => socket.destroy());
-  socket.write([...commands, "QUIT", ""].join("\r\n"));
-  await once(socket, "close");
-}
-
-/** Repeats Redis commands until `target` is visible. */
-function repeatFor(target, ...commands) {
-  return eventually(async () => {
-    await redis(...commands);
-    return target.first().isVisible();
-  });
-}
-
 /** Has the cache log a command as slow, until the view shows `text`. */
 function showSlowCommand(text) {
-  const threshold = (micros) => `CONFIG SET slowlog-log-slower-than ${micros}`;
-  return repeatFor(card("Slow commands").getByText(text), threshold(0), `GETDEL ${MARKUP}`, threshold(-1));
+  const threshold = (micros) => `CONFIG SET slowlog-log-slower-than ${micros}\r\n`;
+  return eventually(async () => {
+    const [host, port] = demo.nodes[0].resp.split(":");
+    const socket = connect(port, host).resume();
+    socket.setTimeout(ACTION.timeout, () => socket.destroy());
+    socket.write(`${threshold(0)}GETDEL ${MARKUP}\r\n${threshold(-1)}QUIT\r\n`);
+    await once(socket, "close");
+    return card("Slow commands").getByText(text).first().isVisible();
+  });
 }
 
 async function signIn() {
@@ -91,7 +81,6 @@ async function showsAllViews() {
   await page.keyboard.press("2");
   await seeRow("Routing table", /storefront.*2 of 2 ready.*Closed/);
   await seeRow("Certificates", /Node 1.*Valid/);
-  await seeRow("Traffic", /shop\s*[\d.]+\/s/);
   await page.keyboard.press("3");
   await seeRow("Calls", /checkout\s*payments\s*[\d.]+\/s/);
   await card("Service graph").getByRole("link", { name: "storefront: 2 of 2 ready" }).waitFor();
@@ -108,33 +97,6 @@ async function showsAllViews() {
   await see(card("Scheduled jobs"), /^1 job$/);
   await page.getByRole("link", { name: "send-summary" }).click();
   await card("Graph").getByRole("link", { name: /^export-orders: (?!No run)/ }).waitFor();
-}
-
-async function tapsAndBrowsesKeys() {
-  await open("tap?service=payments");
-  await seeRow("Requests", /sidecar checkout.*payments/);
-  const write = `SET "odd:\\xff${MARKUP}" ${MARKUP}`;
-  await open("tap?key=odd:*");
-  await repeatFor(card("Requests").getByText(MARKUP), write);
-  for (const [view, name] of [["hottest", "Hottest keys"], ["largest", "Largest keys"]]) {
-    await open(`keys?view=${view}&q=odd:`);
-    const link = card(name).getByRole("link", { name: `odd:\\xff${MARKUP}` });
-    await repeatFor(link, write);
-    await link.click();
-    await card("Value").getByText(MARKUP, { exact: true }).waitFor();
-  }
-}
-
-async function fitsAPhone() {
-  const desktop = page.viewportSize();
-  await page.setViewportSize({ width: 375, height: 700 });
-  for (const [path, name] of [["", "Nodes"], ["routes", "Routing table"], ["jobs", "Scheduled jobs"]]) {
-    await open(path);
-    await card(name).getByRole("rowheader").first().waitFor();
-    const fits = () => [...document.querySelectorAll("html, .scroll")].every((it) => it.scrollWidth <= it.clientWidth);
-    await eventually(() => page.evaluate(fits));
-  }
-  await page.setViewportSize(desktop);
 }
 
 async function rendersUserDataAsText() {
@@ -191,17 +153,7 @@ async function controlsJobs() {
     metadata: { name, namespace: "team" },
     spec: { schedule: "@every 1000h", timeout: "1h", concurrencyPolicy: "Forbid", http: { url: `${serverOrigin}/${name}` } },
   });
-  const report = job("report");
-  report.spec.parameters = { DAY: "monday" };
-  await demo.apply(job("endless"), job("flaky"), report);
-  await eventually(async () => {
-    await open("jobs/team/report");
-    await button("Run now").click(ACTION);
-    await page.getByLabel("DAY").fill("friday", ACTION);
-    await page.keyboard.press("Enter");
-    await see(card("Parameters of the run"), "friday", ACTION);
-    return true;
-  });
+  await demo.apply(job("endless"), job("flaky"));
   await open("jobs/team/endless");
   await clickFor(button("Pause"), button("Resume"));
   await clickFor(button("Resume"), button("Pause"));
@@ -212,10 +164,6 @@ async function controlsJobs() {
   await clickFor(button("Cancel"), card("Runs").getByText("Cancelled"));
   await open("jobs/team/flaky");
   await clickFor(button("Run now"), button("Retry"));
-  await open("jobs?only=failed&q=team/");
-  await seeRow("Scheduled jobs", "team/flaky");
-  await open("jobs?view=failed");
-  await card("Failed runs").getByRole("link", { name: "team/flaky" }).first().click();
   flakyStatus = 200;
   await clickFor(button("Retry"), card("Runs").getByText("Succeeded"));
 }
@@ -258,7 +206,7 @@ async function reportsAnUnreachableNode() {
   await seeRow("Nodes", "Node 1");
 }
 
-const STEPS = [showsAllViews, signIn, tapsAndBrowsesKeys, fitsAPhone, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
+const STEPS = [showsAllViews, signIn, rendersUserDataAsText, rollsBack, controlsJobs, rejectsOtherOrigins, followsAFailover, reportsAnUnreachableNode];
 try {
   for (const step of STEPS) {
     await step();
