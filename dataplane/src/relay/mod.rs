@@ -1,8 +1,7 @@
 //! The relay: a node that is not the primary forwards each Redis client to it as raw bytes.
 //!
 //! Each client gets its own data link. Nothing is read from the client until the primary has
-//! accepted the link, so dialling can be repeated and no command is ever sent twice. After
-//! READONLY, the client's reads go to this node's own copy of the keys instead.
+//! accepted the link, so dialling can be repeated and no command is ever sent twice.
 //!
 //! ```text
 //! relay --> primary   "CLIENT-ADDRESS LOCAL-ADDRESS[ memcached[-no-auth]]\n"
@@ -13,8 +12,6 @@
 
 mod incoming;
 mod pipe;
-mod read_splitter;
-mod split_client;
 
 use std::collections::VecDeque;
 
@@ -29,10 +26,8 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Wait};
 use crate::replication::port::Route;
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Owner, Service};
-pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
+pub(crate) use incoming::{ClientKind, RelayedClient};
 use pipe::Pipe;
-use read_splitter::SplitOutput;
-use split_client::SplitClient;
 
 pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
 /// The preface of a node-to-node connection that relays a memcached client. An older primary
@@ -63,7 +58,7 @@ const NOT_PRIMARY: &[u8] =
 
 /// A Redis client that waits for its connection to the cache primary on another node, and has not
 /// been read from yet.
-struct WaitingClient {
+struct Waiting {
     conn: AcceptedConn,
     deadline: Nanos,
 }
@@ -71,7 +66,7 @@ struct WaitingClient {
 enum State {
     /// A connection to the cache primary, opened for a waiting client, that the primary has not
     /// accepted yet.
-    Dialling(Box<WaitingClient>),
+    Dialling(Box<Waiting>),
     /// One of the two connections of a relayed Redis client (the client's own, or the one to the
     /// primary). Bytes received on each are forwarded to the other.
     Piping(Pipe),
@@ -101,17 +96,11 @@ impl Keyed for Conn {
 /// wait for a primary.
 pub(crate) struct Relay {
     conns: Table<Conn>,
-    waiting: VecDeque<WaitingClient>,
+    waiting: VecDeque<Waiting>,
     next_dial: Nanos,
     timers: TimerWheel<ConnKey>,
     /// Connections with bytes to send.
     dirty: Vec<ConnKey>,
-    /// The clients whose requests are parsed, because they have sent READONLY or still may.
-    split_clients: Table<SplitClient>,
-    /// Empty buffers that all split clients share.
-    split_output: SplitOutput,
-    /// The server ends of new links to this node's replica, which the Redis server is to adopt.
-    pub(crate) local_ends: Vec<RelayedClient>,
 }
 
 impl Relay {
@@ -123,16 +112,13 @@ impl Relay {
             next_dial: Nanos(0),
             timers,
             dirty: Vec::new(),
-            split_clients: Table::default(),
-            split_output: SplitOutput::default(),
-            local_ends: Vec::new(),
         }
     }
 
     /// Takes over a Redis client that this node cannot serve itself, to relay it to the cache
     /// primary.
     pub(crate) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
-        self.waiting.push_back(WaitingClient { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
+        self.waiting.push_back(Waiting { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
     }
 
     /// Handles a change of the cache primary: closes the clients that are relayed to the old one,
@@ -146,9 +132,8 @@ impl Relay {
 
     /// Takes the next waiting client that this node now serves itself.
     pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
-        let is_local = |waiting: &WaitingClient| {
-            cx.serves_clients(waiting.conn.listener.service == Service::Direct)
-        };
+        let is_local =
+            |waiting: &Waiting| cx.serves_clients(waiting.conn.listener.service == Service::Direct);
         let index = cx.serves_clients(true).then(|| self.waiting.iter().position(is_local))??;
         self.waiting.remove(index).map(|waiting| waiting.conn)
     }
@@ -220,11 +205,7 @@ impl Relay {
             cx.driver.close(link);
             return self.reject(cx, waiting.conn, MAX_CLIENTS);
         }
-        let is_redis = waiting.conn.listener.service != Service::Memcached;
         let Some(client) = open_client(cx, waiting.conn) else { return cx.driver.close(link) };
-        if is_redis {
-            self.split_clients.put(SplitClient::new(client, link));
-        }
         self.add(link, State::Piping(Pipe::to(client)), false, None);
         self.add(client, State::Piping(Pipe::to(link)), true, None);
         cx.loop_stats().relayed_connections.add(1);
@@ -251,9 +232,6 @@ impl Relay {
         cx.driver.close(key);
         if conn.is_client {
             count_departure(cx);
-        }
-        if let Some(link) = self.split_clients.take(key).and_then(|client| client.replica) {
-            self.close(cx, link);
         }
         match conn.state {
             State::Dialling(waiting) => {
@@ -340,7 +318,7 @@ impl Relay {
             self.conns.iter().filter(|conn| conn.is_client).map(|conn| conn.key).collect();
         for key in clients {
             if cx.driver.recv_pending(key) == 0 {
-                self.pipe_event(cx, key, Event::PeerClosed(key));
+                self.end_input(cx, key);
             }
         }
     }

@@ -17,8 +17,7 @@ pub(super) struct Pipe {
     output: Vec<u8>,
     spare: Vec<u8>,
     is_sending: bool,
-    /// The connections that resume receiving when `output` is next handed to the driver.
-    paused: Vec<ConnKey>,
+    is_other_paused: bool,
     /// Whether the paired connection will deliver no more bytes to forward.
     has_input_ended: bool,
     is_shut_down: bool,
@@ -31,23 +30,9 @@ impl Pipe {
             output: Vec::new(),
             spare: Vec::new(),
             is_sending: false,
-            paused: Vec::new(),
+            is_other_paused: false,
             has_input_ended: false,
             is_shut_down: false,
-        }
-    }
-
-    pub(super) fn queue(&mut self, bytes: &[u8]) {
-        if !self.has_input_ended {
-            self.output.extend_from_slice(bytes);
-        }
-    }
-
-    pub(super) fn pause_until_sent(&mut self, driver: &mut impl Driver, source: ConnKey) {
-        // Another pipe may have resumed the source meanwhile.
-        driver.pause(source);
-        if !self.paused.contains(&source) {
-            self.paused.push(source);
         }
     }
 
@@ -60,7 +45,7 @@ impl Pipe {
 }
 
 impl Relay {
-    pub(super) fn pipe(&mut self, key: ConnKey) -> Option<&mut Pipe> {
+    fn pipe(&mut self, key: ConnKey) -> Option<&mut Pipe> {
         match &mut self.conns.get(key)?.state {
             State::Piping(pipe) => Some(pipe),
             _ => None,
@@ -73,40 +58,30 @@ impl Relay {
         key: ConnKey,
         event: Event,
     ) {
-        let Some(other) = self.pipe(key).map(|pipe| pipe.other) else { return };
-        let split = [key, other].into_iter().find(|key| self.split_clients.has(*key));
-        if let Some(client) = split.filter(|_| !matches!(event, Event::Sent(..))) {
-            return self.split_event(cx, client, event);
-        }
+        let Some(pipe) = self.pipe(key) else { return };
+        let other = pipe.other;
         match event {
             Event::Received(_, buffer) => {
-                self.pipe(other).into_iter().for_each(|pipe| pipe.queue(cx.driver.bytes(buffer)));
-                self.after_queueing(cx, other, key);
+                let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) else {
+                    return;
+                };
+                let was_empty = target.output.is_empty();
+                target.output.extend_from_slice(cx.driver.bytes(buffer));
+                if target.output.len() > HIGH_WATER_BYTES && !target.is_other_paused {
+                    target.is_other_paused = true;
+                    cx.driver.pause(key);
+                }
+                if was_empty {
+                    self.dirty.push(other);
+                }
             }
             Event::Sent(_, payload) => {
-                let Some(pipe) = self.pipe(key) else { return };
                 pipe.is_sending = false;
                 pipe.recycle(payload);
                 self.dirty.push(key);
             }
             Event::PeerClosed(_) => self.end_input(cx, key),
             _ => {}
-        }
-    }
-
-    /// Schedules the send on `key`, and pauses the `source` of its bytes if too many are unsent.
-    pub(super) fn after_queueing<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        key: ConnKey,
-        source: ConnKey,
-    ) {
-        let Some(pipe) = self.pipe(key) else { return };
-        if pipe.output.len() > HIGH_WATER_BYTES {
-            pipe.pause_until_sent(cx.driver, source);
-        }
-        if self.dirty.last() != Some(&key) {
-            self.dirty.push(key);
         }
     }
 
@@ -128,7 +103,9 @@ impl Relay {
                 Some(payload) => pipe.recycle(payload),
                 None => pipe.is_sending = true,
             }
-            pipe.paused.drain(..).for_each(|source| cx.driver.resume(source));
+            if std::mem::take(&mut pipe.is_other_paused) {
+                cx.driver.resume(pipe.other);
+            }
         }
         if pipe.is_sending
             || !pipe.has_input_ended
@@ -147,7 +124,7 @@ impl Relay {
             else {
                 return self.close(cx, key);
             };
-            if !link.paused.is_empty() {
+            if link.is_other_paused {
                 cx.driver.resume(key);
             }
             self.conns.get(key).into_iter().for_each(|conn| conn.state = State::Lingering);

@@ -1,6 +1,8 @@
 //! A shard's links to the primaries: opening, sharing, flushing and expiry.
 
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 
 use shards::replication::millis;
 use shards::time::Nanos;
@@ -71,6 +73,7 @@ impl Links {
         Some(key)
     }
 
+    /// Connects to this node's Redis server through a socket pair, which needs no TLS.
     fn open_local<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -79,8 +82,17 @@ impl Links {
         if cx.route() != Route::Local || cx.node[0].is_leaving() {
             return None;
         }
-        let (near, server_end) = relay::open_local_link(cx, Owner::RespProxy, role.client_kind())?;
-        self.local_ends.push(server_end);
+        let (near, far) = UnixStream::pair().ok()?;
+        near.set_nonblocking(true).and(far.set_nonblocking(true)).ok()?;
+        let near = cx.open(OwnedFd::from(near).into(), Owner::RespProxy).ok()?;
+        let Ok(key) = cx.open(OwnedFd::from(far).into(), Owner::Resp) else {
+            cx.driver.close(near);
+            return None;
+        };
+        let id = cx.node[0].clients(Owner::Resp).admit(u64::MAX)?;
+        cx.loop_stats().relay_links.add(1);
+        let (addresses, kind) = ((None, None), role.client_kind());
+        self.local_ends.push(RelayedClient { key, id, addresses, kind });
         Some(near)
     }
 

@@ -56,7 +56,7 @@ impl RespServer {
         self.clients += 1;
     }
 
-    /// Serves a link of this node's own proxy port or relay as a client.
+    /// Serves a link of this node's own proxy port as a client.
     pub(crate) fn adopt_local_link<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -64,11 +64,7 @@ impl RespServer {
     ) {
         let key = link.key;
         self.adopt_relayed(cx, link);
-        let Some(conn) = self.conns.get(key) else { return };
-        conn.session.is_relayed = false;
-        if cx.shard.replica.is_some() {
-            conn.mobility = Mobility::Fixed; // another shard may not serve reads yet
-        }
+        self.conns.get(key).into_iter().for_each(|conn| conn.session.is_relayed = false);
     }
 
     /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked

@@ -5,9 +5,8 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use support::http_node::counter;
 use support::resp::{render, request};
-use support::{Client, Node, Value, eventually};
+use support::{Client, Value, eventually};
 
 use super::super::replication::try_call;
 use super::{Cluster, SOON, gauge, has_role, isolated, unreplicated};
@@ -107,18 +106,6 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
 
 fn is_unknown(reply: &Value) -> bool {
     reply.is_error() && reply.text().contains("may or may not")
-}
-
-/// Checks that a replica without a direct port serves reads after READONLY, between relayed writes.
-fn check_reads_after_readonly(replica: &Node) {
-    let local_reads = || counter(replica, "corelane_replica_reads_total", &[]);
-    eventually("the replica serves the reads itself", SOON, || {
-        let (mut client, before) = (Client::connect(replica.resp), local_reads());
-        client.send(b"SELECT 2\r\nREADONLY\r\nSET n 1\r\nGET n\r\nINCR n\r\nGET n\r\n");
-        let replies = (0..6).map_while(|_| client.try_reply().ok().flatten());
-        let replies: Vec<_> = replies.map(|reply| render(&reply)).collect();
-        replies == ["+OK", "+OK", "+OK", "\"1\"", ":2", "\"2\""] && local_reads() == before + 2
-    });
 }
 
 /// Appends rising numbers to 20 lists through one pipelining connection while `disturb` runs. Each
@@ -251,11 +238,6 @@ fn plain_clients_and_definitions_follow_a_rebalancing() {
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
-        eventually("a replica is in sync", SOON, || {
-            cluster.running().all(|node| gauge(node, "in_sync_copies") == 3)
-        });
-        let replica = cluster.running().find(|node| has_role(node, "replica"));
-        check_reads_after_readonly(replica.expect("a replica"));
         let mut primary = None;
         eventually("all copies are in sync", SOON, || {
             primary = (0..3).find(|n| has_role(cluster.node(*n), "primary"));
