@@ -149,6 +149,7 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn replicas_serve_current_reads_through_requested_failovers() {
     /// Ends the threads also when the test fails.
     struct Stop<'a>(&'a AtomicBool);
@@ -195,6 +196,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
     isolated(|| {
         let cluster = start();
@@ -218,6 +220,7 @@ fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn the_sentinel_direct_and_proxy_ports_speak_tls_to_acl_users() {
     isolated(|| {
         let authority = Authority::new();

@@ -181,6 +181,7 @@ fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn plain_clients_and_definitions_follow_a_rebalancing() {
     isolated(|| {
         let cluster = start(&unreplicated(2));
@@ -235,6 +236,7 @@ fn plain_clients_and_definitions_follow_a_rebalancing() {
 }
 
 #[test]
+#[ignore = "takes up to a minute: ./test soak"]
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
