@@ -136,9 +136,8 @@ impl Client {
     fn login(&mut self, sentinel: &Sentinel, user: &[u8], password: &[u8]) -> Done {
         let expected = sentinel.settings.subscribe().get().requirepass.clone();
         let is_acl_user = !expected.is_empty() && user != b"default";
-        let (shard, waker) = &sentinel.shard;
         let is_valid = if is_acl_user {
-            shard.check_login(user, password, waker).ok_or(SentinelError::UsersUnavailable)?
+            sentinel.logins.check(user, password).ok_or(SentinelError::UsersUnavailable)?
         } else {
             // The time to compare digests reveals nothing about the password.
             expected.is_empty() || Sha256::digest(password) == Sha256::digest(&expected)

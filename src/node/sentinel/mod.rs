@@ -9,8 +9,8 @@ mod instances;
 pub(crate) mod options;
 
 use std::io;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
@@ -37,6 +37,8 @@ const MAX_CLIENTS: usize = 4_096;
 const MAX_WAITING_EVENTS: usize = 256;
 /// How long a client may take to authenticate, and to accept a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a shard that did not respond is not asked to check a password.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(2);
 const READ_BYTES: usize = 1 << 10;
 const REQUEST_LIMITS: ParserLimits =
     ParserLimits { args: 128, bulk: 16 << 10, large: u32::MAX, unauthenticated: false };
@@ -50,11 +52,30 @@ struct Sentinel {
     settings: Publisher<Settings>,
     /// The node's certificates, if the port has TLS.
     certificates: Option<Publisher<TlsConfigs>>,
-    /// The first shard, which checks the passwords of ACL users.
-    shard: (Arc<ShardHandle>, Waker),
+    logins: LoginChecker,
     /// The roster for which events have been published.
     roster: watch::Sender<Option<Arc<Roster>>>,
     events: broadcast::Sender<SentinelEvent>,
+}
+
+/// Checks the passwords of ACL users on the first shard.
+struct LoginChecker {
+    shard: Arc<ShardHandle>,
+    waker: Waker,
+    next_attempt: Mutex<Instant>,
+}
+
+impl LoginChecker {
+    /// Whether a login is valid; `None` if the shard cannot tell. The call blocks all clients, so a
+    /// stalled shard is asked only rarely.
+    fn check(&self, user: &[u8], password: &[u8]) -> Option<bool> {
+        let mut next_attempt = self.next_attempt.lock().ok().filter(|at| **at <= Instant::now())?;
+        let is_valid = self.shard.check_login(user, password, &self.waker);
+        if is_valid.is_none() {
+            *next_attempt = Instant::now() + LOGIN_BACKOFF;
+        }
+        is_valid
+    }
 }
 
 /// Serves Sentinel clients on a new thread, until replication is closed.
@@ -75,7 +96,11 @@ pub(crate) fn start(
         replication: replication.clone(),
         settings: shards.settings.clone(),
         certificates: options.sentinel_tls.map(|_| certificates),
-        shard: (shards.handles[0].clone(), shards.wakers[0].clone()),
+        logins: LoginChecker {
+            shard: shards.handles[0].clone(),
+            waker: shards.wakers[0].clone(),
+            next_attempt: Mutex::new(Instant::now()),
+        },
     });
     let listener = runtime.block_on(async { TcpListener::from_std(listener) })?;
     let run = move || {

@@ -142,8 +142,9 @@ pub(crate) fn open(
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
     let health = taken.listen_for_flag("--health", options.health)?;
     let mesh_gateway = taken.listen_for_flag("--mesh-gateway", options.mesh_gateway)?;
-    let sentinel = options.replica.sentinel.or(options.replica.sentinel_tls);
-    let sentinel = taken.listen_for_flag("--sentinel", sentinel)?;
+    let replica = &options.replica;
+    let sentinel =
+        taken.listen_plain_or_tls("--sentinel", replica.sentinel, replica.sentinel_tls)?;
     let key_shards = shards.min(options.key_shards.fixed().unwrap_or(shards));
     let cluster_tls = Cluster::open_tls(options.cluster_tls, key_shards, &mut taken)?;
     // Last, so that the default cluster ports cannot take a port that the user has named.
@@ -215,7 +216,7 @@ fn open_further(
         ("--resp-direct", Service::Direct, replica.resp_direct, replica.resp_direct_tls),
     ] {
         let listener = Listener { service, tls: secure.map(|_| TlsProfile::Resp) };
-        further.extend(taken.listen_for_flag(flag, plain.or(secure))?.map(|it| (it, listener)));
+        further.extend(taken.listen_plain_or_tls(flag, plain, secure)?.map(|it| (it, listener)));
     }
     Ok(further)
 }
@@ -292,6 +293,18 @@ impl PortRegistry {
         at: Option<SocketAddr>,
     ) -> Result<Option<TcpListener>, String> {
         at.map(|at| self.listen(flag, at).map_err(|reason| format!("{flag}: {reason}"))).transpose()
+    }
+
+    /// Binds the address of `flag`, or else that of its variant with TLS.
+    fn listen_plain_or_tls(
+        &mut self,
+        flag: &str,
+        plain: Option<SocketAddr>,
+        secure: Option<SocketAddr>,
+    ) -> Result<Option<TcpListener>, String> {
+        let suffix = if secure.is_some() { "-tls" } else { "" };
+        let listener = plain.or(secure).map(|at| self.listen(flag, at)).transpose();
+        listener.map_err(|reason| format!("{flag}{suffix}: {reason}"))
     }
 
     /// Takes a listening socket inherited from the old process of an upgrade: the one bound to `at`
