@@ -64,7 +64,6 @@ impl LiveCounts {
 /// The sum of several [`LiveCounts`] at one moment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
-    #[serde(rename = "sent")]
     responses: u64,
     outstanding: u64,
     failed: u64,

@@ -311,9 +311,11 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> Result<(), String> {
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
-        // Replies that arrived during a pause were read late, through no fault of the server.
+        // Replies that arrived during a pause were read late, through no fault of the server. A
+        // closed loop has no lateness, so its pauses would be the only samples.
         if let Some(pause) = self.pauses.observe(wait, now)
             && self.outstanding > 0
+            && !self.record.lateness.is_empty()
         {
             let measured = now.since(self.start.after(self.record.measured.from));
             if measured > Nanos(0) {
