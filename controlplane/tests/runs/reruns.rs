@@ -67,7 +67,7 @@ fn a_backfill_repeats_failed_or_all_graph_runs() {
 }
 
 #[test]
-fn a_failed_rerun_still_counts_after_it_has_left_the_history() {
+fn a_failed_rerun_still_counts_beyond_the_history_limit() {
     for steps in [&["etl"][..], &["etl", "load"]] {
         let last = steps[steps.len() - 1];
         let mut documents = vec![
@@ -94,7 +94,7 @@ fn a_failed_rerun_still_counts_after_it_has_left_the_history() {
 fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
     let mut harness = Harness::new(&[
         job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1"),
-        job("load", "dependsOn: [etl]"),
+        job("load", "dependsOn: [etl], waitFor: {interval: 30s, timeout: 6h}"),
     ]);
     assert_eq!(backfill(&mut harness, None), "29");
     harness.end("etl", Succeeded);

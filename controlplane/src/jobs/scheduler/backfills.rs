@@ -69,7 +69,6 @@ impl Scheduler {
             return Err(RequestError::ReversedRange { from, to });
         }
         self.forget_cancelled_backfills(&name, (from, to));
-        self.forget_superseded_runs();
         let mut instants = self.instants_in_history(&name);
         if rerun.is_none() {
             instants.failed.clear();
@@ -78,13 +77,10 @@ impl Scheduler {
         let schedule = schedule.since_before(from);
         let is_all = rerun == Some(Rerun::All);
         let due = self.due_instants((spec, &schedule), (from, to), &instants, is_all)?;
-        // Dropping a failed run later would mark the instant as missing again.
-        for failed in due.iter().filter_map(|(_, at)| instants.failed.remove(at)) {
-            self.forget_steps(failed);
-        }
-        self.forget_superseded_runs();
         let first = self.state.next_run();
         for (after, at) in due {
+            // Dropping a failed run later would mark the instant as missing again.
+            instants.failed.remove(&at).into_iter().flatten().for_each(|id| self.forget(id));
             self.create(&name, at, Some(after), Cause::Backfill, now);
         }
         Ok(self.runs_since(first))

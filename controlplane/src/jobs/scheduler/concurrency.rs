@@ -20,7 +20,8 @@ enum Limit {
     Job(JobName),
     /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
     Graph(JobName),
-    /// Like `Graph`, but without the graph runs of backfills, which must not hold up other runs.
+    /// Like `Graph`, but without the graph runs of backfills, for a graph with `waitFor`. Such a
+    /// run of a backfill may wait for a day, and must not hold up other runs meanwhile.
     RegularGraph(JobName),
     Pool(Arc<str>),
 }
@@ -108,7 +109,8 @@ impl Scheduler {
             |run: &Run| self.known(&run.job).is_some_and(|it| it.spec.active.max_runs.is_some());
         let root = self.state.run(first).filter(|run| run.open && is_limited(run));
         let all = root.map(|run| Limit::Graph(run.job.clone()));
-        let regular = root.filter(|run| run.cause != Cause::Backfill);
+        let has_wait_for = |run: &Run| self.graphs.get(&run.job).is_some_and(|it| it.has_wait_for);
+        let regular = root.filter(|run| run.cause != Cause::Backfill && has_wait_for(run));
         all.into_iter().chain(regular.map(|run| Limit::RegularGraph(run.job.clone())))
     }
 

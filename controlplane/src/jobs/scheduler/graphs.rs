@@ -32,6 +32,8 @@ pub(super) struct Graph {
     /// Whether the graph uses `workspace` or `withItemsFrom`, which workers of earlier releases do
     /// not support.
     pub(super) uses_pipelines: bool,
+    /// Whether any step has `waitFor`.
+    pub(super) has_wait_for: bool,
 }
 
 /// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
@@ -87,9 +89,10 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
         let users = members.iter().filter(|spec| has_workspace && can_use_workspace(spec));
         let demands = users.map(|spec| Demand::of(spec)).collect();
         let uses_pipelines = has_workspace || !lists.is_empty();
+        let has_wait_for = members.iter().any(|spec| spec.pipeline.wait_for.is_some());
         Some((
             first.name.clone(),
-            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines }),
+            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines, has_wait_for }),
         ))
     };
     specs.iter().filter(is_first).filter_map(graph).collect()
@@ -259,9 +262,10 @@ impl Scheduler {
         let failed: Vec<NodeId> = failed.map(|(step, _)| step).collect();
         // Successful steps run again if their list is invalid or was dropped, or if their files are gone.
         let sources = runs.iter().flatten().filter_map(|id| self.source_of_invalid_list(*id));
-        let recreated = graph.jobs.iter().zip(graph.dag.after(&failed)).filter(|(_, is)| *is);
+        // A list may also be a parameter or an input of any repeated step.
+        let steps_to_check = graph.jobs.iter().filter(|_| !failed.is_empty());
         let sources =
-            sources.chain(recreated.filter_map(|(job, _)| self.source_of_missing_list(job, first)));
+            sources.chain(steps_to_check.filter_map(|job| self.source_of_missing_list(job, first)));
         let mut outdated: Vec<NodeId> =
             sources.filter_map(|job| graph.nodes.get(&job).copied()).collect();
         outdated

@@ -3,7 +3,7 @@
 //! A graph run with a failed step is kept or dropped as a whole: `job run --again` needs all its
 //! steps, and `backfill` must repeat it once it is gone.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use jiff::Timestamp;
 
@@ -11,16 +11,12 @@ use super::Scheduler;
 use super::graphs::Graph;
 use super::retention::{MAX_RETAINED_RUNS, expiry};
 use crate::jobs::finished_spans::Span;
-use crate::jobs::state::{Cause, Change, Ending, Run, RunId};
+use crate::jobs::state::{Change, Ending, Run, RunId};
 use crate::schedule::JobName;
 
 /// Maps each failed dependency graph run, identified by its root job's run, to whether a failed
 /// step is still within its job's history limit.
 type FailedGraphRuns = HashMap<RunId, bool>;
-
-/// The failed backfill runs that have just left the history: for each root job, the root run by
-/// its scheduled time. See [`Scheduler::forget_superseded_runs`].
-pub(super) type DroppedBackfills = BTreeMap<JobName, BTreeMap<Timestamp, RunId>>;
 
 impl Scheduler {
     /// Applies the history limits of these jobs.
@@ -42,20 +38,25 @@ impl Scheduler {
                 let graph =
                     self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
                 let Some(graph) = graph else {
-                    self.forget(id);
+                    let has_failed = self.state.run(id).is_some_and(Run::has_failed);
+                    if !(has_failed && self.supersedes_success(id, std::slice::from_ref(job))) {
+                        self.forget(id);
+                    }
                     continue;
                 };
                 let failed = failures
                     .entry(graph.jobs[0].clone())
                     .or_insert_with(|| self.failed_runs(&graph));
-                match failed.get(&first) {
+                match failed.get(&first).copied() {
                     None => self.forget(id),
                     Some(true) => {}
+                    Some(false) if self.supersedes_success(id, &graph.jobs) => {
+                        failed.insert(first, true);
+                    }
                     Some(false) => self.forget_graph_run(&graph, first),
                 }
             }
         }
-        self.forget_superseded_runs();
     }
 
     /// The ended runs of a job, newest first, and whether each is within the job's limits or its
@@ -93,6 +94,23 @@ impl Scheduler {
             || self.workspaces.contains_key(&run.graph(id))
     }
 
+    /// Whether a run belongs to a backfill, and the history has an earlier success of one of `steps`
+    /// in the same period. A failed rerun must stay as long as that success, which would otherwise
+    /// count again for `waitFor.jobs` and for `backfill`.
+    fn supersedes_success(&self, id: RunId, steps: &[JobName]) -> bool {
+        let run = self.state.run(id).filter(|run| self.belongs_to_backfill(id, run));
+        let Some((run, root)) = run.zip(steps.first()) else { return false };
+        let (first, at) = (run.graph(id), run.scheduled);
+        let known = self.known(root);
+        let next = known.and_then(|it| it.schedule?.since_before(at).next(&it.spec.zone, at));
+        let is_in_period =
+            |time: Timestamp| time == at || next.is_some_and(|next| at < time && time < next);
+        let earlier = steps.iter().flat_map(|step| self.state.runs_of(step).ended.range(..first));
+        earlier
+            .filter_map(|id| self.state.run(*id))
+            .any(|run| run.ending() == Some(Ending::Succeeded) && is_in_period(run.scheduled))
+    }
+
     fn failed_runs(&self, graph: &Graph) -> FailedGraphRuns {
         let mut failed = FailedGraphRuns::new();
         for (id, is_within_limit) in graph.jobs.iter().flat_map(|job| self.history(job).0) {
@@ -123,54 +141,11 @@ impl Scheduler {
             record.mark_missing(Span { after, until: run.scheduled });
             self.record(Change::Job(run.job.clone(), record));
         }
-        self.forget_steps(steps);
-    }
-
-    /// Drops the runs of one graph run. The root run, which is the first, goes last, since the
-    /// others refer to it.
-    pub(super) fn forget_steps(&mut self, steps: Vec<RunId>) {
-        steps.into_iter().rev().for_each(|step| self.forget(step));
-    }
-
-    /// Drops the earlier runs for the periods whose failed rerun has left the history. Their
-    /// success would otherwise count again, for `waitFor.jobs` and for `backfill`.
-    pub(super) fn forget_superseded_runs(&mut self) {
-        while let Some((job, reruns)) = self.dropped_backfills.pop_first() {
-            let Some(known) = self.known(&job) else { continue };
-            let is_superseded = |id: RunId, run: &Run| {
-                reruns.range(..=run.scheduled).next_back().is_some_and(|(&at, &rerun)| {
-                    let next = || known.schedule?.since_before(at).next(&known.spec.zone, at);
-                    run.graph(id) < rerun && next().is_none_or(|next| run.scheduled < next)
-                })
-            };
-            let steps = self.graphs.get(&job).map_or(std::slice::from_ref(&job), |it| &it.jobs);
-            let ended = steps.iter().flat_map(|step| &self.state.runs_of(step).ended).copied();
-            let superseded = ended.filter(|id| {
-                let run = self.state.run(*id);
-                run.is_some_and(|run| is_superseded(*id, run) && !self.is_needed(*id, run))
-            });
-            self.forget_steps(superseded.collect());
-        }
-    }
-
-    /// Adds a run that is about to be dropped to [`DroppedBackfills`], if it has failed after its
-    /// backfill had started.
-    fn note_dropped_backfill(&mut self, id: RunId) {
-        let Some(run) = self.state.run(id).filter(|run| run.has_failed()) else { return };
-        let root = match run.cause {
-            Cause::After(first) => self.state.run(first),
-            _ => run.tries.map(|_| run),
-        };
-        if let Some(root) = root.filter(|root| root.cause == Cause::Backfill) {
-            let reruns = self.dropped_backfills.entry(root.job.clone()).or_default();
-            let latest = reruns.entry(run.scheduled).or_insert(RunId(0));
-            *latest = run.graph(id).max(*latest);
-        }
+        steps.into_iter().for_each(|step| self.forget(step));
     }
 
     /// Drops a run with its output.
     pub(super) fn forget(&mut self, run: RunId) {
-        self.note_dropped_backfill(run);
         self.discard(run);
         self.record(Change::Forget(run));
     }

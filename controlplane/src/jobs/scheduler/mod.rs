@@ -59,7 +59,6 @@ use self::fan_out::InputsCache;
 pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
 use self::graphs::{Graph, GraphProgress};
-use self::history::DroppedBackfills;
 pub(crate) use self::job_search::{FoundJobs, JobCursor, JobOrder, JobSearch};
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
@@ -238,7 +237,6 @@ pub struct Scheduler {
     offered_volumes: Vec<String>,
     /// The active runs that backfills have created, including those of dependent steps, by job.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
-    dropped_backfills: DroppedBackfills,
     slots: Slots,
     stopping: Vec<StoppingAttempt>,
     /// Runs that were reported as failed when their worker was declared lost, and that were
@@ -336,7 +334,6 @@ impl Scheduler {
             restarting: HashMap::new(),
             offered_volumes: Vec::new(),
             backfills: FastMap::default(),
-            dropped_backfills: DroppedBackfills::new(),
             slots: Slots::default(),
             stopping: Vec::new(),
             readopted: HashSet::new(),
