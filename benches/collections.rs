@@ -29,7 +29,8 @@ const SCRIPT: &str = "local n = tonumber(redis.call('GET', KEYS[1]) or '0')\n\
                       redis.call('SET', KEYS[1], n)\n\
                       return n";
 
-/// The measured commands. `SHA` is replaced with the script's hash.
+/// The label and command line of each measured Redis command. `SHA` is replaced with the hash of
+/// the test's Lua script.
 const REQUESTED: [(&str, &str); 14] = [
     ("HSET, one of ten fields", "HSET hash:__rand_int__ field5 another"),
     ("HGET, one of ten fields", "HGET hash:__rand_int__ field5"),
@@ -127,7 +128,8 @@ impl Counted {
         count / REQUESTS
     }
 
-    /// Creates the keys that the requests use, and returns the script's hash.
+    /// Creates the keys that the measured commands use, loads the test's Lua script, and returns
+    /// the script's SHA-1.
     fn fill(&self) -> String {
         let mut client = Client::connect(self.addr);
         for n in 0..10_000 {

@@ -167,7 +167,8 @@ fn route(n: usize, to: Option<&str>) -> String {
     )
 }
 
-/// Measures how long a change to one of 10,000 routes takes to reach three nodes and 47 watchers.
+/// Measures how long a change to one of 10,000 routes takes to reach three nodes, and 47 clients
+/// that long-poll the admin API for changes.
 fn change() {
     const ROUTES: usize = 10_000;
     const WATCHERS: usize = 47;
@@ -338,8 +339,9 @@ const WRITERS: usize = 64;
 const BYTES: usize = 256;
 const COMMITS: Duration = Duration::from_secs(20);
 
-/// Runs one member of the Raft log benchmark ([`commits`]) until stdin closes. `args` holds its
-/// directory, identity and address and, for the first member, the addresses of all members.
+/// Runs this process as one member of the Raft log benchmark ([`commits`]) until stdin closes.
+/// `args` holds its data directory, TLS identity and listen address. The first member also gets the
+/// addresses of all members.
 fn log_member(args: &[String]) {
     let [dir, identity, listen, all @ ..] = args else { panic!("expected three words") };
     let listen = listen.parse().expect("an address");
@@ -377,8 +379,8 @@ impl Cluster {
     }
 }
 
-/// Measures how many job runs per second are committed, assigned and reported: first with 10,000
-/// due per second for a minute, then under overload.
+/// Measures how many job runs per second the scheduler can start: first with 10,000 runs due per
+/// second for a minute, then under overload.
 fn launches() {
     let cluster = Cluster::new(&IDLE_WORKERS);
     let api = cluster.api(0);

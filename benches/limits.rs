@@ -35,7 +35,8 @@ fn start_cluster(size: usize, dir: &Folder) -> Vec<Node> {
     nodes
 }
 
-/// Applies a limit named `bench` to a route, and waits until all nodes enforce it together.
+/// Applies a rate limit named `bench`, with the given YAML `fields`, to the test route, and waits
+/// until it is enforced cluster-wide.
 fn set_limit(nodes: &[Node], backend: &Upstream, fields: &str) {
     let policy = format!(
         "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: bench}}\n\

@@ -65,7 +65,8 @@ fn private_memory(pid: u32) -> f64 {
     own.filter_map(kb).sum::<f64>() * 1.024 / 1_000.0
 }
 
-/// A network path to the backend and its measurements.
+/// One way of reaching the backend, such as directly or through two sidecars, with the latencies
+/// and CPU time measured for it.
 struct Path {
     name: &'static str,
     address: SocketAddr,
@@ -198,7 +199,7 @@ fn members() {
     ));
 }
 
-/// The role of each node, as `node` sees them.
+/// The Raft role of each cluster member, as reported by `node`.
 fn roles(node: &Node) -> Vec<String> {
     let status = must(node.admin, &["status", "-o", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");

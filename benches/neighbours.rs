@@ -43,8 +43,8 @@ fn main() {
     }
 }
 
-/// Measures `others` before and during the disturbance that `begin` starts. Dropping the result of
-/// `begin` ends the disturbance.
+/// Compares the latencies that `others` measures before and during a disturbance by a noisy client.
+/// `begin` starts the disturbance, and dropping its result ends it.
 fn compare<T>(
     driver: &str,
     what: &str,
@@ -159,7 +159,8 @@ fn stalled_shard(driver: &str) {
     );
 }
 
-/// Returns the round-trip times of 20 proxy clients.
+/// Sends GET requests to the proxy at `addr` from 20 concurrent clients, and returns their
+/// round-trip times.
 fn gets(addr: SocketAddr) -> Vec<Duration> {
     http_load::times(addr, 20, "/bytes/1000", DURATION)
 }

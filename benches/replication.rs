@@ -37,7 +37,7 @@ fn main() {
     support::run_benchmarks(env!("CARGO_BIN_EXE_corelane"), &PARTS);
 }
 
-/// Three joined nodes. The first one becomes the first primary.
+/// A cluster of three nodes, of which the first is the cache's initial primary.
 struct Cluster {
     nodes: Vec<Node>,
     options: Vec<Options>,
@@ -84,8 +84,8 @@ impl Cluster {
     }
 }
 
-/// Sends `signal` to the primary, and returns the longest gap between two acknowledged writes until
-/// a new primary has served some.
+/// Writes via the node at `through`, sends `signal` to the cache's primary, and returns the longest
+/// gap between two acknowledged writes during the failover.
 fn longest_pause(through: SocketAddr, primary: &Node, signal: Signal) -> Duration {
     let (mut last, mut longest, mut connections) = (Instant::now(), Duration::ZERO, 0);
     loop {

@@ -18,7 +18,7 @@ use shards::settings::{PARAMETERS, Settings};
 use crate::cli::args;
 use crate::counts;
 
-/// Renders a page.
+/// A function that renders one page of the reference documentation.
 type Writer = fn() -> String;
 
 const PAGES: [(&str, Writer); 3] =

@@ -252,7 +252,8 @@ fn count(
     Ok(number)
 }
 
-/// Picks a core for each thread: from `typed`, or else the last cores in the affinity mask.
+/// Picks a core for each load thread: from `typed` (the value of `--cpu`), or else the last cores
+/// in the affinity mask.
 fn cores(typed: Option<&str>, threads: usize, may_share: bool) -> Result<Vec<CoreId>, String> {
     let allowed = core_affinity::get_core_ids().unwrap_or_default();
     let numbers: Vec<usize> = allowed.iter().map(|core| core.id).collect();

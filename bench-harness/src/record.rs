@@ -20,7 +20,8 @@ pub(crate) use counts::Counts;
 pub(crate) use latencies::{Latencies, NanosDef, histogram};
 pub(crate) use phases::Phases;
 
-/// The duration of a run that ends only with its request count. It exceeds any `--duration`.
+/// Stand-in duration for a run that is limited only by its request count. It exceeds any valid
+/// `--duration`.
 pub(crate) const UNBOUNDED: Nanos = Nanos(2 * MAX_TIME.0);
 /// Maximum number of time slices in a run.
 const MAX_SLICES: u64 = 200;
@@ -32,7 +33,8 @@ const SLICES_MS: [u64; 13] = [
 /// sustain the rate.
 const BEHIND: Nanos = Nanos(1_000_000_000);
 
-/// Timing of one request, kept when the measurement windows are only known after the run.
+/// The scheduled send time and latency of one request. Kept when the time windows to report on are
+/// only known after the run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     /// Due time, relative to the start of the run.
@@ -74,7 +76,8 @@ pub(crate) struct Finished<'a> {
 pub(crate) struct Record {
     /// The measurement window.
     pub(crate) measured: Window,
-    /// Whether replies after the window count as measured, as in a run of a fixed request count.
+    /// Whether replies that arrive after the measurement window are still counted, as in a run with
+    /// a fixed request count.
     pub(crate) counts_late_replies: bool,
     /// Length of each time slice by which the run's latencies are reported.
     #[serde(with = "NanosDef")]
@@ -89,7 +92,7 @@ pub(crate) struct Record {
     pub(crate) lateness: Latencies,
     /// Latencies from the actual send time, as a closed-loop tool would report them.
     pub(crate) uncorrected: Latencies,
-    /// For each thread, the number of replies that arrived in each slice.
+    /// For each load thread, the number of replies that arrived in each time slice of the run.
     replies: Vec<Vec<u64>>,
     /// Arrival time of the last reply.
     #[serde(with = "NanosDef")]
@@ -141,8 +144,8 @@ impl Record {
         }
     }
 
-    /// Removes the per-thread reply counts from an empty record, so that the records of the load
-    /// threads can be merged into it.
+    /// Removes the per-thread reply counts from an empty record, so that it does not count as a
+    /// thread itself when the load threads' records are merged into it.
     pub(crate) fn without_threads(self) -> Self {
         Self { replies: Vec::new(), ..self }
     }
@@ -244,8 +247,8 @@ impl Record {
         }
     }
 
-    /// Records the latency of a successful request that is not part of the statistics by request
-    /// name.
+    /// Test helper that records the latency of a successful, unnamed request that was scheduled at
+    /// `due`.
     #[cfg(test)]
     pub(crate) fn note_latency(&mut self, due: Nanos, latency: Nanos) {
         self.note_finished(Finished { due, latency, ..Finished::default() });
@@ -263,8 +266,9 @@ impl Record {
         self.replies.iter().filter_map(|thread| thread.get(index)).sum()
     }
 
-    /// Returns a histogram of per-thread replies per second, sampled in each slice of the first
-    /// `span` of the measurement. A partial slice counts only if it is the only one.
+    /// Returns a histogram of replies per second, with one sample per load thread and time slice in
+    /// the first `span` of the measurement. An incomplete time slice counts only if it is the only
+    /// one.
     pub(crate) fn thread_rates(&self, span: Nanos) -> Histogram<u64> {
         let (whole_slices, length) = (span.0 / self.slice.0, span.min(self.slice).0.max(1));
         let mut rates = histogram();

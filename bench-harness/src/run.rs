@@ -40,7 +40,7 @@ pub(crate) struct Outcome {
     /// Wall time, summed over the load threads.
     pub(crate) wall: Nanos,
     pub(crate) lost: LostTime,
-    /// Start time of the schedule.
+    /// Wall-clock time at which the run began to send requests.
     pub(crate) began: SystemTime,
     /// Actual length of the measurement, which is shorter than planned if the run ended early.
     pub(crate) measured: Nanos,
@@ -91,7 +91,7 @@ struct Shared<'a> {
     keep: bool,
     stop: AtomicBool,
     live: Vec<LiveCounts>,
-    /// The script of each thread; empty without a script.
+    /// The Lua script instance of each load thread; empty if the run has no script.
     scripts: Vec<ScriptThread>,
     cluster: Option<Topology>,
 }

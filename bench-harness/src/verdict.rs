@@ -8,15 +8,16 @@ use crate::plan::Pace;
 use crate::run::Outcome;
 use crate::units::show_ns;
 
-/// Limit for the p99 send delay. Above it, a run measures the load generator instead of the server.
-/// On an idle core the delay is below 10 us.
+/// Limit for the p99 delay between a request's scheduled and actual send time. Above it, a run
+/// measures the load generator instead of the server. On an idle core the delay is below 10 us.
 const LATE_P99: Nanos = Nanos(200_000);
 /// A client that was busy for more than this fraction of the time may have been the bottleneck.
 const BUSY: f64 = 0.97;
 /// Failures are tolerated if they affect at most one in this many requests (or this share of the
 /// time), since they then leave results up to p99 intact.
 const ONE_IN: u64 = 100;
-/// A send delay up to this fraction of the latency at the same percentile is negligible.
+/// A delay in sending requests is negligible if it is at most this fraction of the measured latency
+/// at the same percentile.
 const NEGLIGIBLE_FRACTION: f64 = 0.05;
 /// A client that was busy for less than this fraction of the time was not overloaded.
 const IDLE_FRACTION: f64 = 0.25;

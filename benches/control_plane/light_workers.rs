@@ -23,13 +23,14 @@ const WARM_UP: Duration = Duration::from_secs(5);
 /// Length of the intervals of `--timeline`.
 const INTERVAL: SignedDuration = SignedDuration::from_secs(2);
 const LONG: Duration = Duration::from_secs(1_200);
-/// Time after the scheduler is killed during which its assignments may still arrive.
+/// Time after the scheduler is killed during which job runs that it had already assigned may still
+/// reach workers.
 const IN_FLIGHT: SignedDuration = SignedDuration::from_millis(500);
 
 /// Every job run that is due up to this long after the scheduler is killed must reach a worker.
 const CHECKED: SignedDuration = SignedDuration::from_secs(20);
-/// Extra time that the benchmark runs after the period in which it checks that every due job
-/// starts. It exceeds `--worker-timeout`, so that retried runs still arrive.
+/// How long the benchmark keeps running after the last job run that it checks was due. It exceeds
+/// `--worker-timeout`, so that retried runs still arrive.
 const MARGIN: SignedDuration = SignedDuration::from_secs(15);
 const RETRIED: &str = "corelane_job_retried_total";
 

@@ -16,7 +16,8 @@ const KILLS: usize = 20;
 /// How long each elected job scheduler runs before the benchmark kills its node.
 const AT_WORK: Duration = Duration::from_secs(4);
 
-/// Measures the time until another node starts a run, and counts lost and duplicated runs.
+/// Repeatedly kills the node that schedules jobs. Measures the time until another node starts a job
+/// run, and counts lost and duplicated runs.
 pub(super) fn measure() {
     let mut cluster = Cluster::new(&IDLE_WORKERS);
     let spec = "  schedule: '@every 1s'\n  missedRuns: all\n";
@@ -58,7 +59,7 @@ pub(super) fn measure() {
     );
 }
 
-/// Run counts of a job that is due every second.
+/// The numbers of total, lost and duplicated runs of a job that is due every second.
 #[derive(Default)]
 struct Runs {
     runs: usize,

@@ -91,7 +91,8 @@ fn under_load(name: &str, node: SocketAddr, work: impl FnOnce()) {
     });
 }
 
-/// Lets Valkey migrate ranges of slots atomically, each from one node to another, all at once.
+/// Runs Valkey's atomic slot migration for all `moves` concurrently, and waits for it. Each move
+/// has the source and target index in `nodes`, and a slot range.
 fn migrate(nodes: &[SocketAddr], moves: [(usize, usize, [u16; 2]); 2]) {
     for (from, to, [first, last]) in moves {
         let id = Client::connect(nodes[to]).call("CLUSTER MYID").text();

@@ -14,7 +14,7 @@ use controlplane::resources::Key;
 use jiff::{SignedDuration, Timestamp};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Number of jobs per applied change.
+/// Number of jobs that are added in each configuration change.
 const BATCH: usize = 10_000;
 
 /// The measured costs.

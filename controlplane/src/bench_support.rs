@@ -15,10 +15,11 @@ use tokio::runtime::Handle;
 
 use crate::runtime::{random, start_runtime};
 
-/// The log target of this module, which log filters and JSON logs depend on.
+/// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
+/// log consumers depend on it.
 const LOG_TARGET: &str = "controlplane::measure";
 
-/// Service ID on peer connections.
+/// The ID that routes RPCs between nodes to the benchmark's Raft group.
 const SERVICE: u8 = 1;
 /// Timeout for the other members to come up.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,7 +1,7 @@
 //! Dictionary compression of job documents in memory.
 //!
-//! JSON has no raw control characters, so these bytes can encode common substrings. The compressed
-//! form is never stored or sent, so the dictionary may change.
+//! JSON contains no raw control characters, so those byte values are free to stand for common
+//! substrings. The compressed form is never stored or sent, so the dictionary may change.
 
 /// The dictionary: byte `n` encodes entry `n - 1`. The first matching entry wins.
 const WORDS: [&str; 31] = [

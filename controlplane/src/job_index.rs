@@ -17,7 +17,8 @@ use crate::job_context::JobContext;
 use crate::resources::{JobDifference, JobDocuments, duration, read_spec};
 use crate::schedule::{Action, Expression, Job, JobName, JobSpec, Schedule, jitter, zone};
 
-/// The index of the kind of worker capacity that a job uses: 0 for commands, 1 for HTTP requests.
+/// The index of a job's kind in per-kind tables, such as worker capacity: 0 for commands, 1 for
+/// HTTP requests.
 pub(crate) fn kind(spec: &JobSpec) -> usize {
     match spec.action {
         Action::Command(_) => 0,
@@ -176,7 +177,8 @@ impl Jobs {
         }
     }
 
-    /// The specs of all jobs: in file order, or by name if they were applied.
+    /// The specs of all jobs: in file order if they were loaded from files, or sorted by name if
+    /// they were stored with `apply`.
     pub fn iter(&self) -> impl Iterator<Item = Arc<JobSpec>> {
         self.names().filter_map(|name| self.get(name))
     }

@@ -19,8 +19,7 @@ use crate::runtime::start_runtime;
 
 /// Timeout of one fetch, including discovery.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between two fetches of a key set. Between this minimum and the maximum, the key
-/// set's `max-age` sets the interval.
+/// Minimum interval between two fetches of an issuer's JWKS, even if its `max-age` is shorter.
 const MIN_REFRESH: Duration = Duration::from_secs(5);
 const MAX_REFRESH: Duration = Duration::from_secs(300);
 /// Initial delay after a failed fetch. The delay doubles with each failure, up to a maximum.

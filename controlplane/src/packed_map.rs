@@ -129,7 +129,8 @@ impl Part {
         self.starts[at] as usize..end
     }
 
-    /// Replaces a byte range, and shifts the offsets of the entries from `at` on.
+    /// Replaces a range of the chunk's bytes with `new`, and adjusts the offsets of the entries
+    /// from index `at` on.
     fn replace(&mut self, range: Range<usize>, new: &[u8], at: usize) {
         let more = new.len().saturating_sub(range.len());
         if self.bytes.capacity() < self.bytes.len() + more {

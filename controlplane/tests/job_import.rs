@@ -20,7 +20,8 @@ fn argv(job: &JobSpec) -> Vec<&str> {
     }
 }
 
-/// The name of a job without the checksum of its command.
+/// The name of an imported job without its `-CHECKSUM` suffix, which leaves the name of its
+/// program.
 fn program(job: &JobSpec) -> &str {
     job.name.rsplit_once('-').expect("a checksum").0
 }

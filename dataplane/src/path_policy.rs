@@ -19,15 +19,17 @@ pub struct PathPolicy {
     pub is_unrestricted: bool,
     /// The directories of `--allow-path`.
     pub allowed: Vec<PathBuf>,
-    /// The node's data directory, keys, passwords, sockets and configuration files.
+    /// Paths that configuration documents must never use or serve: the node's data directory, keys,
+    /// passwords, sockets and configuration files.
     pub protected: Vec<PathBuf>,
     /// The `keyFile` of each Gateway listener, which only listeners may use.
     pub listener_keys: Vec<PathBuf>,
-    /// The directories of `--config`, whose documents are protected as soon as they exist.
+    /// The directories of `--config`. Configuration files in them are never served, including files
+    /// created later.
     pub config_directories: Vec<PathBuf>,
 }
 
-/// A [`PathPolicy`] whose paths have no links.
+/// A [`PathPolicy`] in whose paths all symbolic links have been resolved.
 #[derive(Debug)]
 pub(crate) struct ResolvedPolicy(PathPolicy);
 
@@ -57,7 +59,8 @@ impl PathPolicy {
         self.resolved().check(&resolve(path).ok_or(PathError::NotAllowed)?)
     }
 
-    /// The policy with the links in its paths as they are now.
+    /// Returns a copy of the policy with the symbolic links in its paths resolved to their current
+    /// targets.
     pub(crate) fn resolved(&self) -> ResolvedPolicy {
         let all = |paths: &[PathBuf]| paths.iter().filter_map(|path| resolve(path)).collect();
         ResolvedPolicy(Self {

@@ -49,7 +49,7 @@ pub struct TlsConfigs {
     pub listeners: Vec<Option<Arc<ServerConfigs>>>,
 }
 
-/// Selects one of the [`TlsConfigs`].
+/// Identifies the port whose server configuration in [`TlsConfigs`] applies to a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TlsProfile {
     /// The settings for Redis clients, [`TlsConfigs::resp`].
@@ -115,8 +115,8 @@ pub enum InnerProtocol {
     Http,
     /// RESP, which has no ALPN name. Offers are ignored.
     Redis,
-    /// A protocol that is relayed to the backend and unknown here. If a client offers exactly one
-    /// ALPN protocol, it is confirmed.
+    /// An unknown protocol that is relayed to the backend. If a client offers exactly one ALPN
+    /// protocol, the handshake selects it.
     Relayed,
 }
 
@@ -187,7 +187,8 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
 /// The requirements on a backend's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServerIdentity {
-    /// The expected server name, from a policy. If `None`, the backend's IP address is verified.
+    /// The server name that the backend's certificate must have, as set by a TLS policy. If `None`,
+    /// the backend's IP address is verified instead.
     pub name: Option<String>,
     /// DNS and URI subject alternative names. If any are given, one must match instead of `name`.
     pub alternatives: Vec<String>,
@@ -249,7 +250,8 @@ impl UpstreamTls {
         &self.0.identity
     }
 
-    /// The TLS parameters of an HTTP connection to `peer`.
+    /// The TLS parameters of an HTTP connection to the backend endpoint `peer`. `preface` is sent
+    /// in plaintext before the handshake.
     pub(crate) fn for_http(&self, peer: SocketAddr, is_http2: bool, preface: Vec<u8>) -> Security {
         self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }

@@ -1,7 +1,7 @@
 //! Returns free heap memory to the operating system.
 //!
-//! glibc trims only the top of its heaps, so it keeps the buffers of a burst of slow peers. Unsafe
-//! because it calls glibc.
+//! glibc trims only the top of its heaps, so memory that buffered data for a burst of slow peers
+//! would stay resident after it is freed. Unsafe because it calls glibc.
 #![allow(unsafe_code)]
 
 /// Releases free heap memory. Takes milliseconds and blocks other allocations, so it must not run

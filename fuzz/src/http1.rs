@@ -12,7 +12,8 @@ use dataplane::http::{
 /// Head limits that are small enough for a fuzzer to reach.
 const LIMITS: HeadLimits =
     HeadLimits { head_bytes: 512, line_bytes: 128, fields: 12, is_lenient: false };
-/// Head limits for re-parsing a written head, which also has the headers that the proxy adds.
+/// Size limits for parsing a forwarded message head again. They leave room for the headers that the
+/// proxy adds.
 const WIDE_LIMITS: HeadLimits =
     HeadLimits { head_bytes: 8192, line_bytes: 1024, fields: 32, is_lenient: false };
 

@@ -11,7 +11,8 @@ use shards::time::{Nanos, Now};
 
 use crate::commands::{alone, execute};
 
-/// Stores the key `k` with one command, then runs the others. Each must give a well-formed reply.
+/// Runs the command `store`, which creates the key `k`, and then each command in `lines`. Each must
+/// give a well-formed reply.
 fn run(store: &[&[u8]], lines: &[&str]) {
     let settings = Settings { maxmemory: 64 << 20, ..Settings::default() };
     let now = Now { mono: Nanos(1_000_000_000), wall_us: 1_700_000_000_000_000 };

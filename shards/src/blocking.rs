@@ -140,12 +140,14 @@ impl Shard {
     }
 }
 
-/// Waiters of type `W`, queued per key in arrival order.
+/// The clients that are blocked on keys, as in BLPOP, queued per key in arrival order. `W` is the
+/// state of one blocked client.
 #[derive(Debug)]
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
     keys: BTreeMap<AwaitedKey, BTreeSet<u64>>,
-    /// The timestamp in the latest queue number that was issued or seen, in microseconds.
+    /// The timestamp, in microseconds, of the latest arrival sequence number that was issued here
+    /// or seen on a blocked client from another shard.
     last_us: u64,
 }
 
@@ -166,16 +168,16 @@ impl<W> WaitQueue<W> {
         self.waiters.is_empty()
     }
 
-    /// Issues a waiter's queue number, which orders it among the waiters. Numbers are unique within
-    /// the node and increase with time, so a waiter keeps its place when its keys move to another
-    /// shard.
+    /// Issues the arrival sequence number of a blocked client, which also serves as its ID. Numbers
+    /// are unique within the node and increase with time, so a client keeps its place in the queue
+    /// when its keys move to another shard.
     pub fn ticket(&mut self, shard: ShardId, now: Nanos) -> u64 {
         self.last_us = (now.0 / 1_000).max(self.last_us + 1);
         self.last_us * u64::from(MAX_SHARDS) + u64::from(shard.0)
     }
 
-    /// Adds a waiter to the queues of `keys`, which are ordered by the waiters' queue numbers
-    /// (`number`).
+    /// Adds a blocked client to the queue of each of `keys`, at the place given by its arrival
+    /// sequence number `number`.
     pub fn insert(&mut self, number: u64, db: DbId, keys: &[KeyHash], waiter: W) {
         self.last_us = self.last_us.max(number / u64::from(MAX_SHARDS));
         let keys: Vec<AwaitedKey> = keys.iter().map(|at| (db, at.short())).collect();
@@ -185,7 +187,7 @@ impl<W> WaitQueue<W> {
         self.waiters.insert(number, (waiter, keys));
     }
 
-    /// All waiters with their numbers, in arrival order.
+    /// All blocked clients with their arrival sequence numbers, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &W)> {
         self.waiters.iter().map(|(number, (waiter, _))| (*number, waiter))
     }
@@ -195,22 +197,22 @@ impl<W> WaitQueue<W> {
         self.keys.get(&key).into_iter().flatten().copied().collect()
     }
 
-    /// The keys that the waiter `number` waits for.
+    /// The keys that the blocked client with the arrival sequence number `number` waits for.
     pub fn keys_of(&self, number: u64) -> &[AwaitedKey] {
         self.waiters.get(&number).map_or(&[], |(_, keys)| keys)
     }
 
-    /// The waiter with this number.
+    /// The blocked client with the arrival sequence number `number`.
     pub fn get(&self, number: u64) -> Option<&W> {
         self.waiters.get(&number).map(|(waiter, _)| waiter)
     }
 
-    /// The waiter with this number, mutably.
+    /// A mutable reference to the blocked client with the arrival sequence number `number`.
     pub fn get_mut(&mut self, number: u64) -> Option<&mut W> {
         self.waiters.get_mut(&number).map(|(waiter, _)| waiter)
     }
 
-    /// The number of the oldest waiter that matches `wanted`.
+    /// The arrival sequence number of the longest-blocked client that matches `wanted`.
     pub fn find(&self, wanted: impl Fn(&W) -> bool) -> Option<u64> {
         self.waiters.iter().find(|(_, (waiter, _))| wanted(waiter)).map(|(number, _)| *number)
     }

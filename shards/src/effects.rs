@@ -34,7 +34,8 @@ pub struct Effects {
     pub ready: ReadyKeys,
     /// Messages published on this shard, with the shards that have subscribers.
     pub publish: Vec<(Publication, Vec<ShardId>)>,
-    /// Subscriptions of this shard's clients that have ended, and the shards that know of them.
+    /// Pub/Sub subscriptions of this shard's clients that have ended, each with another shard that
+    /// must be told.
     pub unsubscribe: Vec<(ShardId, Unsubscribed)>,
     /// The command that has just blocked.
     pub blocked: Option<Box<BlockedCommand>>,
@@ -47,18 +48,18 @@ pub struct Effects {
     /// Entries for SLOWLOG, LATENCY and ACL LOG, to be sent to shard 0, which keeps these logs for
     /// the node.
     pub slow: Vec<Slow>,
-    /// The levels and lines of `redis.log` calls.
+    /// The log level and message of each `redis.log` call that a Lua script has made.
     pub log: Vec<(u8, Vec<u8>)>,
-    /// Messages for monitors and tracking clients.
+    /// Messages for MONITOR and CLIENT TRACKING clients.
     pub notices: Vec<Notice>,
 }
 
 /// A message for monitors or tracking clients, on this shard or on others.
 #[derive(Clone, Debug)]
 pub enum Notice {
-    /// This shard's number of monitors or tracking clients has changed.
+    /// This shard's number of MONITOR or CLIENT TRACKING clients has changed.
     ObserversChanged,
-    /// An encoded line for all monitors.
+    /// An encoded line for all MONITOR clients.
     Monitor(Arc<[u8]>),
     /// A key has changed. Holds the client that wrote it, if any.
     KeyChanged(Arc<[u8]>, Option<Subscriber>),
@@ -77,7 +78,7 @@ pub enum Notice {
 pub enum Slow {
     /// An entry for SLOWLOG.
     Command(Box<SlowCommand>),
-    /// A spike for LATENCY.
+    /// A latency spike for the LATENCY command.
     Spike(Spike),
     /// An entry for ACL LOG.
     Denied(Box<LogEntry>),
@@ -86,7 +87,7 @@ pub enum Slow {
 /// A subscription that has ended.
 #[derive(Debug)]
 pub struct Unsubscribed {
-    /// The kind of subscription.
+    /// Whether the subscription was to a channel, a pattern or a sharded channel.
     pub topic: Topic,
     /// The channel or pattern.
     pub name: Box<[u8]>,

@@ -12,10 +12,11 @@ use crate::ids::DbId;
 use crate::store::Key;
 use crate::time::Nanos;
 
-/// Maximum number of open leases. Granting another one ends the oldest.
+/// Maximum number of CL.FETCH leases, each of which lets one client refresh a key, on one shard.
+/// Granting another one ends the oldest.
 const MAX_LEASES: usize = 65_536;
 
-/// Identifies the key of a refresh lease by its database and hash, so that writes can look up a
+/// Identifies the key of a CL.FETCH lease by its database and hash, so that writes can look up a
 /// lease without allocating.
 type LeaseId = (DbId, u64);
 
@@ -28,11 +29,11 @@ struct Lease {
     number: u64,
 }
 
-/// The lease of a key that moves to another shard.
+/// The CL.FETCH lease of a key that is moving to another shard.
 #[derive(Debug)]
 pub(crate) struct MovedLease(LeaseId, Lease);
 
-/// The open refresh leases of a shard.
+/// A shard's active CL.FETCH leases, each of which lets one client at a time refresh a key.
 #[derive(Debug, Default)]
 pub struct Refreshes {
     leases: BTreeMap<LeaseId, Lease>,
@@ -74,8 +75,8 @@ impl Refreshes {
         self.leases.insert(id, Lease { key, deadline, number });
     }
 
-    /// Removes and returns the refresh leases of the keys whose hashes (`KeyHash::short`) are in
-    /// `hashes`, oldest first.
+    /// Removes and returns the CL.FETCH leases of the keys whose hashes (`KeyHash::short`) are in
+    /// `hashes`, oldest first, so that they can move to another shard.
     pub(crate) fn hand_over(&mut self, hashes: &Range<u64>) -> Vec<MovedLease> {
         let mut moved = Vec::new();
         self.by_age.retain(|_, id| {
@@ -86,13 +87,13 @@ impl Refreshes {
         moved
     }
 
-    /// Adds a lease that another shard has handed over.
+    /// Adds a CL.FETCH lease whose key has moved here from another shard.
     pub(crate) fn take_over(&mut self, MovedLease(id, lease): MovedLease) {
         self.remove(id);
         self.insert(id, lease.key, lease.deadline);
     }
 
-    /// Ends the lease of a key that has got a new value.
+    /// Ends the CL.FETCH lease on a key, because the key has been given a new value.
     #[inline]
     pub fn end(&mut self, db: DbId, key: Key<'_>) {
         if !self.leases.is_empty() {

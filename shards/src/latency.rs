@@ -91,9 +91,8 @@ impl Histogram {
     /// Cumulative call counts at power-of-two bounds in microseconds, for LATENCY HISTOGRAM. Bounds
     /// that add no calls are omitted.
     pub(crate) fn doubling(&self) -> Vec<(u64, u64)> {
-        /// The first bucket bound that LATENCY HISTOGRAM reports is about 2 to the power of this
-        /// many nanoseconds. As in Valkey, each reported bound exceeds its power of two by one
-        /// histogram bucket width.
+        /// Base-2 exponent of the first bucket bound that LATENCY HISTOGRAM reports: 2^10 ns, about
+        /// 1 µs. As in Valkey, each reported bound is slightly above its power of two.
         const FIRST: u32 = 10;
         const VALKEY_PART_BITS: u32 = 7;
         let (mut found, mut before, mut sum, mut from) = (Vec::new(), 0, 0, 0);
@@ -162,7 +161,7 @@ impl Spikes {
         &self.0
     }
 
-    /// Removes the events that match `of`, and returns their number.
+    /// Removes the latency events whose name the predicate `of` accepts, and returns their number.
     pub(crate) fn reset(&mut self, of: impl Fn(&str) -> bool) -> usize {
         let before = self.0.len();
         self.0.retain(|event, _| !of(event));

@@ -32,7 +32,8 @@ use std::sync::Arc;
 use crate::fault;
 use crate::ids::{SLOTS, ShardId, SlotId};
 
-/// The node-wide ID of an operation, or of a single command's lock request.
+/// The node-wide ID of a lock holder: a multi-shard operation, or a single command that locks hash
+/// slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
     /// The coordinating shard.
@@ -41,7 +42,7 @@ pub struct OpId {
     pub number: u64,
 }
 
-/// The slots that an operation locks on one shard.
+/// The hash slots that a multi-shard operation locks on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockRequest {
     /// Locks all slots of the shard, as FLUSHALL does.
@@ -60,7 +61,7 @@ impl LockRequest {
     }
 }
 
-/// A non-empty, sorted set of slots.
+/// A non-empty, sorted set of hash slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSet(Arc<[SlotId]>);
 
@@ -94,8 +95,8 @@ pub struct LockTable {
     granted: usize,
     /// Bitmap of the hash slots that are currently locked.
     locked: Bitmap,
-    /// A slab of granted and queued requests. Requests that wait behind a request for all slots are
-    /// not in it.
+    /// A slab of the granted and queued lock requests. Requests that arrived after a pending
+    /// request to lock all hash slots are in `after_barrier` instead.
     requests: Vec<Option<Request>>,
     free: Vec<u32>,
     numbers: HashMap<OpId, u32>,
@@ -104,7 +105,8 @@ pub struct LockTable {
     /// For each hash slot, 1 + the index in `requests` of the first request in its queue, or 0 if
     /// the queue is empty. Allocated on first use.
     heads: Vec<u32>,
-    /// The waiters behind the head of each contended slot, in order.
+    /// For each contended hash slot, the lock requests that wait behind the first one, in order, as
+    /// indexes into `requests`.
     behind: HashMap<SlotId, VecDeque<u32>>,
     /// The pending or granted request to lock all slots, if any. It is granted once `requests` is
     /// empty.

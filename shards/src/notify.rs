@@ -35,7 +35,8 @@ pub enum EventClass {
     KeyMiss,
 }
 
-/// Letters of the classes, in the order in which they are shown.
+/// The `notify-keyspace-events` letter of each event class, in the order in which CONFIG GET shows
+/// them.
 const LETTERS: [(u8, EventClass); 14] = [
     (b'g', EventClass::Generic),
     (b'$', EventClass::String),
@@ -58,13 +59,13 @@ const LETTERS: [(u8, EventClass); 14] = [
 pub struct EventClasses(u16);
 
 impl EventClasses {
-    /// The event classes that the flag `A` selects.
+    /// Bit mask of the event classes that the `notify-keyspace-events` flag `A` selects.
     const ALL: u16 = (1 << 10) - 1;
     /// The `notify-keyspace-events` flags `K` and `E`, which select the keyspace and keyevent
     /// channels.
     const PLACES: u16 = 1 << EventClass::KeySpace as u16 | 1 << EventClass::KeyEvent as u16;
 
-    /// Parses the setting's letters. Returns `None` if one is unknown.
+    /// Parses a value of `notify-keyspace-events`. Returns `None` if a letter is unknown.
     pub fn parse(letters: &[u8]) -> Option<Self> {
         let mut classes = 0;
         for letter in letters {
@@ -82,12 +83,13 @@ impl EventClasses {
         self.0 >> class as u16 & 1 != 0
     }
 
-    /// Whether at least one event class and one channel kind are enabled.
+    /// Whether any keyspace notification can be published: at least one event class is enabled, and
+    /// also `K` or `E`.
     pub fn any(self) -> bool {
         self.0 & !Self::PLACES != 0 && self.0 & Self::PLACES != 0
     }
 
-    /// Formats the set as letters. Like Valkey, omits `n` after `A`.
+    /// Formats the set as a value of `notify-keyspace-events`. Like Valkey, omits `n` after `A`.
     pub fn letters(self) -> String {
         let all = self.0 & Self::ALL == Self::ALL;
         let hidden = if all { Self::ALL | 1 << EventClass::New as u16 } else { 0 };

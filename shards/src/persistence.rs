@@ -13,7 +13,7 @@ use crate::time::UnixMs;
 
 pub use base::durability::Durability;
 
-/// The state without any flag: no snapshot is requested or running.
+/// The value of the snapshot state's flag bits when no snapshot is requested or running.
 const IDLE: u64 = 0;
 const REQUESTED: u64 = 1;
 const RUNNING: u64 = 2;
@@ -21,7 +21,8 @@ const RUNNING: u64 = 2;
 const TRUNCATES: u64 = 4;
 /// State flag: a snapshot that truncates the journal follows the current one.
 const SCHEDULED: u64 = 8;
-/// Number of flag bits in the state. The other bits count the snapshots that have ended.
+/// Number of low bits of the atomic snapshot state that hold flags. The other bits count the
+/// snapshots that have ended.
 const FLAG_BITS: u32 = 4;
 const _: () = assert!(SCHEDULED >> FLAG_BITS == 0);
 
@@ -198,7 +199,8 @@ impl Persistence {
     }
 }
 
-/// A shard's samples of the journal's progress. They are taken only while a WAITAOF asks for them.
+/// A shard's latest reading of how far the journal has been written and synced to disk. It is
+/// updated only while a WAITAOF needs it.
 #[derive(Debug, Default)]
 pub struct JournalProgress {
     pub(crate) is_wanted: Cell<bool>,
@@ -229,8 +231,8 @@ pub struct Changes {
     all: u64,
     /// The number of the last started snapshot, and the change count at its start.
     started: (u64, u64),
-    /// The shard's change count at the start of the last snapshot that had succeeded when the
-    /// latest one started.
+    /// The shard's change count that was known to be covered by a successful snapshot at the time
+    /// the latest snapshot started.
     stored: u64,
 }
 
@@ -241,7 +243,8 @@ impl Changes {
         self.all += changes;
     }
 
-    /// Subtracts the last change from the count, because it was part of the previous change.
+    /// Decrements the count of unsaved changes, so that a write done in two steps counts as one
+    /// change.
     pub(crate) fn take_back(&mut self) {
         self.all -= 1;
     }

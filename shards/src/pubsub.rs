@@ -59,8 +59,8 @@ pub struct Publication {
     pub channel: Arc<[u8]>,
     /// The message payload.
     pub payload: Arc<[u8]>,
-    /// For a keyspace notification, the shard that owns the key. Among Redis Cluster ports, only
-    /// that shard's port delivers the notification.
+    /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
+    /// Cluster port, only clients of that shard's port get the notification.
     pub key_owner: Option<ShardId>,
 }
 

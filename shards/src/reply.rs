@@ -158,7 +158,7 @@ impl Reply {
         self.bytes.extend_from_slice(&text[..len]);
     }
 
-    /// Appends an array of at most five integers in one write.
+    /// Appends a RESP array of at most five integers to the reply, in one copy.
     pub fn integers<const N: usize>(&mut self, values: [i64; N]) {
         const { assert!(N <= 5, "they fit the text") };
         let mut text = [0; 6 * MAX_NUMBER_BYTES];
@@ -302,7 +302,8 @@ impl Reply {
         self.array(if with && !self.resp3() { len * 2 } else { len });
     }
 
-    /// Appends the header of one member in an array that [`Reply::pairs`] has started.
+    /// Starts one entry of an array begun by [`Reply::pairs`]. `with` says whether the member is
+    /// followed by its value or score, in which case RESP3 nests the two in an array.
     pub fn pair(&mut self, with: bool) {
         if with && self.resp3() {
             self.array(2);
@@ -349,10 +350,11 @@ impl Reply {
     }
 }
 
-/// Maximum size of a type byte, a number and a CRLF.
+/// Maximum size of a RESP line that holds a number: the type byte, the digits and CRLF.
 const MAX_NUMBER_BYTES: usize = 23;
 
-/// Writes a type byte, a number and a CRLF, and returns their length.
+/// Writes a RESP line into `text`: the type byte `kind`, the number `n` and CRLF. Returns its
+/// length.
 #[inline]
 fn spell(text: &mut [u8], kind: u8, n: i64) -> usize {
     let digit = |n: i64| b'0' + n as u8;

@@ -22,8 +22,8 @@ use std::collections::VecDeque;
 use crate::reply::{Protocol, Reply};
 use crate::store::Blob;
 
-/// Minimum consumed bytes at which a buffer is compacted. They must also be at least half of the
-/// buffer.
+/// Number of consumed bytes from which a reply queue's buffer is compacted, provided that they make
+/// up at least half of it.
 const COMPACT_FROM: usize = 4096;
 
 /// Buffer capacity that an empty queue keeps for reuse: enough for a thousand requests.
@@ -34,7 +34,7 @@ const RETAINED_BYTES: usize = 64 << 10;
 pub struct Seq(u32);
 
 impl Seq {
-    /// Wraps a raw number, for callers that number replies without a queue.
+    /// Wraps a raw reply sequence number, for callers that number replies without a `ReplyQueue`.
     pub fn numbered(number: u32) -> Self {
         Self(number)
     }
@@ -67,7 +67,8 @@ impl EncodedReply<'_> {
     }
 }
 
-/// Reorders local and remote replies into request order.
+/// Puts a client's replies back into request order, when some come later from other shards and
+/// others are produced at once.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
     /// Sequence number of the oldest pending reply.
@@ -108,10 +109,11 @@ impl ReplyQueue {
         seq
     }
 
-    /// The buffer into which the next local reply must be encoded: the client's output `ready`, or
-    /// the queue's own buffer while earlier replies are pending. A protocol change in it (HELLO)
-    /// propagates to `ready`. Positions (`Mark`s) in it stay valid until the next
-    /// [`Self::complete`].
+    /// The buffer into which to encode a reply that is produced right now: the client's output
+    /// `ready`, or the queue's own buffer while earlier replies are pending.
+    ///
+    /// If HELLO changes the RESP version of the queue's buffer, `ready` gets the change too. A
+    /// `Mark` in the buffer stays valid until the next [`Self::complete`].
     #[inline]
     pub fn buffer<'a>(&'a mut self, ready: &'a mut Reply) -> &'a mut Reply {
         if self.is_empty() {
@@ -147,7 +149,7 @@ impl ReplyQueue {
     }
 }
 
-/// The state that is needed only while replies are pending.
+/// The buffers and bookkeeping that a reply queue needs only while replies are pending.
 #[derive(Debug, Default)]
 struct Waiting {
     pending: VecDeque<PendingReply>,
@@ -315,7 +317,8 @@ impl EarlyReplies {
     }
 }
 
-/// Appends an encoded reply.
+/// Appends an encoded reply, with the large values that it references, to the client's output
+/// `ready`.
 fn splice(ready: &mut Reply, bytes: &[u8], blobs: impl IntoIterator<Item = (usize, Blob)>) {
     let offset = ready.bytes.len();
     ready.bytes.extend_from_slice(bytes);

@@ -16,7 +16,7 @@ use crate::reply::Protocol;
 use crate::slow_log::SlowCommand;
 use crate::time::Now;
 
-/// The client name of the proxy port's connections to a primary.
+/// The client name that Corelane's Redis proxy sets on its upstream connections to a primary.
 pub const PROXY_LINK_NAME: &[u8] = b"corelane-resp-proxy";
 
 /// Whether a client wants replies (CLIENT REPLY).
@@ -136,7 +136,8 @@ pub struct Session {
     pub commands: u64,
     /// Whether the client has connected to another node, which relays its connection to this one.
     pub is_relayed: bool,
-    /// Whether the client uses the port of `--resp-direct`, which is never relayed.
+    /// Whether the client connected to the `--resp-direct` port, on which a replica serves clients
+    /// itself instead of relaying them to the primary.
     pub is_direct: bool,
     /// The purpose of the connection, if it carries the commands of many clients of a node.
     pub link: Option<SharedLink>,
@@ -150,7 +151,8 @@ pub struct Session {
     /// The real client's shard and connection number, if this session acts for a client of another
     /// shard.
     pub stands_for: Option<(ShardId, u64)>,
-    /// The slow-log entry of the client's running command, if that command yields between steps.
+    /// The SLOWLOG entry being prepared for the client's running command, if that command yields to
+    /// the event loop before it completes.
     pub underway: Option<Box<SlowCommand>>,
 }
 
@@ -256,8 +258,8 @@ impl Session {
     }
 }
 
-/// The state of a client without a transaction, watches or subscriptions. Unlike a [`Session`], it
-/// can be sent to another shard.
+/// A copy of a client's [`Session`] that can be sent to another shard's thread. Possible only while
+/// the client has no transaction, watches or subscriptions.
 #[derive(Debug)]
 pub struct PortableSession {
     id: ClientId,

@@ -116,7 +116,8 @@ pub struct Settings {
     pub notify: EventClasses,
     /// Milliseconds after which commands waiting for a script get BUSY. 0 is never.
     pub busy_reply_threshold: u64,
-    /// Bytes that a script may allocate, in addition to an allowance for stored data; 0 is no limit.
+    /// Bytes of Lua memory that a script may allocate (`script-memory-limit`), on top of four times
+    /// the size of the stored data; 0 is no limit.
     pub script_memory_limit: u64,
     /// Threshold of the slow log, in microseconds. Negative disables it.
     pub slowlog_slower_than: i64,
@@ -151,8 +152,8 @@ pub struct Settings {
     pub memcached: MemcachedSettings,
     /// Maximum number of rate limit buckets on the node; fixed while the node runs.
     pub limit_buckets: u32,
-    /// Maximum number of shards that own keys. With 0, the number adapts to the load if
-    /// `has_dynamic_key_shards` is set; otherwise all shards own keys.
+    /// Maximum number of shards (worker threads) that store keys. With 0, the number adapts to the
+    /// load if `has_dynamic_key_shards` is set; otherwise all shards store keys.
     pub key_shards: u16,
     /// Whether the number of key-owning shards can change; fixed while the node runs.
     pub has_dynamic_key_shards: bool,
@@ -247,8 +248,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The number of shards that own keys at startup, where 0 means all of them. It is always 0 if
-    /// that number can change at runtime, so that all shards load keys.
+    /// The number of shards that store keys at startup; 0 means all. If the number can change at
+    /// runtime, this is always 0, so that all shards help to load the keys.
     pub fn initial_key_shards(&self) -> u16 {
         if self.has_dynamic_key_shards { 0 } else { self.key_shards }
     }

@@ -57,13 +57,14 @@ pub struct SlowCommand {
     pub peer: Option<SocketAddr>,
     /// The client's name.
     pub name: Box<[u8]>,
-    /// The client's shard and connection, while its name and address are still to be filled in
-    /// there.
+    /// The client's shard and connection number, as long as that shard has yet to add the client's
+    /// name and address to this log entry.
     pub client_at: Option<(ShardId, u64)>,
 }
 
 impl SlowCommand {
-    /// Creates a slow-log entry for the client that `session` is or represents.
+    /// Creates a SLOWLOG entry for the client of `session`, or for the client of another shard on
+    /// whose behalf `session` runs.
     pub fn new(session: &Session, args: TruncatedArgs, took: Nanos, at: u64) -> Self {
         let Session { peer, stands_for, .. } = *session;
         let (log, bytes) = (CommandLog::Slow, 0);

@@ -1,7 +1,7 @@
-//! Counters of one shard: written by its thread alone, read by anyone, without a lock.
+//! Counters of one shard, which only its own thread writes and any thread may read without a lock.
 //!
-//! A writer stores relaxed and never reads a value that another thread wrote, so an
-//! increment is a plain add. Readers may see counters of different moments.
+//! With a single writer, an increment is a relaxed load and store rather than an atomic
+//! read-modify-write. Readers do not get a consistent snapshot across counters.
 
 #![forbid(unsafe_code)]
 
@@ -45,7 +45,7 @@ macro_rules! shard_stats {
         #[derive(Debug, Default)]
         pub struct ShardStats {
             $(#[doc = $help] pub $name: Counter,)*
-            /// Calls of each command, by its number.
+            /// Number of calls of each command, indexed by its position in the command table.
             pub calls: CommandCounts,
             /// Calls of each command that ended in an error.
             pub failed_calls: CommandCounts,
@@ -54,7 +54,8 @@ macro_rules! shard_stats {
             /// Estimated total execution time of each command in nanoseconds, from sampled calls;
             /// see [`is_timed`].
             pub command_ns: CommandCounts,
-            /// For each command, the number of calls that its sampled durations account for.
+            /// For each command, its call count when its duration was last sampled. The next sample
+            /// stands for all calls since then.
             covered_calls: CommandCounts,
             /// The latency histogram of each command.
             pub latencies: Latencies,
@@ -151,8 +152,8 @@ impl ShardStats {
         counter.add(1);
     }
 
-    /// Records the measured duration of a sampled call of `command`. It is counted once for each
-    /// call since the previous sample.
+    /// Records the measured duration of a sampled call of `command`. The sample is weighted by the
+    /// number of calls since the previous sample, which were not timed.
     pub(crate) fn record_call(
         &self,
         command: impl Into<CommandId> + Copy,
@@ -176,7 +177,8 @@ impl ShardStats {
         self.covered_calls.of(command).add(1);
     }
 
-    /// Resets the latency histograms, and discards the calls not yet covered by a sample.
+    /// Resets the latency histograms. Calls made since the last duration sample are left out of the
+    /// new ones.
     pub(crate) fn reset_latencies(&self) {
         self.latencies.reset();
         let covered = self.covered_calls.all().iter().zip(self.calls.all());
@@ -236,7 +238,7 @@ const OVERFLOW: &str = "ERRORSTATS_OVERFLOW";
 /// Maximum length of an error code.
 const CODE_BYTES: usize = 32;
 
-/// The code at the beginning of an error.
+/// Extracts the error code, such as `WRONGTYPE`, from the start of an error reply.
 fn code_of(text: &[u8]) -> &[u8] {
     let start = &text[..text.len().min(CODE_BYTES)];
     start.iter().position(|byte| *byte == b' ').map_or(&b"ERR"[..], |end| &text[..end])

@@ -1,7 +1,7 @@
-//! The taps that are active on one shard for one protocol.
+//! The taps (live traffic captures, as in Envoy) that are active on one shard for one protocol.
 //!
-//! A tap buffers its events until the next poll, and ends when no poll renews its lease. Only
-//! reported events allocate, and their rate is bounded.
+//! A tap buffers matching events until its reader polls for them, and ends if it is not polled in
+//! time. Only reported events allocate, and their rate is bounded.
 
 #![forbid(unsafe_code)]
 
@@ -11,7 +11,7 @@ pub use base::tap::{
 
 use crate::time::Nanos;
 
-/// The active taps of a shard.
+/// The taps (live traffic captures) that are active on one shard.
 #[derive(Debug, Default)]
 pub struct Taps(Vec<Tap>);
 
@@ -20,20 +20,24 @@ struct Tap {
     poll: TapPoll,
     expires: Nanos,
     pending: TapBatch,
-    /// The start of the current second, and the events that were reported in it.
+    /// The rate limit window of this traffic capture: the start of the current second, and the
+    /// number of events reported in it.
     window: (Nanos, u32),
-    /// The dropped matches that the weight of no event has accounted for yet.
+    /// Number of matching events that this traffic capture has dropped under its rate limit, and
+    /// not yet added to the sampling `weight` of a reported event.
     unweighted: u64,
 }
 
 impl Taps {
-    /// Whether any tap is active. This check is the only cost of taps while there is none.
+    /// Whether any tap (live traffic capture) is active. While there is none, this check is the
+    /// only overhead.
     #[inline]
     pub fn is_active(&self) -> bool {
         !self.0.is_empty()
     }
 
-    /// Starts, renews or ends a tap, and returns its buffered events.
+    /// Starts, renews or ends a tap (live traffic capture) as `poll` requests, and returns its
+    /// buffered events.
     pub fn poll(&mut self, poll: &TapPoll, now: Nanos) -> TapBatch {
         self.expire(now);
         let index = self.0.iter().position(|tap| tap.poll.id == poll.id);
@@ -61,7 +65,7 @@ impl Taps {
         batch
     }
 
-    /// Ends the taps whose lease has expired.
+    /// Ends the taps (live traffic captures) that have not been polled in time.
     #[inline]
     pub fn expire(&mut self, now: Nanos) {
         if self.is_active() {
@@ -69,12 +73,13 @@ impl Taps {
         }
     }
 
-    /// Whether the filter of any tap satisfies `predicate`.
+    /// Whether the filter of any active tap (live traffic capture) satisfies `predicate`.
     pub fn any(&self, predicate: impl Fn(&TapFilter) -> bool) -> bool {
         self.0.iter().any(|tap| predicate(&tap.poll.filter))
     }
 
-    /// Reports an event to each tap whose filter satisfies `matches`.
+    /// Adds an event to each tap (live traffic capture) whose filter satisfies `matches`. A tap
+    /// that is over its rate limit only counts the event as dropped.
     pub fn report(
         &mut self,
         now: Nanos,

@@ -1,7 +1,7 @@
 //! CLIENT TRACKING: which keys the clients of this shard may have cached.
 //!
-//! The table is on the client's shard, not on the shard that owns the key, so a read carries
-//! nothing extra between shards. Instead every shard reports its changed keys to the shards that
+//! The tracking table is on the client's shard, not on the shard that owns the key, so reads that
+//! cross shards need no extra data. Instead every shard reports its changed keys to the shards that
 //! have tracking clients.
 
 #![forbid(unsafe_code)]
@@ -94,7 +94,7 @@ struct Broadcast {
     changed: BTreeMap<Box<[u8]>, Option<u64>>,
 }
 
-/// The tracking state of one shard. Clients are known by the numbers of their connections.
+/// The CLIENT TRACKING state of one shard. Clients are identified by their connection numbers.
 #[derive(Debug, Default)]
 pub struct Tracking {
     trackers: BTreeMap<u64, Tracker>,
@@ -223,8 +223,8 @@ impl Tracking {
         notices.extend(all.map(|connection| Notice::Invalidate(*connection, Invalidation(None))));
     }
 
-    /// Produces one invalidation for each prefix and subscriber, with all keys that changed in this
-    /// event loop iteration.
+    /// Produces the BCAST invalidations at the end of an event loop iteration: one for each prefix
+    /// and subscribed client, with all matching keys that changed.
     pub fn end_turn(&mut self, notices: &mut Vec<Notice>) {
         for broadcast in self.broadcasts.values_mut().filter(|it| !it.changed.is_empty()) {
             let changed = std::mem::take(&mut broadcast.changed);

@@ -33,10 +33,10 @@ pub struct WatchTable {
     group_readers: BTreeMap<AwaitedKey, usize>,
     /// Keys that blocked commands wait for, and that have changed since the last collection.
     ready: ReadyKeys,
-    /// For each key, the time at which the commands blocked on it are retried although the key has
-    /// not changed.
+    /// Timers that rerun the commands blocked on a key even though the key has not changed, by key.
     retries: BTreeMap<AwaitedKey, Nanos>,
-    /// A lower bound of the earliest time in `retries`.
+    /// A time no later than the earliest timer for rerunning blocked commands (`retries`), which
+    /// saves scanning them.
     next_retry: Option<Nanos>,
 }
 
@@ -48,8 +48,8 @@ pub(crate) struct MovedWatch {
     is_broken: bool,
 }
 
-/// Changed keys that blocked commands wait for, in the order of their changes. Serving the commands
-/// blocked on one key may append another.
+/// Keys that have changed while commands such as BLPOP are blocked on them, in the order of their
+/// changes. Serving those commands can add further keys, as BLMOVE does.
 #[derive(Debug, Default)]
 pub struct ReadyKeys {
     places: BTreeMap<AwaitedKey, u64>,
@@ -259,8 +259,8 @@ impl WatchTable {
         }
     }
 
-    /// A whole database has changed, as by FLUSHDB or SWAPDB: breaks the watches of those
-    /// keys for which `changed` holds.
+    /// Handles a change of a whole database, such as FLUSHDB or SWAPDB: wakes the commands blocked
+    /// on its keys, and marks the WATCHed keys that match `changed` as modified.
     pub fn touch_db(&mut self, db: DbId, changed: impl Fn(&[u8]) -> bool) {
         let keys = (db, 0)..=(db, u64::MAX);
         self.awaited.range(keys).for_each(|key| self.ready.insert(*key));

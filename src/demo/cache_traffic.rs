@@ -29,7 +29,7 @@ fn product(number: u32) -> (String, String) {
     (format!("product:{number}"), format!(r#"{{"name":"Product {number}","cents":{price}}}"#))
 }
 
-/// Writes the first keys.
+/// Writes the demo's initial keys: the products, and a list of order totals.
 pub(super) fn fill(node: SocketAddr) -> RedisResult<()> {
     let mut connection = connect(node)?;
     cmd("MSET").arg((0..PRODUCTS).map(product).collect::<Vec<_>>()).exec(&mut connection)?;

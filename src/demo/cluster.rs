@@ -141,15 +141,15 @@ impl Cluster {
     }
 }
 
-/// Writes the access file of the other nodes, so that the first node's admin token works in all web
-/// consoles.
+/// Writes the hash of the first demo node's admin token into the other nodes' credentials file, so
+/// that the token works in all web consoles.
 fn share_token(directory: &Path) -> io::Result<()> {
     let token = fs::read_to_string(directory.join("node-1").join(TOKEN_FILE))?;
     let hash = Sha256::digest(token.trim());
     fs::write(directory.join(ACCESS_FILE), format!("demo admin sha256:{hash:x}\n"))
 }
 
-/// The admin API of the first node.
+/// A client for the admin API of the first demo node.
 struct Api<'a> {
     client: Client,
     launcher: &'a Launcher,
@@ -174,8 +174,8 @@ impl Api<'_> {
         Err(DemoError::Interrupted)
     }
 
-    /// Waits until the cache has `copies` copies, so that it survives the loss of a node. Returns
-    /// the primary's node ID.
+    /// Waits until `copies` nodes hold the cache's keys, so that it survives the loss of a node.
+    /// Returns the primary's node ID.
     fn wait_for_replicas(&self, copies: usize) -> Result<u64, DemoError> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while !self.launcher.is_interrupted() {

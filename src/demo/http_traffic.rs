@@ -14,10 +14,12 @@ use tokio::runtime::Handle;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// The period in which the traffic rises and falls, so that the charts have a shape.
+/// The period of the wave in which the demo's request rate rises and falls, so that the console's
+/// charts are not flat.
 const WAVE_PERIOD: Duration = Duration::from_secs(90);
 
-/// The path, API key and mean rate per second of each client. The limit admits 5 per second.
+/// The path, API key and mean requests per second of each client of the demo's API, whose rate
+/// limit is 5 per second.
 const CLIENTS: [(&str, Option<&str>, f64); 4] = [
     ("/", None, 20.0),
     ("/api/products", Some("mobile-app"), 3.0),

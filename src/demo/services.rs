@@ -69,7 +69,8 @@ impl Service {
 pub(super) struct Instance {
     pub(super) service: &'static Service,
     pub(super) address: SocketAddr,
-    /// The sidecar's port for each callee. Unknown until the sidecar has started.
+    /// An HTTP client for each service that this instance calls through its sidecar. Unset until
+    /// the sidecar has started.
     upstreams: Arc<OnceLock<Vec<HttpClient>>>,
 }
 
@@ -111,7 +112,7 @@ async fn respond(State(instance): State<Instance>) -> (StatusCode, String) {
     (StatusCode::OK, format!("hello from {name}\n"))
 }
 
-/// Starts the server for the jobs, and returns its address.
+/// Starts the server that the demo's HTTP jobs call, and returns its address.
 pub(super) fn start_job_server(runtime: &Handle) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;

@@ -293,7 +293,8 @@ struct ControlSetup {
     /// Both ends of the control thread's queue.
     orders: (Orders, OrderQueue),
     stats: Arc<ConfigStats>,
-    /// The state applied through the admin API. `None` if the configuration comes from files.
+    /// The configuration applied through the admin API. `None` if the configuration comes from
+    /// files.
     applied: Option<Arc<ConfigState>>,
     /// Number of configuration documents.
     documents: usize,
@@ -423,7 +424,8 @@ impl Prepared {
     }
 }
 
-/// Loads the initial configuration: the applied state, or the files and flags.
+/// Loads the initial configuration: the one stored by `corelane apply`, or else that of the files
+/// and flags.
 fn load(
     options: &ServeOptions,
     compiler: &Compiler,

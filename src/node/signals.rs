@@ -28,9 +28,9 @@ const CONTROL_NICE: i32 = 5;
 /// Capacity of the control thread's queue.
 const WAITING_ORDERS: usize = 16;
 
-/// When the heap is trimmed after a configuration change, counted in the control thread's idle
-/// intervals of 2 s. Later trims free the memory released when the change moves from the Raft log
-/// into a snapshot, which takes up to a minute.
+/// The times at which the heap is trimmed after a configuration change, in units of the control
+/// thread's 2 s idle interval. The later trims free the memory that is released when the Raft log
+/// is compacted, which takes up to a minute.
 const TRIMS: [usize; 4] = [0, 15, 27, 40];
 
 /// A request to the control thread.
@@ -148,7 +148,7 @@ impl DataPath for Orders {
     }
 }
 
-/// Records a SIGHUP that arrives before the node can reload.
+/// Records a SIGHUP that arrives during startup, before the node can reload its configuration.
 pub(crate) struct EarlyHangup(Arc<AtomicBool>);
 
 /// Installs handlers so that SIGHUP and SIGUSR2 do not terminate the process during startup.
@@ -197,7 +197,8 @@ pub(crate) fn spawn(
     })
 }
 
-/// The control thread's main loop. SIGHUPs that arrive during a reload coalesce into one more.
+/// The control thread's main loop. All SIGHUPs that arrive during a reload trigger only one further
+/// reload.
 fn run_control_thread(
     queue: &mpsc::Receiver<Order>,
     orders: &Orders,

@@ -11,8 +11,9 @@ const COMMAND_ITEMS: usize = 1_000;
 /// Size in bytes after which no more items are added to a command.
 const COMMAND_BYTES: usize = 1 << 20;
 
-/// The commands that create a key with its expiry. With `replace`, they first remove an old value.
-/// A stream is sent entry by entry if its payload would exceed `max_argument_bytes`.
+/// The commands that create an imported key with its expiry. With `replace`, they first delete any
+/// old value. A stream is sent entry by entry if its serialized form would exceed
+/// `max_argument_bytes`.
 pub(crate) fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Vec<Words> {
     let key = &entry.key[..];
     let expiry = entry.expires.map(|UnixMs(at)| text(at));

@@ -80,7 +80,8 @@ enum Step {
     End,
 }
 
-/// Walks the options from index `at` on. `step` gets each one in upper case, and the word after it.
+/// Removes options from `command`, starting at index `at`. `step` decides whether to keep each
+/// option, given its name in upper case and the next argument.
 fn filter_options(command: &mut Words, mut at: usize, step: fn(&[u8], Option<&[u8]>) -> Step) {
     while let Some(option) = command.get(at) {
         match step(&option.to_ascii_uppercase(), command.get(at + 1).map(Vec::as_slice)) {

@@ -1,4 +1,5 @@
-//! A command as a list of byte strings, in which form the import builds and rewrites it.
+//! Helpers for Redis commands represented as lists of byte strings, which the import builds and
+//! rewrites.
 
 /// A command name and its arguments.
 pub(crate) type Words = Vec<Vec<u8>>;

@@ -1,8 +1,8 @@
 //! `corelane sidecar`, `corelane intercept` and `corelane cni`.
 //!
-//! A sidecar runs the same proxy as a node, on one shard and without cache, storage and Raft. Its
-//! configuration is a view of the mesh that it polls from the control plane. A node's mesh gateway
-//! runs the same way.
+//! A sidecar runs the same proxy as a node, on one shard and without cache, storage and Raft. It
+//! polls its service mesh configuration from the control plane. A node's mesh gateway runs the same
+//! way.
 
 pub(crate) mod cni;
 pub(crate) mod intercept;

@@ -37,7 +37,8 @@ pub(crate) enum ListenerKey {
     /// A listener that the mesh's routing configuration defines. It has its own socket, or gets its
     /// connections from a socket that dispatches them.
     Planned(PortKey),
-    /// A socket that dispatches its connections to other listeners, identified by its number.
+    /// A socket that accepts connections and hands each to another listener. The value is the
+    /// socket's index.
     Dispatcher(u16),
 }
 
@@ -66,9 +67,9 @@ impl ListenerTable {
         }
     }
 
-    /// The placeholder port number under which the proxy configuration lists a socket that
-    /// dispatches connections to other listeners. These count down from 65535, to avoid those of
-    /// the mesh's routes, which count up from 1.
+    /// The placeholder port under which the proxy configuration lists socket number `dispatcher`,
+    /// which hands its connections to other listeners. Placeholders count down from 65535, to avoid
+    /// the ports of the mesh's routes, which count up from 1.
     pub(crate) const fn dispatcher_port(dispatcher: u16) -> u16 {
         u16::MAX - dispatcher
     }

@@ -1,4 +1,5 @@
-//! The main thread of a sidecar: handles mesh view updates, the application's health and signals.
+//! The main thread of a sidecar: handles mesh configuration updates, the application's health
+//! checks and signals.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
@@ -25,7 +26,8 @@ use crate::node::observe::traces;
 /// How long a sidecar keeps accepting connections after deregistering, so that all callers learn of
 /// it.
 const GRACE: Duration = Duration::from_secs(2);
-/// Polling interval for the program's health and the proxy's exit.
+/// Interval at which the sidecar polls the application's health and checks whether its proxy has
+/// exited.
 const TICK: Duration = Duration::from_millis(100);
 
 enum Event {

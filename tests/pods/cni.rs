@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 
 use crate::namespace::{Namespace, access_policy, await_result, must, object, on_node, service};
 
-/// A pod that fits the Pod Security level `baseline`, so it cannot mount the node's programs.
+/// A pod that meets the `baseline` Pod Security Standard, so it cannot mount programs from the
+/// Kubernetes node.
 fn unprivileged_pod(name: &str, command: &str) -> Value {
     let command: Vec<_> = command.split(' ').collect();
     let container = json!({"name": "app", "image": "localhost/corelane:test", "command": command});

@@ -49,7 +49,8 @@ pub(crate) fn in_system(words: &str) -> String {
     must(&mut on_node(&format!("kubectl --namespace {SYSTEM} {words}")))
 }
 
-/// The names or addresses of the pods of a component of the release, including terminating ones.
+/// Evaluates the JSONPath `path` for each pod of a component of the Helm release, including
+/// terminating pods.
 pub(crate) fn system_pods(component: &str, path: &str) -> Vec<String> {
     let selector = format!("--selector=app.kubernetes.io/component={component}");
     let values = in_system(&format!("get pods {selector} --output=jsonpath={{.items[*]{path}}}"));
@@ -201,7 +202,7 @@ pub(crate) fn pod(name: &str) -> Value {
     pod
 }
 
-/// The pod `web`, which has the service account of that name.
+/// Builds the manifest of the client pod `web`, whose service account is also named `web`.
 pub(crate) fn client() -> Value {
     let mut pod = pod("web");
     pod["spec"]["serviceAccountName"] = "web".into();

@@ -71,7 +71,7 @@ fn a_quota_holds_across_replicas_and_outlives_them() {
     });
 }
 
-/// A response of the admin port of a pod, which listens on the pod's loopback address.
+/// Fetches `path` as JSON from a pod's admin port, which listens on the pod's loopback address.
 fn admin_api(pod: &str, path: &str) -> Value {
     let request = format!(r"GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     let script = format!("exec 3<>/dev/tcp/127.0.0.1/9901 && printf '{request}' >&3 && cat <&3");

@@ -210,8 +210,8 @@ fn watch_right_after_unwatch_stays_active() {
     }
 }
 
-/// Two pipelined writes for two other shards run as one operation if they arrive together. Two
-/// writes for a single shard never do.
+/// Two pipelined writes whose keys belong to two different remote shards run as one multi-shard
+/// operation if they arrive together. Two writes for a single shard never do.
 #[test]
 fn pipelined_writes_for_several_shards_are_batched() {
     let mut together = 0;

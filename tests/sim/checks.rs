@@ -8,10 +8,10 @@ use super::linearizability::{self, Kind, Op, Seen, Verdict};
 /// Maximum number of states that the linearizability search visits per key.
 const BUDGET: usize = 200_000;
 
-/// State shared by all clients of a run, used to check invariants across them.
+/// State shared by all clients of a simulation run, used to check invariants across them.
 #[derive(Default)]
 pub struct Checks {
-    /// Operations by key.
+    /// The recorded operations on each key, for the linearizability check.
     histories: BTreeMap<Vec<u8>, Vec<Op>>,
     /// Maps each `CLIENT ID` to the simulated client that has it.
     pub ids: BTreeMap<i64, usize>,
@@ -31,10 +31,10 @@ pub struct Checks {
     pub evicting: bool,
     /// Whether a client should send a `CLIENT KILL` next, as a planned fault.
     pub kills: bool,
-    /// Number of key groups allocated so far for the write order check. Each has some data keys,
-    /// and a ready key that is written after them.
+    /// Number of key groups allocated so far for the write order check. Each group has some data
+    /// keys, and a marker key that is written after them.
     pub pairs: usize,
-    /// Elements that have been popped from a queue.
+    /// The list elements that clients have popped so far, to detect one that is popped twice.
     pub taken: BTreeSet<Vec<u8>>,
     /// The `(counter, value)` pairs written under WATCH.
     counted: BTreeSet<(usize, i64)>,
@@ -107,7 +107,7 @@ impl Checks {
     }
 
     /// Allocates the number of a new group of keys for the write order check: some data keys, and a
-    /// ready key that is written after them.
+    /// marker key that is written after them.
     pub fn new_pair(&mut self) -> usize {
         self.pairs += 1;
         self.pairs - 1

@@ -10,7 +10,8 @@ use super::checks::Checks;
 use super::resp::{self, Value};
 use super::trace::{Trace, displayed};
 
-/// A request of a simulated client's workload, identified by its tag.
+/// A request of a simulated client's workload, with a tag by which the workload recognizes its
+/// reply.
 pub struct Request {
     pub args: Vec<Vec<u8>>,
     pub tag: u32,
@@ -48,9 +49,9 @@ impl Request {
 pub struct RoleContext<'a> {
     pub rng: &'a mut Rng,
     pub checks: &'a mut Checks,
-    /// Index of the client within the run.
+    /// Index of the client within the simulation.
     pub client: usize,
-    /// ID of the client's current connection within the run.
+    /// ID of the client's current connection, unique within the simulation run.
     pub connection: usize,
     /// Logical time in steps, which orders calls and replies.
     pub at: u64,
@@ -72,7 +73,8 @@ pub trait Role {
     /// Called when the connection closed before the reply to `tag`.
     fn lost(&mut self, cx: &mut RoleContext<'_>, tag: u32);
 
-    /// Called when the connection has closed, and its session state is lost.
+    /// Tells the workload that its connection has closed, so that session state such as WATCH is
+    /// lost.
     fn departed(&mut self) {}
 
     /// Whether the workload sends blocking commands, whose replies may arrive only when they time
@@ -152,7 +154,8 @@ impl Client {
         !self.awaited.is_empty()
     }
 
-    /// Returns whether the client has a possible action. `asks` allows new requests.
+    /// Returns whether the simulated client can do anything now. Sending a new request counts only
+    /// if `asks` is set.
     pub fn can_act(&self, net: &Net, asks: bool) -> bool {
         let Some(link) = self.link else { return asks };
         net.is_readable(link) || self.can_write(net) || asks && self.may_ask()
@@ -193,7 +196,7 @@ impl Client {
         }
     }
 
-    /// Performs one randomly chosen possible action.
+    /// Makes the simulated client perform one of its currently possible actions, chosen at random.
     pub fn act(
         &mut self,
         net: &mut Net,
@@ -309,8 +312,8 @@ impl Client {
         }
     }
 
-    /// Handles a close by the server, which must have a reason and must have answered every
-    /// complete request.
+    /// Handles the server closing the connection. Fails unless there is a valid reason, such as
+    /// CLIENT KILL, or the client had half-closed and every complete request was answered.
     fn gone(&mut self, net: &mut Net, cx: &mut RoleContext<'_>, end: Read, whole: bool) -> Done {
         let killed = self.id.is_some_and(|id| cx.checks.killed.contains(&id));
         // A rejected client may miss the error, because its unread requests cause a reset.

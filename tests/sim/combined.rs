@@ -21,7 +21,7 @@ const CLIENTS: usize = 7;
 const DEPTH: usize = 4;
 /// Upper bound on the memory that one request adds.
 const REQUEST_BYTES: usize = 16 << 10;
-/// Number of evicted keys and rejected writes after which a run ends.
+/// Total number of evicted keys and rejected writes after which the simulation ends.
 const PRESSURE: u64 = 250;
 
 const POLICIES: [EvictionPolicy; 6] = [
@@ -58,7 +58,8 @@ fn combined_seeds_with_moving_keys() {
     }
 }
 
-/// Runs one seed. If `key_shards` is `None`, the number of shards that own keys keeps changing.
+/// Runs the simulation for one seed. If `key_shards` is `None`, the number of shards that own keys
+/// keeps changing.
 fn run(seed: u64, key_shards: Option<u16>, trace: &mut Trace) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let shards = *rng.pick(&[1, 2, 3, 3, 4]);

@@ -1,4 +1,5 @@
-//! Replays the conversations recorded from a real server, in process, on one to three shards.
+//! Replays the requests and replies recorded from a real server against a simulated node with one
+//! to three shards.
 //!
 //! It reads all files of `tests/conversations` and `tests/conversations_extensions` with the parser
 //! of the black-box tests, and sends them over the simulated network.
@@ -17,7 +18,7 @@ use super::world::World;
 /// Maximum number of 10 ms waits for a reply.
 const MAX_WAITS: usize = 100;
 
-/// One client connection of a recorded conversation.
+/// A client connection on which recorded requests are replayed.
 struct Talk {
     link: usize,
     inbox: Vec<u8>,

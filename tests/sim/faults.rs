@@ -119,7 +119,8 @@ impl World<'_> {
         true
     }
 
-    /// Spreads the connections over a random number of shards, and the keys too if they can move.
+    /// Picks a new random number of shards that serve connections, and of shards that own keys if
+    /// that may change at run time.
     pub fn change_placement(&mut self) {
         let mut count = || self.rng.between(1, self.node.len()) as u16;
         let connection_shards = count();

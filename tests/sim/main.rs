@@ -32,7 +32,7 @@ use std::ops::Range;
 
 use support::{format, proxy_script, resp, strict_http_reader as strict};
 
-/// Seeds that every test run tries.
+/// The simulation seeds to run unless `SIM_SEEDS` is set.
 const SEEDS: Range<u64> = 0..300;
 
 /// Seeds that have found a bug, each with a description of the bug.

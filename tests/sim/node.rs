@@ -145,7 +145,8 @@ impl Node {
         Self { net, shards, settings: published }
     }
 
-    /// Changes the settings, unless earlier ones have not reached all shards yet.
+    /// Applies `change` to the node's settings, unless the previous change has not reached all
+    /// shards yet.
     pub fn change_settings(&self, change: impl Fn(Settings) -> Settings) {
         if self.settings.update(|old: &Settings| Ok::<_, ()>(change(old.clone()))).is_ok() {
             self.shards[0].waker.wake();
@@ -317,7 +318,8 @@ impl Node {
         shards.flat_map(|stats| found().map(move |metric| (metric.read)(stats))).sum()
     }
 
-    /// The count of each error cause in the proxies.
+    /// The node's HTTP proxy error counts by cause, with one entry per shard and cause that has
+    /// occurred.
     pub fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let all = self.shards.iter().flat_map(|shard| shard.control.protocols.http_errors.all());
         all.map(|(cause, _, count)| (cause, count)).filter(|(_, count)| *count > 0)

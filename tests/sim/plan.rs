@@ -64,7 +64,7 @@ pub const FAULTS: [Fault; 15] = [
 /// The memory that a shard needs for a database with one key.
 const DATABASE_BYTES: usize = 263_000;
 
-/// The parameters of one run, drawn from its seed.
+/// The parameters of one simulation run, chosen at random from its seed.
 pub struct Plan {
     pub shards: u16,
     pub parcels: usize,
@@ -75,7 +75,7 @@ pub struct Plan {
     pub rules: FaultRates,
     /// Faults to inject. The run fails unless each happens at least once.
     pub faults: Vec<Fault>,
-    /// Total number of client steps before fault injection ends.
+    /// Total number of client actions in the simulation before fault injection ends.
     pub requests: usize,
 }
 
@@ -137,7 +137,8 @@ impl Plan {
         Self { shards, parcels, clients, roles, settings, rules, faults, requests }
     }
 
-    /// A plan for a scripted test: no faults and no clients, but any legal kernel behaviour.
+    /// Creates simulation parameters for a scripted test: no injected faults and no automatic
+    /// clients, but any legal kernel behaviour.
     pub fn quiet(shards: u16, rng: &mut Rng) -> Self {
         let all_well = Self::of(rng);
         let rules = FaultRates {
@@ -177,7 +178,7 @@ impl Plan {
         usize::from(self.shards) * STARTUP_BYTES + usize::from(indexes) * DATABASE_BYTES
     }
 
-    /// Whether connections or keys move between the shards.
+    /// Whether this simulation run moves connections or keys between shards.
     pub fn has_placement(&self) -> bool {
         self.settings.key_shards > 0 || self.settings.has_dynamic_key_shards
     }

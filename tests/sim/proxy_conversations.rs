@@ -24,7 +24,8 @@ use super::world::World;
 
 /// Timeout of each wait, in virtual time.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// Timeout of each wait in simulator-only cases, which advance time explicitly.
+/// Timeout of each wait in those test cases that run only in the simulator. It is short, because
+/// they advance time explicitly.
 const NONE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 /// A number of bytes that exceeds all buffers of the proxy and of the simulated network for one
 /// connection, so that sending it causes backpressure.
@@ -259,7 +260,8 @@ impl Transport for Wired<'_> {
     }
 }
 
-/// The parameters of one run of a case.
+/// The parameters with which a scripted proxy test case is run: shard count, seed and message
+/// fragmentation.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     shards: u16,
@@ -269,13 +271,13 @@ struct Way {
     crumbled: bool,
 }
 
-/// Returns the name and address of each backend of a case.
+/// Returns the name and address of each backend of a scripted proxy test case.
 fn places(case: &Case) -> impl Iterator<Item = (char, SocketAddr)> {
     let place = |(name, n): (&char, u8)| (*name, SocketAddr::from(([127, 0, 1, n], 9_000)));
     case.servers.iter().zip(1u8..).map(place)
 }
 
-/// Compiles the proxy configuration of a case.
+/// Compiles the proxy configuration of a scripted test case.
 fn configuration(file: &File, case: &Case) -> CompiledConfig {
     let text = manifests(file, case, &places(case).collect::<Vec<_>>());
     let loaded = controlplane::load_text("case", &text, 1).unwrap_or_else(|faults| {
@@ -302,7 +304,7 @@ fn hold(config: CompiledConfig, case: &Case, way: Way) -> Result<(), String> {
     held.map_err(|reason| format!("{} shards, seed {}, {reason}", way.shards, way.seed))
 }
 
-/// Parses all conversation files, and returns them with their names.
+/// Parses all files of scripted proxy test cases, and returns them with their names.
 fn files() -> Vec<(String, File)> {
     let dir = support::root().join("tests/proxy_conversations");
     let listed = std::fs::read_dir(dir).unwrap();

@@ -105,8 +105,8 @@ fn key_shards_stay_only_while_they_bring_a_gain() {
     assert_eq!(key_shards, [1, 2, 2, 2, 2, 2, 2, 2, 1]);
 }
 
-/// Checks that later commands of a pipeline do not run before a CL.FETCH that is waiting, also on
-/// nodes where one shard owns all keys and so skips routing.
+/// Checks that later commands of a pipeline do not run before a blocked CL.FETCH, also on nodes
+/// where one shard owns all keys and so skips routing.
 #[test]
 fn a_waiting_fetch_is_not_overtaken_by_its_pipeline() {
     for shards in [1, 2] {

@@ -12,7 +12,7 @@ use super::teardown;
 use super::trace::Trace;
 use super::world::World;
 
-/// The statistics of a run that passed.
+/// The statistics of a simulation run that passed.
 pub struct Run {
     pub hash: u64,
     pub steps: u64,
@@ -28,7 +28,7 @@ pub struct Run {
     pub happened: BTreeMap<Fault, u64>,
 }
 
-/// Runs a seed. On failure, panics with the command that reproduces it.
+/// Runs the simulation for one seed. On failure, panics with the command that reproduces it.
 pub fn check(seed: u64) -> Run {
     seeds::check(seed, "seeds", run)
 }
@@ -65,7 +65,7 @@ pub fn play(mut world: World<'_>) -> Result<Run, String> {
     })
 }
 
-/// The combined statistics of many runs.
+/// The combined statistics of many simulation runs.
 #[derive(Default)]
 pub struct Summary {
     pub runs: u64,

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::trace::Trace;
 
-/// A function that runs one seed.
+/// A function that runs a simulation for one seed.
 type Attempt<R> = fn(u64, &mut Trace) -> Result<R, String>;
 
 /// Returns the seeds in `SIM_SEEDS` (a number or `from..to`), or `usual` if it is unset.

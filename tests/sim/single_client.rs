@@ -1,5 +1,5 @@
-//! Checks that sharding is invisible to a single client: under a controlled clock, a pipelined
-//! script gets the same replies from several shards as from one.
+//! Checks that sharding is invisible to a single client: under a controlled clock, a random
+//! sequence of pipelines gets the same replies from several shards as from one.
 
 use std::ops::Range;
 
@@ -11,14 +11,14 @@ use super::seeds::wanted;
 use super::trace::Trace;
 use super::world::World;
 
-/// Default seeds. Each script runs with two, three and four shards.
+/// The default seeds. Each generates a command sequence that runs with two, three and four shards.
 const SCRIPTS: Range<u64> = 0..60;
 /// The simulated time at which each command sequence starts. It is fixed so that runs are
 /// comparable, although connecting takes a variable time.
 const START: Nanos = Nanos(10_000_000_000);
 /// Number of keys per database.
 const KEYS: usize = 12;
-/// Number of pipelines per script.
+/// Number of pipelines in each random command sequence.
 const PIPELINES: usize = 40;
 
 /// Command templates for pipelines that use CLIENT REPLY.
@@ -183,7 +183,8 @@ fn script(seed: u64) -> Vec<(u64, Vec<String>)> {
     pipelines
 }
 
-/// Plays a script and returns its replies. Lists with an unspecified order are sorted.
+/// Sends a sequence of pipelines to a simulated node with `shards` shards, and returns the replies.
+/// Lists with an unspecified order are sorted.
 fn play(script: &[(u64, Vec<String>)], shards: u16, seed: u64) -> Vec<String> {
     let mut trace = Trace::new(false);
     let mut world = World::quiet(shards, seed, &mut trace);

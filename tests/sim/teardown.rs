@@ -9,7 +9,7 @@ use super::resp::Value;
 use super::roles::Script;
 use super::world::World;
 
-/// Maximum memory of a shard without keys: the size of an empty index.
+/// Maximum memory of a shard without keys: the size of its empty hash table.
 const EMPTY_BYTES: usize = 64 << 10;
 /// A wait that exceeds the close and drain timeouts.
 const TIMEOUT: Nanos = Nanos(31_000_000_000);
@@ -74,7 +74,7 @@ pub fn converse(world: &mut World<'_>, requests: Vec<Request>) -> Result<Vec<Val
     Ok(replies)
 }
 
-/// Makes client `n` queue all its next requests.
+/// Makes the simulated client `n` queue its workload's next requests, ignoring its pipeline depth.
 pub fn query_all(world: &mut World<'_>, n: usize) {
     let World { clients, node, checks, rng, trace, .. } = world;
     let (at, wall_us) = (trace.steps, node.net.borrow().now().wall_us);

@@ -8,7 +8,7 @@ use std::fmt;
 /// Maximum number of text lines retained.
 const KEPT: usize = 500;
 
-/// The event hash, step count and optional text log of a run.
+/// The record of a simulation run: a hash of its events, its step count and an optional text log.
 pub struct Trace {
     hash: u64,
     pub steps: u64,
@@ -20,7 +20,7 @@ impl Trace {
         Self { hash: 0xcbf2_9ce4_8422_2325, steps: 0, lines: in_words.then(VecDeque::new) }
     }
 
-    /// Adds numbers to the hash.
+    /// Adds numbers to the simulation's event hash, which shows whether two runs were identical.
     pub fn mix(&mut self, numbers: &[u64]) {
         for number in numbers {
             for byte in number.to_le_bytes() {
@@ -30,7 +30,8 @@ impl Trace {
         }
     }
 
-    /// Adds received bytes to the hash.
+    /// Adds received bytes to the simulation's event hash, which shows whether two runs were
+    /// identical.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.hash = (self.hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);

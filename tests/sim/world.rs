@@ -22,7 +22,7 @@ const MAX_STEPS: u64 = 400_000;
 /// Maximum number of times a run is extended because a planned fault has not happened yet.
 const EXTENSIONS: usize = 8;
 
-/// The state and scheduler of one RESP run.
+/// The state and scheduler of one simulation run with Redis clients.
 pub struct World<'a> {
     pub plan: Plan,
     pub node: Node,
@@ -40,7 +40,7 @@ pub struct World<'a> {
     /// Stalled shards, with the step at which each resumes.
     pub stalled: BTreeMap<usize, u64>,
     pub healed: bool,
-    /// Whether time advances only explicitly.
+    /// Whether the simulated clock advances only when the test advances it.
     pub frozen: bool,
     requested: usize,
     /// Number of allocations that were set up to fail.

@@ -1,4 +1,5 @@
-//! A minimal client of a Redis Cluster. It follows MOVED and never repeats a command otherwise.
+//! A minimal Redis Cluster client. It follows MOVED redirections, but does not otherwise resend a
+//! command.
 
 use std::collections::HashMap;
 use std::io::Write;

@@ -3,7 +3,8 @@
 
 use super::resp::{self, Value};
 
-/// Fields, members and elements. The set is small so that commands hit the same ones.
+/// The hash fields, set members and list elements that random commands use. There are few, so that
+/// commands often hit the same ones.
 pub const MEMBERS: &[&str] = &["a", "b", "c", "d", "1", "2", "30", "", "a longer member"];
 
 /// Sorted-set scores, including invalid ones.

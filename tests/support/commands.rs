@@ -66,8 +66,8 @@ pub fn must_soon(admin: SocketAddr, args: &[&str]) -> String {
     repeat_until(admin, args, "", |output| output.good && output.err.is_empty())
 }
 
-/// Runs `corelane apply` on `text`, retrying during elections. Reapplying a change creates no
-/// second revision.
+/// Runs `corelane apply` on `text`, retrying during leader elections. Retries are safe, since
+/// applying the same documents again creates no new revision.
 #[track_caller]
 pub fn apply_soon(admin: SocketAddr, text: &str) {
     repeat_until(admin, &["apply", "-f", "-"], text, |output| output.good);

@@ -13,8 +13,8 @@ use super::{Client, eventually};
 /// mismatches are in replies that depend on the clock.
 const MAX_ATTEMPTS: usize = 3;
 
-/// Sends the requests of a conversation file in RESP2 and RESP3, and returns a description of each
-/// mismatching reply.
+/// Sends the recorded requests of `file` in RESP2 and RESP3, and returns a description of each
+/// reply that differs from the expected one.
 pub fn check(file: &File, addr: SocketAddr) -> Vec<String> {
     let mut wrong = Vec::new();
     let sections = file.sections.iter();
@@ -163,9 +163,9 @@ fn wait_until_blocked(client: &Client, server: SocketAddr) {
     wait_for_all_shards(server);
 }
 
-/// Waits until each shard has run twice more: once to finish its own work, and once to handle the
-/// messages that other shards have sent meanwhile. Unlike a sleep, this is reliable on a busy
-/// machine. During `CLIENT PAUSE ALL`, it waits until the pause ends.
+/// Waits until each shard has run two more event loop iterations: one to finish its own work, and
+/// one to handle the messages that other shards have sent meanwhile. Unlike a sleep, this is
+/// reliable on a busy machine. During `CLIENT PAUSE ALL`, it waits until the pause ends.
 fn wait_for_all_shards(server: SocketAddr) {
     let mut observer = Client::connect(server);
     for _ in 0..2 {

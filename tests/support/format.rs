@@ -35,10 +35,9 @@ pub struct Expected {
 #[derive(Clone, Debug)]
 pub struct Exchange {
     pub connection: String,
-    /// The request's arguments; empty if this step of the conversation sends nothing and only waits
-    /// for a reply.
+    /// The request's arguments; empty if this test step sends nothing and only waits for a reply.
     pub args: Vec<Vec<u8>>,
-    /// The request as written in the file.
+    /// The request's text as written in the file of recorded requests and replies.
     pub words: String,
     pub any_order: bool,
     pub silent: bool,
@@ -56,7 +55,8 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Section {
     pub title: String,
-    /// Restricts this section of the conversation file to one RESP version, 2 or 3.
+    /// The only RESP version (2 or 3) in which this group of recorded requests runs; `None` for
+    /// both.
     pub only: Option<u8>,
     pub steps: Vec<Step>,
 }
@@ -171,7 +171,7 @@ pub fn split(words: &str) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// Serializes a conversation file. The inverse of [`parse`].
+/// Serializes recorded requests and replies into their file format. The inverse of [`parse`].
 pub fn write(file: &File) -> String {
     let mut out = String::new();
     if let Some(from) = &file.recorded_from {

@@ -31,7 +31,8 @@ pub fn flags(options: Options, upstreams: &[SocketAddr]) -> Options {
 }
 
 /// Returns the manifests of an HTTPRoute and a Service, both named `test`, that lead to
-/// `upstreams`. `rule` extends the route's rule, and `more` holds additional documents.
+/// `upstreams`. `rule` holds extra YAML fields for the route's rule, and `more` holds additional
+/// documents.
 pub fn manifests(upstreams: &[SocketAddr], rule: &str, more: &str) -> String {
     let mut text = format!(
         "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: test}}\n\
@@ -174,7 +175,8 @@ pub fn stage(driver: &str) -> (Upstream, Node, usize) {
     (upstream, node, files)
 }
 
-/// Checks and stops the backend, then asserts that the node has leaked no file descriptors.
+/// Checks that the backend received no malformed request and stops it. Then asserts that the node's
+/// file descriptor count returns to at most `files`.
 #[track_caller]
 pub fn clear_stage(upstream: Upstream, node: &Node, files: usize) {
     upstream.expect_no_complaints();

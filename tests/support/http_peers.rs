@@ -75,7 +75,7 @@ fn spawn(command: &mut Command, dir: Option<Folder>) -> Process {
     Process { child, addr, lines, _folder: dir }
 }
 
-/// Starts a server that prints the port on which it listens.
+/// Starts a server process, and reads its listening port from its output.
 fn telling(command: &mut Command) -> Process {
     let mut process = spawn(command, None);
     let port = process.line("listening ", START);

@@ -1,5 +1,5 @@
 //! Shared support for the black-box tests: nodes on free ports, reference servers, small clients
-//! and the conversation format.
+//! and the file format of recorded requests and replies.
 //!
 //! These helpers observe a node only from outside. Every wait has a timeout, and every process is
 //! stopped through its own handle.
@@ -76,9 +76,10 @@ macro_rules! on_each_driver {
 }
 
 /// Generates one test per I/O driver that runs `$body` in a private network namespace
-/// ([`tools::alone`]), where fixed ports are free. Each test, named after `$name`, starts the test
-/// binary again in that namespace to run an ignored test of the generated module
-/// `in_a_network_of_its_own`.
+/// ([`tools::alone`]), where fixed ports are free.
+///
+/// Each test re-executes the test binary in that namespace. There, `$body` runs as an ignored test
+/// of the generated module `in_a_network_of_its_own`.
 #[macro_export]
 macro_rules! alone_on_each_driver {
     ($name:ident, $body:ident) => {
@@ -160,7 +161,8 @@ pub fn quantile(times: &mut [Duration], quantile: f64) -> Duration {
     times[rank.clamp(1, times.len()) - 1]
 }
 
-/// The `main` of a benchmark: runs the parts that the command line names, or all, against `binary`.
+/// The `main` function of a benchmark program: runs the named benchmarks in `parts` that the
+/// command line selects, or all of them, against `binary`.
 pub fn run_benchmarks(binary: &str, parts: &[(&str, fn())]) {
     node::set_default_binary(binary);
     let args: Vec<String> = std::env::args().skip(1).collect();

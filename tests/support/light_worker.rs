@@ -19,7 +19,8 @@ pub struct LightWorker {
     dir: Folder,
 }
 
-/// Creates a worker token for this node. `flags` are passed to `cluster token`.
+/// Creates a token with which a `corelane worker` can join the cluster of `node`. `flags` are
+/// passed to `corelane cluster token`.
 #[track_caller]
 pub fn worker_token(node: &Node, flags: &[&str]) -> String {
     let args = [&["cluster", "token", "-q", "--worker"], flags].concat();

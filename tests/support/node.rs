@@ -36,8 +36,8 @@ pub struct Options {
     pub password: Option<String>,
     /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Working directory of the node. If set, the node also keeps its default durability and data
-    /// directory, instead of those that tests normally use.
+    /// Working directory of the node. If set, the node keeps its default durability, instead of
+    /// getting `--durability none` as in other tests.
     pub dir: Option<PathBuf>,
     /// Uses the default Redis Cluster ports instead of free ones.
     pub default_cluster: bool,

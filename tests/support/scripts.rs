@@ -55,7 +55,7 @@ const NUMBERS: [&str; 16] = [
     "-0",
 ];
 /// TTL arguments for random commands: invalid or non-positive ones, and values so large that no key
-/// expires within a run.
+/// expires during the test.
 const FAR: [&str; 6] = ["100000", "200000", "9999999", "0", "-1", "abc"];
 const INSTANTS: [&str; 6] = ["4102444800", "4102444800000", "1", "0", "-5", "abc"];
 
@@ -89,7 +89,7 @@ impl Writer {
         (*self.rng.pick(&NUMBERS)).into()
     }
 
-    /// Replaces the keys used by later commands.
+    /// Replaces the keys that later generated commands use.
     pub fn turn_to(&mut self, keys: &[String]) {
         self.keys = keys.to_vec();
     }

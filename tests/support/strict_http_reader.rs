@@ -42,8 +42,8 @@ impl Message {
 /// The sender of a message, which determines the checks that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum From {
-    /// The message comes from the node, whose requests must have the forwarding headers and no
-    /// hop-by-hop headers.
+    /// The message comes from a Corelane node, whose requests must have the forwarding headers and
+    /// no hop-by-hop headers.
     Node,
     /// The message comes from a third-party proxy.
     Other,

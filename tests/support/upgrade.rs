@@ -10,7 +10,8 @@ use super::http_node::Folder;
 use super::node::binary;
 use super::{Options, tools};
 
-/// A path at which the binary under test is installed.
+/// A temporary install location of the binary under test, whose file a test can replace before an
+/// upgrade.
 pub struct Installation(Folder);
 
 impl Installation {

@@ -14,7 +14,8 @@ use aws_lc_rs::{hmac, rand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The protocol name and version. The version changes with the messages or the schedule.
+/// The name and version of the coordinator-agent protocol. Increase the version when the messages
+/// or the generation of send times change.
 const GREETING: &[u8; 16] = b"corelane-bench/1";
 /// Maximum size of a connection's first message, which is read before the peer has proved that it
 /// knows the shared token.

@@ -24,8 +24,9 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// Parses `GET {key}`, `MGET {key} {other}...` or `SET {key} {value}`, so that the same
-    /// command-line options can benchmark both Redis and memcached.
+    /// Parses a Redis-style command template (`GET {key}`, `MGET {key} {other}...` or
+    /// `SET {key} {value}`), so that the same command-line options can benchmark both Redis and
+    /// memcached.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let text = text.to_ascii_lowercase();
         match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
@@ -51,19 +52,19 @@ impl Operation {
     }
 }
 
-/// The validated commands and data of a memcached load.
+/// The command mix, keys and value sizes of a memcached benchmark.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) operations: Weighted<Operation>,
     pub(crate) keys: Keys,
     pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
-    /// Number of keys to set before the run: none or all.
+    /// Number of keys to preload before the benchmark: either 0 or the size of the whole key space.
     pub(crate) fill: u64,
 }
 
 impl Workload {
-    /// Sets the first `self.fill` keys.
+    /// Preloads the memcached server with the workload's first `self.fill` keys.
     pub(crate) fn fill(&self, target: &Target, seed: u64, interrupt: &Interrupt) -> io::Result<()> {
         let mut stream =
             connect_blocking(target.address, target.unix_socket.as_deref(), FILL_TIMEOUT)?;

@@ -40,9 +40,9 @@ pub(crate) trait Client {
         in_flight: &mut Vec<Self::InFlight>,
     ) -> Result<(), ScriptError>;
 
-    /// Consumes bytes up to the end of one reply. Returns the number consumed, and the result once
-    /// the reply is complete. `oldest` is the oldest request in flight, and `out` receives protocol
-    /// control frames.
+    /// Parses received bytes up to the end of one reply. Returns the number of bytes consumed, and
+    /// the result once the reply is complete. `oldest` is the oldest request in flight, and
+    /// protocol control frames are written to `out`.
     fn read(
         &mut self,
         reader: &mut Self::Reader,
@@ -84,7 +84,8 @@ pub(crate) trait Client {
         usize::MAX
     }
 
-    /// Appends output that the protocol has held back, before each write to the socket.
+    /// Called before each socket write, so that the protocol can append its own buffered output,
+    /// such as the HTTP/2 connection preface.
     fn write_pending(_reader: &mut Self::Reader, _out: &mut Vec<u8>) {}
 
     /// Whether the server is draining the connection: it accepts no new requests, but finishes
@@ -129,7 +130,7 @@ pub(crate) trait Client {
 
 /// Chooses the node for each request of a cluster client. `A` is a request and `R` a reply reader.
 pub(crate) trait Router<A, R> {
-    /// Chooses the next request.
+    /// Randomly picks the workload's next request, without encoding it yet.
     fn draw(&mut self) -> A;
 
     /// The node that a request goes to.

@@ -17,7 +17,8 @@ use crate::verdict::{self, Fault};
 
 /// Maximum share of the server's cores that other processes may use during a run.
 const MAX_FOREIGN_SHARE: f64 = 0.05;
-/// Maximum factor by which the core-to-core latency may change within a round.
+/// Maximum factor by which the core-to-core latency may change while each server is measured once.
+/// A larger change suggests that the hypervisor has moved the vCPUs.
 const MOVED: f64 = 1.5;
 
 /// A comparison in progress.
@@ -26,7 +27,6 @@ pub(super) struct Session<'a> {
     setup: Setup,
     interrupt: &'a Interrupt,
     report: &'a mut dyn FnMut(&str),
-    /// How many more runs may be repeated because of interference from other processes.
     repeats: u32,
 }
 
@@ -168,7 +168,7 @@ fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<St
 mod tests {
     use super::*;
 
-    /// Asserts which interference is reported for a valid run after `change` is applied to it.
+    /// Applies `change` to a valid run's outcome, and asserts which interference is then reported.
     /// `foreign` is the CPU share of other processes.
     fn check(change: impl Fn(&mut Outcome), foreign: f64, expected: Result<Option<&str>, &str>) {
         let mut outcome = Outcome::without_fault();

@@ -59,8 +59,9 @@ impl Setup {
         Nanos(self.helpers.iter().map(|helper| cpu_time(helper.pid()).0).sum())
     }
 
-    /// Expands `{port}`, `{dir}`, `{bench}` (this program), `{HELPER}` (its port), and
-    /// `{file:PATH}` (a copy of the file, expanded likewise).
+    /// Expands the placeholders of a command template: `{port}`, `{dir}` (the temporary directory),
+    /// `{bench}` (this executable), `{NAME}` (the port of the helper process of that name), and
+    /// `{file:PATH}` (the path of a copy of that file, with its placeholders expanded too).
     fn fill_in(&self, template: &str, port: u16) -> Result<String, String> {
         let mut text = self.replace(template, port)?;
         while let Some((before, rest)) = text.split_once("{file:") {

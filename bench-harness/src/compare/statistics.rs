@@ -74,10 +74,12 @@ fn student_quantile(degrees: usize, confidence: f64) -> f64 {
     (degrees as f64).sqrt() * angle(step.unwrap_or(STEPS - 1)).tan()
 }
 
-/// The order of `count` servers in a round, counted from 0.
+/// The order in which `count` servers are benchmarked in round number `round`, as zero-based
+/// indexes.
 ///
-/// Every second round reverses the one before, which cancels drift. The order also rotates, so
-/// that no server always runs in the middle, or always directly after itself.
+/// Every second round reverses the one before, which cancels drift in the machine's speed. The
+/// order also rotates, so that no server always runs in the middle, or always directly after
+/// itself.
 pub(crate) fn round_order(count: usize, round: usize) -> Vec<usize> {
     let mut order: Vec<usize> = (0..count).collect();
     order.rotate_left(round / 2 % count);

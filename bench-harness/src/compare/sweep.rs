@@ -21,7 +21,8 @@ const FAMILIES: &str = include_str!("sweep.yaml");
 /// Duration of each short run in which one of the two servers is measured.
 const RUN: Duration = Duration::from_millis(60);
 
-/// Number of workload repetitions per pipeline; fewer if they would exceed [`PIPELINE_BYTES`].
+/// Number of times a workload's commands are repeated in one pipelined batch; fewer if the batch
+/// would exceed [`PIPELINE_BYTES`].
 const PIPELINE: usize = 32;
 const PIPELINE_BYTES: usize = 256 << 10;
 

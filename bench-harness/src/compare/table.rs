@@ -22,7 +22,7 @@ pub(crate) const P50: Metric = Metric { name: "p50", of: |sample| sample.p50_us 
 pub(crate) const P99: Metric = Metric { name: "p99", of: |sample| sample.p99_us };
 pub(crate) const METRICS: [Metric; 3] = [CPU, P50, P99];
 
-/// One server's ratios to the baseline, for each metric.
+/// The ratio of each metric between one server and the baseline server.
 struct Ratios {
     name: String,
     of: Vec<Option<Ratio>>,

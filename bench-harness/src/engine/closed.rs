@@ -11,8 +11,9 @@ use crate::clients::Client;
 use crate::record::Record;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Keeps `batch` requests in flight on each connection, from `start` for the duration `span`.
-    /// With a `count`, it ends after that many requests of the measurement.
+    /// Runs a closed-loop benchmark, which keeps `batch` requests in flight on each connection,
+    /// from `start` for the duration `span`. With a `count`, it ends once that many requests have
+    /// been sent after the warmup.
     pub(crate) fn run_closed(
         mut self,
         batch: usize,

@@ -187,7 +187,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
-    /// Closes a connection, counts its open requests as unanswered, and connects again.
+    /// Closes a connection, counts its in-flight requests as unanswered, and reconnects. Backs off
+    /// first if the connection was short-lived and never got a reply.
     pub(super) fn reconnect(&mut self, index: usize, now: Nanos) {
         while let Some(waiting) = self.links[index].waiting.pop_front() {
             self.abandon(&waiting, now);

@@ -40,12 +40,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between checks for timeouts.
 const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 
-/// One thread's share of the load.
+/// The settings of one load generator thread: its servers, connections and timeouts.
 #[derive(Clone, Debug)]
 pub(crate) struct ThreadLoad {
     /// The server, or the nodes of a cluster. The connections are divided among them.
     pub(crate) nodes: Vec<SocketAddr>,
-    /// The Unix socket that replaces the address of the server.
+    /// The Unix socket to connect to instead of the server's TCP address, if any.
     pub(crate) unix_socket: Option<PathBuf>,
     /// TLS settings, if the server uses TLS.
     pub(crate) tls: Option<ClientTls>,
@@ -267,8 +267,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
     }
 
-    /// Writes the next request, or a script's next batch, and returns the number of requests.
-    /// Without a `due` time, latency counts from when the request is ready.
+    /// Queues the next request (or a Lua script's next batch) on connection `index`, and returns
+    /// the number of requests queued. Latency is measured from the scheduled time `due`, or without
+    /// one from when the request was generated.
     fn write(&mut self, index: usize, due: Option<Nanos>, now: Nanos) -> Result<usize, String> {
         let link = &mut self.links[index];
         let script_start = self.client.runs_script().then(clock::monotonic);

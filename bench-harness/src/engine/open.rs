@@ -21,8 +21,8 @@ const GRACE: Nanos = Nanos(1_000_000_000);
 const BURST: usize = 64;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
-    /// Sends requests at `times`, which are offsets from `start` below `span`. Returns when all
-    /// have replies or have timed out.
+    /// Runs an open-loop benchmark, which sends a request at each of `times`. These are offsets
+    /// from `start`, all less than `span`. Returns when every request has a reply or has timed out.
     pub(crate) fn run_open(
         mut self,
         times: impl Iterator<Item = Nanos>,

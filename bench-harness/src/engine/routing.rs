@@ -14,7 +14,7 @@ use crate::clients::Client;
 
 /// Requests that are not on a connection yet. They count as outstanding.
 pub(super) struct Unrouted<A> {
-    /// New and redirected requests.
+    /// New and redirected requests that are waiting to be sent to their cluster node.
     pub(super) pending: Vec<Waiting<A>>,
     /// Requests whose node has no open connection.
     pub(super) parked: Vec<Waiting<A>>,

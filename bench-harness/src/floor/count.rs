@@ -1,11 +1,13 @@
 //! Counts requests in a byte stream without parsing them, and supplies constant replies.
 
-/// Maximum replies per send, which limits the pipeline depth.
+/// Maximum number of canned replies per send, which limits the pipeline depth that the server
+/// supports.
 const MAX_REPLIES: usize = 4096;
 /// Maximum size of the buffer of prebuilt replies, which limits the pipeline depth for large
 /// replies.
 const MAX_REPLY_BYTES: usize = 16 << 20;
-/// Maximum size of the first request.
+/// Maximum size of a connection's first RESP command, which is the only one that is buffered and
+/// parsed.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 
 /// Counts one connection's requests and supplies their replies.
@@ -34,8 +36,9 @@ impl Counter {
         Self { how, reply_len: 0, replies: Vec::new() }
     }
 
-    /// Counts HTTP request heads. The response body encodes its own offsets, so that a client
-    /// notices if a proxy reorders it.
+    /// Creates a counter of HTTP request heads, which answers each with a body of `body_bytes`
+    /// bytes. The body consists of its own byte offsets in hex, so that a client notices if a proxy
+    /// reorders it.
     pub(super) fn http(body_bytes: usize) -> Self {
         let mut body: String = (0..body_bytes).step_by(8).map(|at| format!("{at:08x}")).collect();
         body.truncate(body_bytes);

@@ -40,7 +40,7 @@ struct Conn {
 enum Role {
     /// A client connection, whose requests are counted and get canned replies.
     Client(Counter),
-    /// One side of a relay, with the descriptor of the other side.
+    /// One connection of a relayed TCP pair. Holds the file descriptor of the other connection.
     Side(usize),
 }
 

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Program paths, plus a temporary directory of their configuration files that is removed on drop.
+/// The paths of the installed servers to benchmark, and a temporary directory with their
+/// configuration files, which is removed on drop.
 pub(crate) struct Installed {
     named: Vec<(String, PathBuf)>,
     configs: PathBuf,

@@ -24,11 +24,12 @@ pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
     pub(crate) title: &'static str,
     role: Role,
-    /// The load, in scenario file syntax.
+    /// The load generator's options, in the YAML syntax of a scenario file.
     load: &'static str,
 }
 
-/// The role in which servers are compared.
+/// The function in which servers are benchmarked against each other: as a cache or as a kind of
+/// proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Cache,

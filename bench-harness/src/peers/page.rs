@@ -60,8 +60,8 @@ mod tests {
         assert_eq!(put(&both, TITLES[1], "three"), both.replace("two", "three"));
     }
 
-    /// The committed page has the generated layout, so that the next measurement changes only the
-    /// numbers.
+    /// Checks that `docs/bench/benchmarks.md` has the layout that the generator writes, so that
+    /// regenerating it changes only the numbers.
     #[test]
     fn docs_page_matches_generated_layout() {
         let page = include_str!("../../../docs/bench/benchmarks.md");

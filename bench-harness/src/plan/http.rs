@@ -85,7 +85,8 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
     Ok((entries, None))
 }
 
-/// Returns the requests of the load: from the input file if it has any, otherwise from the options.
+/// Returns the HTTP requests to send: `entries`, as read from a `--targets` or `--replay` file, or
+/// else the requests that the options describe.
 pub(super) fn entries(
     options: &LoadOptions,
     target: &Target,
@@ -154,8 +155,8 @@ fn request(options: &LoadOptions, one: &RequestOptions, path: &str) -> Result<Re
     Ok(Request { method, path: path.to_owned(), body, ..Request::default() })
 }
 
-/// Names each request by its method and path, unless it has a name. With several servers, the
-/// name includes the server.
+/// Builds the names under which requests appear in the report: the explicit name, or else the
+/// method and path. With several target servers, the default name includes the origin.
 pub(super) fn names(entries: &[Entry]) -> Names {
     let has_one_server = entries.iter().all(|entry| entry.origin == entries[0].origin);
     Names::new(entries.iter().map(|Entry { weight, name, origin, request }| {

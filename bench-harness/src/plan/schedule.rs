@@ -25,7 +25,7 @@ pub(super) struct Schedule {
     pub(super) shape: Option<Shape>,
 }
 
-/// The description of a rate that changes during the run.
+/// Describes, for the report, a request rate that changes during the run.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     /// The shape in words, such as `a ramp from 100 to 5000 requests a second`.

@@ -10,8 +10,8 @@ use super::Folded;
 /// label and would make the file several times larger.
 const MIN_WIDTH: f64 = 0.8;
 
-/// A function that accounts for more than this fraction of an enclosing function's time is
-/// redundant in a listing.
+/// A function is left out of the list of hottest functions if it overlaps an already listed one by
+/// more than this fraction of both their times.
 const REDUNDANT_SHARE: f64 = 0.9;
 
 /// Returns one line per stack, in the folded format that flame graph tools read.
@@ -33,8 +33,9 @@ pub(super) fn parse(text: &str) -> Folded {
     text.lines().filter_map(line).collect()
 }
 
-/// Returns differential lines with both times. `before` is scaled to the total time of `after`,
-/// because recordings differ in length.
+/// Returns the input lines of a differential flame graph, each with a stack and its time in
+/// `before` and in `after`. `before` is scaled to the total time of `after`, because recordings
+/// differ in length.
 pub(super) fn difference(before: &Folded, after: &Folded) -> Vec<String> {
     let sum = |folded: &Folded| folded.values().sum::<u64>().max(1) as f64;
     let scale = sum(after) / sum(before);

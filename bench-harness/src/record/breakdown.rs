@@ -14,7 +14,7 @@ const MAX_STATUSES: usize = 64;
 /// report.
 pub(crate) const OTHER_STATUSES: u16 = 1000;
 
-/// The results of a group of requests.
+/// The latencies and error count of one group of requests, which is one row of a report table.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) latency: Latencies,
@@ -39,7 +39,8 @@ impl Row {
     }
 }
 
-/// The measured requests, grouped in several ways.
+/// The results of the measured requests, grouped by request name, by step of the request rate, and
+/// by HTTP status.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Breakdown {
     /// The results for each request name or Redis command of the load.

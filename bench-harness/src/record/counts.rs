@@ -33,7 +33,7 @@ pub(crate) struct Counts {
     pub(crate) protocol_errors: BTreeMap<String, u64>,
     /// Error or unexpected replies after the measurement window.
     pub(crate) wrong_later: u64,
-    /// Correct replies after the window.
+    /// Correct replies that arrived after the measurement window.
     pub(crate) right_later: u64,
     /// Requests that never got a reply.
     pub(crate) unanswered: u64,

@@ -15,7 +15,7 @@ use crate::options::decode;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) weight: u32,
-    /// The name in reports, if it is not the method and the path.
+    /// The request's name in reports. `None` to use its method and path.
     pub(crate) name: Option<String>,
     /// The scheme and authority of the request's URL, if it was absolute.
     pub(crate) origin: Option<String>,

@@ -81,7 +81,7 @@ impl fmt::Display for Skipped {
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) entries: Vec<Entry>,
-    /// The send time of each entry, from the start of the run.
+    /// The send time of each replayed request, relative to the start of the run.
     pub(crate) times: Vec<Nanos>,
     pub(crate) skipped: Skipped,
 }

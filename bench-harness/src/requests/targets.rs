@@ -59,9 +59,11 @@ fn parse(
     Ok(entries)
 }
 
-/// Parses a request line, a bare URL, or a header or `@FILE` of the previous request.
-/// Headers and bodies need `is_in_block`: a request line above, and no blank line since. Returns
-/// that state for the next line.
+/// Parses one line of a `--targets` file: a request line, a bare URL, or a header or `@FILE` body
+/// that belongs to the previous request.
+///
+/// Headers and bodies are allowed only if `is_in_block`, that is, if no blank line has followed the
+/// last request line. Returns the value of `is_in_block` for the next line.
 fn parse_line(
     line: &str,
     entries: &mut Vec<Entry>,

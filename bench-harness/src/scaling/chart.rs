@@ -44,7 +44,8 @@ pub(crate) fn chart(all: &[Curves], machine: &str) -> String {
     svg + "</svg>\n"
 }
 
-/// Plots one metric from zero. Thread counts are evenly spaced, since they usually double.
+/// Draws one SVG panel that plots `metric` against the thread count, with the y axis starting at
+/// zero. Thread counts are evenly spaced, since they usually double.
 fn panel(curves: &Curves, unit: &str, metric: fn(&Sample) -> f64) -> String {
     let threads: BTreeSet<usize> = curves.points.iter().map(|point| point.threads).collect();
     let max = curves.points.iter().map(|point| point.median(metric)).fold(0.0, f64::max);

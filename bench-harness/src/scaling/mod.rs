@@ -30,7 +30,7 @@ pub(crate) use servers::Server;
 pub(crate) use table::table;
 pub(crate) use workloads::{WORKLOADS, Workload};
 
-/// The servers, thread counts and load of a measurement.
+/// The settings of a scaling benchmark: the servers, their thread counts, and the load.
 pub(crate) struct Experiment {
     /// The servers to measure. The first server, at its first thread count, is the baseline.
     pub(crate) servers: Vec<Server>,
@@ -88,7 +88,7 @@ struct Placement {
     key_shards: f64,
     /// Messages between shards per request.
     messages: f64,
-    /// Fraction of the time during which an operation held a lock on all hash slots.
+    /// Fraction of the run during which a single operation had locked all of Corelane's hash slots.
     locked: f64,
 }
 

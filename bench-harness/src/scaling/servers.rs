@@ -17,10 +17,10 @@ pub(crate) struct Server {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Product {
-    /// Corelane with its default settings, under which only as many shards own keys as the load
-    /// needs.
+    /// Corelane with its default settings, which spread the keys over only as many shard threads as
+    /// the load needs.
     Corelane,
-    /// Corelane with keys on all shards.
+    /// Corelane with its keys spread over all shard threads.
     Spread,
     Redis,
     Memcached,

@@ -82,7 +82,8 @@ impl Kind {
         LoadOptions { command: vec![command], fill: true, ..load }
     }
 
-    /// Number of commands that count as one request.
+    /// Number of Redis commands that count as one request of this workload: 1, or a whole
+    /// transaction including MULTI and EXEC.
     pub(super) fn commands(self) -> u32 {
         if self == Kind::Transaction { TRANSACTION_COMMANDS + 2 } else { 1 }
     }

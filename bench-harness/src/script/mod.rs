@@ -24,14 +24,16 @@ use thread::{Address, ThreadHandle};
 pub(crate) use interpreter::Interpreter;
 pub(crate) use thread::ScriptThread;
 
-/// A script and the values that its `wrk` table starts with.
+/// A Lua script for the load generator, and the initial values of its `wrk` table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Script {
-    /// The script file. Without one, the default request is sent as wrk formats it.
+    /// The path of the Lua script. Without a script, the default request is sent, formatted as wrk
+    /// would.
     pub(crate) file: Option<PathBuf>,
-    /// The argument of `init`: the URL at index 0, then the arguments from the command line.
+    /// The `args` table for the script's `init` callback: the URL at index 0, then the arguments
+    /// from the command line.
     pub(crate) args: Vec<String>,
-    /// The default request.
+    /// The HTTP request that is sent unless the Lua script changes it or defines `request()`.
     pub(crate) request: Request,
     /// The expected status, or `None` for any from 200 to 399.
     pub(crate) status: Option<u16>,
@@ -92,7 +94,7 @@ impl Session {
         Ok(session)
     }
 
-    /// The scripts of the load threads, in order.
+    /// The Lua script instance of each load thread, in thread order.
     pub(crate) fn threads(&self) -> &[ScriptThread] {
         &self.threads
     }

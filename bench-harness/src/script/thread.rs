@@ -36,7 +36,8 @@ impl Control {
     }
 }
 
-/// The script of one load thread.
+/// One load thread's instance of the Lua script: its interpreter, and the thread settings that the
+/// script can change.
 #[derive(Clone, Debug)]
 pub(crate) struct ScriptThread {
     pub(super) control: Arc<Control>,

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::support::{run, serve, unless_paused};
 
-/// Starts a mock node that answers with `reply(command, previous command name, own address)`.
+/// Starts a mock Redis Cluster node. `reply` builds each reply from the command, the name of the
+/// previous command, and the node's own address.
 fn node(
     reply: impl Fn(&[String], &str, SocketAddr) -> String + Clone + Send + 'static,
 ) -> SocketAddr {

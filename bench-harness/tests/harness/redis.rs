@@ -33,7 +33,7 @@ impl Redis {
         Self { child, port }
     }
 
-    /// Returns the URL of database 3.
+    /// Returns the `redis://` URL of this server, with its password and database 3 selected.
     fn url(&self) -> String {
         format!("redis://:p%40ss@127.0.0.1:{}/3", self.port)
     }

@@ -57,7 +57,7 @@ pub(crate) fn stall(gate: Arc<RwLock<()>>, period: Duration, pause: Duration) {
     });
 }
 
-/// Starts an HTTP server that responds with `answer(request head)`.
+/// Starts an HTTP server that passes each request head to `response` and sends back the result.
 pub(crate) fn web(response: impl Fn(&str) -> String + Clone + Send + 'static) -> SocketAddr {
     serve(move |mut stream| {
         let (mut seen, mut buffer) = (Vec::new(), vec![0; 4096]);
@@ -166,7 +166,7 @@ pub(crate) fn unless_paused(check: impl Fn()) {
     }
 }
 
-/// Returns a quantile from the result document, in microseconds.
+/// Returns a quantile, in microseconds, from the section named `of` in a run's JSON result.
 pub(crate) fn us(document: &Value, of: &str, quantile: &str) -> f64 {
     document[of][format!("{quantile}_us")].as_f64().unwrap()
 }

@@ -176,7 +176,8 @@ fn a_response_after_the_timeout_is_an_error() {
     assert!(report.contains("FAILED: the error rate is 100.000 %"), "{report}");
 }
 
-/// Runs each example with `program`, and checks what the server received.
+/// Runs each example Lua script with `program` (a wrk-compatible load generator), and checks what
+/// the test server received.
 fn check_examples(program: impl Fn() -> Command + Sync) {
     let examples = [
         ("api-keys.lua", &["1"][..], "X-Api-Key: key-1\r\n", "status 429: "),

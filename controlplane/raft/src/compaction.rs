@@ -18,9 +18,9 @@ const KEPT_BYTES: usize = 8 << 20;
 /// Log size above which an idle log is compacted, to free its memory.
 const IDLE_BYTES: usize = 2 * KEPT_BYTES;
 const IDLE: Duration = Duration::from_secs(20);
-/// A Raft log counts as idle if it grows by less than its size divided by this within [`IDLE`]. A
-/// log with only a few writes per second is thus still compacted, which frees its memory, but at
-/// most every ten minutes.
+/// A Raft log counts as idle if it grows by at most 1/`IDLE_GROWTH` of its size within [`IDLE`].
+/// Tolerating some growth lets a log with a few writes per second be compacted too, which frees its
+/// memory, but at most every ten minutes.
 const IDLE_GROWTH: usize = 64;
 /// Poll interval while waiting for a snapshot.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,7 +74,8 @@ async fn wait(log: &LogStore) {
     }
 }
 
-/// Whether a log is large and hardly grows, given its size at the start and end of [`IDLE`].
+/// Whether the Raft log is large and idle enough to compact, given its size in bytes at the start
+/// (`before`) and end (`now`) of an [`IDLE`] period.
 fn is_idle(before: usize, now: usize) -> bool {
     now > IDLE_BYTES && now.abs_diff(before) <= now / IDLE_GROWTH
 }

@@ -49,7 +49,7 @@ pub struct Settings {
     pub node: NodeId,
     /// The directory of the log and snapshot, which only this group writes to.
     pub dir: PathBuf,
-    /// The group's RPC service number, the same on all nodes.
+    /// The ID that routes RPCs between nodes to this Raft group. It must be the same on all nodes.
     pub service: u8,
     /// The random ID of the node's data directory, which is stored in the header of each Raft file.
     pub directory: u64,
@@ -103,7 +103,7 @@ pub struct GroupStatus {
     pub voters: BTreeSet<NodeId>,
     /// All members, with their addresses.
     pub members: BTreeMap<NodeId, String>,
-    /// Log entries that each member lacks. Known only on the leader.
+    /// The replication lag of each member, in log entries. Known only on the leader.
     pub behind: BTreeMap<NodeId, u64>,
     /// Time since a majority last acknowledged the leader. Known only on the leader.
     pub unconfirmed: Option<Duration>,
@@ -163,8 +163,8 @@ impl Group {
         })
     }
 
-    /// Sets the check by which RPCs from nodes that were removed from the cluster, and have left
-    /// this Raft group, are rejected. Only the first call of this method has an effect.
+    /// Installs the callback that identifies nodes removed from the cluster. RPCs from such a node
+    /// are rejected once it has also left this Raft group. Only the first call has an effect.
     pub fn reject_removed(&self, is_removed: IsRemoved) {
         self.is_removed.get_or_init(|| is_removed);
     }
@@ -176,7 +176,8 @@ impl Group {
         stopped.or_else(|| self.write_error())
     }
 
-    /// The error of a write that is being retried. [`Self::stop`] would wait for that write.
+    /// The error of a failed log or snapshot write that is still being retried, if any.
+    /// [`Self::stop`] does not return until that write succeeds.
     pub fn write_error(&self) -> Option<String> {
         self.log_health.error().or_else(|| self.snapshot_health.error())
     }

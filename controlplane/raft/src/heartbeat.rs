@@ -22,7 +22,8 @@ use super::network::Raft;
 /// The heartbeat interval, well below the election timeout.
 const BEAT: Duration = Duration::from_millis(240);
 const SILENCE: Duration = Duration::from_millis(ELECTION_MS.0);
-/// A timeout that never expires in practice: a message or a state change comes first.
+/// The sleep time of the Raft heartbeat task when it has no timer to wait for. In practice a
+/// message from the leader or a role change wakes it first.
 const LONG: Duration = Duration::from_secs(3_600);
 
 const _: () = assert!(BEAT.as_millis() < SILENCE.as_millis());
@@ -51,13 +52,15 @@ impl LastContact {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Time since the leader's last message, or since the start.
+    /// Time since the last message from the Raft leader, or since tracking began if there has been
+    /// none.
     pub(super) fn silence(&self) -> Duration {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 }
 
-/// Drives heartbeats and openraft's tick until the group stops.
+/// Sends heartbeats while this node is the Raft leader. On a follower, enables openraft's election
+/// timer only once the leader has gone silent. Runs until the group stops.
 pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
     let mut server = raft.server_metrics();
     let (mut leads, mut until) = (false, Instant::now());

@@ -109,7 +109,7 @@ impl Journal for FileJournal {
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     pub(super) dir: PathBuf,
-    /// The ID of the data directory.
+    /// The random ID of the node's data directory, which is stored in each segment's header.
     pub(super) directory: u64,
     /// A random salt for the checksums of new segments.
     pub(super) salt: u64,
@@ -262,8 +262,9 @@ impl Segments {
         Ok(())
     }
 
-    /// Encodes records, and returns the bytes with the offset of each record. The first write of a
-    /// segment repeats the latest vote.
+    /// Encodes Raft log records, and returns the bytes and the offset of each record. The first
+    /// write of a segment (`is_first`) also repeats the latest vote, purge and commit records, so
+    /// that older segments can be deleted.
     fn batches(&self, records: &[Record], is_first: bool) -> (Vec<u8>, Vec<usize>) {
         let latest = self.latest.values().filter(|_| is_first);
         let others = records.iter().filter(|record| !is_first || !record.kind.is_latest_only());
@@ -330,7 +331,8 @@ fn written_bytes((bytes, _): &(Vec<u8>, Vec<usize>)) -> usize {
 struct Found {
     records: Vec<Record>,
     closed: VecDeque<Closed>,
-    /// The sequence number of the next on-disk frame (checksummed unit of the log file).
+    /// The sequence number of the next frame, the checksummed unit in which the log file is
+    /// written.
     frame: u64,
     position: Position,
 }

@@ -116,7 +116,8 @@ impl Machine {
         std::fs::metadata(&self.file).map_or(0, |file| file.len() as usize)
     }
 
-    /// Lets openraft build the next snapshot even if the state is large.
+    /// Permits openraft to build one snapshot even if the state is large. Snapshots of a large
+    /// state are otherwise skipped, because they are expensive.
     pub(super) fn allow_snapshot(&self) {
         self.is_snapshot_allowed.store(true, Ordering::Release);
     }

@@ -18,7 +18,8 @@ pub(crate) const FILE: &str = "snapshot";
 
 /// A snapshot in memory.
 pub(crate) type Snapshot = SnapshotOf<TypeConfig, Vec<u8>>;
-/// A snapshot as openraft holds it.
+/// The form in which openraft holds a snapshot: its metadata, with either the data received from
+/// the leader or the path of the local file.
 pub(crate) type SnapshotHandle = SnapshotOf<TypeConfig, SnapshotData>;
 
 #[derive(Clone)]

@@ -24,7 +24,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 #[derive(Clone)]
 pub(super) struct CaClient {
     trusted: Trusted,
-    /// The `Retry-After` of the last response in seconds, or 0. instant-acme drops it with errors.
+    /// The `Retry-After` of the CA's last response in seconds, or 0. Recorded here because
+    /// instant-acme's errors do not include it.
     retry_after: Arc<AtomicU64>,
 }
 

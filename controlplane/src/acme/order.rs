@@ -43,7 +43,7 @@ impl OrderError {
 
 /// The shared ACME state, as a certificate order reads and changes it.
 pub(crate) trait AcmeStore {
-    /// The newest state that this node knows.
+    /// The newest ACME state (accounts, certificates and challenges) that this node has.
     fn state(&self) -> Arc<AcmeState>;
 
     /// Commits a change to the shared ACME state, and waits until the cluster's nodes have applied
@@ -67,7 +67,8 @@ impl Issuer {
         Self { settings, runtime, registration: Mutex::default() }
     }
 
-    /// The renewal time that the CA suggests, and the seconds after which it wants to be asked again.
+    /// Queries the CA's ACME Renewal Information (ARI). Returns the suggested renewal time in Unix
+    /// seconds, and the response's `Retry-After` in seconds.
     pub(crate) fn suggested_renewal(
         &self,
         certificate: &Certificate,

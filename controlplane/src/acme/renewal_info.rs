@@ -8,13 +8,15 @@ use serde_json::Value;
 use super::Certificate;
 use super::client::CaClient;
 
-/// The name of a certificate in ARI and in the `replaces` field of an order.
+/// The certificate's identifier for ACME Renewal Information (RFC 9773), which is also used in the
+/// `replaces` field of an order.
 pub(super) fn identifier(certificate: &Certificate) -> Option<CertificateIdentifier<'static>> {
     let der = CertificateDer::from_pem_slice(certificate.chain.as_bytes()).ok()?;
     CertificateIdentifier::try_from(&der).ok().map(CertificateIdentifier::into_owned)
 }
 
-/// The suggested renewal time in Unix seconds. `None` if the CA has no ARI or does not respond.
+/// Fetches the renewal time that the CA suggests, in Unix seconds. `None` if the CA does not
+/// support ACME Renewal Information or does not respond.
 pub(super) async fn suggested_time(client: &CaClient, certificate: &Certificate) -> Option<u64> {
     let directory = client.get_json(&certificate.directory).await?;
     let base = directory["renewalInfo"].as_str()?.trim_end_matches('/');

@@ -40,7 +40,8 @@ pub(crate) fn failure<'s>(
 }
 
 impl Failure {
-    /// The time of the next order attempt, for a process that started at `started`.
+    /// The Unix time at which the failed certificate order may be retried. `started` is this
+    /// process's start time: a failure from before it may be retried sooner.
     pub(crate) fn next_attempt(&self, started: u64) -> u64 {
         if self.failed_at < started { self.retry_after_restart } else { self.retry_at }
     }
@@ -77,8 +78,8 @@ mod tests {
         assert_eq!(times, [700, 5, 910]);
     }
 
-    /// Checks the order attempts of the first day, both for a node that keeps running and for one
-    /// that restarts every second.
+    /// Checks that retries of rejected orders stay within Let's Encrypt's rate limit for a day,
+    /// both on a node that keeps running and on one that restarts every second.
     #[test]
     fn rejected_orders_stay_within_the_limits() {
         for started in [0, u64::MAX] {

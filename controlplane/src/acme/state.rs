@@ -82,7 +82,8 @@ pub(crate) struct Failure {
     /// Consecutive orders that have failed for other reasons, such as an outage.
     pub(crate) errors: u32,
     pub(crate) retry_at: u64,
-    /// The earliest retry time after a restart. Operators restart a node to force a retry.
+    /// The earliest time to retry the order if the node has restarted since the failure. It may be
+    /// sooner than the regular backoff, because operators restart a node to force a retry.
     pub(crate) retry_after_restart: u64,
     pub(crate) failed_at: u64,
     pub(crate) reason: String,

@@ -17,7 +17,8 @@ use crate::api::AdminToken;
 
 /// Prefix of a token's digest in the access file.
 const SUM: &str = "sha256:";
-/// Marks a user who authenticates with a client certificate.
+/// The keyword in the admin access file that marks a user who authenticates with a client
+/// certificate instead of a token.
 const CERTIFICATE: &str = "certificate";
 /// The user name given to clients that present the admin token from the node's data directory.
 const OWN: &str = "admin token";
@@ -25,7 +26,8 @@ const OWN: &str = "admin token";
 /// A user's permissions. Each role includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// May read configuration, jobs and metrics, without secrets, and see paths and key names.
+    /// May read the configuration (without secrets), jobs and metrics, and see request paths and
+    /// cache key names.
     Read,
     /// May change documents and run jobs.
     Write,
@@ -69,7 +71,8 @@ impl Access {
         access.entries()?.into_iter().collect::<Result<Vec<_>, _>>().map(|_| access)
     }
 
-    /// Whether any client can have a role. A node without a data directory has no token of its own.
+    /// Whether the admin API has any credentials to accept: the node's admin token or an access
+    /// file. A node without a data directory has no admin token.
     pub(super) fn has_credentials(&self) -> bool {
         self.own.is_some() || self.file.is_some()
     }

@@ -50,7 +50,8 @@ pub(crate) struct Visitor {
     has_token: bool,
     /// Whether the client has connected from a loopback address.
     pub(crate) is_on_loopback: bool,
-    /// Whether the client is on loopback, and the node has neither a token nor users.
+    /// Whether the client is on loopback, and the node has no credentials configured: neither an
+    /// admin token nor an access file.
     pub(crate) is_local_to_tokenless_node: bool,
 }
 

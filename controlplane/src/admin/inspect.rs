@@ -1,4 +1,5 @@
-//! The routes that show user data, and therefore need a role: the tap and the key browser.
+//! The admin routes that expose user data, and therefore require authentication: the live traffic
+//! tap and the cache key browser.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::cluster::stats::{KeyPage, KeySearch, KeyValue, ShardStalled};
 use crate::service::ControlPlane;
 pub use crate::service::TapReport;
 
-/// Path of the route that polls a tap.
+/// Path of the admin route that polls a tap, which is a live, filtered sample of the traffic.
 pub const TAP: &str = "/api/v1/tap";
 const KEYS: &str = "/api/v1/cache/keys";
 const VALUE: &str = "/api/v1/cache/value";

@@ -70,7 +70,7 @@ pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
         .with_state(Arc::new(Api { jobs: JobQueries::new(jobs), token }))
 }
 
-/// Adds the routes to the OpenAPI document.
+/// Adds the `/api/v1/jobs` routes to the OpenAPI document.
 pub(super) fn describe(routes: &mut Routes) {
     let limit = ("limit", "The size of the page, at most 1000.", false);
     let jobs =

@@ -68,7 +68,7 @@ pub trait Source: Send + Sync + 'static {
     fn routes(&self) -> RouteList;
     /// A page of the active routing table.
     fn search_routes(&self, search: &browse::Search) -> browse::RoutePage;
-    /// Additional API routes.
+    /// Extra routes for the admin port to serve beside its built-in ones. Empty by default.
     fn api(&self) -> Router {
         Router::new()
     }
@@ -94,7 +94,8 @@ const CLOSE_DELAY: Duration = Duration::from_secs(2);
 pub struct AdminHandle(watch::Sender<bool>);
 
 impl AdminHandle {
-    /// Stops accepting connections, leaving them to another process that shares the sockets.
+    /// Stops accepting admin connections, so that a new process which has inherited the listening
+    /// sockets gets them all.
     pub fn stop_accepting(&self) {
         self.0.send_replace(true);
     }

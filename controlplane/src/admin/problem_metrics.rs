@@ -16,10 +16,11 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 /// Minimum time between two refreshes, since each one calls all nodes.
 const MIN_AGE: Duration = Duration::from_secs(1);
 
-/// A list of problems, and the time at which it was complete.
+/// The problems that `corelane status` reports, and the time at which they were collected.
 type Listing = (Vec<Problem>, Instant);
 
-/// The latest list of problems.
+/// Caches the cluster's list of problems for the `corelane_problems` metric, since collecting it
+/// calls all nodes.
 #[derive(Clone)]
 pub(super) struct ProblemMetrics {
     latest: Arc<Mutex<Option<Listing>>>,

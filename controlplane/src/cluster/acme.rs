@@ -19,7 +19,8 @@ const FEATURE: Feature = Feature { name: "--acme", level: 3 };
 const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The version of the ACME state that this node serves, plus one. 0 on a node without `--acme`.
+/// The version of the ACME state (certificates and challenges) that this node serves, stored plus
+/// one so that 0 can mean that the node runs without `--acme`.
 #[derive(Debug, Default)]
 pub(super) struct ServedVersion(AtomicU64);
 
@@ -67,7 +68,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until all reachable nodes with `--acme` serve `version` of the state.
+    /// Waits until all reachable nodes with `--acme` serve at least this `version` of the ACME
+    /// state, so that any of them can answer a new challenge.
     pub(crate) fn wait_for_acme(&self, version: u64) {
         let member = &self.member;
         let wait_for = async |(node, address): (NodeId, String)| {

@@ -11,7 +11,8 @@ const PHI_THRESHOLD: f64 = 8.0;
 /// Minimum standard deviation in seconds, so that a busy machine is not declared dead.
 const MIN_DEVIATION: f64 = 0.2;
 
-/// The failure detector of one node. Times are relative to any fixed instant.
+/// A phi-accrual failure detector that monitors one node. Times are durations since an arbitrary
+/// fixed instant.
 #[derive(Clone, Debug)]
 pub(super) struct Detector {
     last: Duration,

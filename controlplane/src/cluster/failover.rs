@@ -8,7 +8,8 @@ use raft::NodeId;
 use super::member::{CACHE_STATUS, FAILOVER, Member, SHORT};
 use crate::placement::CacheStatus;
 
-/// How long the command waits for the new primary. The data plane gives a request up after 3 s.
+/// How long `corelane cluster failover` waits for the new primary. The data plane itself abandons a
+/// failover request after 3 s.
 const TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -31,7 +32,8 @@ pub(super) enum FailoverError {
     TimedOut,
 }
 
-/// The replica set in which `successor`, or else any replica, can take over.
+/// The cache's replica set (a primary and its replicas) to fail over: the one in which `successor`
+/// is in sync, or without a successor the only one, if it has an in-sync replica.
 fn set_to_change(
     map: &ReplicaMap,
     successor: Option<NodeId>,

@@ -26,7 +26,7 @@ pub(crate) struct Saved {
     /// The sequence number of the latest CA rotation step that the node has applied.
     #[serde(default)]
     pub(crate) trust: u64,
-    /// The host name in `--peer`.
+    /// The host name advertised to other nodes, if `--peer` gave a name instead of an IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host: Option<String>,
 }

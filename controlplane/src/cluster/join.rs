@@ -77,7 +77,8 @@ impl FromStr for Join {
 pub(super) struct JoinRequest {
     token: String,
     public_key: Vec<u8>,
-    /// The address to advertise; `None` for the source address of the connection.
+    /// The IP address that the joining node advertises to its peers; `None` to use the source
+    /// address of its connection.
     ip: Option<IpAddr>,
     port: u16,
     /// The host name that other nodes should use instead of an IP address.
@@ -190,8 +191,8 @@ impl Member {
         }
     }
 
-    /// Sets the address that the node which bootstrapped the cluster advertises to `ip`, such as
-    /// the address that the first joining node connected to.
+    /// Changes this node's advertised peer address to `ip`. The node that bootstrapped the cluster
+    /// uses this to adopt, for example, the address at which the first joining node reached it.
     pub(super) async fn take_address(&self, ip: IpAddr) -> Result<(), String> {
         let saved = {
             let mut saved = lock(&self.saved);

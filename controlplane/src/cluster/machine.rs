@@ -51,7 +51,7 @@ pub(super) enum Command {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Response {
-    /// The current revision.
+    /// The configuration revision after the command was applied.
     Revision(u64),
     /// The change conflicts with one that was committed first.
     Stale,
@@ -59,7 +59,7 @@ pub(super) enum Response {
     Node(NodeId),
     /// The command succeeded and has no result.
     Done,
-    /// This version does not know the command.
+    /// This release cannot decode the Raft command, which probably comes from a newer one.
     Unknown,
 }
 
@@ -123,7 +123,8 @@ pub(super) struct ConfigMachine {
     /// Publishes the replicated state. Subscribers see the newest one and may skip intermediate
     /// ones.
     watched: watch::Sender<Replicated>,
-    /// The configuration loaded at startup, whose memory the first snapshot can share.
+    /// The configuration that this node loaded from its own file at startup. If the first Raft
+    /// snapshot holds the same documents, it reuses these instead of parsing them again.
     served: Option<LoadedConfiguration>,
 }
 

@@ -18,9 +18,10 @@ use crate::instance_guard::{InstanceGuard, Verdict};
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum log entries that a new voter may lack, since it would delay commits.
 pub(super) const MAX_VOTER_LAG: u64 = 100;
-/// The feature level from which nodes report their zone.
+/// The feature level (a release's compatibility version) from which nodes report their availability
+/// zone.
 const ZONE_LEVEL: u32 = 4;
-/// Smallest clock offset that `status` shows.
+/// Smallest offset between a member's clock and the leader's that `corelane status` shows.
 const NOTABLE_OFFSET_MS: i64 = 500;
 
 /// A node's status report to the leader.

@@ -91,12 +91,14 @@ const FIRST_NODE: NodeId = 1;
 /// The subdirectory of the Raft group `jobs` in the data directory.
 const JOBS_DIR: &str = "raft/jobs";
 const CONFIG_DIR: &str = "raft/config";
-/// Pause after each call of a debounced background callback, as a multiple of that call's duration.
+/// After each call of a debounced callback, its thread sleeps this many times as long as the call
+/// took, which bounds its CPU share.
 const LONG_BACKOFF_FACTOR: u32 = 4;
 /// Maximum time for which debouncing delays a constantly changing value, as a multiple of the
 /// debounce interval.
 const MAX_BACKOFF_FACTOR: u32 = 10;
-/// Delay before binding the peer port again, and timeout of waiting for a revision.
+/// Delay before retrying to bind the peer port. Also the maximum wait for this node to apply a
+/// given configuration revision.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The inputs for starting a cluster member.
@@ -407,7 +409,7 @@ impl Cluster {
         (self.member.id(), &self.member.group)
     }
 
-    /// The status of all nodes, and the reason why it may be stale.
+    /// The status of all cluster nodes and, if that status may be stale, the reason.
     pub(crate) fn nodes(&self) -> (Vec<NodeStatus>, Option<String>) {
         self.runtime.block_on(self.member.nodes())
     }

@@ -117,8 +117,8 @@ impl Member {
         tokio::task::spawn_blocking(move || data_plane.cache_report()).await.ok()?
     }
 
-    /// Sends `call` to all members and returns each response, or `None` for a failed call. `own` is
-    /// this node's response.
+    /// Sends the RPC `call` to all other members and returns the responses by node, with `None` for
+    /// a failed call. `own` is included as this node's response.
     pub(super) async fn query_all<A: DeserializeOwned>(
         &self,
         call: u8,

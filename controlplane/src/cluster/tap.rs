@@ -1,4 +1,4 @@
-//! Polls a tap on all members of the cluster.
+//! Polls a tap (the live traffic sample of `corelane tap`) on all members of the cluster.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use super::member::{Member, SHORT};
 use super::{ByNode, Cluster, StatsSource};
 use crate::mesh::{TapError, TapHub};
 
-/// The RPC number of a tap's poll.
+/// The number of the RPC that fetches another node's captured traffic for `corelane tap`.
 pub(super) const TAP: u8 = 73;
 
-/// Polls a tap on the shards and the sidecars of the node `name`. This function blocks.
+/// Collects the traffic events that the local shards and connected sidecars have captured for
+/// `corelane tap`. `name` labels this node's own events. This function blocks.
 pub(crate) fn poll_node(
     source: &dyn StatsSource,
     name: &str,
@@ -29,7 +30,8 @@ pub(crate) fn poll_node(
 }
 
 impl Member {
-    /// Polls a tap on this node; `None` if it has too many.
+    /// Fetches the traffic events that this node has captured for `corelane tap`. `None` if it has
+    /// no data plane or too many active taps.
     pub(super) async fn tap(&self, poll: TapPoll) -> Option<TapBatch> {
         let (source, name) = (self.stats_source()?, format!("node {}", self.id()));
         tokio::task::spawn_blocking(move || poll_node(&*source, &name, &poll).ok()).await.ok()?
@@ -39,14 +41,16 @@ impl Member {
         Some(self.own.data_plane.as_ref()?.stats())
     }
 
-    /// The taps of this node. A node without a data plane has none.
+    /// The registry of this node's active `corelane tap` sessions. Empty on a node without a data
+    /// plane.
     pub(super) fn taps(&self) -> Arc<TapHub> {
         self.stats_source().map(|source| source.taps()).unwrap_or_default()
     }
 }
 
 impl Cluster {
-    /// Polls a tap on the other members, and returns the results by their names.
+    /// Fetches the traffic events that all other members have captured for `corelane tap`, keyed by
+    /// node name.
     pub(crate) fn tap_others(&self, poll: &TapPoll) -> ByNode<TapBatch> {
         let ask = async |(node, address): (NodeId, String)| {
             let batch = self.member.ask((node, &address), TAP, poll, SHORT).await;

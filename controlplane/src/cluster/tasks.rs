@@ -113,8 +113,9 @@ async fn promote_voters(member: &Member, status: &GroupStatus) {
     }
 }
 
-/// Voters that are spread better over zones and replica sets. No vote moves if an operator has added
-/// voters, while a node is missing or runs an older release, or while the cache is changing.
+/// Returns a Raft voter set that is spread better over availability zones and cache replica sets,
+/// if there is one. `None` if an operator has added voters, while a node is missing or runs an
+/// older release, or while the cache is rebalancing.
 fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSet<NodeId>> {
     let map = member.replica_map();
     let is_settled = map.as_ref().is_none_or(|map| map.is_balanced() && map.missing_copies() == 0);

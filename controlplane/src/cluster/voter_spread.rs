@@ -1,4 +1,5 @@
-//! Moves votes so that the loss of one zone, or of one replica set, leaves a majority.
+//! Chooses the Raft voters so that a majority survives the loss of one availability zone, or of one
+//! cache primary with its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +14,8 @@ pub(super) struct Location {
     pub(super) set: Option<usize>,
 }
 
-/// The number of pairs of voters that share a zone, and that share a replica set. Zones count only
-/// if every node has one.
+/// Counts the pairs of Raft voters that share an availability zone, and the pairs that share a
+/// cache replica set. Zones count only if every node has one.
 fn shared_domains(voters: &BTreeSet<NodeId>, nodes: &BTreeMap<NodeId, Location>) -> (usize, usize) {
     let all: Vec<&Location> = voters.iter().filter_map(|node| nodes.get(node)).collect();
     let pairs =
@@ -24,8 +25,9 @@ fn shared_domains(voters: &BTreeSet<NodeId>, nodes: &BTreeMap<NodeId, Location>)
     (zones, pairs().filter(|(a, b)| a.set.is_some() && a.set == b.set).count())
 }
 
-/// The voters after the best exchange of one of them, if that spreads them better. `nodes` are the
-/// members that are ready to vote. The leader keeps its vote.
+/// Returns the Raft voter set after replacing one voter with a non-voter, choosing the swap that
+/// best spreads voters over failure domains. `None` if no swap helps. `nodes` are the members that
+/// are eligible to vote. The leader is never replaced.
 pub(super) fn spread_voters(
     voters: &BTreeSet<NodeId>,
     leader: NodeId,

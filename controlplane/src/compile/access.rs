@@ -51,7 +51,7 @@ impl<'m> AccessRules<'m> {
         all
     }
 
-    /// The policies that apply to a rule.
+    /// The AccessPolicies that apply to a route rule.
     pub(super) fn for_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Access> {
         let own = self.targets.get(&route.id).into_iter().flatten();
         let own = own.filter(|(kind, section, _)| {

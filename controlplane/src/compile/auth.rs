@@ -24,12 +24,13 @@ type RouteAuth<'m> = (RouteKind, Option<&'m String>, &'m Auth);
 /// AuthPolicies, indexed by the routes that they target.
 pub(super) struct AuthRules<'m>(HashMap<Id, Vec<RouteAuth<'m>>>);
 
-/// The Secrets, issuers and services that the AuthPolicies of a configuration refer to.
+/// The Secrets, JWT issuers and forward authentication services that the AuthPolicies of a
+/// configuration refer to.
 #[derive(Clone, Debug, Default)]
 pub struct AuthSources {
     /// The credentials of each Secret that exists.
     pub secrets: SecretsByName,
-    /// The issuers whose keys must be fetched.
+    /// The JWT issuers whose signing keys must be fetched.
     pub issuers: HashSet<Issuer>,
     /// TLS settings of the forward authentication services with `https://`.
     pub backend_tls: Vec<BackendTls>,
@@ -65,7 +66,7 @@ impl<'m> AuthRules<'m> {
         Self(targets)
     }
 
-    /// The policies that apply to a rule.
+    /// The AuthPolicies that apply to a route rule.
     pub(super) fn for_rule(&self, route: &HttpRoute, rule: &RouteRule) -> Vec<Auth> {
         let own = self.0.get(&route.id).into_iter().flatten().filter(|(kind, section, _)| {
             *kind == route.kind && (section.is_none() || *section == rule.name.as_ref())
@@ -81,7 +82,8 @@ pub(crate) fn credentials_in(model: &Model, id: &Id) -> Option<Arc<Credentials>>
     model.secrets.iter().find(|secret| secret.id == *id).map(|it| it.credentials().clone())
 }
 
-/// The entries of a Secret that a policy cannot use.
+/// The errors of a Secret's entries when they are read as user passwords (`is_for_users`) or else
+/// as API keys.
 pub(crate) fn entry_errors(credentials: &Credentials, is_for_users: bool) -> &[EntryError] {
     if is_for_users { &credentials.user_errors } else { &credentials.key_errors }
 }

@@ -1,4 +1,5 @@
-//! Warns about rate limits that tell callers apart on routes that authenticate no caller.
+//! Warns about rate limits that are keyed by an authenticated consumer or JWT claim, on routes that
+//! have no AuthPolicy.
 
 use routing::config::input::{Key, Limit};
 use routing::config::limits::Condition;

@@ -31,7 +31,7 @@ impl<'m> Extensions<'m> {
         Self(model.filters.iter().map(|it| (&it.id, &it.filter)).collect())
     }
 
-    /// The filter that a route of `namespace` names.
+    /// The HTTPFilter that an ExtensionRef with this `name` refers to in `namespace`.
     pub(crate) fn find(&self, namespace: &str, name: &str) -> Option<&'m Filter> {
         self.0.get(&Id { namespace: namespace.into(), name: name.into() }).copied()
     }

@@ -29,13 +29,15 @@ pub(crate) struct ListenerPolicies<'p> {
 pub(crate) struct GatewayPolicies<'p>(pub(crate) BTreeMap<usize, ListenerPolicies<'p>>);
 
 impl ListenerPolicies<'_> {
-    /// Whether the policies reject a request without credentials. An invalid AuthPolicy is among the
-    /// AccessPolicies, and denies all requests.
+    /// Whether the listener's policies may reject a request without credentials: it has a mandatory
+    /// AuthPolicy, or any AccessPolicy. An invalid AuthPolicy is compiled into an AccessPolicy that
+    /// denies all requests.
     pub(crate) fn needs_credentials(&self) -> bool {
         !self.access.is_empty() || self.auth.iter().any(|auth| !auth.is_optional)
     }
 
-    /// Adds the AuthPolicies and AccessPolicies after those of `filters`, skipping any that it has.
+    /// Appends the listener's AuthPolicies and AccessPolicies to `filters`, skipping those that are
+    /// already there.
     pub(crate) fn append_to(&self, filters: &mut Filters) {
         append_missing(&mut filters.auth, &self.auth);
         append_missing(&mut filters.access, &self.access);
@@ -71,7 +73,8 @@ fn prepend_missing<T: Clone + PartialEq>(own: &mut Vec<T>, shared: &[&T]) {
 }
 
 impl<'p> GatewayPolicies<'p> {
-    /// Resolves the Gateways among the targets of all policies.
+    /// Collects the policies of each listener, from all policies that target a Gateway. Invalid
+    /// targets are reported in `faults`.
     pub(super) fn of(
         model: &'p Model,
         listeners: &Listeners,

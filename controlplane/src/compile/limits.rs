@@ -91,7 +91,8 @@ fn check_names<'m>(
     }
 }
 
-/// Indexes the routes that policies can target. Empty unless `are_wanted`.
+/// Indexes the routes that policies can target by kind and name. Returns an empty map if
+/// `are_wanted` is false, to save the work when there are no policies.
 pub(super) fn routes_by_id<'m>(
     model: &'m Model,
     partial: &'m Model,

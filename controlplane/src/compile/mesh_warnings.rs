@@ -14,8 +14,8 @@ pub(crate) struct Ineffective {
 }
 
 impl Ineffective {
-    /// The warning about the ineffective route or policy, located at one of the two documents
-    /// involved. `None` if neither is in `known`.
+    /// The warning about the ineffective route or policy, with the source location of one of the
+    /// two documents involved. `None` if the document index `known` has neither.
     pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let location = self.documents.iter().find_map(|(kind, id)| known.place(kind, id))?;
         Some(Diagnostic::new(location, self.text.clone()))
@@ -110,7 +110,8 @@ mod tests {
         )
     }
 
-    /// The warnings or errors of applying documents together with a Service that has this port.
+    /// Plans an `apply` of `documents` together with a Service whose only port is `port` (YAML
+    /// fields). Returns the warnings, or the error.
     fn apply(port: &str, documents: &[&str]) -> Result<String, String> {
         let text = format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: api}}\nspec: {{ports: [{{{port}}}]}}\n---\n{}",

@@ -147,7 +147,8 @@ fn keep_proxy_protocol_for(tcp_routes: &[Route], backends: &mut [Backend]) {
     }
 }
 
-/// Reports the first route that overflows the match tables. `routes` is parallel to `model.routes`.
+/// Reports the first route at which the total number of matches, counted per hostname and listener,
+/// exceeds the routing table's limit. `routes` is parallel to `model.routes`.
 fn check_size(model: &Model, routes: &[&Route], faults: &mut Vec<Diagnostic>) {
     let mut sum = 0usize;
     for (route, laid_out) in model.routes.iter().zip(routes) {

@@ -25,7 +25,8 @@ pub(crate) struct Overlap {
     requests: String,
 }
 
-/// Finds one overlap per pair of rules.
+/// Finds the rules that are shadowed by an earlier rule with the same match. Each pair of rules is
+/// reported once.
 pub(crate) fn overlaps(config: &CompiledConfig) -> Vec<Overlap> {
     let mut seen = BTreeSet::new();
     let rows = config.unreached_rows().filter(|(row, first)| seen.insert((row.rule, *first)));
@@ -52,8 +53,8 @@ impl Overlap {
         }
     }
 
-    /// The warning about the shadowed rule, located at one of the two routes. `None` if neither is
-    /// in `known`.
+    /// The warning about the shadowed rule, with the source location of one of the two routes.
+    /// `None` if the document index `known` has neither.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let [kind, first_kind] = self.kinds;
         let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));

@@ -28,7 +28,8 @@ struct References {
     filters: Vec<Arc<HttpFilter>>,
 }
 
-/// A resolved route. Holding its document keeps the pointer from being reused.
+/// A cached route with its references resolved. The cache compares documents by pointer, so it
+/// holds the source document to keep that address from being reused.
 #[derive(Debug)]
 pub(super) struct Resolved {
     document: Arc<HttpRoute>,
@@ -74,8 +75,9 @@ impl ResolvedRoutes {
         self.urls.clone_from(urls);
     }
 
-    /// Returns the routes of `model` in order. Calls `resolve` for new routes, or for all routes if
-    /// a referenced document changed.
+    /// Updates the cache of resolved routes for `model`, and returns them in document order. Calls
+    /// `resolve` for new or changed routes, or for all routes if a document that routes can refer
+    /// to has changed.
     pub(super) fn follow(
         &mut self,
         model: &Model,

@@ -78,8 +78,8 @@ fn reaches(change: &PathChange, protected: &str) -> bool {
 }
 
 impl Bypass {
-    /// Returns the warning that a URL rewrite reaches a protected path, located at the route or the
-    /// AccessPolicy. `None` if neither is in `known`.
+    /// Returns the warning that a URL rewrite reaches a protected path, with the source location of
+    /// the route or the AccessPolicy. `None` if the document index `known` has neither.
     pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         let Self { route, rule, policy, path } = self;
         let place = |kind, name: &str| {

@@ -78,8 +78,9 @@ fn resolve_rule(
     Rule { limits: taken, filters, ..laid_out }
 }
 
-/// Builds a rule without limits, AccessPolicies and HTTPFilters. `resolve` returns the index and
-/// injected faults of a backend.
+/// Converts a route rule to the data plane's form, leaving rate limits, AccessPolicies and
+/// HTTPFilters to the caller. `resolve` maps a `backendRef` to its backend index and fault
+/// injection settings.
 pub(crate) fn lay_out_rule(
     kind: RouteKind,
     rule: &RouteRule,

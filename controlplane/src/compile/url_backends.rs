@@ -28,7 +28,8 @@ pub(super) fn distinct(model: &Model) -> impl Iterator<Item = &BackendUrl> {
         .filter(move |url| url.directory().is_none() && seen.insert(&url.name))
 }
 
-/// Reports URLs in the routes of Services, since sidecars only call Services.
+/// Reports `url` backends in mesh routes (those whose parent is a Service), since sidecars can only
+/// forward to Services.
 pub(super) fn check_mesh(model: &Model, faults: &mut Vec<Diagnostic>) {
     let http = model.routes.iter().filter(|route| !route.services.is_empty());
     let tcp = model.tcp_routes.iter().filter(|route| !route.services.is_empty());

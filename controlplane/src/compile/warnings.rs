@@ -42,8 +42,8 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
 }
 
 impl Conflict {
-    /// Returns the warning about this conflict, located at one of the two documents involved.
-    /// `None` if neither is in `known`.
+    /// Returns the warning about this conflict, with the source location of one of the two
+    /// documents involved. `None` if the document index `known` has neither.
     pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),

@@ -67,7 +67,7 @@ pub struct Loaded {
     pub warnings: Vec<Diagnostic>,
     /// Conflicts between documents. They are also in `warnings`.
     pub(crate) conflicts: Vec<Conflict>,
-    /// The documents generated from `--proxy`.
+    /// The YAML text of the documents that were generated from the `--proxy` flags.
     pub proxy: String,
     /// Certificates of TLS listeners, not yet validated.
     pub certificates: Vec<ListenerCertificate>,
@@ -75,7 +75,8 @@ pub struct Loaded {
     pub backend_tls: Vec<BackendTls>,
     /// The Secrets and issuers of the AuthPolicies.
     pub auth: AuthSources,
-    /// A value that signs session cookies on all replicas of a Kubernetes gateway; otherwise empty.
+    /// The secret with which all replicas of a Kubernetes gateway sign session cookies. Empty
+    /// outside Kubernetes.
     pub session_key: String,
     /// The ports of listeners with `tls.mode: Passthrough`.
     pub passthrough_ports: Vec<u16>,
@@ -410,7 +411,8 @@ pub fn read_text(path: &Path) -> Result<String, String> {
     decode(bytes)
 }
 
-/// Reads up to one byte more than the size limit. A pipe must reach its end within [`PIPE`].
+/// Reads a configuration file, up to one byte beyond the size limit so that the caller can detect
+/// an oversized file. A pipe must reach its end within [`PIPE`].
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     if path == Path::new(STDIN) {
         let mut bytes = Vec::new();

@@ -38,7 +38,8 @@ impl LoadedConfiguration {
         is_same.then(|| [begin, EMPTY, &json[length..]].concat())
     }
 
-    /// Whether the file's body starts with `json`. Reads it in chunks.
+    /// Whether the content of the node's configuration file starts with `json`, compared in chunks.
+    /// `None` if the file cannot be read that far.
     fn begins_with(&self, json: &[u8]) -> Option<bool> {
         let (mut body, mut read) = (stored_file::body(&self.file).ok()?, vec![0; PART]);
         for part in json.chunks(PART) {

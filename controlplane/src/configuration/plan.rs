@@ -217,8 +217,9 @@ fn documents_after(state: &ConfigState, changes: &[DocumentChange]) -> DocumentS
     documents
 }
 
-/// Recompiles `sources` with the stored documents to get errors located in the user's files.
-/// Returns `otherwise` if it finds none. Slow, so only for the error path.
+/// Recompiles the user's files (`sources`) together with the stored documents, so that errors point
+/// to lines in those files. Returns the error `otherwise` if that finds none. Slow, so only for the
+/// error path.
 fn explain(
     state: &ConfigState,
     given: &BTreeSet<&Key>,
@@ -247,7 +248,8 @@ fn explain(
     PlanError::Wrong([own, whole(stored)].concat())
 }
 
-/// Drops lines and columns, which mean nothing to users for stored documents.
+/// Removes the line and column from each error, since positions in a stored document do not match
+/// the user's files.
 fn whole(errors: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let whole = |error: Diagnostic| Diagnostic {
         location: SourceLocation::file(&error.location.file),

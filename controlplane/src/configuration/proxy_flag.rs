@@ -13,7 +13,7 @@ pub struct ProxyFlag {
     place: Place,
     upstream: Upstream,
     security: Security,
-    /// Whether the route gets a Cache filter.
+    /// Whether the generated route caches responses (`--proxy-cache`).
     has_cache: bool,
 }
 
@@ -73,8 +73,8 @@ impl ProxyFlag {
         Self { has_cache, ..self }
     }
 
-    /// Returns an error if flags with the same match use different transports. Their backends form
-    /// one Service, which has a single transport.
+    /// Returns an error if `--proxy` flags with the same host and path cannot be merged into one
+    /// Service: they use different backend protocols, or one of them serves a directory.
     #[must_use]
     pub fn conflict(flags: &[Self]) -> Option<String> {
         let is_directory = |flag: &Self| matches!(flag.upstream, Upstream::Directory(_));
@@ -94,9 +94,9 @@ impl ProxyFlag {
     }
 }
 
-/// Generates the YAML documents for the `--proxy` flags, in the order in which their matches first
-/// appear. If `is_taken` reports a generated kind and name as in use, that document gets another
-/// name and the others keep theirs.
+/// Generates the YAML documents for the `--proxy` flags, in the order of the flags. `is_taken`
+/// tells whether a kind and name are already in use. A generated document that would collide gets
+/// another name, without affecting the names of the others.
 pub(crate) fn manifests(
     flags: &[ProxyFlag],
     is_taken: impl Fn(&'static str, &str) -> bool,

@@ -175,7 +175,8 @@ impl ConfigState {
         Ok(number)
     }
 
-    /// Shares the memory of the documents and history of `other`.
+    /// Replaces this state's revision, documents and history with those of `other`, sharing their
+    /// memory.
     pub(crate) fn share_content(&mut self, other: &Self) {
         self.revision = other.revision;
         self.documents = other.documents.clone();

@@ -36,10 +36,10 @@ pub struct NamedAddress {
 /// The addresses of a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Addresses that get requests.
+    /// The preferred addresses, which normally get all requests.
     pub first: Vec<NamedAddress>,
-    /// Addresses that get requests only while none of `first` works: IPv6 beside IPv4, and SRV
-    /// records of a lower priority.
+    /// Fallback addresses, used only while no preferred address works: IPv6 addresses if there are
+    /// IPv4 ones too, and SRV records of a lower priority.
     pub reserve: Vec<NamedAddress>,
 }
 

@@ -30,7 +30,8 @@ use lookup::Lookup;
 pub use lookup::{Answer, NamedAddress, is_service};
 pub(crate) use system::ResolvConf;
 
-/// The log target of this module, which log filters and JSON logs depend on.
+/// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
+/// log consumers depend on it.
 const LOG_TARGET: &str = "controlplane::names";
 
 /// Lower bound of the refresh interval, whatever the TTL.

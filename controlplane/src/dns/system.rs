@@ -25,7 +25,7 @@ pub(crate) struct ResolvConf {
     ndots: usize,
     /// Timeout of one query to one server.
     pub(super) timeout: Duration,
-    /// Number of rounds over all servers.
+    /// How many times the whole list of DNS servers is tried (`options attempts`).
     pub(super) attempts: usize,
 }
 

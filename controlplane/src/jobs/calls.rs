@@ -81,7 +81,8 @@ impl JobError {
         Self { status: 409, message: cause.to_string() }
     }
 
-    /// The error for a request that the scheduler's release does not know.
+    /// The error (HTTP 501) for a request that the scheduler does not support because it runs an
+    /// older release.
     pub(super) fn unknown(message: String) -> Self {
         Self { status: 501, message }
     }

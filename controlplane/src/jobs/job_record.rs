@@ -18,7 +18,8 @@ pub struct JobRecord {
     /// When the current schedule took effect.
     #[serde(with = "instant")]
     pub since: Timestamp,
-    /// All runs scheduled up to this time have been created or skipped.
+    /// The time up to which the job's schedule has been processed: every run scheduled until then
+    /// has been created or skipped.
     #[serde(with = "instant")]
     pub decided: Timestamp,
     /// Checksum of the schedule, to detect edits.
@@ -31,8 +32,8 @@ pub struct JobRecord {
     /// still in the run history.
     #[serde(default, skip_serializing_if = "FinishedSpans::is_empty")]
     pub done: FinishedSpans,
-    /// The scheduled times that have run under the job's earlier schedules. Earlier releases ignore
-    /// this field.
+    /// The job's current and earlier schedules, with the times that have run under each earlier
+    /// one, so that a backfill does not repeat them. Older releases ignore this field.
     #[serde(default, skip_serializing_if = "ScheduleHistory::is_empty")]
     pub schedules: ScheduleHistory,
 }
@@ -59,7 +60,7 @@ pub struct JobRuns {
 }
 
 impl JobRuns {
-    /// The value for a job that has no runs.
+    /// An empty set of runs, for a job that has none.
     pub(super) const NONE: &'static Self =
         &Self { active: BTreeSet::new(), ended: BTreeSet::new() };
 
@@ -80,7 +81,8 @@ const PAUSED: u8 = 1;
 /// so is stored too.
 const DECIDED: u8 = 2;
 const DROPPED: u8 = 4;
-/// Packed record flag: instants are stored with nanosecond precision.
+/// Flag in the first byte of a packed job record: its timestamps are stored with nanosecond
+/// precision instead of milliseconds.
 const EXACT: u8 = 8;
 /// Flag in the first byte of a packed job record: the record ends with [`FinishedSpans`].
 const DONE: u8 = 16;
@@ -98,7 +100,8 @@ impl JobRecord {
         Self { since, decided: since, expression, paused, dropped, done, schedules }
     }
 
-    /// Marks the scheduled time at the end of `span` as not run, so that a backfill runs it again.
+    /// Marks the job's scheduled time at the end of `span` as not run, so that a backfill runs it
+    /// again.
     pub(super) fn mark_missing(&mut self, span: Span) {
         self.done.remove(span);
         self.schedules.remove(span.until);

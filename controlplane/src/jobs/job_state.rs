@@ -55,7 +55,7 @@ pub struct JobMetrics {
     pub counts: Counts,
 }
 
-/// The jobs of a configuration.
+/// The job definitions of one configuration revision.
 #[derive(Clone, Default)]
 pub(super) struct Documents {
     pub(super) jobs: Jobs,
@@ -154,7 +154,8 @@ impl JobState {
         lock(&self.documents).get_or_insert(first);
     }
 
-    /// Marks the job documents as loaded. On a standalone node, the scheduler is already running.
+    /// Marks the job documents as loaded, which lets waiting API calls proceed. A standalone node
+    /// that has jobs must start its scheduler first.
     pub(super) fn set_started(&self) {
         self.has_started.store(true, Ordering::Release);
     }
@@ -246,7 +247,7 @@ impl JobState {
         })
     }
 
-    /// Completes, with the cause, once the job scheduler is stalled because this node cannot write
+    /// Resolves, with the cause, once the job scheduler is stalled because this node cannot write
     /// job state to disk or has no quorum. The first check is delayed, since the other voters may
     /// be able to commit without this node.
     async fn stall(&self) -> String {
@@ -325,9 +326,9 @@ impl JobState {
         ))
     }
 
-    /// Sends a request to the scheduler on another node. An idempotent request stops waiting if
-    /// this node's own copy of the job state can serve it, or returns `None` if a different node
-    /// becomes the scheduler.
+    /// Sends a request to the scheduler on another node. For an idempotent request, the wait ends
+    /// early if this node's own copy of the job state can answer it, or with `None` if a different
+    /// node becomes the scheduler.
     async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
         // A frozen node keeps its connections open, so only the timeout would end the call.

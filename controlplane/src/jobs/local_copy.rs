@@ -14,7 +14,8 @@ use super::state::State;
 const ELECTION_WAIT: Duration = Duration::from_millis(4_500);
 
 impl JobState {
-    /// Why responses may be outdated, if they come from the local copy.
+    /// A warning that job queries are being answered from this node's possibly stale copy of the
+    /// state, because there is no working Raft leader. `None` otherwise.
     pub(super) fn staleness(&self) -> Option<String> {
         let member = self.member.get()?;
         let group = &member.group;

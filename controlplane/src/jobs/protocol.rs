@@ -42,8 +42,8 @@ pub(super) const MAX_UNCONFIRMED: Duration = Duration::from_secs(2);
 pub(super) const MAX_TAIL_BYTES: usize = 2 << 10;
 /// Maximum total size of all keys and values in [`AttemptResult::outputs`].
 pub(super) const MAX_OUTPUTS_BYTES: usize = 4 << 10;
-/// Maximum size of a step's output values that later steps fan out over ([`StepContext::lists`]).
-/// They do not count toward the limit of other outputs.
+/// Maximum total size of a job's output values that dependent jobs use as `withItemsFrom` lists
+/// ([`StepContext::lists`]). These do not count toward the size limit of its other outputs.
 pub(super) const MAX_LISTS_BYTES: usize = 2 << 20;
 /// Timeout of an HTTP job's whole exchange, if the job sets none.
 pub(super) const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,8 @@ pub(super) const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const LIGHT_WORKERS: Range<u64> = 100_000_000_000..1_000_000_000_000;
 
 impl WorkerId {
-    /// Whether this is a `corelane worker`, and not a node.
+    /// Whether this ID belongs to a separate `corelane worker` process rather than to a node's
+    /// built-in worker.
     #[must_use]
     pub fn is_light(self) -> bool {
         LIGHT_WORKERS.contains(&self.0)
@@ -110,7 +111,8 @@ impl From<io::Error> for ProtocolError {
 /// Identifies the ordered stream of instructions from one scheduler to one worker process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Channel {
-    /// The scheduler's epoch, which increases each time a node takes over as scheduler.
+    /// The scheduler's epoch (leadership term), which increases each time a node takes over as
+    /// scheduler.
     pub(super) epoch: u64,
     /// A random number that identifies the instruction stream, so that no other worker can poll it.
     pub(super) number: u64,
@@ -122,8 +124,8 @@ pub(super) struct Channel {
 pub(super) struct Heartbeat {
     /// The random session ID of the worker's process.
     pub(super) session: u64,
-    /// The worker's current instruction stream; `None` to open a new one, in which case the worker
-    /// has no poll in flight.
+    /// The worker's current stream of instructions from the scheduler. `None` asks for a new
+    /// stream, and implies that the worker has no long poll in flight.
     pub(super) channel: Option<Channel>,
     /// The epoch (leadership term) of the scheduler that this heartbeat is meant for; set by
     /// `corelane worker` processes. Without it, a relaying node could deliver an outdated list of
@@ -151,7 +153,7 @@ pub(super) struct Heartbeat {
     pub(super) workspaces: Vec<RunId>,
     #[serde(rename = "reports")]
     pub(super) results: Vec<AttemptResult>,
-    /// Responses to [`Order::ReadOutput`].
+    /// The chunks of job output that the scheduler has requested with [`Order::ReadOutput`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) output: Vec<OutputChunk>,
     /// Time without a heartbeat after which the scheduler considers the worker lost; `None` from
@@ -260,8 +262,8 @@ pub(super) struct Assignment {
     #[serde(with = "instant")]
     pub(super) scheduled: Timestamp,
     pub(super) part: Option<Part>,
-    /// The command or HTTP request to run. Includes the parameters and the values of upstream
-    /// steps, as variables or headers.
+    /// The command or HTTP request to run. The run's parameters and the output values of the jobs
+    /// it depends on are included, as environment variables or headers.
     pub(super) action: Action,
     pub(super) timeout: Option<Duration>,
     /// Whether the worker must kill the attempt when it loses contact with the scheduler, before

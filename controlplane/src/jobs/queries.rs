@@ -212,7 +212,8 @@ impl JobQueries {
         })
     }
 
-    /// Explains why a successful request will not have the intended effect.
+    /// A warning for the user if a request succeeds without the intended effect: resuming a job
+    /// whose document still has `suspend: true`.
     pub(crate) fn note(&self, request: &JobRequest) -> Option<String> {
         let JobRequest::Resume(name) = request else { return None };
         let name = name.strip_prefix("default/").unwrap_or(name);

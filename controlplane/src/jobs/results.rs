@@ -19,7 +19,8 @@ const MAX_JOBS: usize = 1_000;
 pub(crate) struct JobResult {
     pub(crate) last_success: Option<Timestamp>,
     pub(crate) failures: u64,
-    /// The latest failed run, unless a later start has succeeded.
+    /// The job's latest failed run, unless the job has succeeded since. A success of another
+    /// `withItems` item created together with that run does not count.
     failure: Option<Failure>,
     /// The first run of the latest start of which a run has succeeded or failed.
     latest_batch: Option<RunId>,
@@ -28,12 +29,13 @@ pub(crate) struct JobResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Failure {
     run: RunId,
-    /// The first run of the start, which differs from `run` for the items of a job.
+    /// The first of the runs that `withItems` or `everyNode` created together with the failed run;
+    /// otherwise the failed run itself.
     batch: RunId,
     cause: String,
 }
 
-/// The end of a run.
+/// The outcome of a job run that has just ended, as input for the per-job metrics.
 pub(super) struct RunEnd<'a> {
     pub(super) run: RunId,
     pub(super) batch: RunId,
@@ -97,7 +99,8 @@ impl Ending {
 }
 
 impl JobResults {
-    /// Restores the last successes and failures, which outlive a restart and a change of the leader.
+    /// Rebuilds each job's last success and failure from the run history in `state`, so that they
+    /// survive a restart or a leader change.
     pub(super) fn restore(&mut self, state: &State) {
         for (id, run) in state.runs() {
             if let Phase::Ended(ending, at) = run.phase {
@@ -108,7 +111,8 @@ impl JobResults {
         self.0.values_mut().for_each(|result| result.failures = 0);
     }
 
-    /// Stops reporting the failures of the jobs that an operator has stopped.
+    /// Stops reporting the last failure of each job for which `is_stopped` is true, that is, which
+    /// is paused or suspended.
     pub(super) fn dismiss_failures(&mut self, is_stopped: impl Fn(&str) -> bool) {
         self.0.iter_mut().for_each(|(job, result)| _ = result.failure.take_if(|_| is_stopped(job)));
     }

@@ -16,7 +16,8 @@ const RESOLUTION: SignedDuration = SignedDuration::from_secs(1);
 /// The current and the earlier schedules of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleHistory {
-    /// The current schedule as [`source_of`] writes it. Empty unless the scheduler has stored it.
+    /// The job's current time zone and schedule as one string, formatted by [`source_of`]. Empty
+    /// until the scheduler has stored it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) source: String,
     /// The schedules that edits have replaced, oldest first.

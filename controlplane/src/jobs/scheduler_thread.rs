@@ -21,7 +21,8 @@ use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
 use super::sessions::Sessions;
 use super::state::{RunId, WorkerId};
 
-/// The log target of this module, which log filters and JSON logs depend on.
+/// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
+/// log consumers depend on it.
 const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
@@ -90,7 +91,7 @@ pub(super) struct Conductor<L> {
     listings: Vec<Listing>,
     /// The number of runs that wait for a worker, and when they were counted.
     waiting: (usize, Instant),
-    /// When to search for blocked jobs next.
+    /// When to search next for jobs that no worker can run.
     next_blocked_search: Instant,
 }
 
@@ -252,7 +253,8 @@ impl<L: Log> Conductor<L> {
         }
     }
 
-    /// Publishes the jobs that no worker can run, and dismisses the failures of stopped jobs.
+    /// Periodically publishes the jobs that no worker can run, and stops reporting the failures of
+    /// paused or suspended jobs.
     fn report_job_health(&mut self) {
         if Instant::now() < self.next_blocked_search || self.shared.is_ending() {
             return;

@@ -163,7 +163,8 @@ impl JobService {
         Ok(())
     }
 
-    /// Sets the node's own proxy listeners, which receive HTTP jobs' requests for host names.
+    /// Sets this node's proxy listeners. An HTTP job whose URL has a host name is sent through
+    /// them, so that the node's routes apply, unless it sets `direct: true`.
     pub fn set_listeners(&self, listeners: OwnListeners) {
         *lock(&self.shared.own_listeners) = listeners;
     }
@@ -375,8 +376,8 @@ fn take_over(
     Ok(())
 }
 
-/// Waits until this node's documents are as new as the previous scheduler's. Jobs missing from
-/// older ones would be treated as deleted.
+/// Waits until this node has job documents at least as new as the previous scheduler's, since jobs
+/// missing from older ones would be treated as deleted. `None` on timeout or shutdown.
 fn documents(shared: &JobState, state: &State, ending: &Ending) -> Option<Documents> {
     let end = Instant::now() + DOCUMENTS;
     while Instant::now() < end && !ending.is_soon() {

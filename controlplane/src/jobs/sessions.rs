@@ -34,7 +34,8 @@ pub(super) struct Sessions {
     epoch: u64,
     leases: FastMap<WorkerId, Lease>,
     instances: FastMap<WorkerId, InstanceGuard>,
-    /// The time for which this scheduler has been responsive. Leases use this clock.
+    /// How long this scheduler has been running, excluding stalls. Worker leases are timed by it,
+    /// so that a stall of the scheduler does not expire them.
     uptime: Duration,
     last_tick: Instant,
     next_expiry: Duration,

@@ -27,9 +27,9 @@ pub(super) enum Kind {
     Namespace,
     Service,
     EndpointSlice,
-    /// A Secret with a certificate.
+    /// A Secret with a TLS certificate and its key.
     Secret,
-    /// A Secret that may have API keys or users.
+    /// An opaque Secret, which may hold API keys or basic auth users.
     OpaqueSecret,
     ConfigMap,
     Pod,

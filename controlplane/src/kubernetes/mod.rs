@@ -131,7 +131,7 @@ trait Reconciler: Send {
 pub struct Controller {
     runtime: Handle,
     lease: Arc<Lease>,
-    /// The service graph, on a control plane of the mesh.
+    /// The service graph; `None` unless this controller is the mesh control plane.
     graph: Option<mesh::Graph>,
 }
 
@@ -206,7 +206,8 @@ impl Controller {
     }
 }
 
-/// Applies all waiting events together, so that a burst is reconciled once.
+/// Applies watch events to the object store and runs the reconciler, until the channel closes.
+/// Queued events are applied as a batch, so that a burst is reconciled once.
 fn follow_events(
     events: &flume::Receiver<Event>,
     mut store: Store,

@@ -165,7 +165,8 @@ impl<'s> Policies<'s> {
 }
 
 impl<'s> Attachment<'s> {
-    /// Adds the policy, if it applies to the rule or listener with this name.
+    /// Adds this policy to `policies`, unless it targets a section (route rule or listener) other
+    /// than `name`.
     fn add_to(&self, policies: &mut ListenerPolicies<'s>, name: Option<&str>) {
         match &self.policy.rules {
             _ if self.section.is_some() && self.section != name => {}

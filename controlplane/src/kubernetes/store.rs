@@ -29,7 +29,8 @@ pub(super) struct Changes {
     pub(super) objects: Vec<(Kind, Id)>,
     /// The Services whose EndpointSlices have changed.
     pub(super) endpoints: HashSet<Id>,
-    /// The latest snapshot of the mesh, if there is a new one.
+    /// The latest mesh configuration and certificate of the gateway, if the batch of events changed
+    /// them.
     pub(super) mesh: Option<Arc<Snapshot>>,
 }
 

@@ -18,8 +18,9 @@ use crate::runtime::random;
 /// A starting API server can report an existing CRD as missing, which must not remove routes.
 const MISSING_ROUNDS: u32 = 30;
 
-/// Time without access to Secrets after which their keys and users count as removed. A starting API
-/// server can deny a request that its roles allow.
+/// How long the API server may deny access to Secrets before their API keys and users are treated
+/// as removed. The delay is needed because a starting API server can deny requests that RBAC
+/// allows.
 const FORBIDDEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A function that adjusts a Kubernetes object's JSON before it is parsed.
@@ -67,7 +68,8 @@ struct Watch {
 /// A period in which the API server denies access to Secrets.
 struct Denial {
     since: Instant,
-    /// Whether the store has got the empty list.
+    /// Whether an empty list of Secrets has already been sent to the object store during this
+    /// period of denied access.
     has_emptied: bool,
 }
 
@@ -161,7 +163,8 @@ impl Watch {
         }
     }
 
-    /// Handles a denied request for Secrets. Their removed keys must not stay valid for ever.
+    /// Handles the API server denying access to Secrets. If the denial persists, treats all Secrets
+    /// as deleted, so that revoked API keys do not stay valid indefinitely.
     async fn lose_secrets(&mut self, denial: &mut Denial, error: &ApiError) {
         if denial.has_emptied {
             return;
@@ -188,7 +191,8 @@ impl Watch {
     }
 }
 
-/// The status of a watch whose resource version is too old. The watcher then lists again.
+/// The HTTP status of a watch whose resource version is too old. The watcher then lists the objects
+/// again.
 const GONE: u16 = 410;
 const FORBIDDEN: u16 = 403;
 

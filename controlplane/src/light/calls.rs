@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::RoleToken;
 
-/// The first call of each connection: `Hello`, answered by [`super::Enrolment`].
+/// The RPC code of the first call on each worker or sidecar connection. The request is a `Hello`,
+/// and the response an [`super::Enrolment`].
 pub(crate) const HELLO: u8 = 0;
 /// The RPC code of a sidecar's long poll, which renews its lease and waits for a change of its mesh
 /// configuration.
@@ -15,17 +16,18 @@ pub const POLL: u8 = 1;
 /// The RPC code with which a sidecar asks a node to sign its public key, to get a certificate for
 /// its service's identity.
 pub const CERTIFY: u8 = 2;
-/// The sidecar call that deregisters the instance.
+/// The RPC code with which a sidecar deregisters its service instance.
 pub const DEREGISTER: u8 = 3;
 /// The RPC code with which a sidecar asks a node to evaluate operations on its own service's rate
 /// limit buckets.
 pub const LIMITS: u8 = 4;
-/// The call with which another cluster fetches the CAs, the mesh gateways and the exported
+/// The RPC code with which another cluster fetches this cluster's CAs, mesh gateways and exported
 /// services.
 pub const EXPORTS: u8 = 32;
-/// The worker call that renews the lease and delivers results.
+/// The RPC code of a worker's heartbeat, which renews its lease and delivers the results of job
+/// attempts.
 pub const WORKER_HEARTBEAT: u8 = 64;
-/// The worker call that long-polls for the scheduler's instructions.
+/// The RPC code of a worker's long poll for the job scheduler's instructions.
 pub const WORKER_POLL: u8 = 65;
 
 /// Status code of a successful call. The body is the response.

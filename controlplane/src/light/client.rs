@@ -43,7 +43,8 @@ pub struct Enrolment {
     /// A token without an expiry, so that a running worker or sidecar keeps working after its join
     /// token has expired.
     pub token: RoleToken,
-    /// The peer ports of all nodes.
+    /// The `HOST:PORT` addresses on which the cluster's nodes accept connections from workers,
+    /// sidecars and other nodes.
     pub nodes: Vec<String>,
 }
 
@@ -281,8 +282,8 @@ pub struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(100);
-    /// Maximum number of backoff doublings. The longest pause is 1.6 s, which leaves time for
-    /// several attempts before the client's lease expires.
+    /// Maximum number of times that the backoff doubles. The resulting 1.6 s pause allows several
+    /// attempts before the cluster's lease for this worker or sidecar expires.
     const MAX_DOUBLINGS: u32 = 4;
 
     /// Waits before the next attempt. Only the second failure in a row is logged, since after the

@@ -1,7 +1,8 @@
-//! Light members: sidecars and workers that join with a role token and only dial out.
+//! Sidecars and workers ("light members"), which join the cluster with a token for their role and
+//! only make outbound connections to nodes.
 //!
-//! They hold no Raft log, no key of a CA, and no Secret. This module has their tokens, the calls
-//! that they can make, and their client. The nodes' side is `cluster::light`.
+//! They hold no Raft log, no CA key, and no Secret. This module has their tokens, the calls that
+//! they can make, and their client. The nodes' side is `cluster::light`.
 
 pub mod calls;
 mod client;

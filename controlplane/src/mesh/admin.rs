@@ -18,7 +18,8 @@ pub trait SidecarStatus: Send + Sync + 'static {
     fn metrics(&self) -> String;
     /// The counters of outbound requests.
     fn traffic(&self) -> super::TrafficByCallee;
-    /// Polls a tap on the sidecar's proxy. This method may block briefly.
+    /// Returns the request events that the sidecar's proxy has captured for a tap (a live request
+    /// trace) since the last poll. May block briefly.
     fn poll_tap(&self, _poll: &TapPoll) -> TapBatch {
         TapBatch::default()
     }

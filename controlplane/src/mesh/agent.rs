@@ -33,7 +33,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum AgentEvent {
     /// The sidecar's mesh configuration or certificate has changed.
     Changed(Arc<Snapshot>),
-    /// The cluster lists the instance under this address, as ready or not.
+    /// The cluster has registered the sidecar's service instance under this address. The flag tells
+    /// whether it is listed as ready.
     Registered(SocketAddr, bool),
     /// The control plane rejected the join token, and the agent has stopped.
     Rejected(String),
@@ -71,7 +72,7 @@ struct Poller {
     report: Box<dyn Fn(AgentEvent) + Send + Sync>,
     status: Arc<dyn SidecarStatus>,
     traffic: TrafficWindow,
-    /// The taps of the last update.
+    /// The active taps (live request traces) that the control plane listed in its last update.
     taps: Vec<TapPoll>,
 }
 

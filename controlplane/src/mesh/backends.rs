@@ -13,7 +13,8 @@ pub struct MeshBackend {
     pub service: MemberName,
     /// The Service's port.
     pub port: u16,
-    /// The identities that instances may have; see [`ServiceView::identities`].
+    /// The identities that the service's instances may present in mutual TLS; if empty, the
+    /// service's own name. See [`ServiceView::identities`].
     pub identities: BTreeSet<MemberName>,
     /// The ready instances; `None` if no instance, ready or not, has this port.
     pub instances: Option<Vec<SocketAddr>>,
@@ -22,7 +23,7 @@ pub struct MeshBackend {
 }
 
 impl MeshBackend {
-    /// The SPIFFE IDs of which an instance must prove one.
+    /// The SPIFFE IDs accepted for this backend: an instance's certificate must have one of them.
     pub fn spiffe_ids(&self, trust_domain: &str) -> Vec<String> {
         let own = self.identities.is_empty().then_some(&self.service);
         self.identities.iter().chain(own).map(|name| name.spiffe_id(trust_domain)).collect()
@@ -45,8 +46,8 @@ impl ServiceView {
 }
 
 impl View {
-    /// Returns all ports that have an instance in this cluster, or in a cluster of their
-    /// `failover`.
+    /// Returns a backend for each service port that has an instance in this cluster, or that one of
+    /// the service's failover clusters exports.
     pub fn backends(&self) -> Vec<MeshBackend> {
         let mut backends = Vec::new();
         for (name, service) in &self.services {

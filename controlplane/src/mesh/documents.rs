@@ -75,7 +75,7 @@ pub(crate) struct DocumentIndex {
     /// AccessPolicies without `targetRefs`.
     namespace_policies: Vec<ViewDocument>,
     head_limit: Option<ViewDocument>,
-    /// HTTPFilters, which go to the callers whose routes name them.
+    /// The HTTPFilter documents. Each is sent to the calling sidecars whose routes refer to it.
     filters: BTreeMap<Key, ViewDocument>,
 }
 

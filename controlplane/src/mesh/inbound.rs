@@ -15,7 +15,8 @@ use crate::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
 /// The name of the inbound route. The backend of a port is `inbound:PORT`.
 pub const INBOUND: &str = "inbound";
 
-/// The health check without a TrafficPolicy: the sidecar connects to its program once a second.
+/// The health check used if no TrafficPolicy sets one: the sidecar opens a TCP connection to its
+/// application once a second.
 const DEFAULT_CHECK: HealthCheck = HealthCheck {
     target: None,
     is_grpc: false,

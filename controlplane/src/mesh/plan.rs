@@ -44,7 +44,8 @@ pub enum PortKey {
     Virtual(SocketAddr),
     /// Intercepted connections to an address that is not a Service's virtual IP and port.
     OtherDestinations,
-    /// In a mesh gateway: connections with this server name.
+    /// In a mesh gateway: connections from other clusters to the exported Service port that this
+    /// TLS server name (SNI) selects.
     Export(String),
 }
 
@@ -58,7 +59,7 @@ pub struct Plan {
     pub ports: Vec<(PortKey, u16)>,
     /// `maxHeadSize` of the ProxySettings, if there are any.
     pub max_head_bytes: Option<u32>,
-    /// The Secrets, issuers and services of the AuthPolicies.
+    /// The Secrets, JWT issuers and forward authentication services that the AuthPolicies use.
     pub auth: AuthSources,
 }
 
@@ -241,7 +242,8 @@ pub(super) fn placeholder(name: &str) -> Backend {
     Backend { name: name.into(), endpoints, ..Backend::default() }
 }
 
-/// The endpoints of EndpointSlices, which have no sidecar and get plain connections.
+/// Adds the Service's endpoints from EndpointSlices to `backend`. They have no sidecar, so
+/// connections to them do not use the mesh's mutual TLS.
 fn add_static_endpoints(backend: &mut Backend, service: &Id, port_name: &str, model: &Model) {
     let slices = model.slices.iter().filter(|slice| {
         slice.id.namespace == service.namespace && slice.service.value == service.name

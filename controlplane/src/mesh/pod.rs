@@ -24,7 +24,7 @@ pub struct PodView {
     /// The pod's IP address; `None` until one is assigned. The sidecar connects to the application
     /// at this address, since the application may not listen on loopback.
     pub ip: Option<IpAddr>,
-    /// The pod's ports, by the number on which the program listens.
+    /// The pod's ports, keyed by the port number on which the application listens.
     pub ports: BTreeMap<u16, PodPort>,
     /// The name of the pod's node.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -40,7 +40,7 @@ pub struct Prober {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProbeTarget {
-    /// The program's port.
+    /// The application port that the probe or hook connects to.
     pub port: u16,
     /// Path and query of a GET request; `None` for a TCP probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,8 @@ enum ProbeError {
     Redirects,
 }
 
-/// The address that the kubelet has dialled, which has the pod's IP address.
+/// The local address of the kubelet's connection to the admin port, from which the sidecar learns
+/// the pod's IP address.
 #[derive(Clone, Copy)]
 pub(super) struct LocalAddress(Option<SocketAddr>);
 

@@ -11,16 +11,17 @@ use crate::light::MemberName;
 pub struct LocalPort {
     /// The Service port that callers connect to.
     pub service_port: u16,
-    /// The program's port on 127.0.0.1.
+    /// The port on 127.0.0.1 on which the sidecar's application listens.
     pub port: u16,
-    /// The program's protocol on this port.
+    /// The protocol that the application speaks on this port.
     pub protocol: AppProtocol,
 }
 
 /// A Service that the sidecar's program calls: `--upstream LOCAL_PORT=[NAMESPACE/]NAME[:PORT]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// The sidecar's port on 127.0.0.1.
+    /// The port on 127.0.0.1 on which the sidecar accepts the application's connections to this
+    /// Service.
     pub local_port: u16,
     /// The Service name as given; its namespace defaults to the sidecar's own.
     service: String,
@@ -33,9 +34,9 @@ pub struct Upstream {
 pub struct SidecarSpec {
     /// The service name from the sidecar's token.
     pub name: MemberName,
-    /// The program's ports (`--port`).
+    /// The ports on which the sidecar's application listens (`--port`).
     pub ports: Vec<LocalPort>,
-    /// The Services that the program calls (`--upstream`).
+    /// The Services that the sidecar's application calls (`--upstream`).
     pub upstreams: Vec<Upstream>,
     /// Whether the sidecar serves the virtual IPs of all Services.
     pub is_transparent: bool,

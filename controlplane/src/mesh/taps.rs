@@ -17,23 +17,26 @@ use tokio::sync::Notify;
 
 use super::POLL_TIME;
 
-/// How long a node holds a sidecar's poll while a tap is active.
+/// Maximum time for which a node holds a sidecar's long poll while a tap (a live request trace) is
+/// active. It is short because the next poll carries the tap's events.
 const TAPPED_POLL_TIME: Duration = Duration::from_secs(1);
-/// Maximum size of the events in one poll of a sidecar, well below the size limit of its request.
+/// Maximum size in bytes of the captured request events that a sidecar sends in one poll. It is
+/// well below the size limit of the poll request.
 const MAX_POLL_BYTES: usize = 12 << 10;
 
-/// The events of a sidecar, by the ID of their tap.
+/// The request events that a sidecar has captured, by the ID of their tap (live request trace).
 pub type SidecarEvents = Vec<(u64, TapBatch)>;
 
-/// Why a tap cannot start.
+/// Why a tap (a live request trace) cannot start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TapError {
-    /// The node has [`MAX_TAPS`] taps.
+    /// The node already has the maximum number of live request traces, [`MAX_TAPS`].
     #[error("{MAX_TAPS} taps are active; end one of them first")]
     TooMany,
 }
 
-/// The active taps of a node.
+/// The active taps (live request traces) of a node, with the events that its sidecars have sent for
+/// them.
 #[derive(Debug, Default)]
 pub struct TapHub {
     sessions: Mutex<BTreeMap<u64, Session>>,
@@ -44,9 +47,11 @@ pub struct TapHub {
 struct Session {
     poll: TapPoll,
     polled: Instant,
-    /// The events of sidecars since the last poll.
+    /// The request events that sidecars have sent since the client last polled this tap (live
+    /// request trace).
     pending: TapBatch,
-    /// A token bucket for the events that the tap's client may get.
+    /// The remaining tokens of the bucket that limits the rate of request events sent to the
+    /// client. Each event takes one.
     tokens: f64,
 }
 
@@ -61,7 +66,8 @@ impl TapHub {
         self.sessions().contains_key(&id)
     }
 
-    /// Starts or renews a tap, and returns the events of the sidecars.
+    /// Starts or renews a tap (a live request trace), and returns the events that this node's
+    /// sidecars have sent for it since the last poll.
     pub(crate) fn poll(&self, poll: &TapPoll) -> Result<TapBatch, TapError> {
         let (mut sessions, rate) = (self.sessions(), f64::from(poll.max_rate()));
         let (batch, tokens) = match sessions.remove(&poll.id) {
@@ -81,7 +87,8 @@ impl TapHub {
         Ok(batch)
     }
 
-    /// Drops the events of all nodes that exceed the rate of their tap.
+    /// Drops events from `batch`, which was collected from all nodes, to enforce the maximum event
+    /// rate of its tap (live request trace).
     pub(crate) fn limit(&self, poll: &TapPoll, batch: &mut TapBatch) {
         match self.sessions().get_mut(&poll.id) {
             Some(session) => {
@@ -92,14 +99,15 @@ impl TapHub {
         }
     }
 
-    /// The taps that sidecars must run.
+    /// The active taps (live request traces), for which sidecars must capture events.
     pub(crate) fn for_sidecars(&self) -> Vec<TapPoll> {
         let sessions = self.sessions();
         let polls = sessions.values().map(|session| &session.poll);
         polls.filter(|poll| poll.filter.includes(base::tap::TapProtocol::Http)).cloned().collect()
     }
 
-    /// Stores the events of a sidecar until the next poll of their tap.
+    /// Buffers the request events that a sidecar has captured, until the client of each tap (live
+    /// request trace) polls again. `source` names the sidecar.
     pub(crate) fn deliver(&self, source: impl Fn() -> String, mut events: SidecarEvents) {
         // A faulty sidecar may not have done so.
         fit_into_poll(&mut events);
@@ -112,7 +120,8 @@ impl TapHub {
         }
     }
 
-    /// Resolves when a sidecar's poll that began at `start` must be answered.
+    /// Resolves when a sidecar's long poll that began at `start` must be answered: at its timeout,
+    /// or as soon as a new tap (live request trace) starts.
     pub(crate) async fn poll_timeout(&self, start: tokio::time::Instant) {
         let started = self.started.notified();
         let hold = if self.for_sidecars().is_empty() { POLL_TIME } else { TAPPED_POLL_TIME };
@@ -120,14 +129,16 @@ impl TapHub {
     }
 }
 
-/// Deserializes the taps of an update. One with a filter of a later release is skipped, since an error
-/// would also discard the rest of the update.
+/// Deserializes the taps (live request traces) in a mesh configuration update. Skips those that
+/// cannot be parsed, such as one with a filter from a later release, since an error would discard
+/// the whole update.
 pub(super) fn known_taps<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<TapPoll>, D::Error> {
     let taps = Vec::<serde_json::Value>::deserialize(input)?;
     Ok(taps.into_iter().filter_map(|tap| serde_json::from_value(tap).ok()).collect())
 }
 
-/// Thins out a sidecar's events until they fit into one poll.
+/// Drops some of a sidecar's captured request events, so that the rest fit the size limit of one
+/// poll.
 pub(super) fn fit_into_poll(events: &mut SidecarEvents) {
     let max_bytes = MAX_POLL_BYTES / events.len().max(1);
     for (_, batch) in events {

@@ -57,8 +57,8 @@ pub(crate) fn removes_spec(changes: &[DocumentChange]) -> bool {
     keyspaces.any(|change| change.text.as_ref().and_then(|text| parse_spec(text)).is_none())
 }
 
-/// Updates the placement of the cache's primaries and replicas for a new configuration revision.
-/// `first` is the initial replica set if the revision enables replication.
+/// Updates the placement of the cache's primaries and replicas for a new configuration revision. If
+/// the revision enables replication, `first` is the initial primary with its replicas.
 pub(crate) fn follow_spec(
     map: &mut Option<ReplicaMap>,
     state: &ConfigState,
@@ -88,7 +88,8 @@ pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<Con
     with_keyspace(state, &document, "remove spec.cluster", at_ms)
 }
 
-/// Adds a revision with this `spec.cluster`. The Keyspace comes from `fallback` if `state` has none.
+/// Returns `state` with a new revision that sets the Keyspace's `spec.cluster` (cache replication)
+/// to `spec`. If `state` has no Keyspace, that of `fallback` is used.
 pub(crate) fn with_replication(
     state: &ConfigState,
     fallback: &ConfigState,

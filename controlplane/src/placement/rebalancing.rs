@@ -66,8 +66,8 @@ pub(crate) fn describe_plan(map: &ReplicaMap) -> Vec<String> {
 )]
 pub(crate) struct Irreplaceable(NodeId, &'static str);
 
-/// Checks that a running node can be removed: the cache primary and replicas that it belongs to
-/// must be able to continue without it.
+/// Checks that a running node can be removed from the cluster: enough other nodes must remain to
+/// hold the required copies of its cache keys.
 pub(crate) fn check_removal(
     map: &ReplicaMap,
     node: NodeId,

@@ -62,8 +62,8 @@ pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(
     }
 }
 
-/// Shrinks a `spec.cluster` until it fits a number of nodes: first the primaries, then the
-/// replicas. `None` for a single node.
+/// Reduces the primary and replica counts of a Keyspace's `spec.cluster` to what `nodes` nodes can
+/// host, giving up primaries before replicas. `None` for a single node.
 pub(crate) fn fit_spec(spec: ClusterSpec, nodes: usize) -> Option<ClusterSpec> {
     let replicas = if nodes < MIN_VOTERS { 0 } else { spec.replicas.min(nodes - 1) };
     let acknowledge = if replicas == 0 { Acknowledge::Primary } else { spec.acknowledge };

@@ -10,8 +10,8 @@ use super::kinds::kind;
 use super::schema::{Field, FieldType, Presence};
 use super::tree::{Node, Value};
 
-/// API versions of Kubernetes' own kinds, in which an empty value means unset. Other kinds reject
-/// it.
+/// The API versions of built-in Kubernetes kinds, in which an empty string or 0 means that a field
+/// is unset. Other kinds reject such values.
 const CORE: [&str; 2] = ["v1", "discovery.k8s.io/v1"];
 
 /// The CPU count field, whose numbers are normalized to strings.

@@ -61,7 +61,8 @@ pub(crate) struct Documents {
     pub(crate) files: Vec<Arc<str>>,
     /// Number of documents read.
     pub(crate) count: usize,
-    /// Copies of the valid documents, if the caller caches them.
+    /// Copies of the valid documents, for the parse cache; `None` if the caller does not cache
+    /// them.
     pub(super) kept: Option<Vec<KeptDocument>>,
 }
 
@@ -83,7 +84,7 @@ type PlacesOfKind = HashMap<Arc<Id>, SourceLocation, rapidhash::fast::RandomStat
 pub(crate) struct Known {
     /// Document locations by kind.
     places: HashMap<&'static str, PlacesOfKind>,
-    /// Stored jobs, not all of which are in `places`.
+    /// The stored ScheduledJobs. Only those that have been parsed are also in `places`.
     jobs: JobDocuments,
     /// Number of name suggestions made so far, limited by [`MAX_HINTS`].
     hints: AtomicUsize,
@@ -166,8 +167,8 @@ impl Documents {
         }
     }
 
-    /// Reads all documents of a file, and returns the stored form of each document that has a kind
-    /// and a name.
+    /// Reads all documents of a file, and returns each one that has a kind and a name in the form
+    /// in which the cluster stores it (key and canonical JSON).
     pub(crate) fn read_to_store(&mut self, file: &str, text: &str) -> Vec<Document> {
         let mut stored = Vec::new();
         self.skips_listing = true;
@@ -426,7 +427,8 @@ impl Documents {
     }
 }
 
-/// The stored form of a document, if it has a kind and a name. [`Documents`] reports its errors.
+/// Converts a document to the form in which the cluster stores it (key and canonical JSON), if it
+/// has a kind and a name. Does not validate it: [`Documents`] reports its errors.
 fn to_store(document: &Node) -> Option<Document> {
     let kind = document.get("kind").and_then(Node::text).and_then(kind)?;
     Some(Document::new(kind.name, id(document)?, document))

@@ -7,7 +7,8 @@ use super::diagnostic::{Diagnostic, SourceLocation};
 use super::syntax::SYNTAX;
 use super::tree::{Mark, Node, Value};
 
-/// Invisible or space-like characters, which are almost never intended.
+/// Invisible or space-like Unicode characters that are almost never intended in YAML, each with its
+/// name for error messages.
 const BLANKS: [(char, &str); 13] = [
     ('\u{a0}', "a non-breaking space"),
     ('\u{2007}', "a figure space"),
@@ -24,7 +25,8 @@ const BLANKS: [(char, &str); 13] = [
     ('\u{feff}', "a byte-order mark"),
 ];
 
-/// Punctuation that is fine in prose, but is not YAML syntax.
+/// Unicode characters that look like YAML punctuation but are not, such as typographic quotes, each
+/// with its name for error messages.
 const SIGNS: [(char, &str); 13] = [
     ('“', "a typographic quote"),
     ('”', "a typographic quote"),

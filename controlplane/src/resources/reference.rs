@@ -10,8 +10,8 @@ use super::schema::{Field, FieldType};
 const HEAD: &str = include_str!("reference/head.md");
 const TAIL: &str = include_str!("reference/tail.md");
 
-/// Path of a backend's filters. The reference does not list their fields again, since they equal a
-/// rule's filters.
+/// The field path of a backend's filters. The configuration reference page does not list their
+/// fields again, since they are the same as those of a rule's filters.
 const BACKEND_FILTERS: &str = "backendRefs[].filters";
 
 /// Renders the configuration reference as Markdown.
@@ -39,7 +39,7 @@ fn is_there(field: &&Field) -> bool {
     !matches!(field.field_type, FieldType::Unsupported { .. })
 }
 
-/// The path prefix for the children of a field.
+/// The prefix of the paths of a field's children: `path.`, or `path[].` for a list.
 fn within(path: &str, field_type: &FieldType) -> String {
     match field_type {
         FieldType::List { .. } => format!("{path}[]."),

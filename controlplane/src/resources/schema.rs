@@ -189,7 +189,7 @@ fn names(fields: &[Field]) -> String {
 /// The help text of fields that are accepted but ignored.
 const UNUSED: &str = "Accepted without an effect.";
 
-/// Names of the fields that are supported and do something.
+/// The names of the schema fields that are neither unsupported nor ignored.
 pub(crate) fn supported<'a>(
     fields: impl Iterator<Item = &'a Field>,
 ) -> impl Iterator<Item = &'static str> {

@@ -7,7 +7,8 @@ use super::documents::Documents;
 use super::tree::Node;
 use crate::resources::{Key, SourceText};
 
-/// Maps the phrases that name a document or listener in a node's errors to source locations.
+/// The source locations of documents and listeners, each with the phrase that names it in a node's
+/// error messages.
 #[derive(Debug, Default)]
 pub struct Places(Vec<(String, SourceLocation)>);
 

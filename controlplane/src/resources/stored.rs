@@ -17,7 +17,8 @@ use super::yaml::{self, MAX_VALUES};
 use super::{Diagnostic, SourceLocation};
 use crate::resources::Key;
 
-/// The cached parse result of valid documents.
+/// The cached result of parsing one piece of YAML or JSON text without errors: its documents and
+/// warnings.
 #[derive(Debug)]
 struct Part {
     documents: Box<[KeptDocument]>,
@@ -28,7 +29,8 @@ struct Part {
 }
 
 impl Part {
-    /// Caches documents that were parsed in isolation; `None` if any has an error.
+    /// Builds a parse cache entry from the documents that `read` collected from one text; `None` if
+    /// any has an error.
     fn of(read: Documents, values: usize) -> Option<Self> {
         let documents = read.kept.filter(|kept| kept.len() == read.count)?;
         read.errors.is_empty().then(|| Self {
@@ -61,8 +63,8 @@ impl PartialEq for ReadOnce {
 impl Eq for ReadOnce {}
 
 impl ReadOnce {
-    /// The result of parsing the stored form of a valid Secret. A Secret may have 100,000 API keys,
-    /// which are not worth a second parse.
+    /// Creates a parse cache entry from an already parsed, valid Secret. This avoids parsing its
+    /// stored form again, which is slow for a Secret with 100,000 API keys.
     pub(crate) fn of_secret(key: &Key, secret: &Secret) -> Self {
         let place = SourceLocation::file(&key.to_string());
         let document = model::Document::Secret(secret.relocated(place.clone()).into());

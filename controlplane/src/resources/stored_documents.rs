@@ -13,7 +13,8 @@ const MAX_CHANGES: usize = 200;
 /// An incrementally updated model of valid stored documents.
 #[derive(Debug)]
 pub(crate) struct StoredDocuments {
-    /// The source documents. Jobs are left out so that this cache does not keep them alive.
+    /// The stored documents that the parsed model was built from. Jobs are left out so that this
+    /// cache does not keep them in memory.
     set: DocumentSet,
     read: Documents,
     /// The configuration revision that created the newest document in the model. Documents created

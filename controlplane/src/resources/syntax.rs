@@ -27,7 +27,7 @@ const FOREIGN_LINES: [(&str, &str); 5] = [
 const NO_COLON: &str = "simple key expected ':'";
 const SECOND_COLON: &str = "mapping values are not allowed in this context";
 
-/// Scanner messages and their explanations.
+/// Error messages of the YAML scanner, each with the clearer text that is shown instead.
 const WORDS: [(&str, &str); 6] = [
     (NO_COLON, "expected a key and a value, as in 'name: shop'"),
     ("did not find expected key", "expected a key that begins below those before it"),

@@ -12,7 +12,8 @@ pub struct Alerts {
     /// The job's own webhooks. If `None`, those of its dependency graph's root job or of its
     /// namespace apply.
     pub notify: Option<Vec<Webhook>>,
-    /// Time after its due time by which a run must have ended.
+    /// The time after a run's scheduled time by which it must have ended. After that, the run is
+    /// reported as overdue.
     pub overdue_after: Option<Duration>,
     /// Time without a successful run after which [`JobEvent::NoSuccess`] is posted.
     pub no_success_within: Option<Duration>,

@@ -20,7 +20,7 @@ pub(crate) struct AwaitedPeriod {
     /// The earliest time of a manually requested run of the awaited job that also satisfies the
     /// wait.
     pub(crate) from: Timestamp,
-    /// The end of the period, exclusive.
+    /// The exclusive end of the period in which the awaited job's run must be scheduled.
     pub(crate) until: Timestamp,
 }
 

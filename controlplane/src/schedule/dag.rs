@@ -185,7 +185,8 @@ impl Dag {
     }
 }
 
-/// A run of all jobs of a graph.
+/// The progress of one run through a dependency graph of jobs. Decides which jobs start as others
+/// end.
 #[derive(Debug)]
 pub struct DagRun<'a> {
     dag: &'a Dag,
@@ -203,8 +204,8 @@ pub enum Step {
     Running,
     /// The job has ended.
     Ended(Outcome),
-    /// The job has several runs, one per item, with these outcomes so far. Each run counts as a
-    /// separate dependency for the job's dependents.
+    /// The job fans out into one run per item, with these counts of outcomes so far. Each run
+    /// counts as a separate dependency for the job's dependents.
     Several(Upstream),
 }
 
@@ -266,8 +267,8 @@ impl<'a> DagRun<'a> {
         self.unfinished == 0
     }
 
-    /// Evaluates the trigger rules of waiting jobs, and of the dependents of those that are
-    /// skipped.
+    /// Evaluates the trigger rules of the waiting jobs in `concerned`, and returns the jobs that
+    /// start now. If a job ends without running, its dependents are evaluated too.
     fn settle(&mut self, mut concerned: Vec<NodeId>) -> Vec<NodeId> {
         let mut starts = Vec::new();
         while let Some(job) = concerned.pop() {

@@ -22,7 +22,8 @@ pub enum ConcurrencyPolicy {
     /// The runs may overlap.
     #[default]
     Allow,
-    /// The new run waits for the active one, as long as [`MissedRuns`] and the deadline allow.
+    /// The new run waits until the active run has ended, unless the job's [`MissedRuns`] policy or
+    /// its start deadline drops it first.
     Forbid,
     /// The active run is cancelled first.
     Replace,
@@ -51,7 +52,7 @@ pub struct LaunchPolicy {
     pub concurrency: ConcurrencyPolicy,
     /// Which missed runs start late.
     pub missed: MissedRuns,
-    /// The maximum start delay (`startingDeadlineSeconds`).
+    /// The maximum delay with which a run may still start (`startingDeadlineSeconds`).
     pub deadline: Option<SignedDuration>,
     /// How long after its scheduled time each run starts; see [`jitter`].
     pub delay: SignedDuration,
@@ -77,7 +78,7 @@ pub enum Decision {
     },
     /// Drop all runs that are due up to `until` and have not started.
     Drop {
-        /// The time of the last dropped run, or later.
+        /// All pending runs scheduled up to this time are dropped.
         until: Timestamp,
         /// Why the runs are dropped.
         reason: Dropped,
@@ -102,7 +103,8 @@ pub enum Dropped {
 }
 
 impl LaunchPolicy {
-    /// The maximum start delay, if there is one.
+    /// The maximum delay with which a run may still start under this policy; `None` if there is no
+    /// limit.
     pub(crate) fn longest_wait(&self) -> Option<SignedDuration> {
         match self.missed {
             MissedRuns::Skip => Some(self.deadline.unwrap_or(ON_TIME)),

@@ -41,8 +41,8 @@ pub struct WaitFor {
     /// Jobs with other schedules, whose corresponding runs must succeed before this job's first
     /// attempt.
     pub jobs: Vec<JobName>,
-    /// The delay after each failed check, for a job whose action is repeated until it succeeds.
-    /// `None` if the action runs only once.
+    /// For a job whose command or request is a check that is repeated until it succeeds: the delay
+    /// after each failed check. `None` for other jobs.
     pub interval: Option<Duration>,
     /// The time after which a run that still waits ends as `TimedOut`.
     pub timeout: Duration,

@@ -129,7 +129,8 @@ pub(crate) fn shift(before: Offset, after: Offset) -> SignedDuration {
     SignedDuration::from_secs(i64::from(after.seconds() - before.seconds()))
 }
 
-/// The end of the repeated local times, if `now` falls into a period that the clock repeats.
+/// If `now` lies in the span of local time that repeats after the clock is set back for DST,
+/// returns the local time at which that span ends.
 fn repeated_until(zone: &TimeZone, now: Timestamp, offset: Offset) -> Option<DateTime> {
     // Fast path: the offset has not changed recently.
     if zone.to_offset(now.checked_sub(MOVE).ok()?) == offset {

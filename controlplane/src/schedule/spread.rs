@@ -13,7 +13,8 @@ pub fn jitter(job: &str, window: SignedDuration) -> SignedDuration {
     SignedDuration::from_millis(share as i64)
 }
 
-/// A stable hash of the job's name and `what`, in `0..choices`.
+/// A stable hash of the job's name, in `0..choices`. `what` names the purpose, so that different
+/// uses get independent values.
 pub(crate) fn spread(job: &str, what: &str, choices: u64) -> u64 {
     // FNV-1a plus MurmurHash3's finalizer, since FNV mixes short names poorly.
     let bytes = job.bytes().chain([0]).chain(what.bytes());

@@ -32,7 +32,7 @@ pub(crate) struct Tidy {
     columns: Vec<usize>,
 }
 
-/// A slice of a normalized expression, with its offset.
+/// A slice of a normalized schedule expression, with its byte offset for error positions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece<'a> {
     pub(crate) text: &'a str,

@@ -8,7 +8,8 @@ use std::str::FromStr;
 
 use crate::suggest::nearest;
 
-/// The condition on its dependencies under which a job runs.
+/// The condition that the outcomes of a job's dependencies must meet for the job to run, as in
+/// Airflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TriggerRule {
     /// All dependencies have succeeded.
@@ -84,8 +85,8 @@ impl Upstream {
         Self { unfinished: jobs, ..Self::default() }
     }
 
-    /// Replaces one unfinished dependency in the counts with the outcomes of its runs, for a
-    /// dependency that has one run per item.
+    /// For a dependency that fans out into one run per item: removes it from the unfinished count,
+    /// and adds the counts of its `runs` instead.
     pub fn split(&mut self, runs: Self) {
         debug_assert!(self.unfinished > 0, "each ends once");
         self.unfinished = self.unfinished.saturating_sub(1) + runs.unfinished;

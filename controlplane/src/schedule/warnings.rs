@@ -62,7 +62,8 @@ fn clock(at: DateTime) -> String {
     at.strftime(format).to_string()
 }
 
-/// Warns of a step that does not divide its range: `*/45` is not every 45 minutes.
+/// The warning for a cron step that does not divide its field's range: `*/45` does not mean every
+/// 45 minutes.
 pub(crate) fn uneven(field: &Field, item: Piece<'_>, by: u8) -> String {
     let Field { name, each, around, least, .. } = field;
     let count = around.div_ceil(by);

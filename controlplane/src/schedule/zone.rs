@@ -6,7 +6,8 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::suggest::nearest;
 
-/// Abbreviations that are mistaken for zone names, with suggestions.
+/// Abbreviations such as `PST` that users mistake for IANA time zone names, each with the zones to
+/// suggest instead.
 const ABBREVIATIONS: [(&str, &str); 16] = [
     ("AEDT", "Australia/Sydney"),
     ("AEST", "Australia/Sydney"),

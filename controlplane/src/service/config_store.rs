@@ -109,7 +109,8 @@ pub(super) fn prepare(directory: &Path, state: &ConfigState) -> io::Result<Prepa
 }
 
 impl Home {
-    /// The data directory.
+    /// The data directory in which configuration changes are stored, or the reason why the
+    /// configuration is read-only.
     pub(super) fn directory(&self) -> Result<&Path, &str> {
         match self {
             Self::Directory { path, .. } => Ok(path),

@@ -125,7 +125,7 @@ pub struct ControlPlane {
     /// The active configuration of a cluster member, which a background task writes to the
     /// configuration file after a delay.
     to_keep: watch::Sender<Arc<ConfigState>>,
-    /// The revision in the configuration file.
+    /// The number of the configuration revision that was last written to the configuration file.
     kept: Mutex<u64>,
     /// A lock that is held from the validation of a change until it is written.
     writing: Mutex<()>,
@@ -137,7 +137,8 @@ pub struct ControlPlane {
     service_graph: OnceLock<Box<dyn ServiceGraph>>,
     /// Whether this node belongs to a cluster whose Raft group it has not started yet.
     is_starting: AtomicBool,
-    /// Whether this node joins for the first time, and lacks the cluster's configuration.
+    /// Whether this node is joining a cluster for the first time, and does not have the cluster's
+    /// configuration yet.
     is_joining: AtomicBool,
     awaits_voters: AtomicBool,
     /// Whether an upgrade has given the data directory to a new process.

@@ -139,7 +139,8 @@ impl ControlPlane {
         self.is_joining.load(Ordering::Relaxed)
     }
 
-    /// The local state from which this node builds its status reports to other nodes.
+    /// The sources from which this node's status reports to other nodes are built: its served
+    /// revision, configuration errors and task failures.
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
         let tasks = self.tasks.clone();

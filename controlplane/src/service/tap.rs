@@ -1,4 +1,4 @@
-//! Collects the events of a tap from all nodes and sidecars.
+//! Collects the events of a tap (a live request trace) from all nodes and sidecars.
 
 use std::sync::Arc;
 

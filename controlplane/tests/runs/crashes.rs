@@ -33,7 +33,7 @@ struct Process {
 struct Worker {
     session: u64,
     processes: BTreeMap<FencingToken, Process>,
-    /// Results that no scheduler has committed yet.
+    /// The results of this worker's ended attempts that no scheduler has committed yet.
     ended: Vec<(FencingToken, Ending)>,
     /// Whether the worker is partitioned: its processes keep running, but it cannot report.
     is_away: bool,
@@ -42,7 +42,7 @@ struct Worker {
 pub(super) struct World {
     rng: Rng,
     now: Timestamp,
-    /// Highest value that the clock has had.
+    /// The latest time that the simulated clock has shown. The clock can jump backwards.
     latest: Timestamp,
     jobs: Vec<Arc<JobSpec>>,
     pub(super) disk: Vec<Change>,

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::harness::{Harness, document, job};
 
-/// Starts the test job chain `list`, `each`, `sum`, and completes the first job with the argument
-/// `list` as the items for `each` to fan out over.
+/// Creates the job chain `list`, `each`, `sum`, and completes the job `list` with the argument
+/// `list` as its output, over which `each` fans out. `each_fields` are extra YAML fields of `each`.
 fn after_list(each_fields: &str, list: &str) -> Harness {
     let mut harness = Harness::new(&[
         document("JobPool", "db", "slots: 1"),

@@ -104,7 +104,7 @@ impl Harness {
         self.after(0)
     }
 
-    /// Ends the oldest running attempt of a job.
+    /// Ends the oldest running attempt of `job` with the outcome `ending`.
     pub(super) fn end(&mut self, job: &str, ending: Ending) -> String {
         self.end_with(job, ending, &[])
     }

@@ -121,8 +121,8 @@ fn a_deadline_keeps_the_order_of_missed_runs_all() {
     script.after(0, "a#13:4");
 }
 
-/// A run that inherited the queue position of a missed run that it replaced still waits for its
-/// retry backoff.
+/// A failed run waits for its retry backoff, even if it has inherited an earlier queue position by
+/// superseding a missed run.
 #[test]
 fn retries_back_off_when_slots_are_scarce() {
     let mut spec = picky("a", MissedRuns::Latest);
@@ -174,8 +174,8 @@ fn steps_keep_the_queue_position_of_superseded_runs() {
     script.after(0, "two#18:8");
 }
 
-/// The backoff counts from the report, not from the scheduler's last check, which may be a second
-/// old.
+/// The retry backoff is measured from the worker's failure report, not from the scheduler's last
+/// clock reading, which may be a second old.
 #[test]
 fn a_short_backoff_is_not_cut() {
     let mut spec = minutely("a");

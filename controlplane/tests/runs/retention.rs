@@ -49,7 +49,8 @@ fn removing_the_retention_frees_runs_at_once() {
     }
 }
 
-/// The lines of `records.jsonl` must never change, because later releases have to read these records.
+/// The stored job records in `records.jsonl` deserialize and serialize again unchanged. Never edit
+/// that file: later releases must still read such records.
 #[test]
 fn stored_records_keep_their_form() {
     let mut state = State::default();

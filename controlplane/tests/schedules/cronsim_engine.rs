@@ -10,8 +10,8 @@ use jiff::Timestamp;
 
 use super::differences::{Case, Response, compare};
 
-/// Runs cronsim on each input line. A case normally takes under a millisecond, and the timer aborts
-/// endless searches.
+/// A Python script that runs `cronsim` on each input line. A timer aborts searches that do not
+/// terminate.
 const SCRIPT: &str = "
 import signal, sys
 from datetime import datetime

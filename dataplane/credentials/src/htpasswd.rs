@@ -27,7 +27,8 @@ const MAX_CREDENTIALS_BYTES: usize = 768;
 #[derive(Default)]
 pub struct Users {
     by_name: BTreeMap<Box<str>, Arc<User>>,
-    /// For each user, a stand-in whose hash has the same cost and matches no password.
+    /// For each user, a decoy whose hash has the same cost but matches no password. Unknown user
+    /// names are verified against one, so that timing does not reveal which names exist.
     decoys: Vec<Arc<User>>,
 }
 
@@ -138,7 +139,8 @@ impl Users {
 }
 
 impl User {
-    /// Whether this is the stand-in for a name that no user has.
+    /// Whether this is a decoy that `Users::get_or_decoy` returned for an unknown user name. It
+    /// matches no password.
     #[must_use]
     pub fn is_decoy(&self) -> bool {
         self.text.is_empty()
@@ -184,7 +186,7 @@ impl PasswordHash {
         })
     }
 
-    /// A hash with the same cost that no password has.
+    /// Returns a password hash that takes as long to verify as this one, but matches no password.
     fn decoy(&self) -> Self {
         match self {
             Self::Bcrypt { cost, .. } => {

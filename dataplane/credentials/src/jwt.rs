@@ -223,7 +223,8 @@ fn json_object(part: &[u8]) -> Result<Map<String, Value>, TokenError> {
     serde_json::from_slice(&decode(part)?).map_err(|_| TokenError::Malformed)
 }
 
-/// Adds a claim as text. The parser has bounded the depth of `value`.
+/// Appends a JWT claim to `out` as name and text pairs: one per array item, with dotted names for
+/// nested objects. The JSON parser has bounded the recursion depth.
 fn flatten(name: &str, value: &Value, out: &mut Pairs) -> Result<(), TokenError> {
     match value {
         Value::Null => {}

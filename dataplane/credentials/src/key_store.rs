@@ -19,7 +19,8 @@ const RECENT: Duration = Duration::from_secs(15);
 /// Source of key set version numbers (epochs). It is global, so that no two key stores share one.
 static NEXT_EPOCH: AtomicU64 = AtomicU64::new(0);
 
-/// The last key set that was fetched from an issuer.
+/// Holds the JSON Web Key Set that was last fetched from one token issuer, and the state of its
+/// refetches.
 pub struct KeyStore {
     state: Mutex<State>,
     epoch: AtomicU64,

@@ -41,7 +41,7 @@ pub struct Field {
     pub name: Span,
     /// The value without surrounding whitespace. May be empty.
     pub value: Span,
-    /// Identifies headers that the codec or the proxy treats specially.
+    /// Which of the specially treated headers this is, or `Other`.
     pub known: KnownHeader,
     /// Whether the header must not be forwarded: it is hop-by-hop, named by Connection, or was left
     /// out by [`Fields::omit`] (RFC 9110 section 7.6.1).

@@ -86,7 +86,8 @@ pub enum Sender {
 /// The supported HTTP versions, oldest first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// HTTP/1.0: no chunks, and connections end unless both sides say otherwise.
+    /// HTTP/1.0: no chunked encoding, and connections close unless both sides send
+    /// `Connection: keep-alive`.
     Http10,
     /// HTTP/1.1.
     #[default]

@@ -220,7 +220,7 @@ impl Entry {
     }
 }
 
-/// The letters of a name, in lower case.
+/// The bytes of a header name in lower case, without `-` and `_`.
 fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
     name.iter().filter(|byte| !matches!(byte, b'-' | b'_')).map(u8::to_ascii_lowercase)
 }

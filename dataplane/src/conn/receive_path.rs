@@ -2,15 +2,16 @@
 
 use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
 
-/// Number of received buffers without a long body after which a connection stops receiving one
-/// buffer per event loop iteration, and returns to the default mode. These buffers together exceed
-/// the start of an upload that is buffered for retries.
+/// Number of buffers that a connection may receive one per event loop iteration without a long body
+/// starting, before it returns to the default receive mode. Together they must exceed the part of
+/// an upload that is buffered for retries.
 const MAX_STEPWISE_BUFFERS: u8 = 6;
 /// Number of consecutive full receive buffers after which a proxied byte stream switches to
 /// bypassing the driver's buffers. The same number of consecutive short reads switches it back.
 const STREAM_STREAK: u8 = 4;
 
-/// The protocol's state for choosing one connection's receive mode.
+/// Tracks the sizes of one connection's reads, to switch it between receiving into the driver's
+/// buffers and reading or splicing directly from the socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReceivePath {
     mode: ReceiveMode,
@@ -31,9 +32,9 @@ impl ReceivePath {
         self.mode == ReceiveMode::Buffers
     }
 
-    /// Starts bypassing the driver's receive buffers when a long body begins, and stops when it
-    /// ends. The connection then receives one buffer at a time, since the next message is likely to
-    /// be long, too.
+    /// Makes the connection bypass the driver's receive buffers while a long body arrives
+    /// (`is_direct`). After the body, the connection receives one buffer per event loop iteration,
+    /// since the next message is likely to be long too.
     #[inline]
     pub(crate) fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
         if is_direct != self.is_direct() {

@@ -1,6 +1,7 @@
 //! A generational slab for a driver's connections.
 //!
-//! Freed indexes are reused, most recent first, and the generation distinguishes their users.
+//! Freed indexes are reused, most recent first. Each slot counts its reuses (its generation), so
+//! that the key of a closed connection does not match a later one.
 
 #![forbid(unsafe_code)]
 

@@ -51,8 +51,8 @@ struct Conn {
     closed: bool,
     sending: Option<Payload>,
     direct: DirectState,
-    /// The registered interest. `None` while the socket is not in the poll set, where errors and
-    /// hang-ups would be reported forever.
+    /// The epoll events that the socket is registered for. `None` if it has been removed from the
+    /// epoll set, because epoll would otherwise keep reporting its error or hang-up.
     watched: Option<EventFlags>,
 }
 
@@ -262,8 +262,8 @@ impl Epoll {
         T::default()
     }
 
-    /// Handles an error or hang-up of a paused connection that is not sending, which would
-    /// otherwise be reported forever.
+    /// Marks a paused connection that is not sending as closed after `EPOLLERR` or `EPOLLHUP`, and
+    /// reports an error as a reset. Level-triggered epoll would otherwise repeat the event forever.
     fn broken(&mut self, key: ConnKey, flags: EventFlags, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get_mut(key) else { return };
         conn.closed = true;

@@ -340,8 +340,8 @@ pub trait Driver {
         0
     }
 
-    /// Time since the peer's last acknowledgement, if it ignores retransmissions or probes.
-    /// Otherwise 0, also for a live peer that has stopped reading.
+    /// Time since the peer's last TCP acknowledgement, if retransmissions or probes are going
+    /// unanswered. Otherwise 0, including for a live peer that has merely stopped reading.
     fn unresponsive_for(&self, _conn: ConnKey) -> Nanos {
         Nanos(0)
     }

@@ -18,8 +18,8 @@ pub(super) const MAX_PIECES: usize = 16;
 pub struct Payload {
     bytes: Vec<u8>,
     spliced: Spliced,
-    /// Number of bytes already sent from memory. Bytes sent from a pipe are subtracted from `total`
-    /// instead.
+    /// Number of the payload's in-memory bytes that have been sent. Bytes sent from a splice pipe
+    /// are not counted here, but subtracted from `total`.
     sent: usize,
     total: usize,
 }

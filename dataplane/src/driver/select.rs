@@ -115,7 +115,7 @@ pub fn uring() -> Result<DriverChoice, String> {
     Ok(DriverChoice { kind: DriverKind::Uring, reason: "asked for".into() })
 }
 
-/// The choice for an explicit request of epoll.
+/// Selects the epoll driver without probing io_uring, for when the operator has asked for epoll.
 pub fn epoll() -> DriverChoice {
     DriverChoice { kind: DriverKind::Epoll, reason: "asked for".into() }
 }

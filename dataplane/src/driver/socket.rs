@@ -1,7 +1,7 @@
-//! An accepted connection on its way to the driver that will serve it.
+//! An accepted connection that no I/O driver has opened yet.
 //!
-//! Owns the descriptor, or the simulator's end in its place, until [`super::Driver::open`]
-//! takes it; dropped before, the connection is closed.
+//! It owns the file descriptor, or a simulated socket, until [`super::Driver::open`] takes it.
+//! Dropping it before that closes the connection.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
-//! The file `quotas`: a log of the changed buckets of durable limits (docs/internals/storage-format.md).
+//! The file `quotas`: an append-only log of the buckets of rate limits that survive restarts
+//! (docs/internals/storage-format.md).
 //!
-//! A thread of its own appends and compacts, so that no decision waits for the disk. Neither the
-//! thread nor the file exists until a bucket is saved.
+//! A dedicated thread appends and compacts, so that no rate limit decision waits for the disk.
+//! Neither the thread nor the file exists until a bucket is saved.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,13 +19,15 @@ use shards::time::Nanos;
 const FILE_NAME: &str = "quotas";
 const MAGIC: &[u8] = b"CLQUOTA1";
 const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
-/// The file is compacted when it exceeds twice its last compacted size by this much.
+/// The quota file (the saved rate limit buckets) is compacted once it exceeds twice its last
+/// compacted size by this many bytes.
 const COMPACTION_SLACK: usize = 1 << 20;
 /// Maximum number of writes to the quota file that may be queued for the disk. There is about one
 /// per second.
 const MAX_WAITING_SAVES: usize = 64;
 
-/// Maximum bytes that are buffered for the next attempt while the disk fails.
+/// Maximum bytes of rate limit bucket records that are buffered for a retry while writes to the
+/// quota file fail.
 pub(super) const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

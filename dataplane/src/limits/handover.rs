@@ -17,8 +17,9 @@ use shards::time::Nanos;
 
 use super::file::{MAX_UNWRITTEN_BYTES, Record, encode_all, visit_latest};
 
-/// Name prefix of a record in the upgrade handover file that holds the tokens taken by one request.
-/// It keeps that record from replacing its bucket's record.
+/// The name prefix that marks a record in the hot upgrade handover file as the tokens taken by one
+/// request. Without it, the record would overwrite the state of the rate limit bucket with the same
+/// name.
 const CHARGE_PREFIX: &[u8] = b"\0";
 
 /// The writing end of the in-memory file through which the old process of a hot upgrade passes its

@@ -1,10 +1,10 @@
-//! The connections between the limit services of different nodes (data links).
+//! The connections between the rate limit services of different nodes (data links).
 //!
 //! A link carries messages in one direction: each node dials the nodes that it sends to, and only
 //! reads the links that it accepts. Two nodes therefore never have to agree on a link.
 //!
-//! The exception is a *guest*, the old process of an upgrade. It no longer has the peer port, so the
-//! members respond on the links that it dials.
+//! The exception is a *guest*, the old process of a hot upgrade. It no longer listens for other
+//! nodes, so they respond on the links that it dials.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -23,7 +23,8 @@ const GUEST_PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 2 };
 /// nothing.
 const IDLE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
-/// Unsent bytes per node above which further messages to that node are dropped.
+/// Maximum unsent bytes on the rate limit connection to one node. Beyond it, further messages to
+/// that node are dropped.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 /// Maximum number of incoming rate limit connections from other nodes, in addition to one per
 /// cluster member.
@@ -31,7 +32,8 @@ const MAX_EXTRA_LINKS: usize = 64;
 
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
-    /// A message from the old process of an upgrading node. Respond with [`Links::reply`].
+    /// A rate limit message from the old process of another node's hot upgrade, which no longer
+    /// accepts connections. Respond on the same connection with [`Links::reply`].
     FromGuest(ConnKey, Message),
     Failed(MemberId),
 }
@@ -139,9 +141,9 @@ impl Links {
         }
     }
 
-    /// Closes all rate limit connections to other nodes, because a hot upgrade has given the peer
-    /// port to a new process. Later connections announce that responses must come back on the same
-    /// connection.
+    /// Closes all rate limit connections to and from other nodes, after a hot upgrade has passed
+    /// the node-to-node listener to the new process. Connections that this process opens later ask
+    /// the peer to respond on the same connection.
     pub(super) fn become_guest(&mut self) {
         self.preface = GUEST_PREFACE;
         let outgoing = std::mem::take(&mut self.outgoing).into_values().filter_map(|it| it.conn);

@@ -27,8 +27,8 @@ pub(super) type Responses = Batch<(Caller, Outcome)>;
 /// A request of the admin API to a shard.
 #[derive(Debug)]
 pub enum Command {
-    /// Applies an operation to the named bucket. No outcome is sent if the bucket belongs to no
-    /// limit.
+    /// Applies an operation to the named rate limit bucket. No outcome is sent if the name matches
+    /// no configured limit.
     Apply(Vec<u8>, Operation, SyncSender<Outcome>),
     /// Lists up to this many of the shard's rate limit buckets that have rejected the most
     /// requests.

@@ -144,7 +144,8 @@ impl LimitService {
         }
     }
 
-    /// The longest round trip to another node, as measured while there are cluster limits.
+    /// The longest measured round-trip time to another node. It is measured only while rate limits
+    /// with `scope: cluster` are configured.
     pub fn round_trip(&self) -> Nanos {
         Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
     }
@@ -306,8 +307,9 @@ impl Worker {
         self.predecessor.take_if(|it| !it.poll(charge).inspect_err(warn_of_loss).unwrap_or(false));
     }
 
-    /// Waits, up to a timeout, for the operations in flight on other nodes, without starting new
-    /// ones. A lost response would leak a concurrency slot.
+    /// Waits, up to a timeout, for the responses to rate limit operations already sent to other
+    /// nodes, without starting new ones. A lost response could leave a slot of a concurrency limit
+    /// taken.
     fn quiesce(&mut self) {
         let deadline = self.links.now().mono.after(QUIESCE_TIMEOUT);
         while !self.coordinator.is_quiet() && self.links.now().mono < deadline {

@@ -13,7 +13,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, socket
 pub enum EndpointAddress {
     /// A TCP address.
     Ip(SocketAddr),
-    /// A Unix socket. Its path is never freed, so that requests can copy the address.
+    /// A Unix socket. Its address is leaked to get a `'static` reference, so that this enum can be
+    /// `Copy`.
     Unix(&'static SocketAddrUnix),
 }
 

@@ -45,8 +45,9 @@ impl From<routing::config::Announcement> for Version {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoHeader;
 
-/// Parses a header at the start of `bytes`. Returns its length and the client's addresses, which a
-/// proxy's own connection lacks. `Ok(None)` means incomplete.
+/// Parses a PROXY protocol header at the start of `bytes`. Returns its length and the client's
+/// addresses; these are `None` for a connection that the proxy opened for itself, such as a health
+/// check. `Ok(None)` means that more bytes are needed.
 pub fn parse(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoHeader> {
     let known = bytes.len().min(SIGNATURE.len());
     if bytes[..known] == SIGNATURE[..known] {

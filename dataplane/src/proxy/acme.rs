@@ -15,12 +15,14 @@ const CHALLENGE_PATH: &[u8] = b"/.well-known/acme-challenge/";
 /// Maximum length of a host name (RFC 1035 section 2.3.4).
 const MAX_HOST_BYTES: usize = 253;
 
-/// The responses to plain HTTP on a node with `--acme`.
+/// The data with which a node with `--acme` answers plain HTTP requests before routing: HTTP-01
+/// challenge responses, and redirects to HTTPS.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AcmeResponses {
     /// The key authorization for each ACME HTTP-01 challenge token.
     pub challenges: HashMap<Box<[u8]>, Arc<[u8]>>,
-    /// The host names that HTTPS serves, in lowercase. `*.` stands for one label.
+    /// The lowercase host names whose plain HTTP requests are redirected to HTTPS. A leading `*.`
+    /// matches one label.
     pub redirected: HashSet<Box<[u8]>>,
     /// The listener number of `--http`, whose requests are redirected to HTTPS.
     pub redirecting_listener: Option<u16>,

@@ -40,7 +40,8 @@ use crate::tls::{TlsProfile, UpstreamTls};
 pub(super) use choice::Draw;
 pub use registry::EndpointRegistry;
 
-/// Marks a node-wide endpoint number that no endpoint has in this version of the configuration.
+/// The placeholder in `ActiveConfig::places` for a node-wide endpoint ID that no endpoint of this
+/// configuration uses.
 const NOT_LISTED: u32 = u32::MAX;
 
 /// A backend endpoint in one version of the configuration.
@@ -62,8 +63,8 @@ pub(crate) struct EndpointState {
     pub(super) failure: LastFailure,
     /// The most recent health check failure.
     pub(super) failed_check: LastFailure,
-    /// Idle connections per shard. Empty if they cannot move between shards: with one shard, or
-    /// with TLS.
+    /// The number of idle pooled connections to this endpoint on each shard. Empty if connections
+    /// cannot move between shards, because there is only one shard or the endpoint uses TLS.
     pub(super) idle: Box<[IdleCount]>,
 }
 
@@ -105,7 +106,8 @@ pub struct ActiveConfig {
     /// The circuit breaker of each backend that has a traffic policy.
     breakers: Vec<Option<Arc<Breaker>>>,
     pub(super) counts: RequestCounts,
-    /// Index into `endpoints` for each slot (node-wide endpoint number).
+    /// Maps each endpoint's node-wide ID, which is stable across configuration changes, to its
+    /// index in `endpoints`.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy.
@@ -240,8 +242,8 @@ impl ActiveConfig {
         })
     }
 
-    /// The backend and circuit breaker of `target`, if it was selected under this version of the
-    /// configuration and its backend has a traffic policy.
+    /// The backend and circuit breaker for a request's selected endpoint. `None` if the backend has
+    /// no TrafficPolicy, or if `target` was selected under another version of the configuration.
     pub(super) fn policy(&self, target: &Target) -> Option<(BackendView<'_>, &Arc<Breaker>)> {
         let breaker = self.breaker(target.backend)?;
         let is_own = self.config.generation() == target.generation;
@@ -259,8 +261,9 @@ impl ActiveConfig {
         self.places.get(slot as usize).is_some_and(|place| *place != NOT_LISTED)
     }
 
-    /// Finds the endpoint of `target`, if it still exists. `target` may come from an older
-    /// configuration, whose endpoint index and slot number may have been reused.
+    /// Looks up a request's selected endpoint in this configuration, if it still exists. `target`
+    /// may come from an older configuration, so its endpoint index and ID may since have been
+    /// reused.
     #[inline]
     pub(super) fn find(&self, target: &Target) -> Option<&Endpoint> {
         if target.list == self.list {

@@ -9,11 +9,11 @@
 use crate::conn::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
 use crate::driver::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer};
 
-/// Bytes of small buffers retained after a burst.
+/// Total size of the small buffers that the pool keeps when it frees memory after a traffic burst.
 const RETAINED_SMALL_BYTES: usize = 256 << 10;
 /// Maximum number of pooled large buffers.
 const MAX_POOLED_LARGE: usize = 16;
-/// Maximum size of a small buffer: one receive plus its framing.
+/// Maximum size of a small pooled buffer: enough for the data of one socket read plus HTTP framing.
 const SMALL_BUFFER_BYTES: usize = 2 * RECEIVE_BUFFER_BYTES;
 /// Maximum size of a pooled large buffer: a connection's limit of unsent bytes, plus the bytes that
 /// arrive before pausing the sender takes effect.
@@ -23,7 +23,8 @@ pub(crate) const LARGE_BUFFER_BYTES: usize = super::SEND_CREDIT_BYTES + 2 * RECE
 pub(crate) struct Buffers {
     small: Pool,
     large: Vec<Vec<u8>>,
-    /// Bytes of buffers returned to the allocator.
+    /// Bytes of buffers that were freed instead of pooled, since `take_dropped` last reset this
+    /// count.
     dropped: usize,
     lists: Vec<Vec<(usize, RetainedBuffer)>>,
 }
@@ -81,7 +82,8 @@ impl Buffers {
         }
     }
 
-    /// Whether at least `many` bytes have been freed. If so, resets the count.
+    /// Returns whether the pool has freed at least `many` bytes of buffers since the count was last
+    /// reset, and if so resets it.
     pub(crate) fn take_dropped(&mut self, many: usize) -> bool {
         let enough = self.dropped >= many;
         if enough {

@@ -20,12 +20,14 @@ use crate::shard::Context;
 
 /// Idle time before the first keep-alive probe to a client.
 pub(super) const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
-/// How long a client may acknowledge nothing. Keep-alive gives up after the same time.
+/// How long a client may leave sent TCP data unacknowledged before it is considered dead. TCP
+/// keep-alive gives up after the same time.
 const CLIENT_TIMEOUT: Nanos = Nanos(2 * CLIENT_KEEP_ALIVE_SECONDS as u64 * Nanos::SECOND.0);
-/// How long a backend may acknowledge nothing. Keep-alive gives up after the same time.
+/// How long a backend may leave sent TCP data unacknowledged before it is considered dead. TCP
+/// keep-alive gives up after the same time.
 const BACKEND_TIMEOUT: Nanos = Nanos(2 * OUTBOUND_KEEP_ALIVE_SECONDS as u64 * Nanos::SECOND.0);
-/// How long a backend may acknowledge nothing once its endpoint has left the configuration.
-/// Replaces [`BACKEND_TIMEOUT`].
+/// How long a backend may leave sent TCP data unacknowledged once its endpoint has been removed
+/// from the configuration. Used instead of [`BACKEND_TIMEOUT`].
 const REMOVED_BACKEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 pub(super) fn is_client_dead(driver: &impl Driver, key: ConnKey) -> bool {

@@ -20,7 +20,8 @@ pub(super) struct Backlog {
     pub(super) is_full: bool,
 }
 
-/// The state of an exchange's client, as its timers need it.
+/// The state of a client connection, used to decide whether one of the request's timeouts has
+/// expired.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClientStatus {
     /// Whether the proxy has paused reading from the client.

@@ -101,7 +101,8 @@ pub(super) fn write_grpc(
     0
 }
 
-/// Writes an injected abort as gRPC's "Trailers-Only" response. Returns the length of its body, 0.
+/// Writes the gRPC error of a fault injection abort as a "Trailers-Only" response. Returns the body
+/// length, which is always 0.
 pub(super) fn write_grpc_abort(
     out: &mut Vec<u8>,
     status: GrpcStatus,

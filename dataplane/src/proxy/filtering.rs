@@ -19,7 +19,8 @@ use crate::http::write::Scheme;
 use crate::http::{Fields, Framing, KnownHeader, Method, ResponseHead};
 use crate::shard::Context;
 
-/// How often unused cache entries, descriptors and encoders are released.
+/// How often a shard frees the unused resources of its filters: static file cache entries, open
+/// files and compression encoders.
 const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 /// Maximum number of per-request filter states ([`Filtering`]) that are pooled to reuse their
 /// buffers.
@@ -40,14 +41,16 @@ impl FilterRuntime {
         Self { services: Services::new(descriptors), spare: Vec::new(), next_sweep: None }
     }
 
-    /// Drops the references to the filter plans of earlier configurations.
+    /// Frees the pooled per-request filter states after a configuration change, since they keep the
+    /// old configuration's filters alive.
     pub(super) fn config_changed(&mut self) {
         self.spare.clear();
     }
 }
 
 impl HttpProxy {
-    /// Gives a request the filters of its rule, unless it has them already.
+    /// Creates a request's filter state for the filters of its route rule, unless it already
+    /// exists.
     pub(super) fn begin_filters(&mut self, routed: &Routed<'_>) {
         let (served, id) = (self.served.get(), routed.incoming.id);
         let plan = served.rule_plans[routed.rule.0 as usize].filters.as_ref();
@@ -128,7 +131,8 @@ impl HttpProxy {
         }))
     }
 
-    /// Calls the filters that the request has not passed, until one stops it.
+    /// Runs the request hooks of the remaining filters in order, until one responds, fails or makes
+    /// the request wait.
     fn call_request_hooks(
         &mut self,
         routed: &Routed<'_>,
@@ -234,8 +238,8 @@ impl HttpProxy {
         Some(head)
     }
 
-    /// Writes a local response with the headers and the body that the filters give it. Returns
-    /// `false` if the response is an error that no filter replaces.
+    /// Runs the response filters on a proxy-generated response, and writes it. Returns `false` if
+    /// the caller must write the response itself, as for an error that no filter replaces.
     pub(super) fn filter_local_response(&mut self, id: ExchangeId, is_error: bool) -> bool {
         let Some(exchange) = self.exchanges.get(id) else { return false };
         let filtering = exchange.routing.filters.as_deref_mut();
@@ -322,8 +326,8 @@ impl HttpProxy {
 }
 
 impl Exchange {
-    /// Returns the status for an injected abort. A gRPC call gets 200, and the `grpc-status` that
-    /// stands for the HTTP status.
+    /// Records a fault injection abort, and returns the HTTP status to send. A gRPC call gets 200,
+    /// with the `grpc-status` that corresponds to `status`.
     #[cold]
     fn inject_abort(&mut self, status: u16) -> u16 {
         self.record.cause = Some("injected_abort");

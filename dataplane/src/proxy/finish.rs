@@ -126,7 +126,8 @@ impl HttpProxy {
         self.close_exchange(id);
     }
 
-    /// Ends an exchange that has no upstream any more, and frees its client for the next one.
+    /// Closes an exchange whose backend side is already released, and readies its client connection
+    /// for the next request.
     #[inline]
     pub(super) fn finish_exchange(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };

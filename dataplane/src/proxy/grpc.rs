@@ -46,7 +46,7 @@ impl GrpcStatus {
         })
     }
 
-    /// The status that reports an error of the proxy.
+    /// Maps an error of the proxy to a gRPC status.
     pub(super) fn of_error(error: ProxyError) -> Self {
         match (error, error.status()) {
             (ProxyError::ClientGone | ProxyError::SlowReader, _) => Self::CANCELLED,

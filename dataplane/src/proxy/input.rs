@@ -11,7 +11,8 @@ pub(super) const SPLICE_FROM_BYTES: usize = 8 << 10;
 /// The bytes that a parser works on.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// The bytes are in the driver's buffer, until the end of the event loop iteration.
+    /// The bytes are in a receive buffer of the I/O driver, which is valid only until the end of
+    /// the event loop iteration.
     Borrowed(RecvBuffer),
     /// The bytes are in a driver buffer that is retained for as long as they are referenced.
     Retained(RetainedBuffer),
@@ -38,8 +39,8 @@ pub(super) struct BodyData<'a> {
 }
 
 impl Input {
-    /// Wraps a receive buffer. A long buffer with `is_body` is retained, so that it can be
-    /// forwarded without copying.
+    /// Wraps a receive buffer of the I/O driver. If it holds a large amount of body data
+    /// (`is_body`), it is retained, so that the data can be forwarded without copying.
     #[inline]
     pub(super) fn new(driver: &mut impl Driver, recv_buffer: RecvBuffer, is_body: bool) -> Self {
         if is_body && recv_buffer.len() >= SPLICE_FROM_BYTES {
@@ -62,7 +63,8 @@ impl Input {
         self.locate(0).get(driver)
     }
 
-    /// The bytes from `at` on.
+    /// Returns the input from offset `at` onwards as body data, with its retained buffer if it has
+    /// one.
     #[inline]
     pub(super) fn data<'a>(&'a self, driver: &'a impl Driver, at: usize) -> BodyData<'a> {
         let retained = if let Self::Retained(buffer) = self { Some((buffer, at)) } else { None };

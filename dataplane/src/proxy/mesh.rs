@@ -37,8 +37,8 @@ pub enum Direction {
     Inbound,
 }
 
-/// How a listener handles its connections, if it does not act as an ordinary Gateway listener that
-/// terminates them.
+/// The special handling of a service mesh listener's connections. Ordinary Gateway listeners have
+/// no role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenerRole {
     /// The listener serves one port of a service in a sidecar, in the given direction.

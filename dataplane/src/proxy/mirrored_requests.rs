@@ -28,7 +28,8 @@ const TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// The mirrored requests of a shard.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Mirrors {
-    /// The most recently written request head of a rule with a mirror.
+    /// The serialized head of the most recently forwarded request whose rule has a RequestMirror
+    /// filter, from which the mirrored request is built.
     pub(in crate::proxy) head: Vec<u8>,
     /// Whether `head` announces a chunked body.
     pub(in crate::proxy) is_chunked: bool,

@@ -125,7 +125,7 @@ pub struct Setup {
     pub traces: Option<TraceSetup>,
     /// Number of file descriptors that the node may use for connections of all kinds.
     pub descriptors: u64,
-    /// Seed of request IDs and of the balancer.
+    /// Seed of the random number generator for request IDs and load balancing.
     pub seed: u64,
 }
 

@@ -118,7 +118,8 @@ impl Output {
         self.kept.push((self.bytes.len(), kept));
     }
 
-    /// Adopts the unsent output of another connection.
+    /// Fills this empty output buffer with the unsent output that was taken from another
+    /// connection, as after a failover.
     pub(crate) fn put_back(&mut self, unsent: UnsentOutput) {
         debug_assert_eq!(self.encoded(), 0, "it is the first to be sent");
         (self.bytes, self.kept) = unsent;

@@ -20,7 +20,8 @@ pub(super) struct Peer {
     /// The peer's IP address as text.
     pub(super) address: Address,
     pub(super) scheme: Scheme,
-    /// Whether the peer is a `--trusted-proxy`.
+    /// Whether the peer's address matches `--trusted-proxy`, so that its forwarding headers are
+    /// trusted.
     pub(super) is_trusted: bool,
     /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,

@@ -38,7 +38,7 @@ pub(super) struct Incoming<'a> {
 pub(super) struct Routed<'a> {
     pub(super) incoming: Incoming<'a>,
     pub(super) port: PortId,
-    /// The request attributes that matched the rule.
+    /// The request's host, path, query and method, as used for route matching.
     pub(super) query: route::Request<'a>,
     /// The normalized request path. Unlike the path used for route matching (`query`), it can be
     /// `*`.
@@ -333,7 +333,8 @@ impl HttpProxy {
         target.ok_or_else(|| self.served.get().missing_endpoint(backend))
     }
 
-    /// Admits a request at a backend with a TrafficPolicy. Returns `false` if it has been queued.
+    /// Checks the concurrency limit and circuit breaker of a backend's TrafficPolicy for a request.
+    /// Returns `false` if the request has been queued for a permit.
     fn enter(
         &mut self,
         id: ExchangeId,

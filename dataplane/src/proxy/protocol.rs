@@ -108,7 +108,8 @@ impl HttpProxy {
         (0..departed).for_each(|_| cx.node[0].clients(Owner::Http).leave());
     }
 
-    /// Whether a limit check waits for room in the ring to another shard.
+    /// Whether a rate limit check could not be sent yet, because the message queue to the shard
+    /// that owns its bucket is full.
     pub(crate) fn has_unsent_limit_checks(&self) -> bool {
         !self.limit_checks.unsent.is_empty()
     }

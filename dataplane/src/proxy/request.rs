@@ -132,7 +132,7 @@ impl HttpProxy {
         self.fetch_sent(id, &source.get(cx.driver)[..head.len]);
     }
 
-    /// Stores a request's head while the request waits for `wait`.
+    /// Suspends a request until the event `wait` occurs, keeping a copy of its head to resume from.
     pub(super) fn hold_head(&mut self, id: ExchangeId, head: &[u8], wait: Wait) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         self.io.buffers.fill(&mut exchange.routing.held_head);
@@ -141,7 +141,7 @@ impl HttpProxy {
         self.arm_exchange(id);
     }
 
-    /// Routes a held request again, if it still waits for `wait`.
+    /// Resumes routing a suspended request, if it is still waiting for the event `wait`.
     pub(super) fn resume_request<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -78,7 +78,8 @@ impl Io {
     }
 }
 
-/// This shard's view of the endpoints.
+/// One shard's state for backend endpoints: the connection pool, round-robin counters and health
+/// checks.
 pub(super) struct Backends {
     pub(super) pool: UpstreamPool,
     /// The round-robin position of each backend.
@@ -125,7 +126,7 @@ pub(super) struct Observers {
     pub(super) log: AccessLog,
     pub(super) traces: Traces,
     pub(super) taps: Taps,
-    /// When an invalid response may be logged again.
+    /// The earliest time at which another warning about an invalid backend response may be logged.
     next_warning: Nanos,
 }
 

@@ -25,7 +25,8 @@ const NO_RULE: RuleId = RuleId(u32::MAX);
 /// A shard's subrequests that are waiting to be sent, cancelled or completed.
 #[derive(Debug, Default)]
 pub(super) struct Subrequests {
-    /// The head of the subrequest that is opened next.
+    /// Buffer in which the request head of the next subrequest is built before the subrequest is
+    /// opened.
     head: Vec<u8>,
     /// Subrequests to send at the end of the event loop iteration, each with its backend and the
     /// configuration version in which that backend ID is valid.

@@ -38,7 +38,7 @@ pub struct Tunnels {
     pub peers: HashMap<IpAddr, TunnelPeer>,
 }
 
-/// Compares by identity, since TLS settings cannot be compared.
+/// Compares by pointer address, since TLS settings cannot be compared.
 impl PartialEq for Tunnels {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

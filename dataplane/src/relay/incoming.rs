@@ -36,10 +36,11 @@ pub(crate) enum ClientKind {
     Memcached {
         skips_auth: bool,
     },
-    /// Another primary, which sends its users, functions and scripts.
+    /// The peer is the primary of another replica set, which sends its ACL users, function
+    /// libraries and scripts to this primary.
     Definitions,
-    /// The reads of an in-sync replica's clients, whose permissions that replica has checked. An
-    /// older primary takes them for those of one Redis client.
+    /// The peer is an in-sync replica that forwards its clients' reads, having already checked
+    /// their ACL permissions. A primary of an older release treats it as an ordinary Redis client.
     ReplicaReads,
     /// The commands of a proxy port. An older primary takes them for those of one Redis client.
     Proxy,

@@ -30,19 +30,21 @@ pub(crate) use incoming::{ClientKind, RelayedClient};
 use pipe::Pipe;
 
 pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
-/// The preface of a node-to-node connection that relays a memcached client. An older primary
-/// rejects it, instead of parsing the client's requests as RESP.
+/// The preface of a node-to-node connection that relays a memcached client. A primary of an older
+/// release rejects it, instead of parsing the client's requests as RESP.
 pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 2 };
-/// The preface for [`ClientKind::Definitions`], which an older primary rejects too.
+/// The preface of a connection over which one primary sends its ACL users, functions and scripts to
+/// another ([`ClientKind::Definitions`]). A primary of an older release rejects it.
 pub(crate) const DEFINITIONS_PREFACE: Preface = Preface { kind: LinkKind::DEFINITIONS, version: 1 };
 /// The byte with which the primary accepts a connection that relays a client from another node.
 pub(crate) const ACCEPTED: u8 = b'+';
 const TOO_MANY_CLIENTS: u8 = b'-';
 
-/// How long a new client waits for a primary.
+/// How long a new Redis client waits for a reachable cache primary.
 const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(50);
-/// How long a client may take to read its last bytes and close.
+/// How long a relayed client whose connection is ending may take to read the remaining output and
+/// close its side.
 const LINGER: Nanos = Nanos::SECOND;
 /// Maximum number of connections to the primary opened for relayed clients per event loop
 /// iteration.
@@ -70,9 +72,11 @@ enum State {
     /// One of the two connections of a relayed Redis client (the client's own, or the one to the
     /// primary). Bytes received on each are forwarded to the other.
     Piping(Pipe),
-    /// A client that gets this error for its first request.
+    /// A client that cannot be relayed to a primary, and gets this error reply to its first
+    /// request.
     Rejecting(&'static [u8]),
-    /// A client whose output is flushed, and whose close is awaited.
+    /// A client in a lingering close: all output has been sent, and the relay waits for the
+    /// client's EOF.
     Lingering,
     /// On the primary, a connection from a node that relays a client, with the bytes so far of the
     /// header that names the client. `None` during the TLS handshake.
@@ -130,7 +134,8 @@ impl Relay {
         self.next_dial = Nanos(0);
     }
 
-    /// Takes the next waiting client that this node now serves itself.
+    /// Takes the next client that was waiting for a cache primary, if this node can now serve it
+    /// locally instead of relaying it.
     pub(crate) fn next_local<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<AcceptedConn> {
         let is_local =
             |waiting: &Waiting| cx.serves_clients(waiting.conn.listener.service == Service::Direct);
@@ -294,7 +299,8 @@ impl Relay {
         }
     }
 
-    /// How long the shard may sleep as far as the relay is concerned.
+    /// Shortens the shard's sleep time `wait` to the next timer or connection attempt for relayed
+    /// Redis clients.
     pub(crate) fn wait(&self, wait: Wait, now: Now) -> Wait {
         let client = self.waiting.front().map(|waiting| waiting.deadline.min(self.next_dial).0);
         match client.into_iter().chain(self.timers.next_deadline()).min() {
@@ -324,7 +330,8 @@ impl Relay {
     }
 }
 
-/// Begins to read from a client.
+/// Registers an accepted client's socket with the I/O driver as a connection to be relayed, and
+/// starts reading from it.
 fn open_client<D: Driver>(cx: &mut Context<'_, D>, conn: AcceptedConn) -> Option<ConnKey> {
     if conn.listener.service == Service::Resp(ServerMode::Cluster) {
         cx.loop_stats().cluster_connections.add(1);

@@ -19,7 +19,8 @@ pub(super) enum BackupError {
     Interrupted,
 }
 
-/// A backup that a helper thread is writing from the shards' dumps.
+/// An RDB backup of the node's keys, which a helper thread is writing from chunks that the shards
+/// send.
 pub(super) struct Backup {
     path: PathBuf,
     chunks: flume::Sender<Result<DumpChunk, DumpError>>,

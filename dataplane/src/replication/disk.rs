@@ -24,8 +24,8 @@ pub const CHECKPOINT_FILE: &str = "replication";
 const MAX_JOBS: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Reads the checkpoint of a data directory, if it has one. A damaged checkpoint is treated as
-/// describing no replica data.
+/// Reads the replication checkpoint file of a data directory, if it has one. A corrupt file is read
+/// as a checkpoint that claims no replicated data.
 pub fn read_checkpoint(directory: &Path) -> Option<Checkpoint> {
     match std::fs::read(directory.join(CHECKPOINT_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,

@@ -1,11 +1,14 @@
-//! An operator's request for a handover, from its arrival until the primary has changed.
+//! Tracks a manual failover of the cache primary, from the operator's request until the primary has
+//! changed.
 
 use shards::replication::{FailoverRequest, Successor, millis};
 use shards::time::Nanos;
 
-/// Delay before the handover, which disconnects clients, so that the request's reply leaves first.
+/// Delay before a manual failover starts. The failover disconnects clients, so the reply to the
+/// command that requested it must be sent first.
 const REPLY_TIME: Nanos = millis(50);
-/// Time after which a request lapses, if the primary could not hand over.
+/// Time after which a manual failover request is dropped if the primary has not handed over its
+/// role.
 const TIMEOUT: Nanos = millis(3_000);
 
 #[derive(Default)]
@@ -14,13 +17,16 @@ pub(super) struct PendingFailover(Option<Request>);
 #[derive(Clone, Copy)]
 struct Request {
     successor: Successor,
-    /// The epoch that the request ends.
+    /// The primary's epoch (failover term) when the failover was requested. The request is dropped
+    /// once the epoch changes.
     epoch: u64,
     since: Nanos,
 }
 
 impl PendingFailover {
-    /// The successor to ask the primary of `epoch` for.
+    /// Picks up a new manual failover request from `new`, and returns the requested successor while
+    /// the failover should be attempted. A request is dropped when it times out or the primary's
+    /// `epoch` changes.
     pub(super) fn poll(
         &mut self,
         new: &FailoverRequest,

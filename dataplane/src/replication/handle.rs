@@ -57,7 +57,8 @@ pub struct ClusterUpdate {
     pub nodes: BTreeSet<MemberId>,
     /// Whether this node is in contact with a Raft leader.
     pub has_leader: bool,
-    /// Whether the cluster admits only nodes that read all journal records of this release.
+    /// Whether the cluster's feature level excludes nodes of older releases, which cannot read all
+    /// of this release's write-ahead log record types.
     pub requires_new_records: bool,
     /// Sends a proposal to Raft without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
@@ -203,7 +204,8 @@ impl Replication {
         }
     }
 
-    /// Whether new Redis clients have to wait, for the cluster's state or for a primary.
+    /// Whether new Redis clients must wait, because the cluster state has not arrived yet or no
+    /// primary is available.
     pub fn holds_clients(&self) -> bool {
         self.shared.holds_clients.load(Ordering::Relaxed)
     }
@@ -218,7 +220,8 @@ impl Replication {
         lock(&self.mailbox).roster.clone()
     }
 
-    /// Whether this process has replicated a change that older releases cannot read.
+    /// Whether this process has replicated a write-ahead log record of a type that nodes of older
+    /// releases cannot read.
     pub fn has_new_records(&self) -> bool {
         self.shared.has_new_records.load(Ordering::Relaxed)
     }
@@ -228,7 +231,8 @@ impl Replication {
         String::from_utf8_lossy(&self.settings.subscribe().get().availability_zone).into_owned()
     }
 
-    /// Asks the primary of this node's replica set to hand over. The outcome shows in the map.
+    /// Requests a manual failover from the primary of this node's replica set to `successor`. Does
+    /// not wait: the result appears in a later `ClusterUpdate`.
     pub fn request_failover(&self, successor: Successor) {
         self.shared.failover.set(successor);
     }
@@ -249,7 +253,8 @@ impl Replication {
         lock(&self.mailbox).is_closed = true;
     }
 
-    /// Whether [`Self::close`] has returned, so that the roster no longer changes.
+    /// Whether [`Self::close`] has returned, so that this node's view of its replica set no longer
+    /// changes.
     pub fn is_closed(&self) -> bool {
         lock(&self.mailbox).is_closed
     }

@@ -1,4 +1,5 @@
-//! One replication link to each other node. The node with the lower number dials.
+//! Maintains one replication connection to each other node. The node with the lower member ID
+//! connects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -109,7 +110,8 @@ impl Links {
         silent.map(|(node, _)| *node)
     }
 
-    /// The nodes that are not linked because their Redis password differs.
+    /// The nodes whose replication connections were recently rejected because their Redis password
+    /// differs.
     pub(super) fn rejected(&self, now: Nanos) -> impl Iterator<Item = MemberId> {
         let recent = self
             .rejected
@@ -128,7 +130,8 @@ impl Links {
         }
     }
 
-    /// Dials missing links, and closes those that are silent or lead to former members.
+    /// Opens the missing replication connections, and closes those that have timed out, have an
+    /// overfull send queue, or lead to nodes that have left the cluster.
     pub(super) fn maintain(&mut self, directory: &PeerDirectory, now: Nanos) {
         self.close_where(|link| {
             let is_former = link.peer.is_some_and(|peer| !directory.members.contains_key(&peer));
@@ -188,7 +191,8 @@ impl Links {
         }
     }
 
-    /// Waits for the network or a wake-up, and adds to [`Links::events`].
+    /// Waits for network I/O or a wake-up, and appends the resulting replication connection events
+    /// to [`Links::events`].
     pub(super) fn turn(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
         let mut events = std::mem::take(&mut self.driver_events);
         self.driver.turn(wait, &mut events)?;

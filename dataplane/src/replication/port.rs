@@ -1,4 +1,5 @@
-//! The rings and atomics between the shards and the replication thread.
+//! The ring buffers and atomic flags through which the shards and the replication thread
+//! communicate.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
@@ -50,7 +51,8 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Whether this node reads the requests of new clients itself.
+    /// Whether this node parses the requests of new Redis clients itself, instead of relaying the
+    /// clients or making them wait.
     pub(crate) fn is_here(self) -> bool {
         matches!(self, Self::Local | Self::Redirect)
     }
@@ -84,7 +86,8 @@ pub(crate) struct Directive {
     pub(crate) end: Position,
     pub(crate) topology: Option<Arc<Topology>>,
     pub(crate) slots: Option<SlotDirective>,
-    /// Set on a replica or spare that has Redis clients of its own.
+    /// The current primary and the read lease, which a node that is not a primary needs to serve
+    /// Redis clients itself. `None` on a primary.
     pub(crate) upstream: Option<(Arc<Upstream>, Arc<ReadGate>)>,
 }
 
@@ -178,11 +181,13 @@ pub(crate) struct Shared {
     /// The position of the first batch of writes that replicas have not confirmed. Replies that
     /// depend on it or on later batches are held back.
     pub(crate) first_unconfirmed: AtomicU64,
-    /// Whether clients that write must wait for the replicas.
+    /// Whether the replicas, or the target of a slot migration, lag so far behind that clients
+    /// which write must pause.
     pub(crate) is_behind: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
     pub(crate) failover: Arc<FailoverRequest>,
-    /// Whether a shard has accepted a change that older releases cannot read.
+    /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
+    /// releases cannot read.
     pub(crate) has_new_records: Arc<AtomicBool>,
     /// On a node without a write-ahead log, the replication stream position of the latest batch of
     /// writes, from which new batches are numbered.

@@ -1,4 +1,5 @@
-//! The replication thread's part in replica reads: it publishes the read lease and the changed slots.
+//! Publishes a replica's read lease (the primary's permission to serve reads locally) and its
+//! recently changed hash slots from the replication thread to the shards.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,7 +7,8 @@ use std::sync::atomic::Ordering;
 use shards::replication::{GateLease, ReadGate};
 use shards::time::Nanos;
 
-/// How long commits are requested after a read has waited for one.
+/// How long a replica keeps asking the primary for immediate commit notifications after a read has
+/// had to wait for a write to be committed.
 const DEMAND_INTERVAL: Nanos = Nanos::SECOND;
 
 #[derive(Default)]
@@ -17,7 +19,8 @@ pub(super) struct ReadControl {
 }
 
 impl ReadControl {
-    /// Publishes the read lease. Returns whether it has changed.
+    /// Publishes the replica's read lease (the primary's permission to serve reads locally) and its
+    /// in-sync status to the shards. Returns whether the lease has changed.
     pub(super) fn publish(&mut self, lease: GateLease, is_in_sync: bool) -> bool {
         if self.gate.is_in_sync.load(Ordering::Relaxed) != is_in_sync {
             self.gate.is_in_sync.store(is_in_sync, Ordering::Release);
@@ -29,7 +32,8 @@ impl ReadControl {
         old != lease
     }
 
-    /// Whether a read has waited recently. Only then are batches and commits passed on without delay.
+    /// Whether a read on this replica has recently had to wait for a write to be committed. Only
+    /// then are replicated writes and commit notifications passed on without a batching delay.
     pub(super) fn has_waiting_reads(&mut self, now: Nanos) -> bool {
         if now >= self.demand_until && self.gate.has_waiters.swap(false, Ordering::Relaxed) {
             self.demand_until = now.after(DEMAND_INTERVAL);

@@ -37,7 +37,8 @@ pub(super) fn topology(
     })
 }
 
-/// The replica set for the commands of a replica or spare.
+/// Builds the view of the replica set that a node which is not a primary needs to serve commands:
+/// the current primary, the set's hash slots and the replication progress.
 pub(super) fn upstream(session: &Session, endpoints: &KnownEndpoints) -> Option<Upstream> {
     let (map, me) = (session.cluster.map.as_ref()?, session.cluster.me);
     let serving = session.replicator.serving_primary().filter(|(node, _)| *node != me);

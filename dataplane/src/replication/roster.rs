@@ -1,4 +1,5 @@
-//! The nodes of an unsharded cache as any one of them sees them, for the Sentinel.
+//! This node's view of the primary and replicas of an unsharded cache, for the built-in Redis
+//! Sentinel.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,23 +12,26 @@ use shards::time::Nanos;
 use super::links::Links;
 use super::session::Session;
 
-/// How long no primary may serve before the last one counts as failed. A handover is shorter.
+/// How long the cache may be without a serving primary before the last one is reported as down. A
+/// planned failover takes less than this.
 const HANDOVER_TIME: Nanos = Nanos::SECOND;
 
 /// One node's view of the cache's replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
-    /// The ID of the replica map.
+    /// The ID of the replica map (the placement of primaries and replicas on nodes). Epochs and
+    /// offsets of different maps are unrelated.
     pub map_id: u64,
     /// The ID of this node.
     pub me: MemberId,
     /// The last primary that has served clients, as far as this node knows.
     pub primary: MemberId,
-    /// The number of that primary's epoch.
+    /// The epoch (failover term) in which `primary` served clients.
     pub epoch: u64,
-    /// Whether that primary still serves clients, or has only just stopped.
+    /// Whether `primary` still serves clients, or stopped less than `HANDOVER_TIME` ago.
     pub is_serving: bool,
-    /// Whether the previous primary is known to have failed, instead of handing over.
+    /// Whether `primary` is known to have been promoted because its predecessor failed, rather than
+    /// by a planned failover.
     pub is_takeover: bool,
     /// The nodes of the cluster whose addresses are known, including this one.
     pub nodes: BTreeMap<MemberId, RosterNode>,
@@ -38,23 +42,27 @@ pub struct Roster {
 pub struct RosterNode {
     /// The node's announced address.
     pub endpoint: Arc<Endpoint>,
-    /// Whether the node belongs to the replica set, and is no spare.
+    /// Whether the node belongs to the replica set, as opposed to being a spare node that holds no
+    /// keys.
     pub is_member: bool,
-    /// Whether the map lists the node's copy as in sync.
+    /// Whether the control plane lists this node's copy of the data as in sync with the primary.
     pub is_in_sync: bool,
-    /// Whether this node has a link to the node.
+    /// Whether the local node has a replication connection to this node. Always `true` for the
+    /// local node itself.
     pub is_connected: bool,
-    /// The last batch that the node has reported.
+    /// The replication offset that this node last reported; 0 if it is unknown.
     pub offset: Offset,
 }
 
-/// The announced addresses of the nodes, and the last primary. Both are kept after a link closes.
+/// The addresses that the cache's nodes announce to clients, and the last serving primary. Both are
+/// remembered after a replication connection closes.
 #[derive(Default)]
 pub(super) struct KnownEndpoints {
     endpoints: BTreeMap<MemberId, Arc<Endpoint>>,
-    /// The ID of a replica map, with the last serving primary under it and its epoch number.
+    /// The last primary that served clients: the ID of the replica map (placement of the cache on
+    /// nodes), the primary's node ID, and its epoch (failover term).
     last_primary: Option<(u64, MemberId, u64)>,
-    /// When a primary last served.
+    /// When a cache primary was last seen serving clients.
     last_served: Nanos,
     is_serving: bool,
 }
@@ -80,7 +88,9 @@ impl KnownEndpoints {
         self.is_serving = now.since(self.last_served) < HANDOVER_TIME;
     }
 
-    /// The roster, once a primary has served. Until then the map may be one that Raft replays.
+    /// Builds this node's view of the replica set for Redis Sentinel clients. Returns `None` for a
+    /// sharded cache, and until a primary has served, since before that the placement may be an old
+    /// one that Raft is replaying.
     pub(super) fn roster(&self, session: &Session, links: &Links) -> Option<Roster> {
         let (cluster, replicator) = (&session.cluster, &session.replicator);
         let map = cluster.map.as_ref().filter(|map| !map.is_sharded())?;

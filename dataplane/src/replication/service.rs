@@ -36,7 +36,8 @@ use crate::thread_scheduling;
 const TICK: Nanos = millis(20);
 /// How long a primary that shuts down lets its clients finish before it hands over.
 const DRAIN_TIME: Nanos = millis(100);
-/// How long a node that shuts down waits for its successor, or for its removal from the in-sync set.
+/// How long a node that shuts down waits for another node to take over as primary, or for its own
+/// removal from the in-sync replicas.
 const LEAVE_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 
 /// How long a node of a sharded cache lets new clients wait until it knows the addresses of all primaries.

@@ -83,7 +83,7 @@ fn unbalanced_slots(cluster: &ClusterUpdate) -> usize {
         .sum()
 }
 
-/// Why a node cannot replicate for a while.
+/// A temporary failure that keeps this node from replicating: its reason, and when it expires.
 pub(super) struct Fault {
     pub(super) reason: String,
     until: Nanos,

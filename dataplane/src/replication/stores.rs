@@ -237,8 +237,9 @@ impl Stores {
         self.running().any(|flags| flags.fields_expire.load(Ordering::Relaxed))
     }
 
-    /// Whether a shard could not apply a batch since the last call. If so, ends the read lease first,
-    /// because only the shard's flag has stopped its reads so far.
+    /// Returns whether a shard has failed to apply replicated writes since the last call, and
+    /// clears the failure flags. Revokes the replica's read lease first, since until then only
+    /// those flags keep the shard from serving stale reads.
     pub(super) fn take_failure(&mut self) -> bool {
         let has_failed = self.running().any(|flags| flags.has_failed.load(Ordering::Acquire));
         if has_failed {
@@ -299,7 +300,8 @@ impl Stores {
         is_stalled
     }
 
-    /// Whether the shards' replica state is present as `upstream` says, and names this primary.
+    /// Whether the shards have already been sent the primary, the hash slots and the in-sync status
+    /// in `upstream`.
     pub(super) fn has_upstream(&self, upstream: Option<&Upstream>) -> bool {
         let key = |it: &Upstream| (it.serving, it.stripes, it.progress.is_in_sync);
         self.directive.upstream.as_ref().map(|(it, _)| key(it)) == upstream.map(key)
@@ -344,7 +346,8 @@ impl Stores {
         self.broadcast(|| Command::Direct(directive.clone()));
     }
 
-    /// Divides a batch among the shards that own its slots. Also records the changed slots for reads.
+    /// Splits a batch of replicated writes among the shards that own its hash slots. Also records
+    /// which slots it changes, so that replica reads of them wait until it is committed.
     pub(super) fn apply(
         &mut self,
         position: Position,
@@ -427,7 +430,8 @@ impl Stores {
         }
     }
 
-    /// Moves queued commands into the rings.
+    /// Moves the replication thread's queued commands into the ring buffer of each shard, as far as
+    /// there is room.
     pub(super) fn send_commands(&mut self, now: Nanos) {
         for (channel, flags) in self.channels.iter_mut().zip(&self.shared.shards) {
             if flags.has_ended.load(Ordering::Acquire) {
@@ -513,7 +517,7 @@ impl Stores {
         }
     }
 
-    /// Wakes the shards whose replies or reads wait for a gate.
+    /// Wakes the sleeping shards that hold back replies or reads until replication advances.
     pub(super) fn wake_gated_shards(&self) {
         // Either a shard sees the new gate before it sleeps, or this sees that it sleeps.
         fence(Ordering::SeqCst);

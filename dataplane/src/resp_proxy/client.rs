@@ -1,4 +1,5 @@
-//! One client of the proxy port: drives its rounds, picks its links, and limits its buffers.
+//! One client of the Redis proxy (`--resp-proxy`): runs its pipelined commands in batches, picks
+//! its connections to the primaries, and limits its buffers.
 
 use shards::ids::ClientId;
 use shards::replication::millis;
@@ -18,14 +19,16 @@ use crate::conn::{Keyed, LINGER};
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
-/// Unsent replies above which a client's commands wait.
+/// Size of a client's unsent replies above which the Redis proxy stops running its commands.
 const MAX_OUTPUT_BYTES: usize = 8 << 20;
-/// Waiting requests above which receiving pauses.
+/// Size of a client's buffered requests above which the Redis proxy pauses reading from it.
 const MAX_INPUT_BYTES: usize = 256 << 10;
-/// `MAX_INPUT_BYTES` for a client that is blocked or does not read. It may be sending its whole
-/// pipeline before it reads the first reply.
+/// The input buffer limit, instead of `MAX_INPUT_BYTES`, for a client that is in a blocking command
+/// or is not reading its replies. Such a client may be sending its whole pipeline before it reads
+/// the first reply.
 const MAX_STALLED_INPUT_BYTES: usize = 32 << 20;
-/// How long a client above `MAX_OUTPUT_BYTES` may read nothing.
+/// How long a client with more than `MAX_OUTPUT_BYTES` of unsent replies may make no progress
+/// before it is closed.
 const STALL_TIMEOUT: Nanos = millis(10_000);
 /// Maximum size of an unfinished request, so that the parser's 32-bit offsets suffice.
 const MAX_QUERY_BYTES: u64 = 1 << 30;
@@ -45,14 +48,16 @@ pub(super) enum CloseReason {
     Round(#[from] RoundError),
 }
 
-/// When a client must be advanced again, apart from its events.
+/// When the Redis proxy must next run a client: only after an event, in the next event loop
+/// iteration, or at a given time.
 pub(super) enum NextWake {
     Event,
     Turn,
     At(Nanos),
 }
 
-/// The links that a client has used, by node and lane. Some may have closed since.
+/// The connections to primaries that a client has used, by node and kind of connection. Some may
+/// have closed since.
 #[derive(Default)]
 struct UsedLinks(Vec<(Node, Lane, ConnKey)>);
 
@@ -64,14 +69,16 @@ pub(super) struct Client {
     pub(super) round: Round,
     links: UsedLinks,
     retry_at: Option<Nanos>,
-    /// The next check of a client that does not read, with its unsent bytes at the last one.
+    /// While the client is above its output limit: when to check next that it is making progress,
+    /// and its count of buffered bytes at the previous check.
     stall: Option<(Nanos, usize)>,
-    /// The end of the wait for the peer's EOF, after the last reply.
+    /// Deadline of the lingering close, which waits for the client's EOF after the last reply.
     linger_until: Option<Nanos>,
     is_paused: bool,
     /// Whether the peer has closed its sending side.
     pub(super) has_ended: bool,
-    /// Whether the client is in `RespProxy::runnable`.
+    /// Whether the client is already in the Redis proxy's list of clients to run in this event loop
+    /// iteration.
     pub(super) is_runnable: bool,
     /// The time of the client's pending timer.
     pub(super) timer: Option<Nanos>,
@@ -102,7 +109,7 @@ impl Client {
         }
     }
 
-    /// Adds the client to `list`, at most once.
+    /// Schedules the client to run by adding it to `list`, unless it is already listed.
     #[inline]
     pub(super) fn wake(&mut self, list: &mut Vec<ConnKey>) {
         if !std::mem::replace(&mut self.is_runnable, true) {
@@ -116,7 +123,8 @@ impl Client {
             && (self.session.is_blocking || self.round.is_empty() && self.input.len() == 0)
     }
 
-    /// Finishes the commands that have their replies, starts further ones, and sends.
+    /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
+    /// to the primaries, and flushes its output. Returns when to run it next.
     pub(super) fn advance<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -149,7 +157,8 @@ impl Client {
         })
     }
 
-    /// Returns whether the client has further work that waits for no primary.
+    /// Replies to the client's completed commands and forwards the next ones, until it has to wait.
+    /// Returns whether work remains that does not depend on a primary's reply.
     fn run_rounds<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -237,7 +246,8 @@ impl Client {
         });
     }
 
-    /// Closes the client's private links, and forgets the shared ones.
+    /// Closes the client's dedicated connections to the primaries, and drops its references to the
+    /// shared ones.
     pub(super) fn close_links(&mut self, driver: &mut impl Driver, links: &mut Links) {
         for (_, lane, key) in self.links.0.drain(..) {
             if matches!(lane, Lane::Private | Lane::Subscriptions) {
@@ -288,7 +298,8 @@ fn max_query_bytes<D: Driver>(cx: &Context<'_, D>) -> usize {
 }
 
 impl UsedLinks {
-    /// The client's link to a node, which is opened if needed.
+    /// Returns the client's connection of the kind `lane` to the primary `node`, opening one if
+    /// necessary.
     #[inline]
     fn get<D: Driver>(
         &mut self,

@@ -1,4 +1,5 @@
-//! Sends this primary's users, function libraries and scripts to the other primaries.
+//! Sends this primary's ACL users, function libraries and scripts to the other primaries of a
+//! sharded cache.
 //!
 //! It runs on the first shard. [`shards::command::SharedDefinitions`] has the rules for merging.
 
@@ -16,36 +17,44 @@ use crate::driver::Driver;
 use crate::replication::port::Route;
 use crate::shard::Context;
 
-/// Time without a change before changes are sent. A cluster client that sends a command to each
-/// primary has usually finished by then.
+/// Debounce delay: changes to ACL users, functions and scripts are sent to the other primaries once
+/// there has been none for this long. A cluster client that sends a command to each primary has
+/// usually finished by then.
 const QUIET_TIME: Nanos = millis(50);
-/// Maximum delay of a change while further ones follow.
+/// Maximum time for which continuing changes can postpone sending ACL users, functions and scripts
+/// to the other primaries.
 const MAX_DELAY: Nanos = millis(500);
 const MIN_RETRY_DELAY: Nanos = millis(20);
-/// The longest delay after failures. A primary of an older release rejects every attempt.
+/// Maximum backoff between attempts to send ACL users, functions and scripts to another primary. A
+/// primary of an older release rejects every attempt.
 const MAX_RETRY_DELAY: Nanos = millis(2_000);
 
 #[derive(Default)]
 struct PeerProgress {
-    /// The versions that the peer has confirmed.
+    /// The versions of the ACL users, functions and scripts that this peer has acknowledged.
     confirmed: DefinitionVersions,
-    /// The versions in the request that awaits its reply.
+    /// The versions of the ACL users, functions and scripts in the request that this peer has not
+    /// yet replied to.
     in_flight: Option<DefinitionVersions>,
-    /// When to compare the peer with the catalog again.
+    /// When to check next whether this peer lacks any of the local ACL users, functions or scripts.
     due: Option<Nanos>,
     retry_delay: Nanos,
-    /// For this node: whether the changes from before it served as a primary have been stamped.
+    /// Only for the local node: whether the ACL users, functions and scripts that changed before it
+    /// became a primary have been assigned versions.
     has_stamped_old_changes: bool,
 }
 
 #[derive(Default)]
 pub(super) struct DefinitionSync {
-    /// The primaries, including this node, which receives the versions of its own changes.
+    /// The synchronization state of each primary. Includes the local node, which is sent requests
+    /// that assign versions to its own changes.
     peers: BTreeMap<Node, PeerProgress>,
-    /// The routes under which the peers have confirmed. A failover may lose what they confirmed.
+    /// The version of the cluster topology under which the peers' acknowledgements were received.
+    /// They are discarded when it changes, since a failover may lose acknowledged data.
     routes_version: u64,
     catalog_revision: u64,
-    /// The times of the first and the last change that has not been examined.
+    /// The times of the first and the last local change to ACL users, functions or scripts that has
+    /// not yet been scheduled for sending.
     changes: Option<(Nanos, Nanos)>,
 }
 
@@ -102,7 +111,8 @@ impl DefinitionSync {
         }
     }
 
-    /// Records the outcome of the request to a node.
+    /// Handles the result of sending ACL users, functions and scripts to `node`: records the
+    /// acknowledged versions, or schedules a retry.
     pub(super) fn complete(
         &mut self,
         node: Node,

@@ -10,7 +10,7 @@ use crate::resp::{Parser, ParserLimits, Step};
 #[derive(Default)]
 pub(super) struct RequestBuffer {
     bytes: Vec<u8>,
-    /// Offset of the first request that is not part of a round.
+    /// Offset in `bytes` of the first request that has not yet been accepted for execution.
     start: usize,
     parser: Parser,
     spans: Vec<Span>,
@@ -28,7 +28,8 @@ impl RequestBuffer {
         self.needs_more = false;
     }
 
-    /// Passes requests to the planner until its round is complete, or the input is used up.
+    /// Parses buffered requests and passes them to `planner`, until its batch of commands is
+    /// complete or the input is used up.
     pub(super) fn fill_round(&mut self, planner: &mut Planner<'_>, settings: &Settings) {
         self.needs_more = false;
         while !planner.is_complete() && self.plan_request(planner, settings) {}
@@ -42,7 +43,8 @@ impl RequestBuffer {
         }
     }
 
-    /// Returns whether a request was added to the round.
+    /// Parses the client's next request and passes it to `planner`. Returns whether it was added to
+    /// the current batch of commands.
     #[inline]
     fn plan_request(&mut self, planner: &mut Planner<'_>, settings: &Settings) -> bool {
         let limits = match planner.session.is_authenticated() {

@@ -20,10 +20,12 @@ use crate::driver::{ConnKey, Driver};
 use crate::relay::{ACCEPTED, ClientKind};
 use crate::resp::ReplyScanner;
 
-/// Maximum size of one reply of a primary. A larger one closes the link.
+/// Maximum size of one reply from a primary to the Redis proxy. A larger one closes the connection
+/// to that primary.
 const MAX_REPLY_BYTES: usize = 1 << 30;
 
-/// The credentials and protocol of a link. Clients share a link only if these are equal.
+/// The credentials and RESP version of a proxy connection to a primary. Clients share a connection
+/// only if these are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LinkIdentity {
     /// The encoded request that logs in: AUTH, or PING for the default user without a password.
@@ -47,16 +49,17 @@ impl LinkIdentity {
     }
 }
 
-/// The purpose of a link.
+/// What a connection from the Redis proxy to a primary is used for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LinkRole {
-    /// Carries the commands of clients with this identity.
+    /// The connection carries the commands of clients with these credentials and this RESP version.
     Commands(LinkIdentity),
-    /// Carries one client's subscriptions. It uses RESP3, so messages differ from replies.
+    /// The connection carries one client's Pub/Sub subscriptions, and logs in with this encoded
+    /// request. It uses RESP3, so that messages can be told from replies.
     Subscriptions(Rc<[u8]>),
-    /// Checks the credentials of new clients.
+    /// The connection is only used to have the primary verify the credentials of proxy clients.
     Logins,
-    /// Carries users, functions and scripts to another primary.
+    /// The connection carries ACL users, functions and scripts to another primary.
     Definitions,
 }
 
@@ -66,29 +69,32 @@ impl LinkRole {
     }
 }
 
-/// The receiver of a reply.
+/// The originator of a request that the Redis proxy has sent to a primary, to which the reply is
+/// delivered.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Requester {
-    /// A client, with the index of the request in its round.
+    /// A proxy client, with the index of the request in its current batch of commands (`Round`).
     Client(ConnKey, usize),
-    /// The synchronization of definitions with this node.
+    /// The task that sends ACL users, functions and scripts to the given primary.
     Definitions(Node),
 }
 
 /// Why a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestFailure {
-    /// The request has not left this node.
+    /// The request was never sent to the primary, and so was not executed.
     NotSent,
-    /// The request has not left this node, because the primary rejected the link's credentials.
+    /// The request was never sent, because the primary rejected the credentials of the proxy's
+    /// connection.
     Denied,
     /// The request may or may not have been executed by this node, or may still be.
     Lost(Node),
 }
 
-/// A complete frame from a primary.
+/// A complete reply or Pub/Sub push from a primary, with its recipient.
 pub(super) enum Delivery<'a> {
-    /// The first error among the replies to a request, or else the last reply.
+    /// The reply to a forwarded request. If the request consisted of several commands, this is
+    /// their first error, or else their last reply.
     Reply(Requester, &'a [u8]),
     /// A Pub/Sub push for a subscriber.
     Push(ConnKey, &'a [u8]),
@@ -98,7 +104,7 @@ pub(super) enum Delivery<'a> {
 enum LinkPhase {
     Connecting,
     Accepting,
-    /// Waits for this many replies to the login.
+    /// The connection waits for this many more replies to its login commands (AUTH and HELLO).
     LoggingIn(usize),
     Ready,
 }
@@ -107,23 +113,27 @@ pub(super) struct Link {
     pub(super) key: ConnKey,
     pub(super) node: Node,
     pub(super) role: LinkRole,
-    /// The only client of a private link.
+    /// The client to which this connection to a primary is dedicated; `None` if it is shared.
     pub(super) owner: Option<ConnKey>,
-    /// When the link was opened or, once it is ready, when it last sent a request.
+    /// When the connection to the primary was opened or, once it has logged in, when it last sent a
+    /// request.
     pub(super) last_used: Nanos,
-    /// Since when the node has not been a reachable primary.
+    /// When the node at the other end was first seen to be no longer a reachable primary; `None`
+    /// while it is one.
     pub(super) obsolete_since: Option<Nanos>,
     pub(super) output: SendBuffer,
     phase: LinkPhase,
-    /// Requests that wait for the end of the login.
+    /// Encoded requests that are held back until the connection has logged in to the primary.
     early_requests: Vec<u8>,
-    /// The requesters in order, each with its number of outstanding replies.
+    /// The originators of the requests that await replies on this connection, oldest first, each
+    /// with its number of outstanding replies.
     pending: VecDeque<(Requester, usize)>,
     /// Number of entries at the end of `pending` that have not been handed to the driver.
     unsent: usize,
-    /// The first error among the replies to the oldest request.
+    /// The first error reply so far to the oldest pending request, which may consist of several
+    /// commands.
     first_error: Vec<u8>,
-    /// The beginning of an incomplete frame.
+    /// The bytes received so far of an incomplete RESP reply or push.
     partial: Vec<u8>,
     scanner: ReplyScanner,
 }
@@ -164,7 +174,7 @@ impl Link {
         self.phase == LinkPhase::Ready
     }
 
-    /// The client whose subscriptions the link carries.
+    /// The proxy client whose Pub/Sub subscriptions this connection to a primary carries, if any.
     pub(super) fn subscriber(&self) -> Option<ConnKey> {
         self.owner.filter(|_| matches!(self.role, LinkRole::Subscriptions(_)))
     }
@@ -173,14 +183,16 @@ impl Link {
         self.pending.is_empty() && self.subscriber().is_none()
     }
 
-    /// Queues the relay header, without client addresses, after the TLS handshake.
+    /// Called when the TLS handshake with the primary completes. Queues the header that opens a
+    /// relayed connection, leaving its client addresses empty.
     pub(super) fn connected(&mut self) {
         self.phase = LinkPhase::Accepting;
         self.output.extend(b" ");
         self.output.extend(self.role.client_kind().suffix().as_bytes());
     }
 
-    /// Queues commands that have `replies` replies. Returns whether the link now needs a flush.
+    /// Queues the encoded `commands` for the primary, which will send `replies` replies to them.
+    /// Returns whether the caller must schedule a flush.
     #[inline]
     pub(super) fn send(&mut self, commands: &[u8], replies: usize, requester: Requester) -> bool {
         match self.phase {
@@ -198,7 +210,8 @@ impl Link {
         }
     }
 
-    /// Delivers the frames that `bytes` complete. After an error the link must be closed.
+    /// Handles bytes received from the primary, passing each complete reply or push to `deliver`.
+    /// After an error the connection must be closed.
     pub(super) fn receive(
         &mut self,
         mut bytes: &[u8],
@@ -243,7 +256,8 @@ impl Link {
         }
     }
 
-    /// Returns the length of the complete frames in `input`.
+    /// Processes the complete RESP replies and pushes at the start of `input`, and returns the
+    /// number of bytes consumed.
     fn deliver_frames(
         &mut self,
         input: &[u8],
@@ -270,7 +284,8 @@ impl Link {
         Ok(used)
     }
 
-    /// Returns `None` if no request expects a reply.
+    /// Matches a reply from the primary to the oldest pending request, and calls `deliver` once
+    /// that request has all its replies. Returns `None` if no request is pending.
     #[inline]
     fn deliver_reply(
         &mut self,
@@ -293,7 +308,8 @@ impl Link {
         self.pending.pop_front().map(drop)
     }
 
-    /// The outstanding requests of a closed link. Unsent ones fail with `cause`.
+    /// Consumes a closed connection to a primary, and returns the failure of each pending request:
+    /// `Lost` if it was sent, and otherwise `cause`.
     pub(super) fn into_failures(
         self,
         cause: RequestFailure,
@@ -305,8 +321,9 @@ impl Link {
     }
 }
 
-/// Whether the reply to a login shows an authenticated connection. A user may lack the permission
-/// for PING, and a busy function delays it.
+/// Whether the reply to a login request (AUTH or PING) shows that the connection is authenticated.
+/// NOPERM and BUSY errors count as success, since they are only returned after the authentication
+/// check.
 pub(super) fn is_logged_in(reply: &[u8]) -> bool {
     !is_error(reply) || reply.starts_with(b"-NOPERM") || reply.starts_with(b"-BUSY")
 }

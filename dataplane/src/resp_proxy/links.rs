@@ -1,4 +1,5 @@
-//! A shard's links to the primaries: opening, sharing, flushing and expiry.
+//! One shard's connections from the Redis proxy to the primaries: opening, sharing, flushing and
+//! timeouts.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -15,10 +16,11 @@ use crate::relay::{self, RelayedClient};
 use crate::replication::port::Route;
 use crate::shard::{Context, Owner};
 
-/// Time for connecting and logging in.
+/// Timeout for the Redis proxy to connect and log in to a primary.
 const CONNECT_TIMEOUT: Nanos = millis(3_000);
 const IDLE_TIMEOUT: Nanos = millis(60_000);
-/// How long a former primary may take to send its last replies.
+/// How long a connection to a node that is no longer a reachable primary stays open, to receive its
+/// last replies.
 const OBSOLETE_TIMEOUT: Nanos = millis(500);
 /// How long a primary that has not been replaced may be unreachable. Its replies may still come,
 /// while closing its link leaves writes in doubt.
@@ -29,16 +31,19 @@ const CHECK_INTERVAL: Nanos = millis(250);
 pub(super) struct Links {
     pub(super) table: Table<Link>,
     shared: BTreeMap<(Node, LinkRole), ConnKey>,
-    /// Links that may have bytes to send.
+    /// Connections to primaries that may have bytes to send.
     pub(super) dirty: Vec<ConnKey>,
-    /// The server ends of new links to this node, which the Redis server is to adopt.
+    /// The server ends of new socket pairs from the Redis proxy to this node's own Redis server,
+    /// which has yet to adopt them as clients.
     pub(super) local_ends: Vec<RelayedClient>,
-    /// When the links are next checked for timeouts; `None` without links.
+    /// When the connections to the primaries are next checked for timeouts; `None` if there are
+    /// none.
     pub(super) next_check: Option<Nanos>,
 }
 
 impl Links {
-    /// The shared link with this role to a node. It is opened if there is none.
+    /// Returns the shared connection to the primary `node` for the purpose `role`, opening one if
+    /// necessary.
     pub(super) fn shared<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -54,7 +59,8 @@ impl Links {
         Some(key)
     }
 
-    /// Opens a link. `owner` is the client of a private link.
+    /// Opens a connection to the primary `node`. `owner` is the client to which it is dedicated, or
+    /// `None` if it is shared.
     pub(super) fn open<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -96,7 +102,8 @@ impl Links {
         Some(near)
     }
 
-    /// Queues commands on a link. Returns `false` if the link is closed.
+    /// Queues encoded commands on the connection `key` to a primary. Returns `false` if that
+    /// connection is closed.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -120,7 +127,8 @@ impl Links {
         }
     }
 
-    /// Closes a link. The caller fails its outstanding requests.
+    /// Closes a connection to a primary, and returns its state so that the caller can fail its
+    /// pending requests.
     pub(super) fn close(&mut self, driver: &mut impl Driver, key: ConnKey) -> Option<Box<Link>> {
         let link = self.table.take(key)?;
         driver.close(key);
@@ -130,7 +138,8 @@ impl Links {
         Some(link)
     }
 
-    /// The links that do not connect in time, are unused, or lead to a former or silent primary.
+    /// Returns the connections to primaries that must be closed: those whose connect or idle
+    /// timeout has expired, and those to nodes that are no longer reachable primaries.
     pub(super) fn expired(&mut self, routes: &Routes, now: Nanos) -> Vec<ConnKey> {
         let mut expired = Vec::new();
         if self.next_check.take_if(|at| *at <= now).is_none() {

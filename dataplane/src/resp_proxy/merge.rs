@@ -1,4 +1,5 @@
-//! Combines the replies of several requests into the reply of one command.
+//! Combines the replies of several primaries, or to several per-key requests, into the one reply
+//! that the proxy's client expects.
 
 use std::fmt::Write;
 
@@ -11,29 +12,37 @@ use super::scan::ScanCursor;
 use super::session::SessionEffect;
 use crate::resp::split_header;
 
-/// The rule that yields a command's reply. Unless it says otherwise, the first error wins.
+/// How the Redis proxy combines the replies to a command's forwarded requests into one reply.
+/// Unless a variant says otherwise, the first error is returned.
 #[derive(Debug)]
 pub(super) enum Merge {
     First,
-    /// The first reply that is neither an error nor null, or else the most specific of those.
+    /// Returns the first reply that is neither an error nor null. Failing that, returns the first
+    /// error other than NOTBUSY, or else the first reply.
     Any,
     Sum,
-    /// The smallest integer, or the smallest of each position in arrays of one-digit integers.
+    /// Returns the smallest of the integer replies (WAIT), or the element-wise minimum of arrays of
+    /// single-digit integers (SCRIPT EXISTS).
     Minimum,
-    /// One array with the elements of all arrays.
+    /// Concatenates the array replies into one array, as for KEYS or MGET.
     Concatenate,
-    /// The first primary's INFO as that of a standalone server, with the keys of all primaries.
+    /// Returns the first primary's INFO, rewritten to look like that of a standalone server, with
+    /// the key counts summed over all primaries.
     Info,
-    /// A page of SCAN that began at this cursor.
+    /// Returns the primary's SCAN reply, with its cursor replaced by one that spans all primaries.
+    /// Holds the cursor that the client sent.
     Scan(ScanCursor),
-    /// The reply of EXEC. An error in a queued command becomes EXECABORT.
+    /// Returns the reply to EXEC. If the primary refused to queue one of the transaction's
+    /// commands, returns EXECABORT.
     Exec,
-    /// The replies change the client's session.
+    /// The replies decide a change to the client's session, as for AUTH, WATCH or SUBSCRIBE, which
+    /// also produces the client's reply.
     Session(Box<SessionEffect>),
 }
 
 impl Merge {
-    /// Appends the command's reply.
+    /// Combines the primaries' `replies` to one command, and appends the result to the client's
+    /// output.
     #[inline]
     pub(super) fn write(&self, mut replies: Replies<'_>, routes: &Routes, out: &mut Reply) {
         let first = replies.clone().next().unwrap_or_default();

@@ -44,18 +44,20 @@ use routes::Routes;
 
 const TIMERS_PER_TURN: usize = 256;
 
-/// One shard's clients of the proxy port, and its links to the primaries.
+/// One shard's Redis proxy (`--resp-proxy`), which serves clients that do not support Redis
+/// Cluster: its clients, and its connections to the primaries.
 pub(crate) struct RespProxy {
     links: Links,
     requesters: Requesters,
     timers: TimerWheel<ConnKey>,
 }
 
-/// The receivers of the links' replies.
+/// The originators of the Redis proxy's requests to primaries: its clients, and the task that
+/// synchronizes ACL users, functions and scripts.
 #[derive(Default)]
 struct Requesters {
     clients: Table<Client>,
-    /// Clients that have work.
+    /// Proxy clients that are scheduled to run in this event loop iteration.
     runnable: Vec<ConnKey>,
     definitions: DefinitionSync,
 }
@@ -80,7 +82,8 @@ impl Requesters {
         }
     }
 
-    /// Changes a client, and lets it run in this event loop iteration.
+    /// Applies `change` to the proxy client `key`, if it is still connected, and schedules it to
+    /// run.
     fn update(&mut self, key: ConnKey, change: impl FnOnce(&mut Client)) {
         if let Some(client) = self.clients.get(key) {
             change(client);
@@ -95,7 +98,8 @@ impl RespProxy {
         Self { links: Links::default(), requesters: Requesters::default(), timers }
     }
 
-    /// Starts serving a client, which counts as one of the Redis server.
+    /// Starts serving an accepted client of the Redis proxy. It counts towards the Redis server's
+    /// number of clients.
     pub(crate) fn adopt<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         conn.socket.keep_alive(cx.shard.settings.tcp_keepalive);
         let Ok(key) = cx.accept(conn.socket, conn.listener) else { return count_departure(cx) };
@@ -152,7 +156,8 @@ impl RespProxy {
         }
     }
 
-    /// Closes a link and fails its requests. `cause` applies to those that were not sent.
+    /// Closes a connection to a primary and fails its pending requests. Those that were not sent
+    /// yet fail with `cause`.
     fn fail_link<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -188,7 +193,8 @@ impl RespProxy {
         tracing::warn!(%reason, "closed a client of the proxy port");
     }
 
-    /// Fires timers, advances the clients that have work, and sends.
+    /// Runs the Redis proxy for one event loop iteration: fires timers, runs the scheduled clients,
+    /// and flushes the connections to the primaries.
     pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, routes) = (cx.now.mono, Routes::of(cx));
         for key in self.links.expired(&routes, now) {
@@ -221,12 +227,14 @@ impl RespProxy {
         }
     }
 
-    /// Takes the server end of a new link to this node.
+    /// Takes the server end of a new socket pair from the proxy to this node's own Redis server,
+    /// which must adopt it as a client.
     pub(crate) fn next_local_link(&mut self) -> Option<RelayedClient> {
         self.links.local_ends.pop()
     }
 
-    /// How long the shard may sleep as far as the proxy is concerned.
+    /// Shortens the shard's sleep time `wait` to the Redis proxy's next deadline, or to zero if a
+    /// client has work.
     pub(crate) fn wait(&self, wait: Wait, now: Now) -> Wait {
         let timer = self.timers.next_deadline().map(Nanos);
         let deadlines = [timer, self.links.next_check, self.requesters.definitions.next_deadline()];

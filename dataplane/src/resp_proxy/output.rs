@@ -1,4 +1,4 @@
-//! The send buffer of a client or link.
+//! The send buffer of a Redis proxy connection, to a client or to a primary.
 
 use shards::reply::Reply;
 

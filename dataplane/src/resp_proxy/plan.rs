@@ -1,4 +1,5 @@
-//! Turns a client's commands into the requests of a round. No I/O.
+//! Translates a proxy client's pipelined commands into a batch (`Round`) of requests to primaries.
+//! No I/O.
 
 use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, lookup, resolve};
 use shards::ids::SlotId;
@@ -41,7 +42,7 @@ pub(super) enum Rejection {
 /// How the proxy handles a command.
 #[derive(Debug)]
 pub(super) enum CommandHandling {
-    /// The command goes to the owner of its keys.
+    /// The command is forwarded to the primary that owns its keys.
     Keyed,
     /// The command has no keys, and goes to one primary.
     Keyless(Target),
@@ -50,7 +51,8 @@ pub(super) enum CommandHandling {
     Scan,
     Transaction,
     Subscription,
-    /// The command concerns the connection itself.
+    /// The command reads or changes the state of the client's connection, as AUTH, PING and CLIENT
+    /// SETNAME do, and the proxy replies itself.
     Connection,
     Unsupported,
 }
@@ -105,32 +107,35 @@ impl CommandHandling {
     }
 }
 
-/// The commands that may share a round. Commands of different groups take effect in order, even on
-/// different primaries.
+/// The class of a proxied command. Only commands of one class are forwarded together in a batch
+/// (`Round`), so commands of different classes take effect in order, even on different primaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Concurrency {
     Keyed,
     Keyless,
-    /// The command shares its round with no other request.
+    /// The command is forwarded alone: after all earlier commands have completed, and before any
+    /// later one starts.
     Exclusive,
 }
 
-/// Whether a command became part of the round.
+/// Whether a client's command was added to the batch that the Redis proxy is building.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Planned {
     Added,
-    /// The command must wait for the next round.
+    /// The command must wait until the current batch of commands has completed.
     Deferred,
 }
 
-/// Builds one round.
+/// Builds a proxy client's next batch of commands (`Round`), deciding which primaries each command
+/// goes to.
 pub(super) struct Planner<'a> {
     pub(super) session: &'a mut Session,
     pub(super) round: &'a mut Round,
     pub(super) routes: &'a Routes,
-    /// Maximum size of a transaction.
+    /// Maximum size in bytes of the commands that a client may queue between MULTI and EXEC.
     pub(super) max_queued_bytes: usize,
-    /// The group of the round's requests; `None` while it has none.
+    /// The class of the commands in the batch so far, which further commands must match to join it.
+    /// `None` until the batch has a request for a primary.
     pub(super) concurrency: Option<Concurrency>,
 }
 
@@ -203,7 +208,8 @@ impl Planner<'_> {
         Ok(spec)
     }
 
-    /// Lets a request of this group join the round. Returns `false` if it must wait.
+    /// Checks that a command of the class `concurrency` may join the current batch, whose class it
+    /// sets if it is the first. Returns `false` if the command must wait for the next batch.
     #[inline]
     pub(super) fn join(&mut self, concurrency: Concurrency) -> bool {
         *self.concurrency.get_or_insert(concurrency) == concurrency
@@ -214,7 +220,8 @@ impl Planner<'_> {
         Planned::Added
     }
 
-    /// Adds a command with one request.
+    /// Adds a command that is forwarded as a single request, written by `encode`, to the current
+    /// batch. Defers it if its class differs from the batch's.
     #[inline]
     pub(super) fn request(
         &mut self,
@@ -241,7 +248,8 @@ impl Planner<'_> {
         self.request(concurrency, dispatch, Merge::First, |out| put_args(out, args))
     }
 
-    /// The slot of a command's keys, which must also be the `earlier` one in a sharded cache.
+    /// Returns the hash slot of a command's keys. In a sharded cache, fails with CROSSSLOT unless
+    /// all keys are in one slot, and in `earlier` (the transaction's slot so far) if that is set.
     #[inline]
     pub(super) fn common_slot(
         &self,

@@ -24,23 +24,31 @@ use crate::driver::ConnKey;
 
 const MAX_COMMANDS: usize = 1_024;
 const MAX_REQUEST_BYTES: usize = 1 << 20;
-/// Requests in a new client's first wave. The window doubles while replies are small.
+/// Initial limit on the number of requests that a proxy client may have in flight to the primaries.
+/// The limit doubles while replies are small.
 const INITIAL_WINDOW: usize = 32;
 const MAX_WINDOW: usize = 1_024;
-/// Maximum reads before a write in one wave. Their replies cannot be dropped and fetched again.
+/// Maximum number of a client's reads that may precede a write among the requests sent to the
+/// primaries together. Replies to those reads must be buffered, since repeating them after the
+/// write could give other results.
 const MAX_READS_BEFORE_WRITE: usize = 64;
-/// Bytes of replies per wave that the window aims at.
+/// Target total size of the replies to the requests that a client has in flight at once. The limit
+/// on in-flight requests shrinks when it is exceeded.
 const WAVE_BYTES: usize = 1 << 20;
-/// Buffered bytes above which replies to reads are dropped and fetched again later. A shared link
+/// Size of a client's buffered replies above which further replies to reads are dropped, and the
+/// reads are repeated later. This replaces backpressure, since a shared connection to a primary
 /// cannot be paused for one client.
 const REREAD_BYTES: usize = 4 << 20;
-/// Buffered bytes above which a further reply closes the client.
+/// Size of the primaries' replies buffered for one proxy client above which a further reply closes
+/// that client.
 const MAX_REPLY_BYTES: usize = 128 << 20;
 
 pub(super) const RETRY_INTERVAL: Nanos = millis(25);
-/// How long requests wait for a primary.
+/// How long the Redis proxy retries a request whose primary is unavailable before it replies with
+/// CLUSTERDOWN.
 pub(super) const RETRY_TIMEOUT: Nanos = millis(5_000);
-/// How long a primary may reject the client's credentials: a new user may not have reached it yet.
+/// How long the Redis proxy retries while a primary rejects a client's credentials, since a newly
+/// created ACL user may not have reached that primary yet.
 const DENIED_TIMEOUT: Nanos = millis(1_000);
 
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
@@ -49,24 +57,28 @@ const OUTCOME_UNKNOWN: &[u8] =
 const OVERTAKEN: &[u8] =
     b"-TRYAGAIN The command was not executed, because its slot was changing its primary\r\n";
 
-/// The kind of link that a request needs.
+/// The kind of connection to a primary over which a proxied request must be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Shared,
-    /// The client's own link, for commands that block or leave state.
+    /// A connection dedicated to the client, for commands that block or that leave state on the
+    /// connection, such as WATCH.
     Private,
-    /// The private link that has the client's watches. The request is never retried.
+    /// The client's dedicated connection on which its WATCH commands ran. The request is never
+    /// retried, since another connection would lack the watches.
     Watched(ConnKey),
     Subscriptions,
     Logins,
 }
 
-/// How a request is sent.
+/// How the Redis proxy sends a request: to which primary, over which kind of connection, and
+/// whether it may be repeated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dispatch {
     pub(super) target: Target,
     pub(super) lane: Lane,
-    /// Number of replies. The first error among them counts, or else the last one.
+    /// Number of replies that the primary sends to this request, which may consist of several
+    /// commands. The request's result is the first error among them, or else the last reply.
     pub(super) replies: usize,
     /// Whether the request may be executed twice.
     pub(super) is_repeatable: bool,
@@ -75,12 +87,14 @@ pub(super) struct Dispatch {
 }
 
 impl Dispatch {
-    /// One command on a shared link, which is never repeated.
+    /// The default settings for a request to `target`: a single command, sent on a shared
+    /// connection, that must not be executed twice.
     pub(super) fn to(target: Target) -> Self {
         Self { target, lane: Lane::Shared, replies: 1, is_repeatable: false, is_script: false }
     }
 
-    /// Requests with the same index must take effect in order.
+    /// The request's ordering group, derived from its hash slot or replica set. Requests of one
+    /// group must take effect in the order in which the client sent them.
     fn order_index(&self) -> usize {
         match self.target {
             Target::Slot(slot) => stripe_of(slot).into(),
@@ -89,7 +103,8 @@ impl Dispatch {
         }
     }
 
-    /// Whether a reply says that the request was not executed, because its slot is elsewhere.
+    /// Whether a reply (MOVED or CLUSTERDOWN) says that the request was not executed because the
+    /// node does not serve its hash slot.
     fn is_redirected_by(&self, reply: &[u8]) -> bool {
         let Target::Slot(slot) = self.target else { return false };
         if self.is_script {
@@ -105,9 +120,10 @@ impl Dispatch {
 enum RequestState {
     Unsent,
     InFlight,
-    /// The request had no effect in the current wave.
+    /// The latest attempt to send the request had no effect, for example because it was redirected.
+    /// It will be retried or failed.
     Bounced,
-    /// The request has this part of `Round::replies`.
+    /// The request is complete. Holds the byte range of its reply in `Round::replies`.
     Done(Range<usize>),
 }
 
@@ -118,7 +134,7 @@ struct Request {
     state: RequestState,
 }
 
-/// The replies to the requests of one command.
+/// Iterator over the primaries' replies to the requests into which one client command was split.
 #[derive(Clone)]
 pub(super) struct Replies<'a> {
     requests: std::slice::Iter<'a, Request>,
@@ -147,10 +163,12 @@ pub(super) enum RoundError {
 
 #[derive(Debug, Default)]
 struct Wave {
-    /// Indexes of the wave's requests.
+    /// Indexes into `Round::requests` of the requests that were dispatched together in this attempt
+    /// (wave).
     requests: Vec<usize>,
     in_flight: usize,
-    /// Index after the last request that is not repeatable.
+    /// One past the index of the last dispatched request that must not be executed twice. Only the
+    /// reads from there on may be repeated.
     writes_end: usize,
     reply_bytes: usize,
     is_denied: bool,
@@ -159,21 +177,24 @@ struct Wave {
 
 #[derive(Debug)]
 pub(super) struct Round {
-    /// The commands without a reply to the client, each with the end of its requests.
+    /// The commands that the client has no reply to yet, oldest first. Each has the rule for
+    /// combining its replies, and the end index of its entries in `requests`.
     commands: VecDeque<(Merge, usize)>,
     requests: Vec<Request>,
-    /// Index of the first request of the first command.
+    /// Index into `requests` of the first request of the oldest command that the client has no
+    /// reply to yet.
     first: usize,
-    /// Index of the first request that is not done.
+    /// Index into `requests` of the first request that has no final reply yet.
     first_open: usize,
     encoded: Reply,
     replies: Reply,
     wave: Wave,
     lost_writes: LostWrites,
     window: usize,
-    /// The first and the last time of the current series of failed attempts.
+    /// The times of the first and the latest failure in the current series of retries, used to
+    /// enforce `RETRY_TIMEOUT`.
     failures: Option<(Nanos, Nanos)>,
-    /// Since when primaries reject the client's credentials.
+    /// When the primaries began to reject the client's credentials, if they still do.
     denied_since: Option<Nanos>,
 }
 
@@ -209,7 +230,8 @@ impl Round {
         self.wave.in_flight > 0
     }
 
-    /// Adds a request to the command that [`Round::end_command`] completes.
+    /// Adds a request for a primary, written by `encode`, to the command that is being built.
+    /// [`Round::end_command`] completes that command.
     #[inline]
     pub(super) fn add_request(&mut self, dispatch: Dispatch, encode: impl FnOnce(&mut Reply)) {
         let start = self.encoded.bytes.len();
@@ -237,7 +259,9 @@ impl Round {
         self.end_command(Merge::First);
     }
 
-    /// Passes the next requests to `send`, with their indexes. It returns `false` without a link.
+    /// Dispatches the next group (wave) of unsent requests, calling `send` with the index, settings
+    /// and bytes of each. `send` returns `false` if there is no connection to the request's
+    /// primary.
     pub(super) fn send_wave(&mut self, mut send: impl FnMut(usize, &Dispatch, &[u8]) -> bool) {
         let (open, mut reads) = (self.requests.iter_mut().enumerate().skip(self.first_open), 0);
         for (index, request) in
@@ -310,8 +334,8 @@ impl Round {
         fence
     }
 
-    /// Ends a wave whose requests all have their outcome. Returns the time of a retry, if one is
-    /// needed.
+    /// Called once all dispatched requests have a reply or have failed. Adjusts the limit on
+    /// in-flight requests, and returns when to retry if any must be sent again.
     pub(super) fn end_wave(
         &mut self,
         is_sharded: bool,
@@ -335,7 +359,9 @@ impl Round {
         Ok(must_retry.then(|| now.after(RETRY_INTERVAL)))
     }
 
-    /// Queues the bounced requests again, or fails them. Returns whether any was queued.
+    /// Requeues the requests that were redirected or could not be sent, or gives them an error
+    /// reply if they have timed out or a retry would reorder them. Returns whether any was
+    /// requeued.
     fn retry_bounced(
         &mut self,
         wave: &Wave,

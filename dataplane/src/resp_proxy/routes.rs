@@ -11,7 +11,7 @@ use crate::driver::Driver;
 use crate::replication::port::Route;
 use crate::shard::Context;
 
-/// The node at the other end of a link.
+/// The node that the Redis proxy connects to: this node or another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Node {
     Local,
@@ -21,17 +21,18 @@ pub(super) enum Node {
 /// The primary that a request is meant for. It is resolved again for each attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// The owner of a slot.
+    /// The primary that owns this hash slot.
     Slot(SlotId),
     /// The primary of the replica set with this index.
     Set(usize),
-    /// The reachable primary of the oldest replica set.
+    /// Any primary will do. Resolves to the first reachable one, in the order of the replica sets.
     AnyPrimary,
 }
 
-/// A snapshot of the cache's primaries.
+/// A snapshot of the cache's topology, from which the Redis proxy finds the primary for each
+/// request.
 pub(super) enum Routes {
-    /// The cache has never been sharded. `None` while it has no primary.
+    /// The cache has never been sharded. Holds its only primary, or `None` while it has none.
     Single(Option<Node>),
     Slots(Arc<ClusterTopology>),
 }

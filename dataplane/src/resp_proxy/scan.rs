@@ -21,7 +21,7 @@ const VERSIONS: u64 = 1 << 6;
 pub(super) struct ScanCursor {
     version: u64,
     pub(super) set: usize,
-    /// The cursor of the set's primary.
+    /// The SCAN cursor to send to the primary of the replica set that is currently being scanned.
     pub(super) position: u64,
     is_last_set: bool,
 }
@@ -35,7 +35,9 @@ impl ScanCursor {
         Self { version, set, position, is_last_set: set + 1 == routes.sets() }
     }
 
-    /// The client's next cursor, after the primary has returned `position`.
+    /// Encodes the SCAN cursor for the client, after the current primary has returned the cursor
+    /// `position`. Moves on to the next replica set when one is finished, and restarts if the
+    /// topology's `version` has changed.
     fn next(self, position: u64, version: u64) -> u64 {
         let (set, position) = match position {
             0 if self.version != version % VERSIONS => (0, 1), // outdated, so the scan restarts
@@ -46,7 +48,8 @@ impl ScanCursor {
         (self.version << SET_BITS | set as u64) << POSITION_BITS | position
     }
 
-    /// Appends the primary's reply with the client's next cursor.
+    /// Appends a primary's SCAN reply to `out`, with its cursor replaced by the proxy's cursor over
+    /// all replica sets.
     pub(super) fn write_page(self, reply: &[u8], version: u64, out: &mut Reply) {
         let page = split_header(reply).and_then(|(_, elements)| string(elements));
         match page.and_then(|(position, keys)| Some((number::unsigned(position)?, keys))) {

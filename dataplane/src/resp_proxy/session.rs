@@ -1,6 +1,8 @@
-//! The protocol state of a proxied client, and the commands on the connection itself. No I/O.
+//! The session state of a Redis proxy client, and the connection commands such as AUTH, HELLO and
+//! PING. No I/O.
 //!
-//! This node may be a spare without users, so a primary checks all credentials.
+//! All credentials are checked by a primary, since this node may be a spare that holds no ACL
+//! users.
 
 use shards::command::{Args, CommandSpec, REDIS_VERSION};
 use shards::ids::{ClientId, SlotId};
@@ -21,10 +23,12 @@ use crate::resp::ParserLimits;
 
 const SYNTAX_ERROR: Rejection = Rejection::Other("ERR syntax error");
 
-/// A change of the session that depends on the replies of a primary.
+/// A change to a proxy client's session that is applied once a primary has replied, since it
+/// depends on that reply.
 #[derive(Debug)]
 pub(super) enum SessionEffect {
-    /// Learns whether the default user needs a password.
+    /// Records whether the default user needs a password, which the proxy finds out by sending an
+    /// unauthenticated PING to a primary.
     ProbeDefaultUser,
     Login(Login),
     Multi,
@@ -45,18 +49,21 @@ pub(super) struct Login {
 pub(super) struct Session {
     id: ClientId,
     pub(super) identity: LinkIdentity,
-    /// Whether the client is authenticated; `None` until the default user has been probed.
+    /// Whether the client is authenticated; `None` until a primary has shown whether the default
+    /// user needs a password.
     authenticated: Option<bool>,
     name: Vec<u8>,
     pub(super) transaction: TransactionState,
     pub(super) subscriptions: Subscriptions,
-    /// The private link of the client's last request on one.
+    /// The dedicated connection to a primary that the client used most recently. After WATCH, it is
+    /// the one that holds the watches.
     pub(super) last_private_link: Option<ConnKey>,
-    /// Whether the client's private links must be closed, because their identity is outdated.
+    /// Whether the client's dedicated connections to primaries must be closed because their state
+    /// is stale, as after AUTH, RESET or the last UNSUBSCRIBE.
     pub(super) has_outdated_links: bool,
-    /// Whether the current round is a command that may wait for long.
+    /// Whether the client is running a blocking command, such as BLPOP or WAIT.
     pub(super) is_blocking: bool,
-    /// Whether the connection closes after the current round.
+    /// Whether the client's connection closes once its commands in progress have their replies.
     pub(super) is_closing: bool,
 }
 
@@ -156,7 +163,8 @@ fn client_name(name: &[u8]) -> Result<Vec<u8>, Rejection> {
 }
 
 impl Planner<'_> {
-    /// Adds the work that must precede the client's next command, if there is any.
+    /// Adds the internal requests that must precede the client's next command: checking whether the
+    /// default user needs a password, or restoring lost subscriptions.
     pub(super) fn prepare(&mut self) {
         match self.session.authenticated {
             None => {

@@ -1,9 +1,9 @@
-//! Pub/Sub of a proxied client. No I/O.
+//! Pub/Sub of a Redis proxy client. No I/O.
 //!
-//! Channels and patterns are subscribed on the first replica set, and sharded channels on the
-//! owner of their slot. The proxy writes the confirmations itself, and subscribes again after a
-//! failover or slot move. Each request ends with HELLO, which no ACL rule can deny, so that its
-//! reply marks the end.
+//! Channels and patterns are subscribed on the first replica set, and sharded channels on the owner
+//! of their hash slot. The proxy writes the confirmations itself, and subscribes again after a
+//! failover or slot migration. Each request to a primary is followed by HELLO, which no ACL rule
+//! can deny, so that HELLO's reply shows that the request has completed.
 
 use shards::command::{Args, CommandSpec};
 use shards::pubsub::Topic;
@@ -19,14 +19,16 @@ use super::routes::Target;
 use super::session::SessionEffect;
 use crate::resp::split_header;
 
-/// The commands that begin and end a subscription, by [`Topic`].
+/// The name of the command that subscribes to each kind of [`Topic`]: channel, pattern and sharded
+/// channel.
 const SUBSCRIBE: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
 const UNSUBSCRIBE: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
     topics: Topics,
-    /// Messages that wait for the confirmation of a SUBSCRIBE in progress.
+    /// Pub/Sub messages that are held back while a SUBSCRIBE is in progress, so that the client
+    /// gets the confirmation first.
     held: Option<Vec<u8>>,
     /// Whether a primary may have lost some of the subscriptions.
     pub(super) needs_renewal: bool,
@@ -155,7 +157,8 @@ impl Planner<'_> {
         self.round.end_command(Merge::Session(SessionEffect::Resubscribe.into()));
     }
 
-    /// Adds one request for all names, or one for each sharded channel.
+    /// Adds the subscribe or unsubscribe requests for `names`: a single one for channels or
+    /// patterns, but one per name for sharded channels, which may belong to different primaries.
     fn add_subscription_requests(
         &mut self,
         commands: [&str; 3],

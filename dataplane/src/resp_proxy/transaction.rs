@@ -1,7 +1,7 @@
-//! MULTI, EXEC and WATCH of a proxied client. No I/O.
+//! MULTI, EXEC and WATCH of a Redis proxy client. No I/O.
 //!
-//! The proxy queues the commands, because their keys decide the primary. EXEC sends the whole
-//! transaction as one request.
+//! The proxy queues the commands itself, because their keys determine which primary must run the
+//! transaction. EXEC sends the whole transaction as one request.
 
 use shards::command::{Args, CommandSpec, Flags};
 use shards::ids::SlotId;
@@ -26,7 +26,8 @@ struct QueuedCommands {
 #[derive(Clone, Copy)]
 struct Watches {
     slot: SlotId,
-    /// The link with all watches; `None` if some were lost with an earlier link.
+    /// The connection to the primary on which all of the client's WATCH commands ran. `None` if
+    /// some watches were lost with an earlier connection, so that EXEC must fail.
     link: Option<ConnKey>,
 }
 
@@ -34,8 +35,8 @@ struct Watches {
 pub(super) struct TransactionState {
     queue: Option<Box<QueuedCommands>>,
     watches: Option<Watches>,
-    /// Whether a primary has accepted MULTI from this user. Without that permission, the commands
-    /// of a transaction would run one by one.
+    /// Whether a primary has confirmed that the client's ACL user may run MULTI. This is checked
+    /// first, since a denied MULTI would let the transaction's commands run individually.
     is_permitted: bool,
 }
 

@@ -1,7 +1,8 @@
-//! The node's own connection, through which `corelane redis-server` reads all keys for `dbfilename`.
+//! An internal Redis connection through which `corelane redis-server` reads all of its own keys to
+//! write the RDB file (`dbfilename`).
 //!
-//! It is one end of a socket pair, so it needs neither a listener nor a password. The mutex is taken
-//! only when the node's observers change, never for a request.
+//! It is one end of a socket pair, so it needs neither a listener nor a password. The mutex is
+//! taken only when shard 0 polls for changes such as new MONITOR clients, never for a request.
 #![forbid(unsafe_code)]
 
 use std::io;

@@ -35,7 +35,7 @@ pub(super) enum Gate {
     AfterRemote,
     /// Waits for the client's multi-shard operation.
     MultiShard,
-    /// Waits for a blocked command or a long script.
+    /// Parsing waits for a blocking command such as BLPOP, or for a long-running script.
     Blocked(Place),
     /// The connection is about to move to another shard, which will parse its input.
     Moving,

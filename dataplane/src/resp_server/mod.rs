@@ -147,7 +147,8 @@ pub(crate) struct RespServer {
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
-    /// The link for the reads that a replica relays, and the earliest time to dial another.
+    /// On a replica, the connection over which this shard forwards the reads that only the primary
+    /// can serve.
     primary_link: Option<Box<replica::link::PrimaryLink>>,
     next_primary_dial: Nanos,
     migrations: Migrations,
@@ -156,7 +157,8 @@ pub(crate) struct RespServer {
     descriptors: u64,
     rng: u64,
     stages: StageTimes,
-    /// When parsing and executing ended in this event loop iteration.
+    /// The times at which the parsing stage and the execution stage of this event loop iteration
+    /// ended.
     stage_ends: [Nanos; 2],
     /// Requests executed in this event loop iteration.
     requests: u64,
@@ -173,7 +175,7 @@ pub enum Message {
     /// The result of one shard's part of a multi-shard operation, with the changes to record in the
     /// write-ahead log.
     TaskReply(OpId, TaskReply<SendTaskReply>),
-    /// Removes all watches of a client.
+    /// Makes the receiving shard drop a client's WATCHed keys.
     ForgetClient(ClientId),
     /// Requests the next chunk of the receiver's keys for a client's RDB export (SYNC or
     /// CL.EXPORT).
@@ -182,7 +184,8 @@ pub enum Message {
     DumpChunk(ConnKey, Result<DumpChunk, DumpError>),
     /// A client has abandoned its RDB export, so the receiver stops dumping its keys.
     EndDump(ClientId),
-    /// The node is above `maxmemory`, and the receiver has the best keys to evict.
+    /// Asks the receiving shard to evict keys, because the node is above `maxmemory` and that shard
+    /// has the best candidates.
     Evict,
     /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
@@ -198,7 +201,8 @@ pub enum Message {
     CancelAwait(ConnKey),
     /// A Pub/Sub message for subscribers on the receiving shard.
     Publish(Publication),
-    /// A subscription has ended.
+    /// Tells a shard that has a Pub/Sub subscription registered to remove it, because the client
+    /// has unsubscribed or disconnected.
     Unsubscribe(Unsubscribed),
     /// Adds a newly loaded script to the receiver's script cache.
     Learn(Arc<Script>),

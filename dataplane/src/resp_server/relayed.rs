@@ -56,7 +56,8 @@ impl RespServer {
         self.clients += 1;
     }
 
-    /// Serves a link of this node's own proxy port as a client.
+    /// Adopts the server end of a socket pair from this node's own Redis proxy (`--resp-proxy`),
+    /// and serves it as a client.
     pub(crate) fn adopt_local_link<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -23,7 +23,8 @@ struct Sockets {
     new: Vec<(IpAddr, TcpListener)>,
     /// The addresses on which shard 0 accepts.
     open: Vec<IpAddr>,
-    /// Optional addresses that the last `CONFIG SET bind` could not bind.
+    /// Optional `bind` addresses (those prefixed with `-`) that the last `CONFIG SET bind` could
+    /// not bind.
     skipped: Vec<IpAddr>,
 }
 
@@ -81,8 +82,8 @@ impl NewAddresses {
         Some(sockets.new.swap_remove(place).1)
     }
 
-    /// Whether the last `CONFIG SET bind` skipped this optional address. Its reply is final, so the
-    /// address must not be retried.
+    /// Whether `ip` is an optional address (prefixed with `-`) that the last `CONFIG SET bind`
+    /// could not bind. That command has already replied, so the address must not be retried.
     pub(super) fn is_skipped(&self, ip: IpAddr) -> bool {
         self.sockets().skipped.contains(&ip)
     }

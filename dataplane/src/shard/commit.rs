@@ -70,7 +70,7 @@ pub(super) struct Commit {
     loading: Option<ShardStorage>,
     /// The deadline until which new Redis clients wait for keys to load instead of being refused.
     loads_until: Nanos,
-    /// Whether more records may be ready to load immediately.
+    /// Whether more stored keys may be ready to load from disk without waiting, during startup.
     has_more_to_load: bool,
     port: Option<JournalPort>,
     snapshots: Option<SnapshotPort>,

@@ -130,7 +130,8 @@ impl Dispatcher {
         Some((listener, ForwardedAddresses { client, server }))
     }
 
-    /// Moves a connection to the listener of its server name; `None` if there is none.
+    /// Reassigns an accepted connection to the listener for the TLS server name `name`. Returns
+    /// `None` if no listener serves that name.
     fn by_server_name(&self, (socket, listener, origin): &mut Arrival, name: &str) -> Option<()> {
         let ListenerRole::Dispatcher(table) = self.role(*listener)? else { return Some(()) };
         if let Some(number) = table.by_server_name.get(name) {

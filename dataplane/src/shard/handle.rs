@@ -30,7 +30,8 @@ pub enum RunState {
     Stop,
 }
 
-/// Counts and numbers the node's clients of one protocol. Updated only on connect and disconnect.
+/// Counts the node's connected clients of one protocol, and assigns their IDs. Updated only on
+/// connect and disconnect.
 #[derive(Debug, Default)]
 pub(crate) struct ClientCounter {
     numbered: AtomicU64,

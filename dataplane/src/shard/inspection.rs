@@ -12,14 +12,17 @@ use super::{EventLoop, ShardHandle};
 use crate::driver::{Driver, Waker};
 use crate::telemetry::Mailbox;
 
-/// Time after which a shard ignores a request, so that it drains no events for a reader that has left.
+/// Age at which a shard ignores an inspection request from the control plane, so that it does not
+/// consume `corelane tap` events for a caller that has stopped waiting.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// How much longer the reader waits for a response that the shard has begun.
+/// How long beyond `TIMEOUT` the control plane waits for the response to an inspection request,
+/// which the shard may already be building.
 const GRACE: Duration = Duration::from_millis(50);
-/// Interval in which the reader looks for the response.
+/// Interval at which the control plane polls for a shard's response to an inspection request.
 const POLL_INTERVAL: Duration = Duration::from_micros(50);
 
-/// The mailboxes for inspecting a shard.
+/// The mailboxes through which the control plane requests a shard's `corelane tap` events and
+/// browses its keys.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
     taps: Mailbox<Form<TapPoll, TapBatch>>,
@@ -28,7 +31,8 @@ pub(super) struct Inspection {
     logins: Mailbox<Form<[Vec<u8>; 2], Option<bool>>>,
 }
 
-/// A request, and the place for its response.
+/// An inspection request from the control plane to a shard, with its deadline and the field in
+/// which the shard stores the response.
 #[derive(Debug)]
 struct Form<Q, R> {
     request: Q,
@@ -54,8 +58,9 @@ fn ask<Q, R>(mailbox: &Mailbox<Form<Q, R>>, request: Q, waker: &Waker) -> Option
 }
 
 impl ShardHandle {
-    /// Polls a tap on the shard, and blocks until it responds. A stalled shard gives `None`, and
-    /// keeps its events for the next poll.
+    /// Fetches the shard's new events for a `corelane tap` session, blocking until the shard
+    /// responds. Returns `None` if the shard is stalled; it then keeps its events for the next
+    /// poll.
     pub fn poll_tap(&self, poll: &TapPoll, waker: &Waker) -> Option<TapBatch> {
         ask(&self.inspection.taps, poll.clone(), waker)
     }
@@ -74,7 +79,8 @@ impl ShardHandle {
 }
 
 impl<D: Driver> EventLoop<D> {
-    /// Responds to the pending inspection requests.
+    /// Responds to the control plane's pending requests for `corelane tap` events and for browsing
+    /// keys.
     #[inline]
     pub(super) fn answer_inspection(&mut self) {
         let (inspection, now) = (&self.handle.inspection, self.now);

@@ -331,7 +331,8 @@ impl Mesh {
         }
     }
 
-    /// Wakes all other shards, for changes that are not sent through a ring.
+    /// Wakes all other shards, so that they notice a change of shared state for which no message is
+    /// sent.
     pub fn wake_all(&self) {
         let wakeups = self.links.iter().flatten().map(|link| &link.wakeup);
         wakeups.filter_map(|wakeup| wakeup.waker.get()).for_each(Waker::wake);
@@ -370,7 +371,7 @@ impl Mesh {
         self.releases.clone()
     }
 
-    /// Whether all incoming rings are empty.
+    /// Whether no command batch from another shard is waiting to be received.
     pub fn is_quiet(&self) -> bool {
         self.links.iter().flatten().all(|link| link.from.is_empty())
     }

@@ -21,8 +21,8 @@ use crate::driver::{Driver, Wait};
 
 /// The period over which shard load is averaged.
 const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
-/// The shortest period over which shard load is measured. It is used to abandon an experiment with
-/// more shards early if throughput drops.
+/// The shortest period over which shard load is measured. It lets a trial increase of the number of
+/// active shards be reverted early if throughput drops.
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);

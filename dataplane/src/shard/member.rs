@@ -181,7 +181,8 @@ impl ShardMember {
         }
     }
 
-    /// Updates the state that a replica's reads are checked against.
+    /// On a replica, refreshes the clock reading and the applied replication position that the
+    /// shard uses to decide whether it may serve a read locally.
     #[inline]
     pub(super) fn refresh_reads(&self, shard: &mut Shard) {
         if let Some((replica, applied)) = shard.replica.as_mut().zip(self.applied) {
@@ -349,7 +350,7 @@ impl ShardMember {
         self.flush();
     }
 
-    /// How long the shard may sleep as far as replication is concerned.
+    /// Shortens the shard's sleep time `wait` if it has replication work to do or to retry.
     pub(super) fn wait(&self, wait: Wait) -> Wait {
         let wait = self.slots.wait(wait);
         let is_free =

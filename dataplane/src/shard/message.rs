@@ -63,7 +63,8 @@ pub struct CommandHeader {
     pub protocol: Protocol,
     /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
-    /// See [`CommandInfo::is_replica_read`].
+    /// Whether the sending shard accepted the request as a read on a replica, so that it may run
+    /// only under a read lease from the primary.
     pub is_replica_read: bool,
     /// Whether the request has large arguments in [`CommandBatch::long`].
     pub long: bool,
@@ -239,7 +240,8 @@ pub struct CommandInfo {
     pub protocol: Protocol,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: bool,
-    /// Whether the sender has accepted the request as a replica, so that it needs a read lease.
+    /// Whether the sending shard accepted the request as a read on a replica, so that it may run
+    /// only under a read lease from the primary.
     pub is_replica_read: bool,
 }
 

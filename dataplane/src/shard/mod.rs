@@ -85,19 +85,20 @@ use spin::Spin;
 pub struct Setup {
     /// Listening sockets and their services. Proxy listeners come with the configuration instead.
     pub listeners: Vec<(OwnedFd, Service)>,
-    /// Listeners that the driver already has, in a simulated network.
+    /// Listeners that are already registered with the I/O driver, as in tests on a simulated
+    /// network.
     pub open_listeners: Vec<(ListenerId, Listener)>,
-    /// Protocol-specific setup.
+    /// The setup of individual protocols, such as the HTTP and TCP proxies.
     pub protocols: ProtocolSetup,
     /// The channels to the node's other shards, if there are any.
     pub mesh: Option<MeshEndpoint>,
     /// The memory budget shared by the node's shards.
     pub budget: Arc<MemoryBudget>,
-    /// The handles of all shards, in their order.
+    /// The handles of all shards of the node, indexed by shard ID.
     pub node: Arc<[Arc<ShardHandle>]>,
     /// Settings of the node.
     pub settings: Publisher<Settings>,
-    /// Seed of hashes and sampling.
+    /// The seed of the shard's hash functions and random sampling.
     pub seed: u64,
     /// Static node information for INFO.
     pub node_info: NodeInfo,

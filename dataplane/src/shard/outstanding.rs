@@ -16,23 +16,26 @@ pub struct Outstanding {
     pub pending_output: usize,
     /// Connections that have input to parse, output to send, or a long command in progress.
     pub busy: usize,
-    /// 1 if any key is watched, otherwise 0.
+    /// 1 if a client has a `WATCH` on any key of this shard, otherwise 0.
     pub watches: usize,
     /// Multi-shard operations that this shard coordinates, and their queued steps and tasks.
     pub operations: usize,
-    /// Parts of multi-shard operations that are running in steps on this shard.
+    /// The number of long multi-shard operations whose work on this shard is spread over several
+    /// event loop iterations and has not finished.
     pub running: usize,
     /// Granted and queued lock requests.
     pub locks: usize,
     /// Commands that wait for a lock.
     pub waiting: usize,
-    /// Unanswered batches from other shards.
+    /// The number of command batches from other shards that this shard has not replied to yet.
     pub remote_batches: usize,
-    /// Batches sent to other shards that have not returned yet.
+    /// The number of command batches that this shard has sent to other shards and whose replies
+    /// have not arrived yet.
     pub batches: usize,
     /// Unsent messages to other shards.
     pub messages: usize,
-    /// Large values that other shards are still reading.
+    /// The number of large values of this shard that other shards have borrowed and are still
+    /// reading.
     pub exported: usize,
 }
 

@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 
 use shards::ids::{ClientId, ShardId};
 
-/// The amount that one connection moving between shards adds to [`SharedPlacement::transit`], whose
-/// low 32 bits count such connections.
+/// The increment of [`SharedPlacement::transit`] for one connection that is moving between shards.
+/// The low 32 bits of that counter count such connections.
 const MOVE: u64 = 1;
-/// The amount that one operation which prevents connection moves, such as CLIENT LIST, adds to
-/// `SharedPlacement::transit`, whose high 32 bits count such operations.
+/// The increment of `SharedPlacement::transit` for one operation that prevents connections from
+/// moving between shards, such as CLIENT LIST. The high 32 bits of that counter count such
+/// operations.
 const SEARCH: u64 = 1 << 32;
 
 /// The shard that serves `client` while connections are spread over the first `shards`. Doubling

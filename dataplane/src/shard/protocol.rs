@@ -12,7 +12,8 @@ use super::message::{AcceptedConn, ReplyTo};
 use super::{Context, Listener};
 use crate::driver::{Driver, Event, Socket, Wait};
 
-/// A server that the event loop drives. `protocols.rs` calls it statically, never as `dyn`.
+/// A protocol server, such as the Redis server or the HTTP proxy, that a shard's event loop drives.
+/// It is dispatched statically, never as `dyn`.
 pub(crate) trait Protocol<D: Driver> {
     /// The messages between this protocol's instances on different shards.
     type Message;
@@ -58,11 +59,12 @@ pub(crate) trait Protocol<D: Driver> {
 
 /// The reply to a command that another shard executed.
 pub(crate) enum RemoteReply<'a> {
-    /// The reply arrived with the command's batch.
+    /// A reply that arrived together with the other replies to its batch of commands.
     Ready(EncodedReply<'a>),
-    /// The command's batch has returned without its reply, which follows separately as `Late`.
+    /// A placeholder for a reply that was not ready when the other shard answered the batch of
+    /// commands. The reply arrives separately as `Late`.
     Deferred,
-    /// The reply arrived separately from its command's batch. It may arrive before the
-    /// corresponding `Deferred`.
+    /// A reply that was not ready when the other shard answered the batch of commands, and was sent
+    /// separately. It may overtake its `Deferred` placeholder.
     Late(EncodedReply<'a>),
 }

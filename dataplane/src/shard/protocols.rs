@@ -35,8 +35,8 @@ use crate::resp_proxy::RespProxy;
 use crate::resp_server::{self, RespServer};
 use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
-/// Maximum remote commands taken per event loop iteration: about a millisecond. On a node with many
-/// shards, more can be pending.
+/// Maximum number of commands from other shards that a shard accepts per event loop iteration:
+/// about a millisecond of work. On a node with many shards, more can be pending.
 const REMOTE_COMMANDS_PER_TURN: u64 = 4_096;
 
 /// The protocol that handles a connection.
@@ -51,7 +51,8 @@ pub enum Owner {
     /// The relay that forwards Redis clients to the primary node. Its connections count towards the
     /// Redis server's clients.
     Relay,
-    /// The proxy port for plain Redis clients, and its links. Its clients count as those of `Resp`.
+    /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support, and its
+    /// connections to the primaries. Its clients count towards the Redis server's clients.
     RespProxy,
 }
 
@@ -66,11 +67,13 @@ pub enum Service {
     /// The Redis server, either standalone with all keys of the node, or with this shard acting as
     /// one Redis Cluster node.
     Resp(ServerMode),
-    /// The Redis server in the node's true role. Its clients are never relayed.
+    /// The Redis port `--resp-direct`, whose clients are never relayed to the primary. On a replica
+    /// it serves reads and rejects writes.
     Direct,
     /// The memcached protocols, which the Redis server also serves.
     Memcached,
-    /// The proxy port, which gives plain Redis clients all keys of a sharded cache.
+    /// The Redis proxy (`--resp-proxy`), through which clients without Redis Cluster support reach
+    /// all keys of a sharded cache.
     RespProxy,
     /// The HTTP proxy, with the listener's index in the proxy configuration.
     Http(u16),
@@ -120,7 +123,7 @@ impl Service {
 /// A message between shards, other than a forwarded command.
 #[derive(Debug)]
 pub enum Message {
-    /// A connection to serve.
+    /// An accepted client connection that the receiving shard is to serve.
     Connection(AcceptedConn),
     /// A reply that was not ready when its command batch returned to the sender.
     DeferredReply(ReplyTo, SendReply),
@@ -192,10 +195,11 @@ pub(super) struct Protocols {
     http: Option<LazyProtocol<HttpProxy>>,
     /// The TCP proxy; `None` if the node runs no proxy.
     tcp: Option<LazyProtocol<TcpProxy>>,
-    /// The relay. It is created once a Redis client cannot be served by this node, or arrives
-    /// through another node.
+    /// The relay that forwards Redis clients to the primary node. It is created once a Redis client
+    /// cannot be served by this node, or arrives through another node.
     relay: Option<Box<Relay>>,
-    /// The proxy port. It is created with its first client, and on the first shard of a sharded cache.
+    /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support. It is created
+    /// when its first client connects, and also on the first shard of a sharded cache.
     resp_proxy: Option<Box<RespProxy>>,
     /// The channel to the node's limit service. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
@@ -608,8 +612,8 @@ impl Protocols {
         with(&mut self.http, (), |http| http.make_room(cx));
     }
 
-    /// Advances the shard to the node's current key rebalance phase, at the start of an event loop
-    /// iteration.
+    /// Advances the shard to the current phase of the node's key rebalance, which changes the
+    /// number of shards that own keys. Runs at the start of an event loop iteration.
     #[inline]
     pub(super) fn follow_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.follow_rebalance(cx);
@@ -621,7 +625,8 @@ impl Protocols {
         self.resp.is_rebalancing()
     }
 
-    /// Reports the shard's progress in a key rebalance. Must precede the flush of messages.
+    /// Reports this shard's progress in redistributing keys among the shards. Must be called before
+    /// the messages to other shards are flushed.
     #[inline]
     pub(super) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.report_rebalance(cx);
@@ -646,7 +651,7 @@ impl Protocols {
         }
     }
 
-    /// The taps of the HTTP proxy, if the shard has one.
+    /// The HTTP proxy's live request traces (`corelane tap`), if the shard runs that proxy.
     pub(super) fn http_taps(&mut self) -> Option<&mut shards::tap::Taps> {
         Some(self.http.as_mut()?.get_mut().taps())
     }

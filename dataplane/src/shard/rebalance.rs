@@ -21,22 +21,23 @@ use shards::time::Nanos;
 
 const SHARD_BITS: u32 = MAX_SHARDS.ilog2() + 1;
 const ATTEMPT_BITS: u32 = 9;
-/// Width in bits of the counter of pending work in the packed rebalance state. It wraps at about a
-/// million, far above what the rings between shards can hold.
+/// Width in bits of the pending work counter in the atomic word that coordinates a key rebalance
+/// between shards. The counter wraps at about a million, far more than the queues between shards
+/// can hold.
 const PENDING_BITS: u32 = u64::BITS - 2 - ATTEMPT_BITS - 3 * SHARD_BITS;
 
-/// The phase of a key rebalance.
+/// The phase of a key rebalance, which changes the number of shards that own keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// No rebalance is in progress, and commands run normally.
     Stable,
-    /// New commands are held while earlier ones finish. The change can still be aborted.
+    /// New commands are delayed while earlier ones finish. The key rebalance can still be aborted.
     Draining,
     /// Keys and blocked commands are moving to their new shards.
     Switching,
 }
 
-/// A snapshot of [`SharedRebalance`].
+/// A copy of the node's key rebalance state, read atomically from [`SharedRebalance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RebalanceState {
     pub(crate) phase: Phase,
@@ -90,10 +91,10 @@ impl RebalanceState {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) attempt: u32,
-    /// Whether this is the shard's first report in the phase.
+    /// Whether this is the shard's first progress report in the current phase of the key rebalance.
     pub(crate) joins: bool,
-    /// The change in the shard's pending work since its last report in this attempt, with wrapping
-    /// arithmetic.
+    /// The change in the shard's count of unfinished work since its last report in this key
+    /// rebalance attempt, with wrapping arithmetic.
     pub(crate) pending: u32,
 }
 
@@ -105,7 +106,9 @@ pub(crate) struct SharedRebalance {
     state: AtomicU64,
     drain_timeout_ns: AtomicU64,
     pins: AtomicU32,
-    /// Set when a client uses keys on a per-shard Redis Cluster port, and cleared by shard 0.
+    /// Whether a client has recently accessed keys through a shard's own Redis Cluster port. Shard
+    /// 0 clears the flag periodically, and keeps the keys spread over the shards while it is set
+    /// again.
     pub(crate) are_ports_in_use: AtomicBool,
     port_fallback: AtomicU8,
 }
@@ -114,7 +117,8 @@ pub(crate) struct SharedRebalance {
 /// hash slots that their ports advertise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum PortFallback {
-    /// Commands that use keys wait for the rebalance.
+    /// Commands that access keys wait until a rebalance has moved the hash slots to the shards
+    /// whose ports advertise them.
     #[default]
     Wait,
     /// Commands are forwarded to the shard that owns the slots of their port.

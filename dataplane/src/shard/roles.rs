@@ -124,25 +124,27 @@ impl<D: Driver> EventLoop<D> {
 }
 
 impl<D: Driver> Context<'_, D> {
-    /// Where this node's Redis clients are currently served.
+    /// Returns which node currently serves the Redis clients that connect to this node.
     #[inline]
     pub(crate) fn route(&self) -> Route {
         self.commit.member.as_ref().map_or(Route::Local, |member| member.route)
     }
 
-    /// Whether this node serves clients of the Redis port, or of the direct port, itself.
+    /// Whether this node serves a Redis client itself instead of relaying it to the primary.
+    /// `is_direct` is set for clients of the `--resp-direct` port, which replicas serve too.
     pub(crate) fn serves_clients(&self, is_direct: bool) -> bool {
         self.route().is_here() || is_direct && self.shard.replica.is_some()
     }
 
-    /// Reads the lease clock for the requests that a replica has received so far.
+    /// On a replica, updates the time and the replication position that decide whether the reads
+    /// received so far may be served under its read lease.
     #[inline]
     pub(crate) fn refresh_reads(&mut self) {
         self.commit.member.iter().for_each(|member| member.refresh_reads(self.shard));
     }
 
-    /// Asks to be woken when the read lease or the committed batch changes. Call this before
-    /// checking the waiting reads.
+    /// On a replica, requests a wakeup for when its read lease or the committed replication
+    /// position changes. Call this before rechecking the reads that wait for either.
     pub(crate) fn await_read_gate(&mut self) {
         self.refresh_reads();
         let Some((member, replica)) = self.commit.member.as_ref().zip(self.shard.replica.as_ref())

@@ -79,12 +79,12 @@ pub(super) struct Level {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) min: Level,
-    /// The maximum shard counts. Its number of key-owning shards is a multiple of every smaller
-    /// number that the scaler may choose.
+    /// The maximum numbers of shards that own keys and that serve connections. The key shard
+    /// maximum is a multiple of every smaller count that the scaler may choose.
     pub(super) max: Level,
 }
 
-/// The ways to use more shards, in the order in which they are tried.
+/// The strategies for scaling up to more shards, in the order in which they are tried.
 #[derive(Clone, Copy, Debug)]
 enum Trial {
     MoreKeys,
@@ -116,14 +116,14 @@ pub(super) struct Scaler {
     expansions: Vec<Expansion>,
     /// Commands per second in the last measurement window, if a shard was saturated in it.
     saturated_rate: Option<f64>,
-    /// The index in [`TRIALS`] of the next way of adding shards to try. A way that has succeeded is
-    /// tried again first.
+    /// The index in [`TRIALS`] of the next scale-up strategy to try. A strategy that has succeeded
+    /// is tried again first.
     trial: usize,
-    /// Number of ways of adding shards that have consecutively failed to raise the throughput.
+    /// Number of consecutive scale-up strategies that have failed to raise the throughput.
     failures: usize,
     next_trial: Nanos,
     retry_delay: Nanos,
-    /// The time since which a due trial with more shards has been waiting for an idle core.
+    /// When a scale-up attempt became due and began to wait for an idle CPU core.
     waiting_since: Option<Nanos>,
 }
 
@@ -225,8 +225,8 @@ impl Scaler {
         }
     }
 
-    /// Records that a way of adding shards has not helped, and moves on to the next one, after a
-    /// delay if all have failed.
+    /// Records that a scale-up strategy has not raised the throughput, and moves on to the next
+    /// one, after a delay if all have failed.
     fn fail(&mut self, now: Nanos) {
         (self.trial, self.failures) = ((self.trial + 1) % TRIALS.len(), self.failures + 1);
         if self.failures == TRIALS.len() {

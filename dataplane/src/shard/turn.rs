@@ -142,7 +142,8 @@ impl<D: Driver> EventLoop<D> {
         Ok(self.next_wait(tick))
     }
 
-    /// Starts key rebalances and advances the one in progress.
+    /// Lets the load monitor start a redistribution of keys among the shards if one is due, and
+    /// advances any that is in progress.
     #[inline]
     fn begin_placement(&mut self) {
         let Some(mut monitor) = self.load_monitor.take() else { return };
@@ -153,8 +154,8 @@ impl<D: Driver> EventLoop<D> {
         self.load_monitor = Some(monitor);
     }
 
-    /// Records the longest snapshot step and the longest event loop iteration that had one. Uses
-    /// thread CPU time, so that preemption is not counted.
+    /// Records the longest time spent on a snapshot in one event loop iteration (`step`), and the
+    /// longest such iteration (`turn`). Uses thread CPU time, so that preemption is not counted.
     fn note_snapshot_turn(&self, is_first: bool, step: Nanos, turn: Nanos) {
         for (longest, took) in
             [(&self.stats.snapshot_step_ns, step), (&self.stats.snapshot_turn_ns, turn)]

@@ -48,7 +48,7 @@ pub enum UpgradePhase {
     /// No upgrade is in progress.
     #[default]
     Serve,
-    /// The new process accepts no connection yet.
+    /// The new process of a hot upgrade is starting, and accepts no connections yet.
     Standby,
     /// The old process closes its Redis clients, and passes its last key changes to the new
     /// process. It keeps serving proxy traffic.
@@ -59,7 +59,8 @@ pub enum UpgradePhase {
     Retire,
 }
 
-/// A shard's progress in [`UpgradePhase::ReleaseCache`].
+/// A shard's progress in handing its keys over to the new process of a hot upgrade
+/// ([`UpgradePhase::ReleaseCache`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     #[default]
@@ -107,20 +108,22 @@ impl UpgradeHandle {
         self.export_file.get_or_init(|| Arc::downgrade(file));
     }
 
-    /// The outcome of [`UpgradePhase::ReleaseCache`]; `None` while it is in progress.
+    /// The result of handing the shard's keys over to the new process
+    /// ([`UpgradePhase::ReleaseCache`]); `None` until that has finished.
     pub fn released(&self) -> Option<&io::Result<()>> {
         self.released.get()
     }
 }
 
-/// The shard's own state of an upgrade.
+/// The state of a hot upgrade that is private to one shard's thread.
 #[derive(Default)]
 pub(super) struct Upgrade {
     phase: UpgradePhase,
     /// When the current upgrade phase began.
     since: Nanos,
     stage: Stage,
-    /// Time from `since` until the next [`EventLoop::renew_accepts`].
+    /// When the accept operations are next re-armed ([`EventLoop::renew_accepts`]), as an offset
+    /// from the start of the current upgrade phase.
     next_renewal: Option<Nanos>,
     /// When the node's last Redis client left.
     empty_since: Option<Nanos>,
@@ -155,7 +158,8 @@ impl<D: Driver> EventLoop<D> {
         self.upgrade.import = Some(port);
     }
 
-    /// Follows the phase of an upgrade, after each event loop iteration.
+    /// Does this shard's work for the current phase of a hot upgrade. Runs after each event loop
+    /// iteration.
     #[inline]
     pub(super) fn follow_upgrade(&mut self) -> io::Result<()> {
         match (self.handle.upgrade.phase(), self.upgrade.phase) {

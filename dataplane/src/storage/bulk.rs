@@ -173,7 +173,8 @@ pub struct BlockWriter<D: Disk> {
     filled: usize,
     at: u64,
     pieces: VecDeque<Writing>,
-    /// Offsets and bytes of overwrites that `finish` applies.
+    /// Pending overwrites of data that has already been submitted for writing, as file offsets and
+    /// bytes. `finish` applies them.
     later: Vec<(u64, Box<[u8]>)>,
 }
 
@@ -196,7 +197,8 @@ impl<D: Disk> BlockWriter<D> {
         Ok(())
     }
 
-    /// Overwrites less than a block of previously written bytes at offset `at`.
+    /// Replaces previously written data at file offset `at` with `bytes`, which must be shorter
+    /// than a disk block.
     pub fn write_over(&mut self, at: u64, bytes: &[u8]) {
         match at.checked_sub(self.at) {
             Some(at) => self.piece[at as usize..at as usize + bytes.len()].copy_from_slice(bytes),

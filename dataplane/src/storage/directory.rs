@@ -20,7 +20,7 @@ use super::headers;
 /// ID of the key hash function in the identity file: rapidhash v3.
 const HASH_FUNCTION: u64 = 1;
 
-/// The file that identifies a directory.
+/// Name of the file that holds a data directory's ID and hash seed.
 const IDENTITY: &str = "node";
 
 /// Subdirectory of the journal segments.
@@ -62,7 +62,7 @@ pub enum DirectoryError {
     Identity {
         /// The data directory whose identity file is unreadable.
         path: PathBuf,
-        /// The defect of the file's header.
+        /// The reason why the identity file's header cannot be decoded.
         error: HeaderError,
     },
     /// The directory holds data but no identity file.

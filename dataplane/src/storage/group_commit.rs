@@ -20,10 +20,10 @@ const MAX_DELAY: Duration = Duration::from_millis(2);
 /// Delays a sync briefly, so that it covers more writes.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
-    /// Pending bytes for which the next sync waits: three quarters of the bytes of the previous
-    /// sync.
+    /// The number of pending bytes that the next journal sync waits for: three quarters of the
+    /// bytes that the previous sync covered.
     wanted: u64,
-    /// Deadline of the wait.
+    /// The deadline after which the next journal sync is no longer delayed.
     until: Option<Instant>,
 }
 

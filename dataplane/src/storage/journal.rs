@@ -26,7 +26,7 @@ pub struct Journal<D: Disk> {
     next: Position,
     /// Bytes of the batch being appended that have already been copied into frames.
     copied: usize,
-    /// The last batch that is completely written, though perhaps not synced.
+    /// Journal position of the last batch that is completely written, though perhaps not synced.
     written: Position,
     durable: Position,
     /// Record bytes appended since the last sync.
@@ -67,7 +67,8 @@ impl<D: Disk> Journal<D> {
         self.durable < self.next.previous()
     }
 
-    /// Record bytes appended since the last sync, without batch headers, as the shards count them.
+    /// Bytes of records appended to the journal since the last sync. Excludes batch headers, to
+    /// match the byte counts that the shards keep.
     pub fn unsynced_bytes(&self) -> u64 {
         self.unsynced_bytes
     }

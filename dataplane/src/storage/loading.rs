@@ -30,15 +30,15 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks queued per shard: 8 MB, which keeps the shard busy while a file is
 /// read.
 const PORTIONS: usize = 64;
-/// Interval at which the recovery thread polls a full ring.
+/// Interval at which the recovery thread retries while its queue to a shard is full.
 const FULL_RING_POLL: Duration = Duration::from_micros(100);
 
 /// A message from the recovery thread to a shard.
 enum LoadItem {
     /// Records from a snapshot.
     Chunk(Vec<u8>),
-    /// The snapshot has been sent completely. Holds the journal positions that it covers, whose
-    /// records must be skipped.
+    /// Marks the end of the snapshot. Holds the journal position at which each snapshot chunk was
+    /// taken, so that the shard can skip journal records that the snapshot already includes.
     Known(Arc<Positions>),
     /// Batches from the journal.
     Batches(Batches),
@@ -81,7 +81,8 @@ pub enum LoadStep {
 }
 
 impl LoadPort {
-    /// Tolerates missing records; see [`Loader::allow_gaps`].
+    /// Lets loading continue when stored records are missing, as in a damaged data directory; see
+    /// [`Loader::allow_gaps`].
     pub fn allow_gaps(&mut self) {
         self.loader.allow_gaps();
     }

@@ -29,8 +29,8 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
 use crate::thread_scheduling;
 
-/// Maximum delay of a sync that no reply waits for. A crash may lose one second of writes, and the
-/// sync itself needs the other half.
+/// Maximum delay of a journal sync that no reply waits for. It is half of the one second of writes
+/// that a crash may lose; the other half is left for the sync itself.
 const MAX_SYNC_DELAY: Duration = Duration::from_millis(500);
 /// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
@@ -82,12 +82,12 @@ impl<D: Disk> JournalHandle<D> {
         response.recv().unwrap_or(Err(JournalState::Failed))
     }
 
-    /// The position up to which all batches are durable.
+    /// The journal position up to which all batches of changes are durable.
     pub fn written(&self) -> Position {
         self.shared.written()
     }
 
-    /// The last position assigned to a batch.
+    /// The last journal position assigned to a batch of changes.
     pub fn end(&self) -> Position {
         self.shared.end()
     }
@@ -119,9 +119,11 @@ impl<D: Disk> JournalHandle<D> {
 struct Lane {
     from: Receiver<Batches>,
     back: Sender<Batches>,
-    /// Received buffers, each with the index of its next unwritten batch.
+    /// Buffers of journal batches received from the shard, each with the index of its next
+    /// unwritten batch.
     queue: VecDeque<(Box<Batches>, usize)>,
-    /// Borrowed large values to return to this shard.
+    /// IDs of large values that were borrowed from this shard and are now written to the journal,
+    /// so that the shard may release them.
     returned: Vec<ExportId>,
 }
 
@@ -447,7 +449,7 @@ impl<D: Disk> LogThread<D> {
     }
 }
 
-/// The wall clock, for the headers of segments.
+/// Returns the wall clock time, for the headers of journal segments.
 fn now() -> UnixMs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixMs(since.as_millis() as u64)

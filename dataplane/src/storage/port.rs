@@ -56,12 +56,13 @@ const GIVEN_UP: u8 = 1 << 7;
 pub(super) struct Shared {
     /// The last journal position assigned to a batch.
     taken: AtomicU64,
-    /// The position up to which all batches are durable.
+    /// The journal position up to which all batches of changes are durable.
     written: AtomicU64,
     state: AtomicU8,
     /// Bytes written to the journal since the process started.
     pub(super) bytes: AtomicU64,
-    /// Bytes that the shards have recorded and the log thread has not written yet.
+    /// Bytes of changes that the shards have recorded and the journal writer thread has not written
+    /// yet.
     pub(super) waiting_bytes: AtomicU64,
     /// Number of unwritten bytes (`waiting_bytes`) at which the journal writer thread must be
     /// woken.
@@ -331,7 +332,7 @@ impl JournalPort {
         self.shared.end()
     }
 
-    /// The position up to which all batches are durable.
+    /// The journal position up to which all batches of changes are durable.
     pub fn written(&self) -> Position {
         self.shared.written()
     }
@@ -357,7 +358,8 @@ impl JournalPort {
         }
     }
 
-    /// Whether any shard has called [`Self::give_up`] since the journal's state last changed.
+    /// Whether the shards have stopped delaying replies for a full or failed journal
+    /// ([`Self::give_up`]) since the journal's state last changed.
     pub fn has_given_up(&self) -> bool {
         self.shared.state.load(Ordering::Acquire) & GIVEN_UP != 0
     }
@@ -382,12 +384,13 @@ pub struct JournalCursor {
 }
 
 impl JournalCursor {
-    /// Assigns the position of the next batch, which must be sent to the log thread soon.
+    /// Assigns the journal position of the next batch of changes. The batch must be sent to the
+    /// journal writer thread soon.
     pub fn take_position(&self) -> Position {
         self.shared.take_position()
     }
 
-    /// The last position assigned to a batch, like [`JournalPort::end`].
+    /// The last journal position assigned to a batch of changes, like [`JournalPort::end`].
     pub fn end(&self) -> Position {
         self.shared.end()
     }

@@ -53,7 +53,7 @@ pub enum RecoverError {
     Header {
         /// The file with the unreadable header.
         path: PathBuf,
-        /// The defect of the header.
+        /// The reason why the file's header cannot be decoded.
         error: HeaderError,
     },
     /// A file belongs to another data directory.
@@ -126,7 +126,7 @@ pub struct Recovered {
     pub end: LogEnd,
     /// The existing journal segments.
     pub closed: Vec<Closed>,
-    /// The number of the next snapshot.
+    /// The sequence number for the next snapshot file.
     pub next_snapshot: u64,
     /// Number of keys in the snapshot.
     pub snapshot_entries: u64,
@@ -270,8 +270,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         (self.progress)(self.seen);
     }
 
-    /// Sends a snapshot's keys to the shards. Returns the journal position of each chunk, and the
-    /// position that the journal must reach.
+    /// Sends a snapshot's keys to the shards. Returns the journal position at which each chunk was
+    /// taken, and the position up to which the journal must be replayed for a consistent state.
     fn snapshot(
         &mut self,
         number: u64,

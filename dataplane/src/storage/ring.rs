@@ -19,7 +19,8 @@ use super::disk::Aligned;
 
 mod executor;
 
-/// Timeout of a request. A merely slow disk can trigger it too, which only repeats the I/O.
+/// Timeout of a read or write on the I/O executor. A merely slow disk can trigger it too, which is
+/// harmless: the caller repeats the I/O itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Result of a request: the bytes read, or an empty buffer for a write.
 type Outcome = io::Result<Aligned>;

@@ -109,8 +109,8 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Classifies an I/O error as a full disk, which can be retried, or as a failure. Only for
-    /// writes on which no durable data depends yet.
+    /// Classifies a write error as a full disk, which can be retried, or as a permanent failure.
+    /// Use it only where no durable data depends on the failed write yet.
     pub(super) fn of_write(error: io::Error) -> Self {
         if Self::is_full(&error) { Self::Full } else { Self::Failed(error) }
     }
@@ -161,7 +161,7 @@ struct Current<F> {
 /// A segment that is no longer written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Closed {
-    /// The segment's number.
+    /// The sequence number of the log segment.
     pub number: u64,
     /// Position of the first batch that starts after this segment.
     pub next_position: Position,
@@ -207,7 +207,8 @@ impl<D: Disk> Segments<D> {
         self.current.as_ref().is_some_and(|current| current.at + frame_bytes as u64 <= current.len)
     }
 
-    /// Describes the segment to preallocate, unless a spare exists.
+    /// Returns the path and size of the next log segment to preallocate, or `None` if one is
+    /// already prepared.
     pub fn wanted(&self) -> Option<NextSegment> {
         let path = self.place.segment(self.next.segment).with_extension("new");
         self.spare.is_none().then_some(NextSegment { path, len: self.next_len })

@@ -27,11 +27,13 @@ pub struct SnapshotWriter<D: Disk> {
     entries: u64,
     /// The earliest journal position at which any chunk of the snapshot was taken.
     earliest: Option<Position>,
-    /// The chunk whose parts are still arriving.
+    /// The snapshot chunk that is being written, while its shard is still sending further parts of
+    /// it.
     open: Option<OpenChunk>,
 }
 
-/// A chunk of unknown length, whose header is filled in last.
+/// A snapshot chunk that is written in several parts. Its length is not yet known, so its header is
+/// filled in last.
 struct OpenChunk {
     at: u64,
     len: u64,
@@ -140,7 +142,7 @@ impl<D: Disk> SnapshotWriter<D> {
         self.file.len()
     }
 
-    /// Whether there is no chunk yet.
+    /// Whether no chunk has been written to the snapshot file yet.
     pub fn is_empty(&self) -> bool {
         self.chunks == 0
     }
@@ -167,7 +169,8 @@ impl<D: Disk> SnapshotWriter<D> {
     }
 }
 
-/// A durable snapshot that recovery ignores until it is published.
+/// A snapshot file that is complete and synced but still has its temporary name, so that recovery
+/// ignores it until it is published.
 #[must_use = "recovery ignores a snapshot until it is published"]
 pub struct FinishedSnapshot<D: Disk> {
     disk: D,

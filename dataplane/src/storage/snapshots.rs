@@ -34,9 +34,9 @@ use super::port::Wake;
 use super::snapshot_file::SnapshotWriter;
 use crate::channel::ring::{Receiver, Sender, ring};
 
-/// Maximum chunks queued per shard: about half a megabyte.
+/// Maximum number of snapshot chunks that one shard may queue for writing: about half a megabyte.
 const CHUNKS: usize = 8;
-/// Interval at which the thread polls for chunks during a snapshot.
+/// Interval at which the snapshot thread polls the shards for chunks during a snapshot.
 const POLL: Duration = Duration::from_micros(500);
 /// Interval at which the thread checks whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ struct Part {
     /// Large values that the snapshot thread has finished reading, and that their shard may now
     /// release.
     returned: Vec<ExportId>,
-    /// Whether this is the shard's last chunk.
+    /// Whether this is the shard's last chunk of the current snapshot.
     last: bool,
     /// Whether the shard owns no slots, so that there is no chunk to write.
     is_blank: bool,
@@ -60,7 +60,7 @@ struct Part {
 pub struct SnapshotPort {
     /// Number of snapshots started on the node.
     started: Arc<AtomicU64>,
-    /// Number of the last snapshot that this shard has joined.
+    /// Sequence number of the last snapshot for which this shard has started producing chunks.
     seen: u64,
     persistence: Arc<Persistence>,
     walk: Option<Walk>,
@@ -85,7 +85,7 @@ pub enum SnapshotStep {
 }
 
 impl SnapshotPort {
-    /// The state of the node's snapshots.
+    /// Returns the node-wide state of snapshot requests and their results.
     pub fn persistence(&self) -> Arc<Persistence> {
         self.persistence.clone()
     }
@@ -208,7 +208,7 @@ pub struct SnapshotLocation {
 pub struct SnapshotHandle(flume::Sender<Ask>);
 
 enum Ask {
-    /// Check whether a snapshot has been requested.
+    /// Makes the snapshot thread check whether a snapshot has been requested.
     Look,
     End,
 }

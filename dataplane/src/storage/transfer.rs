@@ -24,10 +24,10 @@ pub enum TransferError {
     /// A file is unreadable or incomplete.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A shard has rejected a record.
+    /// A shard failed to load one of the transferred records.
     #[error("{0}")]
     Load(LoadError),
-    /// The shards have stopped.
+    /// The shards stopped before all keys were loaded.
     #[error("the node is shutting down")]
     Stopped,
 }
@@ -41,7 +41,8 @@ impl From<Stopped> for TransferError {
     }
 }
 
-/// Writes the keys of a shard whose store no longer changes.
+/// Writes the keys of a frozen shard to a memory file, from which the new process of a hot upgrade
+/// loads them.
 pub(crate) struct KeyExport {
     file: Arc<File>,
     walk: Walk,

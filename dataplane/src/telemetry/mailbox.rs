@@ -11,7 +11,8 @@
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 
-/// Lets another thread have a shard fill in a `T`, without the shard allocating or blocking.
+/// A request slot through which another thread passes an empty `T` to a shard and gets it back
+/// filled in. The shard neither allocates nor blocks.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     requested: AtomicPtr<T>,
@@ -67,7 +68,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Fills in a pending request, on the shard. Costs one atomic load if there is none.
+    /// Calls `fill` on the value that a reader has left in the mailbox, and hands it back. Runs on
+    /// the shard, and costs one atomic load if no reader is waiting.
     pub fn respond(&self, fill: impl FnOnce(&mut T)) {
         if self.requested.load(Ordering::Relaxed).is_null() {
             return;

@@ -24,8 +24,9 @@ impl Latency {
     }
 }
 
-/// Time per stage of a shard's event loop iterations. Each request is charged the time of its whole
-/// iteration, since it waited that long.
+/// Latency histograms for the stages of a shard's event loop: parse, execute, send and the whole
+/// iteration. Each request records the time that all requests of its iteration took together, since
+/// it waited that long.
 #[derive(Debug, Default)]
 pub struct StageTimes([TimeCounts; STAGES.len()]);
 
@@ -39,8 +40,8 @@ impl StageTimes {
     }
 }
 
-/// Merged histograms of each stage and of proxied requests, in nanoseconds with two significant
-/// digits.
+/// Latency histograms merged over all shards: one for each event loop stage and one for proxied
+/// requests, in nanoseconds with two significant digits.
 #[derive(Debug)]
 pub struct Stages {
     histograms: [Histogram<u64>; STAGES.len()],

@@ -11,7 +11,8 @@ use shards::time::Nanos;
 
 /// Maximum recorded duration: one minute. Longer ones are capped.
 const MAX_NS: u64 = 60_000_000_000;
-/// Significant bits of a duration, enough for two decimal digits.
+/// Number of significant bits of a duration that the histogram keeps, enough for two decimal
+/// digits.
 const BITS: u32 = 8;
 const BUCKETS: usize = bucket_of(MAX_NS) + 1;
 

@@ -12,10 +12,11 @@ use rustls::{Error, ServerConfig};
 
 use super::provider;
 
-/// The only ALPN protocol that a validating CA offers.
+/// The ALPN protocol name of the TLS-ALPN-01 challenge. An ACME CA offers only this protocol when
+/// it validates a domain.
 pub(crate) const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
 
-/// The certificates of the open challenges, by server name.
+/// The certificates for pending ACME TLS-ALPN-01 challenges, by server name.
 #[derive(Clone, Debug, Default)]
 pub struct AlpnChallenges(HashMap<String, Arc<CertifiedKey>>);
 

@@ -45,7 +45,7 @@ impl IdentityError {
         matches!(self, Self::Key(_))
     }
 
-    /// Whether both files are well-formed, and only the time is outside the validity period.
+    /// Whether the only problem is that the certificate has expired or is not yet valid.
     pub fn is_about_time(&self) -> bool {
         matches!(self, Self::Expired(_) | Self::NotYetValid(_))
     }
@@ -136,7 +136,7 @@ pub struct Certificates {
     by_suffix: HashMap<String, Candidates>,
     /// The default certificates: for all other names, and for clients without SNI.
     default: Candidates,
-    /// The open challenges of an ACME CA.
+    /// The certificates for pending ACME TLS-ALPN-01 challenges.
     pub challenges: super::AlpnChallenges,
 }
 

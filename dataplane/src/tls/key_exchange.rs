@@ -17,7 +17,8 @@ use rustls::{NamedGroup, ServerConfig};
 pub struct ServerConfigs {
     quick: Arc<ServerConfig>,
     any: Arc<ServerConfig>,
-    /// Whether the inner protocol is relayed to a backend instead of being served here.
+    /// Whether the listener relays the decrypted bytes to a backend, instead of serving HTTP or
+    /// Redis itself.
     is_relayed: bool,
     /// The settings for a CA that validates a TLS-ALPN-01 challenge.
     challenges: Option<Arc<ServerConfig>>,
@@ -71,15 +72,16 @@ impl ServerConfigs {
         }
     }
 
-    /// The settings that accept every client, for callers that do not inspect the ClientHello.
+    /// The TLS configuration with all key exchange groups, including P-384, for callers that do not
+    /// inspect the ClientHello.
     #[must_use]
     pub fn any(&self) -> &Arc<ServerConfig> {
         &self.any
     }
 }
 
-/// The client's ALPN protocol (RFC 7301), if it offers exactly one. Some clients require
-/// confirmation. With several offers we cannot know which one the backend speaks.
+/// The client's ALPN protocol (RFC 7301), if it offers exactly one. Some clients require the server
+/// to select a protocol, but among several we cannot know which one the backend speaks.
 fn only_protocol<'a>(hello: &ClientHello<'a>) -> Option<&'a [u8]> {
     let mut offered = hello.alpn()?;
     offered.next().filter(|_| offered.next().is_none())

@@ -64,8 +64,8 @@ impl TrustBundle {
 }
 
 impl UpstreamTls {
-    /// The TLS parameters of a relayed connection with its own server name; `None` if the name is
-    /// malformed.
+    /// The TLS client parameters of a tunnel to `peer` that uses `server_name` for SNI; `None` if
+    /// that name is malformed.
     pub(crate) fn for_tunnel(&self, peer: SocketAddr, server_name: String) -> Option<Security> {
         let (config, name) = (self.0.tcp.clone(), server_name.try_into().ok()?);
         Some(Security::Client { config, name, peer, preface: Vec::new() })

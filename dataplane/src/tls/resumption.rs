@@ -1,8 +1,9 @@
-//! Ends TLS sessions when the peer's certificate expires (RFC 8446 section 4.6.1).
+//! Prevents TLS session resumption once the peer's certificate has expired (RFC 8446 section
+//! 4.6.1).
 //!
-//! rustls resumes a session without checking its certificate again, and each resumption yields a new
-//! ticket. Both guards here only refuse the resumption. A full handshake follows, so a peer that has
-//! renewed its certificate is served.
+//! rustls resumes a session without checking its certificate again, and each resumption yields a
+//! new ticket. Both as server and as client, we only refuse the resumption. A full handshake
+//! follows, so a peer that has renewed its certificate is served.
 
 #![forbid(unsafe_code)]
 

@@ -51,7 +51,8 @@ enum Alternative {
     Uri(String),
 }
 
-/// The error for a certificate that matches none of the listed names.
+/// The error for a server certificate that matches none of the accepted subject alternative names.
+/// Holds those names.
 #[derive(Debug)]
 struct OtherNames(String);
 

@@ -1,4 +1,5 @@
-//! Runs the named corpus cases, and checks that every parse error has a case.
+//! Runs the HTTP/1 parser's test cases from the case files, and checks that every parse error has a
+//! case.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

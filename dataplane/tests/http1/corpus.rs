@@ -10,11 +10,13 @@ pub(crate) struct Case {
     pub(crate) name: String,
     /// The RFC rule that the case checks.
     pub(crate) rfc: String,
-    /// Expected result: `ok`, `more`, or a status and an error name.
+    /// The expected parse result: `ok`, `more` for an incomplete message, or an HTTP status and an
+    /// error name.
     pub(crate) want: String,
-    /// Expected parsed values, by key.
+    /// The expected properties of the parsed message, as names and values.
     pub(crate) sees: Vec<(String, Vec<u8>)>,
-    /// For responses: the request's method, optionally followed by `upgrade`.
+    /// For a response test case: the method of the request that it responds to, followed by
+    /// `upgrade` if that request asked for one.
     pub(crate) to: String,
     /// The raw message.
     pub(crate) bytes: Vec<u8>,

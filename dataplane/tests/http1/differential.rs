@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::cases;
 use crate::read::Kind;
 
-/// The length and headers of an accepted head.
+/// The length in bytes and the headers of a parsed HTTP/1 message head.
 type Understood = (usize, Vec<(Vec<u8>, Vec<u8>)>);
 
 fn ours(kind: Kind, bytes: &[u8]) -> Option<Understood> {

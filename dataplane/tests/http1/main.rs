@@ -1,4 +1,5 @@
-//! Tests of the HTTP/1.1 codec: named cases, a second parser, and random fragmentation.
+//! Tests of the HTTP/1.1 codec: cases from files, a comparison with `httparse`, and randomly
+//! fragmented input.
 
 #![forbid(unsafe_code)]
 

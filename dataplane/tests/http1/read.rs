@@ -27,7 +27,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Parses the `to:` line of a case in `responses.txt`.
+    /// Returns the kind of a response to the request described by `text`: a method, optionally
+    /// followed by `upgrade`, as on the `to:` lines of `responses.txt`.
     pub(crate) fn to(text: &str) -> Self {
         let method = match text.split(' ').next() {
             Some("GET") => Method::Get,

@@ -22,7 +22,8 @@ static PLAIN: LazyLock<RequestRewrite<'static>> = LazyLock::new(|| RequestRewrit
     extra: b"",
 });
 
-/// The headers that end every request forwarded with `PLAIN` to the host `a`.
+/// The headers that the proxy appends to a request for the host `a` when it forwards it with the
+/// test settings `PLAIN`.
 const TAIL: &str = "X-Forwarded-For: 192.0.2.7\nX-Forwarded-Proto: http\nX-Forwarded-Host: a\n\
                     Forwarded: for=192.0.2.7;proto=http;host=a\nX-Real-IP: 192.0.2.7\n\
                     X-Request-Id: 0af7\n\n";

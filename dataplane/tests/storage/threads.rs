@@ -1,4 +1,5 @@
-//! The log thread with several shards, disk failures, and salvage of a damaged directory.
+//! Tests of the journal writer thread with several shards, of disk failures, and of salvaging a
+//! damaged directory.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -234,8 +235,8 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
     thread.join().expect("the log thread");
 }
 
-/// If the next segment is late, the log thread sleeps until it exists, and does not exit before the
-/// last writes.
+/// If the next journal segment is not yet preallocated, the journal writer thread sleeps until it
+/// exists, and does not exit before it has written the last batches.
 #[test]
 fn the_next_segment_is_waited_for() {
     const FRAME_BYTES: u64 = 25 * BLOCK_BYTES as u64;

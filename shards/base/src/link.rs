@@ -3,7 +3,7 @@
 
 #![forbid(unsafe_code)]
 
-/// A node's number in its cluster, as `corelane status` prints it.
+/// The ID of a node in its cluster, as `corelane status` prints it.
 pub type MemberId = u64;
 
 /// The protocol of a node-to-node data plane connection. The numbers are part of the wire protocol.
@@ -17,7 +17,8 @@ impl LinkKind {
     pub const RELAY: Self = Self(2);
     /// The protocol of rate limits with `scope: cluster`.
     pub const LIMITS: Self = Self(3);
-    /// A relay link that carries users, functions and scripts between two primaries.
+    /// A connection that carries ACL users, functions and scripts between two primaries of a
+    /// sharded cache.
     pub const DEFINITIONS: Self = Self(4);
 }
 

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 
 use crate::ids::{SLOTS, ShardId, SlotId};
 
-/// Maximum number of shards of a node. Each still gets 16 slots.
+/// Maximum number of shards of a node. At this number, each shard owns 16 of the 16,384 hash slots.
 pub const MAX_SHARDS: u16 = 1024;
 
 /// The assignment of slots to the shards of a node.

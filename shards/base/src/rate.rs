@@ -45,7 +45,7 @@ impl RateError {
 pub struct Debt {
     /// The whole nanoseconds of the time that the bucket needs to refill.
     pub ns: u64,
-    /// Fraction of a nanosecond, in units of `1 / Rate::parts()`.
+    /// The fractional nanosecond of the refill time, in units of `1 / Rate::parts()`.
     pub parts: u64,
 }
 

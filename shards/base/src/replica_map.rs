@@ -40,7 +40,7 @@ pub const fn epoch_number(epoch: Epoch) -> u64 {
 /// primary.
 pub type Incarnation = u64;
 
-/// The point at which the primary replies to a client.
+/// When the primary of a replicated cache acknowledges a write to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Acknowledge {
@@ -58,7 +58,8 @@ pub struct ClusterSpec {
     pub primaries: usize,
     /// Number of replicas of each primary.
     pub replicas: usize,
-    /// The point at which the primary replies.
+    /// When the primary acknowledges a write: once it has executed it, or once its in-sync replicas
+    /// have it too.
     pub acknowledge: Acknowledge,
 }
 
@@ -84,23 +85,24 @@ impl ClusterSpec {
 pub struct ReplicaSet {
     /// Version of this replica set, incremented on each change, for compare-and-swap.
     pub version: u64,
-    /// The epoch, which rises with each new primary.
+    /// The replica set's epoch, which increases with each new primary.
     pub epoch: Epoch,
-    /// The primary of the epoch.
+    /// The node that is the replica set's primary in the current epoch.
     pub primary: MemberId,
     /// Whether no earlier primary can still hold its leader lease, so that the new primary need not
     /// wait for that lease to expire.
     pub is_handover: bool,
     /// The nodes that are to hold a copy, including the primary. All other nodes are spares.
     pub members: BTreeSet<MemberId>,
-    /// The in-sync copies of the data, including the primary's own, each as its node and
-    /// incarnation. The primary waits for them, and only they can take over.
+    /// The nodes whose copy of the keys is in sync, including the primary, each with the random ID
+    /// (incarnation) of that copy. The primary waits for their acknowledgements, and only they can
+    /// take over.
     pub in_sync: BTreeMap<MemberId, Incarnation>,
 }
 
 impl ReplicaSet {
-    /// Creates a replica set with only its primary, the node that currently holds the keys. The
-    /// primary adds the replicas later.
+    /// Creates a replica set with only its primary, the node that currently holds the keys.
+    /// `incarnation` identifies that copy of the keys. The primary adds the replicas later.
     pub fn new(primary: MemberId, incarnation: Incarnation) -> Self {
         Self {
             version: 1,
@@ -129,8 +131,8 @@ impl ReplicaSet {
         self.members.contains(&node) || self.in_sync.contains_key(&node)
     }
 
-    /// Whether the copy of the keys that `node` holds under `incarnation` is in sync with the
-    /// primary.
+    /// Whether `node` is in sync with the primary and still has the same copy of the keys, which
+    /// `incarnation` identifies.
     pub fn is_in_sync(&self, node: MemberId, incarnation: Incarnation) -> bool {
         self.in_sync.get(&node) == Some(&incarnation)
     }
@@ -142,7 +144,7 @@ pub struct ReplicaMap {
     /// The ID of this replica map: the revision of the configuration that added `spec.cluster`.
     /// Replication offsets and epochs of different maps are unrelated.
     pub id: u64,
-    /// The current `spec.cluster`.
+    /// The cache's current replication settings (`spec.cluster` of the Keyspace resource).
     pub spec: ClusterSpec,
     /// The replica sets, one for each primary. They are added and removed at the end of the list.
     pub sets: Vec<ReplicaSet>,
@@ -166,7 +168,8 @@ pub enum MapChange {
     Set(ReplicaSet),
     /// Makes a spare node the primary of a new replica set, if there are too few replica sets.
     AddSet(MemberId, Incarnation),
-    /// Removes the last replica set, if it has this epoch, is not needed and owns no hash slots.
+    /// Removes the last replica set, if it has this epoch, exceeds the configured number of
+    /// primaries and owns no hash slots.
     RemoveSet(Epoch),
     /// Starts a migration of hash slots, unless another migration has started since the source
     /// primary read the replica map.
@@ -176,7 +179,8 @@ pub enum MapChange {
     FinishMove(u64),
     /// Cancels the slot migration with this ID, if it is still in progress.
     CancelMove(u64),
-    /// Sets or clears a node's draining flag.
+    /// Sets or clears the flag that makes a node give up its primary or replica role before it
+    /// leaves the cluster.
     Drain(MemberId, bool),
 }
 

@@ -33,12 +33,14 @@ impl StripeSet {
     /// The set of all hash slots.
     pub const ALL: Self = Self([u64::MAX; 4]);
 
-    /// The set with this bitmap.
+    /// Creates a set from its 256-bit bitmap, in which bit `n` stands for the hash slots that equal
+    /// `n` modulo 256.
     pub fn of_words(words: [u64; 4]) -> Self {
         Self(words)
     }
 
-    /// The set's bitmap.
+    /// The set's 256-bit bitmap, in which bit `n` stands for the hash slots that equal `n`
+    /// modulo 256.
     pub fn words(self) -> [u64; 4] {
         self.0
     }

@@ -1,5 +1,5 @@
-//! The filters and events of `corelane tap`, as they travel between shards, sidecars, nodes and the
-//! admin API.
+//! The filters and events of `corelane tap`, the live trace of requests and commands, as they
+//! travel between shards, sidecars, nodes and the admin API.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -7,35 +7,36 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Time after its last poll at which a tap ends.
+/// How long a live request trace (`corelane tap`) stays active after its last poll.
 pub const LEASE: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent taps on a node.
+/// Maximum number of concurrent live request traces (`corelane tap`) on a node.
 pub const MAX_TAPS: usize = 8;
-/// Default number of events per second of a tap.
+/// Default limit on the events per second that one `corelane tap` session reports.
 pub const DEFAULT_RATE: u32 = 100;
-/// Maximum number of events per second of a tap.
+/// The highest limit on events per second that a `corelane tap` session may request.
 pub const MAX_RATE: u32 = 1_000;
-/// Maximum length of a text in a filter or an event.
+/// Maximum length in bytes of a string in a filter or an event of `corelane tap`.
 pub const MAX_TEXT_BYTES: usize = 256;
 
-/// One poll of a tap. The first poll with a new ID starts the tap.
+/// A request for the new events of a live request trace (`corelane tap`). The first poll with a new
+/// ID starts the trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TapPoll {
-    /// A random number that identifies the tap.
+    /// A random ID of the `corelane tap` session, the same in all of its polls.
     pub id: u64,
     /// The requests and commands to report.
     #[serde(default)]
     pub filter: TapFilter,
     /// Maximum number of events per second.
     pub rate: Option<u32>,
-    /// Whether this poll ends the tap.
+    /// Whether this poll ends the `corelane tap` session.
     #[serde(default)]
     pub last: bool,
 }
 
 impl TapPoll {
-    /// The tap's maximum number of events per second.
+    /// The maximum number of events per second that this `corelane tap` session reports.
     pub fn max_rate(&self) -> u32 {
         self.rate.unwrap_or(DEFAULT_RATE).min(MAX_RATE)
     }
@@ -48,7 +49,7 @@ pub enum TapProtocol {
     /// An HTTP request or a gRPC call.
     #[default]
     Http,
-    /// A command of the cache.
+    /// A Redis command.
     Redis,
 }
 
@@ -56,21 +57,21 @@ pub enum TapProtocol {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct TapFilter {
-    /// The only protocol to report.
+    /// If set, only requests of this protocol are reported.
     pub protocol: Option<TapProtocol>,
-    /// The name of a request's route.
+    /// If set, only requests that matched the route with this name are reported.
     pub route: Option<String>,
-    /// The name of the Service that a request is sent to.
+    /// If set, only requests sent to the Service with this name are reported.
     pub service: Option<String>,
-    /// A prefix of a request's path.
+    /// If set, only requests whose path has this prefix are reported.
     pub path: Option<String>,
-    /// The name of a command.
+    /// If set, only Redis commands with this name are reported.
     pub command: Option<String>,
-    /// A glob pattern for a command's first key.
+    /// If set, only Redis commands whose first key matches this glob pattern are reported.
     pub key: Option<String>,
-    /// The result of a request or command.
+    /// If set, only requests and commands with this status or outcome are reported.
     pub status: Option<StatusFilter>,
-    /// The minimum duration in microseconds.
+    /// The minimum duration, in microseconds, of the requests and commands to report.
     pub slower_than_us: u64,
 }
 
@@ -154,7 +155,8 @@ impl From<StatusFilter> for String {
     }
 }
 
-/// A finished request or command. It holds no header, body, query value or value of a key.
+/// A finished HTTP request or Redis command, as `corelane tap` reports it. It holds no headers,
+/// bodies, query parameter values or cached values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TapEvent {
@@ -183,10 +185,10 @@ pub struct TapEvent {
     /// The request's route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
-    /// The Service and port of the last attempt.
+    /// The Service and port to which the request's last attempt was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// The endpoint of the last attempt.
+    /// The backend endpoint to which the request's last attempt was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
     /// The request's `X-Request-Id`.
@@ -194,16 +196,19 @@ pub struct TapEvent {
     pub request_id: Option<String>,
     /// The total duration in microseconds.
     pub duration_us: u64,
-    /// The microseconds of each phase, by the names in [`PHASES`].
+    /// The time that the request spent in each phase, in microseconds, keyed by the names in
+    /// [`PHASES`].
     pub phases_us: BTreeMap<String, u64>,
-    /// The number of matches on its shard that the event stands for, including dropped ones.
+    /// The sampling weight: how many matching requests on its shard this event represents, counting
+    /// itself and those that the tap's rate limit dropped.
     pub weight: u64,
 }
 
-/// The names of the phases of HTTP requests and then of commands, in their order.
+/// The names of the timed phases in a `corelane tap` event: first those of an HTTP request, then
+/// those of a Redis command, each in chronological order.
 pub const PHASES: [&str; 6] = ["proxy", "connect", "backend", "transfer", "queue", "execute"];
 
-/// The events of one tap since its previous poll.
+/// The events that one `corelane tap` session has collected since its previous poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TapBatch {
@@ -225,8 +230,8 @@ impl TapBatch {
         self.dropped = self.dropped.saturating_add(other.dropped);
     }
 
-    /// Keeps `max` evenly spaced events, so that no source is preferred, and counts the others as
-    /// dropped.
+    /// Samples the events down to `max` evenly spaced ones, so that no node or sidecar is favored,
+    /// and counts the others as dropped.
     pub fn thin_out(&mut self, max: usize) {
         let (len, mut index) = (self.events.len(), 0);
         if len > max {

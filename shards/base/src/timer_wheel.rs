@@ -29,7 +29,7 @@ pub struct TimerId {
 
 struct Node<T> {
     generation: u32,
-    /// The timer's payload; `None` while the node is free.
+    /// The timer's payload; `None` while this entry is unused.
     what: Option<T>,
     deadline: u64,
     slot: u16,
@@ -45,7 +45,7 @@ pub struct TimerWheel<T> {
     nodes: Vec<Node<T>>,
     free: u32,
     heads: Box<[u32; SLOTS * LEVELS]>,
-    /// One bit for each slot with timers, by level.
+    /// For each level of the timing wheel, a bitmap of the slots that hold timers.
     occupied: [u64; LEVELS],
     len: usize,
 }

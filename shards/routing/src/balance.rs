@@ -31,7 +31,7 @@ pub const FAILURES: u32 = 5;
 pub const EJECTION: Nanos = Nanos(10_000_000_000);
 /// Maximum duration of an ejection.
 pub const MAX_EJECTION_TIME: Nanos = Nanos(300_000_000_000);
-/// Decay time of the peak EWMA.
+/// Decay time constant of an endpoint's peak EWMA response time estimate.
 const MEMORY: Nanos = Nanos(10_000_000_000);
 /// Minimum fraction of its normal traffic that an endpoint gets during slow start, in units of
 /// 1/1024.
@@ -40,9 +40,9 @@ const MIN_SLOW_START_SHARE: u64 = 102;
 /// How requests are spread over a backend's endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy<'a> {
-    /// The less loaded of two random endpoints.
+    /// Picks the less loaded of two random endpoints (power of two choices).
     LeastLoad,
-    /// Each endpoint in turn.
+    /// Picks the endpoints in round-robin order.
     RoundRobin,
     /// Consistent hashing. The caller passes the hash of the request's key instead of a random
     /// number.
@@ -52,9 +52,9 @@ pub enum Policy<'a> {
 /// Node-wide health of one endpoint. Shards write it only on a failure or a recovery.
 #[derive(Debug, Default)]
 pub struct Health {
-    /// Failures since the last success.
+    /// The endpoint's failures since its last success.
     failures: AtomicU32,
-    /// Ejections since the last success.
+    /// The number of times that the endpoint has been ejected since its last success.
     ejections: AtomicU32,
     /// Start of the ejection on the monotonic clock. 0 if the endpoint was never ejected.
     ejected_at: AtomicU64,
@@ -62,7 +62,7 @@ pub struct Health {
     ejected_until: AtomicU64,
     /// Whether health checks mark the endpoint as down. Written only by the shard that checks it.
     is_down: AtomicBool,
-    /// Whether the first health check of the endpoint is outstanding.
+    /// Whether the endpoint has not completed its first health check yet.
     is_unchecked: AtomicBool,
     /// Start of the endpoint's slow start. 0 if it has served from the beginning.
     since: AtomicU64,
@@ -75,7 +75,7 @@ impl Health {
         Self { is_unchecked: true.into(), ..Self::default() }
     }
 
-    /// Whether the first health check of the endpoint is outstanding.
+    /// Whether the endpoint has not completed its first health check yet.
     pub fn is_unchecked(&self) -> bool {
         self.is_unchecked.load(Ordering::Relaxed)
     }
@@ -95,7 +95,7 @@ impl Health {
         random.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54 >= share.max(MIN_SLOW_START_SHARE)
     }
 
-    /// Whether the endpoint is ejected or down.
+    /// Whether the endpoint is ejected by outlier detection, or marked as down by health checks.
     pub fn is_out(&self, now: Nanos) -> bool {
         self.is_down() || self.is_ejected(now)
     }
@@ -228,7 +228,8 @@ impl ErrorStreak {
 /// Tracks consecutive health check results of an endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CheckStreak {
-    /// The latest result, and how many times in a row it has occurred.
+    /// Whether the latest health check passed, and how many consecutive checks have had that
+    /// result.
     last: Option<(bool, u32)>,
     is_down: bool,
 }
@@ -268,7 +269,8 @@ impl CheckStreak {
     }
 }
 
-/// A hash of a name or a key, the same on every node.
+/// Hashes an endpoint name or a request key for consistent hashing. The result is the same on every
+/// node.
 #[must_use]
 pub fn hash(bytes: &[u8]) -> u64 {
     crate::config::hash_table::hash_exact(0, bytes)

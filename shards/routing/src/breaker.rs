@@ -19,7 +19,7 @@ use base::time::Nanos;
 
 use crate::retry_budget::RetryBudget;
 
-/// Length of the window in which the error rate is measured.
+/// Length of the window in which the circuit breaker measures the error rate.
 const SPAN: Nanos = Nanos(10_000_000_000);
 /// The value to add to the breaker's `outcomes` counter for one failure. Failures are counted in
 /// its upper 32 bits, and requests in the lower.
@@ -45,7 +45,8 @@ pub enum Change {
     Closed,
 }
 
-/// A waiting request's position in the node-wide queue.
+/// A request's position in the node-wide queue of requests that wait for a Service's concurrency
+/// limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueNumber(u64);
 
@@ -99,7 +100,8 @@ impl Breaker {
         self.pending.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether a queued request may proceed.
+    /// Whether the queued request with this queue position may now proceed under the concurrency
+    /// limit `max`.
     pub fn has_turn(&self, number: QueueNumber, max: u32) -> bool {
         number.0 < self.left.load(Ordering::Relaxed) + u64::from(max)
     }

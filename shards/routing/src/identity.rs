@@ -36,7 +36,8 @@ impl Identity {
         self.is_authenticated
     }
 
-    /// The token's subject, the API key's name or the user. Empty if there is none.
+    /// The name of the authenticated caller: the token's subject, the API key's name or the user
+    /// name. Empty if there is none.
     #[must_use]
     pub fn consumer(&self) -> &[u8] {
         &self.consumer
@@ -109,7 +110,7 @@ impl Pairs {
         self.0.clone_from(&other.0);
     }
 
-    /// The size of the buffer's content.
+    /// The number of bytes that the encoded names and values occupy.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.len()

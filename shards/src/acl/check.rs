@@ -7,7 +7,7 @@ use crate::glob;
 use crate::ids::DbId;
 use crate::number;
 
-/// A command to be checked. Its subcommand is resolved.
+/// A command to check against a user's ACL rules, with its subcommand already resolved.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
     /// The command's entry in the command table.

@@ -18,7 +18,7 @@ pub enum UserError {
     /// ACL SETUSER would reject a rule.
     #[error("error in rule {number} of the user: {reason}")]
     Rule {
-        /// The position of the rule, from 1.
+        /// The position of the invalid rule in the user's definition, counted from 1.
         number: usize,
         /// The error text of ACL SETUSER.
         reason: String,
@@ -26,7 +26,7 @@ pub enum UserError {
     /// A selector lacks its closing parenthesis.
     #[error("unmatched parenthesis in a selector")]
     Parenthesis,
-    /// The number of users or the size of one exceeds its limit.
+    /// There are too many ACL users, or one user's rules are too large.
     #[error("a node has at most {MAX_USERS} users, each with 1 MiB of rules")]
     TooLarge,
 }

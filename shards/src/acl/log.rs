@@ -8,7 +8,8 @@ use crate::time::UnixMs;
 
 /// Time window in which equal denials share one ACL LOG entry.
 const GROUPING_MS: u64 = 60_000;
-/// Number of recent entries that are searched for an equal one.
+/// Number of recent ACL LOG entries that are searched for an equal denial, with which a new one is
+/// merged.
 const GROUPING_ENTRIES: usize = 10;
 /// Maximum length of a logged key, channel or user name. Longer ones are truncated.
 const MAX_NAME_BYTES: usize = 1_024;

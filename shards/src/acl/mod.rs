@@ -28,8 +28,9 @@ use crate::settings::Settings;
 
 /// The user of connections that have not authenticated as another one.
 pub const DEFAULT_USER: &[u8] = b"default";
-/// The unrestricted user of the node's own connections, which write `dbfilename` and carry definitions
-/// between primaries. No client can define it or authenticate as it.
+/// The unrestricted internal ACL user of the node's own connections, which write the RDB file
+/// (`dbfilename`) and copy users, functions and scripts between primaries. No client can define it
+/// or authenticate as it.
 pub const BACKUP_USER: &[u8] = b"backup\0";
 /// Maximum number of users on a node, including the default user.
 pub const MAX_USERS: usize = 10_000;
@@ -123,7 +124,8 @@ impl Users {
         self.named.len() + 1
     }
 
-    /// Whether some client may need a permission check.
+    /// Whether ACL checks are needed at all: a user other than `default` exists, or the default
+    /// user is restricted.
     pub(crate) fn are_in_use(&self) -> bool {
         !self.named.is_empty() || !self.default.is_unrestricted()
     }

@@ -85,7 +85,8 @@ pub(super) const WRITE: u8 = 2;
 pub(crate) struct Selector {
     /// Whether each command is allowed, indexed by its position in the command table.
     pub(super) commands: Vec<bool>,
-    /// Denied commands that are allowed with this first argument, such as `+select|0`.
+    /// Exceptions to denied commands, as in the rule `+select|0`: each is a command's index and the
+    /// first argument with which it is allowed.
     pub(super) first_args: Vec<(usize, Box<[u8]>)>,
     /// Whether the selector's command rules start from `+@all` rather than `-@all`.
     starts_from_all: bool,
@@ -105,8 +106,8 @@ fn has_spaces(pattern: &[u8]) -> bool {
 }
 
 impl Selector {
-    /// Creates a selector that allows no commands and no keys. `all_channels` is
-    /// `acl-pubsub-default`.
+    /// Creates an ACL selector that allows no commands and no keys. `all_channels` allows all
+    /// Pub/Sub channels, as set by `acl-pubsub-default`.
     pub(super) fn new(all_channels: bool) -> Self {
         Self {
             commands: vec![false; COMMANDS.len()],
@@ -275,7 +276,7 @@ impl Selector {
         rules
     }
 
-    /// Rules that recreate the selector exactly.
+    /// The ACL rules from which the selector can be recreated exactly, for storage.
     pub(super) fn stored_rules(&self) -> Vec<Vec<u8>> {
         let mut rules = self.rules();
         // `%R~* %W~*` is shown as `~*`, which would reject the patterns after it.

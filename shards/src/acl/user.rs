@@ -67,7 +67,8 @@ pub struct User {
 }
 
 impl User {
-    /// A disabled user without permissions. `all_channels` is `acl-pubsub-default`.
+    /// Creates a disabled ACL user without permissions. `all_channels` allows all Pub/Sub channels,
+    /// as set by `acl-pubsub-default`.
     pub(crate) fn new(name: &[u8], all_channels: bool) -> Self {
         Self {
             name: name.into(),
@@ -109,9 +110,10 @@ impl User {
         self.replaced_requirepass = Some(hash(&settings.requirepass));
     }
 
-    /// Returns the default user with its ACL SETUSER passwords replaced by `requirepass`; `None` if
-    /// it has no such passwords. The new password is stored too, since a restart forgets CONFIG SET
-    /// and would otherwise leave the node without a password.
+    /// Returns a copy of the default user in which the current `requirepass` replaces the passwords
+    /// set by ACL SETUSER; `None` if it has no such passwords. The new password is stored with the
+    /// user, because a value from CONFIG SET is lost on restart, which would leave the node without
+    /// a password.
     pub(crate) fn with_rotated_password(&self, settings: &Settings) -> Option<Self> {
         self.replaced_requirepass?;
         let mut user =
@@ -158,7 +160,8 @@ impl User {
         self.is_enabled && (*nopass || hashes.contains(&hash(password)))
     }
 
-    /// Whether the user needs no password. New connections are then authenticated as the default user.
+    /// Whether the user is enabled and needs no password. If that holds for the default user, new
+    /// connections are authenticated automatically.
     pub fn is_open(&self) -> bool {
         self.is_enabled && self.credentials.nopass
     }

@@ -60,7 +60,8 @@ impl Shard {
             .then(|| self.users.get(name).is_some_and(|user| user.accepts(password)))
     }
 
-    /// Whether a client's user has been removed, or may no longer have the client's subscriptions.
+    /// Whether a client's ACL user has been deleted, or is no longer allowed to use the channels
+    /// that the client subscribes to.
     pub fn has_revoked(&self, session: &Session) -> bool {
         let user = self.users.get(session.username());
         user.is_none_or(|user| super::server::acl::has_denied_subscription(user, session))
@@ -121,7 +122,8 @@ impl Shard {
     }
 
     /// Processes the key reads (for client tracking), MONITOR lines and ACL denials that scripts
-    /// have recorded. `session` is the client whose command is running, which `node` does not list.
+    /// have recorded. `session` is the client whose command is running; it is passed separately
+    /// because `node` lists only the other clients.
     pub fn report_script_events(
         &mut self,
         node: &dyn NodeApi,
@@ -180,7 +182,8 @@ pub(super) fn may_run(shard: &Shard, session: &Session, name: &[u8]) -> bool {
     super::lookup(name).is_some_and(|spec| !is_denied(shard, session, spec, &args.as_args()))
 }
 
-/// Checks a client's command. Within MULTI it is checked for the database that it will run in.
+/// Checks a client's command against its user's ACL rules. Within MULTI, the check uses the
+/// database that will be selected when the command runs.
 fn check<'a>(
     shard: &Shard,
     session: &Session,

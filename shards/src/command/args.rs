@@ -41,8 +41,8 @@ impl<'a> Args<'a> {
         Self { bytes, spans, blobs, hashed: 0, at: KeyHash::default(), hint: EntryHint::default() }
     }
 
-    /// Attaches the precomputed hash of the key at argument index `number`, and the prefetched
-    /// location of its entry.
+    /// Attaches the precomputed hash of the key at argument index `number`, and a hint from
+    /// prefetching about where the store keeps that key's entry.
     pub fn with_key(self, number: u32, at: KeyHash, hint: EntryHint) -> Self {
         Self { hashed: number, at, hint, ..self }
     }
@@ -100,12 +100,14 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// The large arguments, with their indexes.
+    /// The large arguments, which are stored outside the request buffer, each with its argument
+    /// index.
     pub fn blobs(&self) -> &'a [(u32, Blob)] {
         self.blobs
     }
 
-    /// The blob that holds the argument at index `number`, if it is a large one.
+    /// The separate, reference-counted buffer of the argument at index `number`, if that argument
+    /// is large enough to have one.
     pub fn blob(&self, number: usize) -> Option<&'a Blob> {
         self.blobs.iter().find(|(n, _)| *n as usize == number).map(|(_, blob)| blob)
     }
@@ -137,7 +139,8 @@ impl<'a> Args<'a> {
         (number..self.len()).map(move |n| self.at(n))
     }
 
-    /// Copies the arguments at the given indexes. Blobs are shared.
+    /// Copies the arguments at the given indexes. Large arguments are shared by reference instead
+    /// of being copied.
     pub fn pick(&self, numbers: &[usize]) -> OwnedArgs {
         let len = numbers.iter().map(|n| self.spans[*n].len as usize).sum();
         let (bytes, spans) = (Vec::with_capacity(len), Vec::with_capacity(numbers.len()));
@@ -151,7 +154,8 @@ impl<'a> Args<'a> {
         picked
     }
 
-    /// Copies all arguments, for example to queue the command. Blobs are shared.
+    /// Copies all arguments, for example to queue the command. Large arguments are shared by
+    /// reference instead of being copied.
     pub fn to_owned(&self) -> OwnedArgs {
         let mut bytes = Vec::with_capacity(self.spans.iter().map(|span| span.len as usize).sum());
         let spans = (0..self.len())

@@ -24,7 +24,8 @@ const MAX_CHANGES: usize = 1_024;
 #[derive(Debug)]
 struct CatalogChange {
     section: Section,
-    /// The changed user or library; `None` if there may be several.
+    /// The name of the changed ACL user or function library; `None` if the command may have changed
+    /// several.
     name: Option<Box<[u8]>>,
     command: [u8; 32],
     reply: Vec<u8>,
@@ -32,12 +33,14 @@ struct CatalogChange {
     ports: Vec<ShardId>,
 }
 
-/// The changes of users and libraries that a cluster client may repeat.
+/// Remembers recent changes of ACL users and function libraries, because a Redis Cluster client
+/// repeats such a command on every shard's port and each repeat must succeed.
 #[derive(Debug, Default)]
 pub(super) struct CatalogChanges {
     /// Recent changes that arrived on cluster ports, oldest first.
     recent: VecDeque<CatalogChange>,
-    /// Definitions whose last change came from another primary of a sharded cache.
+    /// The ACL users and function libraries whose last change came from another primary of a
+    /// sharded cache.
     received: BTreeSet<(Section, Box<[u8]>)>,
 }
 
@@ -56,13 +59,15 @@ impl CatalogChanges {
         }
     }
 
-    /// Whether another primary has made the last change of `name`. The client's own command may
-    /// then follow, and must succeed although its effect is already here.
+    /// Whether the last change of the ACL user or function library `name` came from another
+    /// primary. A cluster client may then send the same command to this node too, and it must
+    /// succeed although the change is already applied.
     pub(super) fn is_received(&self, section: Section, name: &[u8]) -> bool {
         self.received.contains(&(section, name.into()))
     }
 
-    /// Like [`Self::is_received`], but true only once.
+    /// Returns whether the last change of the ACL user or function library `name` came from another
+    /// primary, like [`Self::is_received`], and clears that mark.
     pub(super) fn take_received(&mut self, section: Section, name: &[u8]) -> bool {
         self.received.remove(&(section, name.into()))
     }

@@ -68,13 +68,14 @@ impl Shard {
             .map(ClusterPort::slots)
     }
 
-    /// The slots of this shard that a client's KEYS or SCAN covers.
+    /// The hash slots of this shard that a client's KEYS or SCAN iterates over.
     pub(crate) fn listed_slots(&self, session: &Session) -> SlotRange {
         self.shared_port_slots(session).unwrap_or_else(|| self.partition.slots(self.id))
     }
 }
 
-/// Whether a command names keys, or runs other commands.
+/// Whether a command may access keys, either as its own arguments or through commands that it runs,
+/// as EXEC and scripts do.
 pub fn may_use_keys(spec: &CommandSpec) -> bool {
     !spec.keys.is_none()
         || matches!(spec.request_policy, RequestPolicy::Script | RequestPolicy::Exec)

@@ -22,8 +22,8 @@ type Event = (EventClass, &'static str);
 /// The event for a newly created key.
 const NEW: Event = (EventClass::New, "new");
 
-/// Publishes the events for the key changes of `call`. Without a call, these are expirations and
-/// evictions.
+/// Publishes the keyspace notifications for the keys that the command `call` has changed. With
+/// `None`, the changes are expirations and evictions.
 pub(super) fn notify(shard: &mut Shard, call: Option<(&Session, &'static CommandSpec, &Args<'_>)>) {
     let mut changes = shard.store.take_changes();
     let command = call.map(|(_, spec, args)| (spec, args));
@@ -44,7 +44,8 @@ pub(super) fn notify(shard: &mut Shard, call: Option<(&Session, &'static Command
 }
 
 impl Context<'_> {
-    /// Publishes an event of a command that names its own events (see [`names_own_events`]).
+    /// Publishes the keyspace notification `name` for `key`. Used by commands whose events cannot
+    /// be derived from their key changes (see [`names_own_events`]).
     pub(super) fn notify(&mut self, key: Key<'_>, class: EventClass, name: &'static str) {
         if self.shard.store.has_changes() {
             notify(self.shard, Some((self.session, self.spec, self.args))); // `new` and `expired` come first
@@ -167,7 +168,7 @@ fn is(args: &Args<'_>, at: usize, word: &str) -> bool {
     args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// The one or two events for a command that changed the value of `key`.
+/// The one or two keyspace notifications for a command that changed the value of `key`.
 fn changed(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<Event>; 2] {
     let one = |class, name| [Some((class, name)), None];
     let class = match spec.group {
@@ -199,7 +200,7 @@ fn changed(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<Event>; 2
     )
 }
 
-/// The event name of a command whose event differs from its name.
+/// The name of a command's keyspace notification, if it differs from the command's own name.
 fn named(command: &'static str, args: &Args<'_>) -> Option<&'static str> {
     let word = |word| args.from(1).any(|arg| arg.eq_ignore_ascii_case(word));
     Some(match command {
@@ -221,7 +222,8 @@ fn named(command: &'static str, args: &Args<'_>) -> Option<&'static str> {
     })
 }
 
-/// The events of LMOVE and its variants. The push comes before the pop.
+/// The keyspace notifications of LMOVE and its variants for `key`. The push event comes before the
+/// pop event.
 fn moved(spec: &CommandSpec, args: &Args<'_>, key: &[u8]) -> [Option<&'static str>; 2] {
     let ends = spec.name.ends_with("move");
     let from_left = ends && is(args, 3, "left");

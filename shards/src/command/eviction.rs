@@ -60,7 +60,8 @@ impl Shard {
         self.budget.as_ref().map_or(own, |budget| budget.total().max(own))
     }
 
-    /// Whether a command that needs memory may run. Evicts until the limit holds, if there is one.
+    /// Whether a command that allocates memory may run. If `maxmemory` is set, first evicts keys to
+    /// get below it.
     #[inline]
     pub(super) fn has_room(&mut self, now: Now) -> bool {
         self.settings.maxmemory == 0 || self.make_room(now)
@@ -99,7 +100,8 @@ impl Shard {
         evicted // after a run of misses, the next write tries again
     }
 
-    /// The node's memory use, if writes have outrun eviction and should wait for it.
+    /// The node's memory use in bytes, if it is so far above `maxmemory` that writes should wait
+    /// for eviction to catch up; otherwise `None`.
     pub fn eviction_backlog(&self) -> Option<u64> {
         let (limit, policy) = (self.settings.maxmemory, self.settings.policy);
         if limit == 0 || policy == EvictionPolicy::NoEviction || self.replica.is_some() {

@@ -36,7 +36,8 @@ fn remove_all(c: &mut Context<'_>) {
     }
 }
 
-/// Adds all libraries, or none if one is invalid or collides with another.
+/// Loads the function libraries whose source is in `codes`: all of them, or none if one is invalid
+/// or collides with another. `quote` surrounds a library's name in the error message.
 fn add(c: &mut Context<'_>, codes: &[&[u8]], policy: Policy, quote: &str) -> Done {
     let mut result = match policy {
         Policy::Flush => Libraries::default(),

@@ -26,8 +26,8 @@ use super::server::replication::ReplicaWait;
 /// us.
 pub const STEP_ENTRIES: usize = 256;
 
-/// Byte comparisons that glob matching may use per key in a step's budget. A full step's
-/// comparisons take 100 us.
+/// The glob matching budget of KEYS and SCAN, in byte comparisons per key visited. Using up the
+/// budget of one whole step takes 100 us.
 const WORK_PER_ENTRY: usize = 256;
 
 /// Number of keys visited between two checks of the remaining budget for glob matching.
@@ -47,14 +47,15 @@ pub struct IncrementalOp(Work);
 #[derive(Debug)]
 enum Work {
     Walk(Box<Walk>),
-    /// Waits for the snapshot with this number.
+    /// A SAVE command that waits for the snapshot with this sequence number.
     Save(u64),
     /// Waits for the save that SHUTDOWN SAVE has started. The client gets a reply only if the save
     /// fails.
     FinalSave(u64),
     /// Waits for replicas to acknowledge.
     Wait(Box<ReplicaWait>),
-    /// The client has turned replies off (CLIENT REPLY).
+    /// A command that was cancelled because its client has turned replies off (CLIENT REPLY). It
+    /// completes without a reply.
     Silenced,
 }
 
@@ -89,7 +90,8 @@ struct Walk {
     max: usize,
     /// Whether to include expired keys that have not been removed yet.
     expired: bool,
-    /// Whether SCAN returns cursor 0 after the last slot.
+    /// Whether SCAN returns cursor 0 after the last hash slot of the scanned range, instead of a
+    /// cursor into the next slot.
     ends_here: bool,
     /// The TYPE filter, if any.
     kind: Option<Kind>,
@@ -98,7 +100,7 @@ struct Walk {
     found: Found,
 }
 
-/// The matching keys so far, encoded as RESP.
+/// The keys that KEYS or SCAN has matched so far, encoded as RESP.
 #[derive(Debug)]
 struct Found {
     count: usize,
@@ -201,7 +203,8 @@ impl IncrementalOp {
         Self(Work::Walk(Box::new(Walk::new(slots, db, options, protocol))))
     }
 
-    /// SAVE: waits for the snapshot with this number.
+    /// Creates the pending state of a SAVE, which waits for the snapshot with the sequence number
+    /// `number`.
     pub(super) fn save(number: u64) -> Self {
         Self(Work::Save(number))
     }
@@ -223,7 +226,8 @@ impl IncrementalOp {
         }
     }
 
-    /// Whether the operation only waits, so that its shard may sleep.
+    /// Whether the command is only waiting, as SAVE and WAIT do, and has no keys to scan, so that
+    /// its shard may sleep.
     pub fn only_waits(&self) -> bool {
         matches!(self.0, Work::Save(_) | Work::FinalSave(_) | Work::Wait(_))
     }
@@ -304,7 +308,7 @@ impl Walk {
         self.began && (self.cursor == ScanCursor(0) || self.is_beyond() || enough)
     }
 
-    /// Whether the cursor is past the last slot.
+    /// Whether the scan's cursor is past the last hash slot of its range.
     fn is_beyond(&self) -> bool {
         self.cursor.slot().is_none_or(|slot| slot > *self.slots.end())
     }

@@ -1,5 +1,5 @@
-//! Reads keys for the console, in steps of bounded work. It changes nothing: no key expires, and no
-//! read counts as a use.
+//! Reads keys for the web console's key browser, in steps of bounded work. It has no side effects:
+//! it expires no key, and does not update the access statistics used for eviction.
 
 #![forbid(unsafe_code)]
 
@@ -11,9 +11,10 @@ use crate::store::{
 };
 use crate::time::Now;
 
-/// Number of keys that one step scans.
+/// Number of keys that the web console's key browser scans per step.
 const KEYS_PER_STEP: usize = 256;
-/// Maximum work of matching one key against the pattern. A key that needs more does not match.
+/// Maximum number of pattern bytes examined when matching one key against the glob pattern. A key
+/// that needs more counts as not matching.
 const MATCH_WORK: usize = 4_096;
 /// Maximum length of a key in a listing. Longer keys are truncated.
 pub(super) const MAX_KEY_BYTES: usize = 1_024;
@@ -26,16 +27,17 @@ const MAX_DOCUMENT_BYTES: usize = 64 << 10;
 /// Maximum length of a previewed element of a collection.
 const MAX_ELEMENT_BYTES: usize = 256;
 
-/// A request to read the keys of one shard.
+/// A request from the web console to list or preview the keys of one shard.
 #[derive(Clone, Debug)]
 pub enum KeyQuery {
-    /// Lists some keys that match a glob pattern, if the shard owns the cursor's slot.
+    /// Lists the next batch of keys that match a glob pattern. Only the shard that owns the
+    /// cursor's hash slot returns any.
     Scan {
         /// The position of the scan; 0 at its start.
         cursor: u64,
         /// The glob pattern.
         pattern: Vec<u8>,
-        /// The size below which keys are not listed.
+        /// The minimum size in bytes of the keys to list.
         min_bytes: usize,
     },
     /// Reads the start of a key's value, if the shard holds the key.
@@ -51,7 +53,7 @@ pub struct KeyInfo {
     pub entry: EntryInfo,
 }
 
-/// The start of a value.
+/// The beginning of a key's value, as the web console shows it.
 #[derive(Clone, Debug, Default)]
 pub struct ValuePreview {
     /// The first elements, each with its field or member name, if it has one.
@@ -67,11 +69,12 @@ pub struct KeyReport {
     pub keys: Vec<KeyInfo>,
     /// The number of keys that a scan has visited.
     pub scanned: usize,
-    /// The cursor that continues a scan, or 0 at its end. `None` if the slot is another shard's.
+    /// The cursor that continues the scan, or 0 at its end. `None` if another shard owns the hash
+    /// slot of the requested cursor.
     pub cursor: Option<u64>,
-    /// The requested value.
+    /// The preview of the requested key's value.
     pub value: ValuePreview,
-    /// Whether the shard is loading its keys, and so has not looked.
+    /// Whether the shard is still loading its keys, and so has not run the query.
     pub is_loading: bool,
 }
 
@@ -88,7 +91,7 @@ impl ValuePreview {
 }
 
 impl Shard {
-    /// Responds to a query of the console.
+    /// Lists keys or previews a value on this shard, for the web console's key browser.
     pub fn browse_keys(&mut self, db: DbId, query: &KeyQuery, now: Now) -> KeyReport {
         let is_loading = self.availability == Availability::Loading;
         if is_loading || db.0 >= self.store.databases() {

@@ -51,7 +51,7 @@ impl Folded {
         Self { len: name.len(), first: lower(first), last: lower(last) }
     }
 
-    /// The first table index to probe.
+    /// The index in the command lookup table at which the search for this name starts.
     #[inline]
     const fn place(self) -> usize {
         let mixed = (self.first ^ self.last.rotate_left(29)).wrapping_mul(0x9E37_79B9_7F4A_7C15);

@@ -248,10 +248,11 @@ pub enum Flow {
     Close,
     /// The command continues in steps. The client's later commands wait for it.
     Pending(IncrementalOp),
-    /// The command blocks, like BLPOP. The state needed to resume it has been stored in the shard's
-    /// `Effects`.
+    /// The command blocks, like BLPOP. The state needed to resume it has been left in the shard's
+    /// pending side effects (`Effects`).
     Blocked,
-    /// The server sends an RDB file, or its next chunk.
+    /// The command exports the keys (SYNC or CL.EXPORT): the server must now send the client an RDB
+    /// file, or its next chunk.
     Export(ExportFraming),
     /// The command is complete, and has started or ended a client pause.
     Paused,
@@ -518,7 +519,8 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
     shard.stats.rejected_calls.of(spec).add(1);
 }
 
-/// Calls with more arguments than this are always timed, since they may take long.
+/// Number of arguments above which a command's duration is always measured instead of sampled,
+/// since it may take long.
 const MANY_ARGS: usize = 64;
 
 /// Executes a command that has passed the arity, authentication and ACL checks.
@@ -662,8 +664,9 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
     }
 }
 
-/// Checks availability and `maxmemory`, evicting keys if needed. Returns `false` after encoding an
-/// error.
+/// Checks that the shard may run a command now: it is not loading, the journal accepts any write,
+/// and `maxmemory` allows it after evicting keys if needed. Otherwise encodes the error and returns
+/// `false`.
 #[inline]
 pub fn admit(
     shard: &mut Shard,

@@ -90,8 +90,9 @@ impl Shard {
         }
     }
 
-    /// Invalidates all tracked keys after FLUSHDB or FLUSHALL. On a cluster port, these commands
-    /// flush only this shard.
+    /// Sends tracking clients an invalidation of all keys after FLUSHDB or FLUSHALL. Also notifies
+    /// the other shards if they do not run the command themselves, as when it came through one
+    /// shard's Redis Cluster port.
     pub(super) fn invalidate_all(&mut self, session: &Session) {
         self.tracking.flushed(&mut self.effects.notices);
         // Shards without keys never run the command.
@@ -187,8 +188,8 @@ pub(super) fn track_reads(
     }
 }
 
-/// Resets CLIENT CACHING after a command. It applies to the next command other than CLIENT, or to a
-/// whole transaction.
+/// Clears the client's CLIENT CACHING flag after a command. The flag applies only to the next
+/// command other than CLIENT, or to a whole transaction.
 pub(super) fn end_command(shard: &mut Shard, session: &Session, spec: &CommandSpec) {
     let is_within_transaction = session.transaction.is_some() && spec.name != "exec";
     if let Some(tracker) = shard.tracking.get_mut(session.connection) {

@@ -18,7 +18,8 @@ use super::{Args, CommandSpec, Flags, Group, Shard, access, lookup, reach_of, sc
 use crate::script::{Reach, Scripts};
 use crate::session::{ServerMode, Session};
 
-/// How a command's work is spread when it concerns more than one shard.
+/// How a command is routed on a node with several shards: to one shard, split by key, or to all of
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestPolicy {
     /// The command has no keys and runs on the client's shard.
@@ -50,7 +51,7 @@ pub enum RequestPolicy {
     Exec,
     /// EVAL and FCALL: routed by the keys that the script may access.
     Script,
-    /// The command runs on the first shard, which stores the node's logs.
+    /// The command runs on shard 0, which keeps SLOWLOG, LATENCY and ACL LOG for the whole node.
     FirstShard,
     /// The command runs on the shard that owns the channel in its first argument.
     Channel,
@@ -92,8 +93,8 @@ pub enum ResponsePolicy {
     /// Changes ACL users or function libraries atomically on all shards, even if the client uses
     /// one shard's Redis Cluster port.
     Catalog,
-    /// Keeps the longest reply. For FUNCTION STATS, that is the reply of a shard that is running a
-    /// function.
+    /// Keeps the longest of the shards' replies. For FUNCTION STATS, that is the reply of a shard
+    /// that is running a function.
     Longest,
 }
 
@@ -140,7 +141,8 @@ pub enum CommandTarget {
     MultiShard,
 }
 
-/// The subcommand that `args` name if `spec` is a container, otherwise `spec` itself.
+/// Resolves the subcommand that `args` name if `spec` is a container command such as CLIENT.
+/// Otherwise returns `spec` itself.
 #[inline]
 pub fn resolve(spec: &'static CommandSpec, args: &Args<'_>) -> &'static CommandSpec {
     if spec.flags.has(Flags::CONTAINER)

@@ -40,7 +40,7 @@ pub(super) enum Redirect {
     OtherNode(SlotId),
     /// The command has no keys, but only a primary can run it.
     NotPrimary,
-    /// The command is no read, and this node is a replica of an unsharded cache.
+    /// The command is not a read, and this node is a replica of an unsharded cache.
     Replica,
 }
 
@@ -183,7 +183,8 @@ pub fn script_redirect(reply: &[u8]) -> Option<&[u8]> {
     rest[rest.iter().position(|byte| *byte == b'\n')? + 1..].strip_suffix(b"\r\n")
 }
 
-/// The local IP address that the client connected to, which also reaches the other shards.
+/// The local IP address that the client connected to. Redirects use it, since the ports of the
+/// node's other shards are reachable at the same address.
 pub(super) fn reached_address(session: &Session) -> String {
     // A dual-stack socket reports IPv4 addresses as IPv4-mapped IPv6.
     let ip = session.local.as_ref().map(SocketAddr::ip);

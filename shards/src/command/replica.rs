@@ -1,7 +1,8 @@
 //! The rules for commands on a replica: which are reads, where they run, and which are rejected.
 //!
-//! A replica executes a read itself only in one step on one shard, so that no batch of the primary
-//! is applied halfway through. It relays all other reads. No command may change its keys.
+//! A replica executes a read itself only if the read completes at once on a single shard, so that
+//! it cannot see a partly applied batch of the primary's writes. It relays all other reads to the
+//! primary. No command may change its keys.
 
 #![forbid(unsafe_code)]
 
@@ -21,14 +22,16 @@ use crate::time::Now;
 /// Where a replica sends a client's read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadTarget {
-    /// This shard has all keys of the read, and executes it if the read lease allows.
+    /// The given shard has all keys of the read, and executes it while the replica holds a valid
+    /// read lease from the primary.
     Shard(ShardId),
     /// The read is relayed to the primary.
     Primary,
 }
 
-/// Whether a client may read from a replica. A replica sends no invalidations, so a client that
-/// caches keys may not.
+/// Whether a client may read from a replica: it is authenticated, and has sent READONLY or uses the
+/// `--resp-direct` port. Clients with CLIENT TRACKING may not, because a replica sends no
+/// invalidations.
 #[inline]
 pub fn reads_from_replica(shard: &Shard, session: &Session) -> bool {
     (session.readonly || session.is_direct)
@@ -48,14 +51,16 @@ impl CommandSpec {
     }
 }
 
-/// Whether a call may block, which would hold up the other reads on the link to the primary.
+/// Whether a command may block. A replica cannot relay such a command, because it would delay the
+/// other reads that share its connection to the primary.
 fn may_block(spec: &CommandSpec, args: &Args<'_>) -> bool {
     let mut options = args.from(1).take_while(|word| !word.eq_ignore_ascii_case(b"streams"));
     spec.flags.has(Flags::BLOCKING)
         && (spec.name != "xread" || options.any(|word| word.eq_ignore_ascii_case(b"block")))
 }
 
-/// Whether a replica accepts a command as a read of its replica set's keys.
+/// Whether a replica accepts a command as a read. It must be read-only and non-blocking and, in a
+/// sharded cache, have all its keys in one hash slot of this replica set.
 fn is_read(shard: &Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>) -> bool {
     let Some(replica) = &shard.replica else { return false };
     let is_in_own_slot = || {
@@ -75,7 +80,8 @@ fn is_read(shard: &Shard, session: &Session, spec: &CommandSpec, args: &Args<'_>
         && (!shard.is_sharded() || is_in_own_slot())
 }
 
-/// The shard that can execute a read in one step, if there is one.
+/// The shard of a replica that can execute a read command by itself and without yielding, if there
+/// is one.
 pub fn home_of_read(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> Option<ShardId> {
     use RequestPolicy::{Gather, Home, Sum, Values};
     let uses_only_its_keys = matches!(spec.request_policy, Home | Sum | Values | Gather)
@@ -85,8 +91,9 @@ pub fn home_of_read(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> Optio
     home_of_keys(shard.partition, spec, args).filter(|_| uses_only_its_keys)
 }
 
-/// Where a replica sends a client's command. `None` if it is no read that the client may run, so
-/// that [`super::dispatch`] handles it.
+/// Decides whether a replica executes a client's read itself or relays it to the primary. Returns
+/// `None` if the command is not a read that the client may run, in which case [`super::dispatch`]
+/// handles it.
 pub fn read_target(
     shard: &Shard,
     session: &Session,
@@ -119,7 +126,8 @@ pub fn read_target(
     (is_exec && !transaction.refused && only_reads()).then_some(ReadTarget::Primary)
 }
 
-/// A read as it is sent to the primary, which may not know a script that was loaded on the replica.
+/// The arguments with which a replica relays a read to the primary. EVALSHA_RO becomes EVAL_RO,
+/// because the primary may not know a script that was loaded on the replica.
 pub fn relayed_form(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> OwnedArgs {
     let script = (spec.name == "evalsha_ro").then(|| script_of(&shard.scripts, spec, args));
     let words: Vec<&[u8]> = match script.flatten() {
@@ -165,13 +173,15 @@ pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirec
 }
 
 impl Shard {
-    /// The last change of a read's keys, or `None` without a read lease for them.
+    /// Admits a read on a replica, and returns a ticket that identifies the last replicated change
+    /// that the read depends on. Returns `None` if the replica holds no read lease for the keys.
     pub fn admit_read(&self, spec: &CommandSpec, args: &Args<'_>) -> Option<ReadTicket> {
         let replica = self.replica.as_ref()?;
         replica.gate.admit(slots_of(spec, args), replica.now)
     }
 
-    /// Whether a key of a read, or one of its fields, has expired. Only the primary may remove it.
+    /// Whether a key that a read command accesses on a replica, or one of that key's hash fields,
+    /// has expired. Only the primary may remove expired data.
     pub fn reads_expired_key(
         &self,
         db: DbId,
@@ -197,7 +207,8 @@ impl Shard {
     }
 }
 
-/// Executes a read that the replica's read gate has admitted.
+/// Executes a read command on a replica, after the caller has checked that the read lease allows
+/// it.
 #[inline]
 pub fn execute_read(
     shard: &mut Shard,

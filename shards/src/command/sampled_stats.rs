@@ -16,9 +16,10 @@ struct Sample {
 pub(super) struct Measured {
     /// Peak memory use in bytes.
     pub(super) peak_memory: u64,
-    /// The previous sample, at least one second older than `last`.
+    /// The previous sample of the throughput counters, at least one second older than `last`.
     before: Sample,
-    /// The latest sample; less than a second old unless the shard is idle.
+    /// The latest sample of the throughput counters; less than a second old unless the shard is
+    /// idle.
     last: Sample,
 }
 

@@ -27,11 +27,11 @@ use super::{
 type Done = Result<(), CommandError>;
 
 const NO_SCRIPT: CommandError = CommandError::Text("NOSCRIPT No matching script.");
-/// Number of interpreter pauses (about 50 us of Lua execution each) after which a script yields to
+/// A script's time slice, in units of about 50 us of Lua execution. After it, the script yields to
 /// other work on the shard.
 const TURN: u32 = 4;
-/// Number of Redis commands called by a script that count as one interpreter pause (about 50 us of
-/// Lua execution) towards its time slice.
+/// Number of Redis commands called by a script that use up as much of its time slice as about 50 us
+/// of Lua execution.
 const COMMANDS: u32 = 64;
 /// Time limit of a script that cannot yield.
 const ATOMIC_SCRIPT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -124,7 +124,8 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
 }
 
 impl Shard {
-    /// Adds the uncounted errors of finished scripts to the statistics. Returns their number.
+    /// Adds the errors of finished scripts that have not been counted yet to the shard's error
+    /// statistics, and returns their number.
     pub fn count_errors_of_scripts(&self) -> usize {
         let errors = self.scripts.take_errors();
         errors.iter().for_each(|error| self.stats.count_error(error));
@@ -227,7 +228,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Resumes a script that has yielded, with its keys still locked. `session` stands in for the
+/// Resumes a Lua script that has yielded with its keys still locked. `session` represents the
 /// client that called it. Returns `true` when the script is done.
 pub fn resume_script(
     shard: &mut Shard,

@@ -53,7 +53,7 @@ pub struct Shard {
     pub budget: Option<Arc<MemoryBudget>>,
     /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
-    /// Scripts that clients may run.
+    /// The cached Lua scripts and function libraries.
     pub scripts: Scripts,
     /// Pub/sub subscriptions.
     pub subscriptions: Subscriptions,
@@ -65,9 +65,10 @@ pub struct Shard {
     pub journal_progress: JournalProgress,
     /// The state of the replica set, while this node is the primary of a replicated cache.
     pub replication: Option<ShardReplication>,
-    /// The replica set, while this node is not its primary but has Redis clients of its own.
+    /// The shard's replication state while this node is not the primary but serves Redis clients
+    /// itself, such as reads on a replica.
     pub replica: Option<Box<ShardReplica>>,
-    /// The node's pending request for a handover.
+    /// The node's pending FAILOVER request, if any, for the replication thread.
     pub failover: Arc<FailoverRequest>,
     /// Which slots this node serves, once the cache has been sharded.
     pub routing: Option<Box<SlotRouting>>,
@@ -82,7 +83,7 @@ pub struct Shard {
     pub tracking: Tracking,
     /// The node's monitors and tracking clients.
     pub observers: Observers,
-    /// The taps that report this shard's commands.
+    /// The active `corelane tap` sessions, which trace this shard's commands live.
     pub taps: Taps,
     /// The node's ACL LOG entries; used only on the first shard.
     pub(super) acl_log: AclLog,
@@ -102,7 +103,8 @@ pub struct Shard {
     pub(super) command_logs: [SlowLog; CommandLog::NAMES.len()],
     /// The node's latency spikes; used only on the first shard.
     pub(super) spikes: Spikes,
-    /// Number of upcoming commands whose duration is measured, even if sampling would skip them.
+    /// Number of upcoming commands whose duration is always measured. Otherwise only a sample of
+    /// the fast commands is timed.
     pub(super) timed_calls: u32,
     /// Minimum sizes of the requests and replies that COMMANDLOG records.
     pub(super) large: [usize; 2],

@@ -1,4 +1,5 @@
-//! The rules for commands in a sharded cache: which run on this node, wait, or are redirected.
+//! The rules that decide whether a command in a sharded cache runs on this node, waits, or is
+//! redirected.
 
 #![forbid(unsafe_code)]
 
@@ -37,13 +38,13 @@ pub enum Admission {
     Redirect,
 }
 
-/// Why keys that move to this node were not stored.
+/// Why the keys of a hash slot that is migrating to this node were not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The keys would cause eviction, or leave no room for clients' writes.
     #[error("they do not fit into maxmemory")]
     Full,
-    /// The records cannot be applied, for example after a flush.
+    /// The migrated keys' records cannot be applied to the store, for example after a flush.
     #[error(transparent)]
     Load(#[from] LoadError),
 }
@@ -95,7 +96,8 @@ pub(super) fn is_plainly_served(
             .is_some_and(|slot| served(routing, session).contains(slot))
 }
 
-/// Visits a command, or for EXEC the queued ones.
+/// Calls the visitor for the given command or, if it is EXEC, for each command queued in the
+/// transaction.
 fn each_command<B>(
     session: &Session,
     spec: &'static CommandSpec,
@@ -300,8 +302,8 @@ impl Shard {
         Ok(loaded?)
     }
 
-    /// Applies changes without keyspace events, because the node where they originated has
-    /// published them.
+    /// Runs `change` on the store without publishing keyspace notifications, for changes that
+    /// another node has made and already published.
     pub fn without_key_events<T>(
         &mut self,
         change: impl FnOnce(&mut crate::store::Store) -> T,

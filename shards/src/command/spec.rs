@@ -63,7 +63,7 @@ impl Flags {
     /// The command may be called without keys, like EVAL.
     pub const NO_MANDATORY_KEYS: Self = Self(1 << 22);
 
-    /// Every call of the command is timed, since it may take long.
+    /// The duration of every call is measured instead of sampled, since the command may take long.
     pub const TIMED: Self = Self(1 << 23);
 
     /// The union of both flag sets.
@@ -246,8 +246,8 @@ impl Keys {
         self.first == 0 && self.is_single()
     }
 
-    /// Indexes of the key arguments. As in Valkey, a call with an invalid `numkeys` has no keys, so
-    /// it is rejected on the client's shard.
+    /// The indexes of a call's key arguments. As in Valkey, a call with an invalid `numkeys` has no
+    /// keys; it is then not routed, and fails on the client's shard.
     pub fn of(self, args: &Args<'_>) -> impl Iterator<Item = usize> + use<> {
         let first = usize::from(self.counted) + 1;
         let step = self.counted_step();
@@ -310,9 +310,10 @@ pub struct CommandSpec {
     pub syntax: &'static str,
     /// Key specification flags such as `RW access update`: one entry for all keys, or one per key.
     pub key_access: &'static [&'static str],
-    /// Hints for clients of clusters, as in COMMAND INFO.
+    /// The command tips that COMMAND INFO reports, which tell cluster clients how to route the
+    /// command and merge its replies.
     pub tips: &'static [&'static str],
-    /// Whether this is a subcommand of a container.
+    /// Whether this is a subcommand, such as CLIENT LIST.
     pub is_subcommand: bool,
     /// How the command is routed on a node with several shards.
     pub request_policy: RequestPolicy,
@@ -351,12 +352,13 @@ impl CommandSpec {
         self.request_policy == RequestPolicy::AllShards(ResponsePolicy::Catalog)
     }
 
-    /// The container's name, if this is a subcommand.
+    /// The name of the parent command, such as `client` for CLIENT LIST; `None` unless this is a
+    /// subcommand.
     pub fn parent(&self) -> Option<&'static str> {
         self.name.split_once('|').map(|(parent, _)| parent)
     }
 
-    /// The subcommands, if this is a container.
+    /// The command's subcommands, if it is a container command such as CLIENT.
     pub fn subcommands(&'static self) -> impl Iterator<Item = &'static CommandSpec> {
         let container = self.flags.has(Flags::CONTAINER);
         COMMANDS.iter().filter(move |spec| container && spec.parent() == Some(self.name))

@@ -11,15 +11,17 @@ use crate::slow_log::SlowCommand;
 use crate::tap::{TapEvent, TapFilter, TapProtocol, printable, to_hex};
 use crate::time::{Nanos, Now};
 
-/// Maximum work of matching one key against a tap's pattern. A key that needs more does not match.
+/// Maximum number of pattern bytes examined when matching one key against the glob pattern of a
+/// `corelane tap` filter. A key that needs more counts as not matching.
 const MATCH_WORK: usize = 1_024;
-/// Maximum length of a reported error code.
+/// Maximum length of the error code, such as `WRONGTYPE`, that `corelane tap` reports for a
+/// command.
 const MAX_CODE_BYTES: usize = 16;
 
 /// A command that has been executed or rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct FinishedCall<'a> {
-    /// The command.
+    /// The command's entry in the command table.
     pub spec: &'static CommandSpec,
     /// The command's arguments.
     pub args: Args<'a>,
@@ -69,7 +71,8 @@ impl<'a> FinishedCall<'a> {
 }
 
 impl Shard {
-    /// Whether a tap may report this command, which must then be timed.
+    /// Whether an active `corelane tap` session may report this command, whose duration must then
+    /// be measured.
     #[inline]
     pub(super) fn is_tapped(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         self.taps.is_active() && self.any_tap_selects(spec, args)
@@ -80,7 +83,7 @@ impl Shard {
         self.taps.any(|filter| selects(filter, spec, args))
     }
 
-    /// Reports a finished command to the taps that it matches.
+    /// Reports a finished command to the `corelane tap` sessions whose filters it matches.
     #[cold]
     pub fn tap_call(&mut self, call: &FinishedCall<'_>, now: Now) {
         let matches = |filter: &TapFilter| {
@@ -91,7 +94,8 @@ impl Shard {
         self.taps.report(now.mono, matches, || call.event(now));
     }
 
-    /// Reports a command that took several steps, from its entry for the slow log.
+    /// Reports a command that spanned several event loop iterations to `corelane tap`, taking its
+    /// arguments and duration from the SLOWLOG entry `slow`.
     #[cold]
     pub(super) fn tap_long_call(
         &mut self,
@@ -125,7 +129,8 @@ fn first_key<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8]> {
     spec.takes(args.len()).then(|| args.get(spec.keys.of(args).next()?))?
 }
 
-/// The leading code of an error reply. The rest of the text can quote arguments.
+/// Extracts the leading code of an error reply, such as `WRONGTYPE`. The rest is left out, because
+/// it may quote the command's arguments.
 fn error_code(text: &[u8]) -> String {
     let code = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
     let is_code =

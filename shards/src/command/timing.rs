@@ -34,7 +34,8 @@ impl Shard {
         true
     }
 
-    /// Derives the timing mode and the COMMANDLOG thresholds from the settings.
+    /// Derives from the settings whether every command is timed or only a sample, and the size
+    /// thresholds of COMMANDLOG.
     pub(super) fn choose_timed_calls(&mut self) {
         let any = (0..ANY_MAY_BE_SLOW).contains(&self.settings.slowlog_slower_than);
         self.timed_calls = if any { u32::MAX } else { 0 };
@@ -98,8 +99,9 @@ impl Shard {
         self.command_logs[CommandLog::Slow as usize].latest().map(|(_, command)| command)
     }
 
-    /// Adds an entry to SLOWLOG, COMMANDLOG, LATENCY or ACL LOG, which shard 0 keeps, or queues it
-    /// for delivery there. An entry for another shard's client goes to that client's shard first.
+    /// Adds an entry to SLOWLOG, COMMANDLOG, LATENCY or ACL LOG. Shard 0 keeps these logs, so other
+    /// shards queue the entry for it. An entry about a client of another shard is sent to that
+    /// client's shard first.
     pub fn log_slow(&mut self, slow: Slow) {
         match slow {
             Slow::Command(command) if self.id == ShardId(0) && command.client_at.is_none() => {
@@ -120,8 +122,9 @@ impl Shard {
         }
     }
 
-    /// Records the end of an incremental or blocking call, with its running time and its reply,
-    /// which begins at the mark.
+    /// Records the statistics and log entries of a finished command that blocked or ran in steps.
+    /// `took` is its execution time, and `reply` is the reply buffer with the position at which
+    /// this command's reply starts.
     pub fn end_call(
         &mut self,
         spec: &'static CommandSpec,
@@ -252,8 +255,8 @@ impl OperationTimer {
         Some(Self { spec, slow, began: now.mono })
     }
 
-    /// Records the operation's latency and reply size. The participating shards have counted its
-    /// execution time.
+    /// Records a multi-shard operation's latency and reply size. Its execution time is not added
+    /// here, because the participating shards have already counted it.
     pub fn stop(self, shard: &mut Shard, ended: Nanos, reply: &Reply, now: Now) {
         let took = ended.since(self.began);
         if shard.settings.latency_tracking {

@@ -24,7 +24,7 @@ pub(crate) const LEND_FROM_BYTES: usize = 256 << 10;
 /// Typical size of a record with a short key and a short value, for preallocation.
 const SHORT_RECORD_BYTES: usize = 64;
 
-/// The header of a batch: the length of its records.
+/// The header of a batch of journal records, which holds their total length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHead(pub u64);
 
@@ -222,7 +222,7 @@ impl Records {
     }
 }
 
-/// The position and extent of one batch in [`Batches`].
+/// The journal position of one batch of records, and its location within the [`Batches`] buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// The batch's journal position.
@@ -234,7 +234,8 @@ pub struct Mark {
     len: usize,
 }
 
-/// A sequence of one shard's batches, to be written to the journal or read from it.
+/// A buffer of one shard's journal batches, each an atomic group of change records, to be written
+/// to the journal or read from it.
 #[derive(Debug, Default)]
 pub struct Batches {
     records: Records,
@@ -247,7 +248,8 @@ pub struct Batches {
 }
 
 impl Batches {
-    /// The record buffer. Appended records join the open batch.
+    /// The buffer of journal records. Records appended to it join the batch that has not been ended
+    /// yet.
     #[inline]
     pub fn records(&mut self) -> &mut Records {
         &mut self.records
@@ -264,7 +266,7 @@ impl Batches {
         self.marks.is_empty()
     }
 
-    /// Length of all records.
+    /// The total size in bytes of all journal records in the buffer.
     pub fn bytes(&self) -> usize {
         self.records.len()
     }
@@ -304,7 +306,8 @@ impl Batches {
         copied
     }
 
-    /// Length of a batch in the file.
+    /// The size in bytes, including its header, that the batch at index `number` takes in the
+    /// journal file.
     pub fn file_bytes(&self, number: usize) -> usize {
         BatchHead::BYTES + self.marks[number].len
     }

@@ -23,7 +23,8 @@ pub(crate) enum Progress {
     Scan(u64),
     /// This many leading list elements are written.
     Elements(usize),
-    /// A stream's groups are written, and so are its entries and pending entries up to this ID.
+    /// The snapshot has written the stream's consumer groups, and its entries and pending entries
+    /// up to this ID.
     Stream(StreamId),
     /// The whole collection is written.
     Done,

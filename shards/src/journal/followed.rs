@@ -25,7 +25,8 @@ pub(super) struct FollowedKeys {
 }
 
 impl FollowedKeys {
-    /// Starts capturing changes to these keys, which are all in `slot`.
+    /// Starts capturing changes to the `keys` of hash slot `slot`, whose large collections a
+    /// snapshot is writing in several steps.
     pub(super) fn new(slot: SlotId, keys: Vec<(DbId, Box<[u8]>)>) -> Self {
         Self { slot, keys, changes: Vec::new(), is_invalidated: false }
     }

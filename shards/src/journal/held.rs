@@ -21,7 +21,7 @@ use super::Records;
 /// operation has produced.
 #[derive(Debug, Default)]
 pub(super) struct HeldSlots {
-    /// Slab of operations. `free` lists the vacant indexes.
+    /// A slab of the multi-shard operations that hold slot locks. `free` lists its vacant indexes.
     operations: Vec<Option<HeldOperation>>,
     free: Vec<u16>,
     numbers: HashMap<OpId, u16, rapidhash::fast::RandomState>,
@@ -55,8 +55,9 @@ impl HeldSlots {
         !self.numbers.is_empty() && self.holder(slot).is_some()
     }
 
-    /// Whether an operation has locked this hash slot explicitly. A lock of all slots does not
-    /// count, because it covers only the slots that this shard owns.
+    /// Whether a multi-shard operation has locked this particular hash slot. A lock on all slots
+    /// does not count, because it covers only this shard's own slots, and `slot` may belong to
+    /// another shard.
     pub(super) fn is_named(&self, slot: SlotId) -> bool {
         self.of_slot.get(usize::from(slot.get())).is_some_and(|holder| *holder != 0)
     }
@@ -88,8 +89,8 @@ impl HeldSlots {
         self.numbers.insert(op, number);
     }
 
-    /// Attributes changes in `slot`, which another shard owns, to the operation `op` while it has
-    /// moved keys of that slot here.
+    /// Attributes changes in `slot`, which another shard owns, to the multi-shard operation `op`,
+    /// while that operation has temporarily moved keys of the slot to this shard.
     pub(super) fn admit(&mut self, op: OpId, slot: SlotId) {
         if let Some(number) = self.numbers.get(&op) {
             self.of_slot.resize(usize::from(SLOTS), 0);
@@ -105,7 +106,8 @@ impl HeldSlots {
         }
     }
 
-    /// Appends `records` to the records that operation `op` has accumulated.
+    /// Appends `records` to the journal records that the multi-shard operation `op` has
+    /// accumulated.
     pub(super) fn append(&mut self, op: OpId, records: &mut Records) {
         let number = self.numbers.get(&op);
         if let Some(held) = number.and_then(|n| self.operations[usize::from(*n)].as_mut()) {
@@ -113,7 +115,7 @@ impl HeldSlots {
         }
     }
 
-    /// Takes the records that an operation has accumulated.
+    /// Takes the journal records that the multi-shard operation `op` has accumulated.
     pub(super) fn take(&mut self, op: OpId) -> Records {
         let number = self.numbers.get(&op);
         let held = number.and_then(|number| self.operations[usize::from(*number)].as_mut());

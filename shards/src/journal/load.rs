@@ -71,7 +71,8 @@ impl From<OutOfMemory> for LoadError {
 #[derive(Clone, Debug)]
 pub struct Loader {
     slots: SlotRange,
-    /// The journal positions that the loaded snapshot covers.
+    /// The journal position at which each chunk of the loaded snapshot was taken. Records up to it
+    /// are already included in that chunk.
     known: Arc<Positions>,
     fit: Fit,
 }
@@ -82,7 +83,8 @@ impl Loader {
         Self { slots, known: Arc::default(), fit: Fit::Exact }
     }
 
-    /// Tolerates missing records from now on, applying later changes as far as possible.
+    /// Makes the loader tolerate missing journal records from now on, as in a damaged file. Later
+    /// changes are applied as far as possible.
     pub fn allow_gaps(&mut self) {
         self.fit = Fit::Nearest;
     }
@@ -226,8 +228,8 @@ impl Loader {
         }
     }
 
-    /// Intersects `slots` with this shard's slots. Also returns whether the change applies to all
-    /// of the shard's keys.
+    /// For a database-wide change such as FLUSHDB at journal position `at`, returns the part of its
+    /// `slots` that this shard owns, and whether the change applies to all of the shard's keys.
     fn concerned(&self, slots: &SlotRange, at: Option<Position>) -> (SlotRange, bool) {
         let first = *slots.start().max(self.slots.start());
         let here = first..=*slots.end().min(self.slots.end());
@@ -308,7 +310,8 @@ impl Loader {
     }
 }
 
-/// Adds the database to the store if it is missing, as after `databases` was lowered.
+/// Returns `db`, after adding that database to the store if it is missing. Stored records can name
+/// such a database if the `databases` setting has been lowered.
 fn known_database(store: &mut Store, db: DbId) -> Result<DbId, LoadError> {
     if db.0 >= store.databases() {
         store.add_databases(db.0.saturating_add(1));

@@ -25,8 +25,8 @@ use super::{Bytes, Record};
 /// continue in a new record.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The kind of an incremental change to a collection. Each variant describes the encoding of its
-/// items.
+/// The kind of an incremental change to a collection in a journal record. Each variant describes
+/// how the record's payload items are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Part {
@@ -55,13 +55,14 @@ pub enum Part {
     ScoresSet = 80,
     /// Sorted set members were removed. Each item is a member.
     ScoresRemoved = 81,
-    /// A stream has changed: tagged items, one for each change.
+    /// A stream has changed. Each item describes one change, and starts with a tag for its kind.
     StreamChanged = 96,
     /// Bytes of a Bloom filter were written. Each item is a u32 offset and the bytes.
     BloomWritten = 97,
     /// Bytes of a Count-Min sketch were written. Each item is a u32 offset and the bytes.
     CountMinWritten = 98,
-    /// A JSON document was edited: tagged items, one for each edit.
+    /// A JSON document was edited. Each item describes one edit, and starts with a tag for its
+    /// kind.
     JsonEdited = 99,
 }
 
@@ -90,8 +91,8 @@ impl Part {
         Self::ALL.into_iter().find(|part| *part as u8 == number)
     }
 
-    /// The kind of incremental change whose item encoding also serves to store a whole collection
-    /// of this type. `None` for strings.
+    /// The record kind whose item encoding is also used to store a whole collection of type `kind`,
+    /// such as `FieldsSet` for a hash. `None` for strings.
     pub(super) fn of_whole(kind: Kind) -> Option<Self> {
         match kind {
             Kind::Hash => Some(Self::FieldsSet),
@@ -107,7 +108,7 @@ impl Part {
     }
 }
 
-/// Appends a string to the items of a record.
+/// Appends a length-prefixed string to the payload of a journal record.
 pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     match u8::try_from(string.len()) {
         Ok(len) if len != u8::MAX => out.push(len),
@@ -124,7 +125,7 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
     string.len() + if string.len() < usize::from(u8::MAX) { 1 } else { 5 }
 }
 
-/// Decodes the next string from the items of a record.
+/// Decodes the next length-prefixed string from the payload of a journal record.
 pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
@@ -133,13 +134,13 @@ pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     items.take(len)
 }
 
-/// Counts the strings in the items of a record.
+/// Counts the length-prefixed strings in the payload of a journal record.
 pub(super) fn count_strings(items: &[u8]) -> usize {
     let mut items = Bytes(items);
     std::iter::from_fn(|| take_string(&mut items)).count()
 }
 
-/// Encodes the incremental changes to one key's collection.
+/// Encodes the incremental changes to one key's collection as journal records.
 pub(crate) struct PartLog<'a> {
     pub(crate) out: &'a mut Vec<u8>,
     pub(crate) db: DbId,
@@ -236,7 +237,7 @@ impl From<Refused> for ApplyError {
     }
 }
 
-/// How strictly list indexes in a change are validated.
+/// How strictly the list indexes in a replayed journal record are validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fit {
     /// All earlier changes were applied, so an index out of range is an error.

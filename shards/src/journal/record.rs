@@ -49,7 +49,7 @@ pub enum Record<'a> {
     /// An ACL user or function library was defined or removed. Applies to every shard and has no
     /// slot.
     Defined {
-        /// The kind of definition.
+        /// The kind of object that was defined, such as an ACL user or a function library.
         section: Section,
         /// The name of the user or library.
         name: &'a [u8],
@@ -84,7 +84,8 @@ pub enum Record<'a> {
         key: &'a [u8],
         /// The collection's type.
         kind: Kind,
-        /// The contents, encoded like the items of the [`Part`] that adds to this type.
+        /// The collection's elements, encoded as in the incremental change ([`Part`]) that adds
+        /// elements to this type.
         items: &'a [u8],
         /// The key's expiry time, if any.
         expires: Option<UnixMs>,
@@ -99,7 +100,8 @@ pub enum Record<'a> {
         key: &'a [u8],
         /// The kind of change.
         part: Part,
-        /// The encoded items of the change.
+        /// The change's payload, such as the added fields or members, in the encoding that `part`
+        /// specifies.
         items: &'a [u8],
     },
     /// A key was deleted, expired or evicted.
@@ -154,7 +156,8 @@ pub enum Record<'a> {
         slot: SlotId,
         /// The key of the string.
         key: &'a [u8],
-        /// The flags, CAS token and state.
+        /// The string's memcached metadata: client flags, CAS token, and the stale and recache
+        /// state of the meta commands.
         meta: ItemMeta,
     },
 }
@@ -431,7 +434,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// The slots that the record concerns.
+    /// The hash slots that the journal record affects.
     pub fn slots(&self) -> SlotRange {
         match self {
             Self::Emptied { slots, .. } | Self::Swapped { slots, .. } => slots.clone(),
@@ -465,8 +468,9 @@ pub fn split_records(records: &[u8], max: usize) -> (&[u8], &[u8]) {
     (records, &[])
 }
 
-/// Iterates over runs of records in the same slot, yielding the database, the slot and the number
-/// of keys set. Stops at invalid input, which [`Record::next`] reports.
+/// Iterates over runs of consecutive journal records in the same hash slot, yielding each run's
+/// database, slot and number of keys set. Stops silently at invalid input, which [`Record::next`]
+/// reports.
 pub(super) struct SlotRuns<'a>(pub(super) &'a [u8]);
 
 impl Iterator for SlotRuns<'_> {

@@ -36,7 +36,8 @@ pub struct Recorder {
     /// journal, which releases the values after writing them.
     lends: bool,
     changes: Changes,
-    /// Large collections that a snapshot is writing in chunks.
+    /// The large collections that a snapshot is writing in several steps, with their changes since
+    /// its last step.
     followed: Option<Box<FollowedKeys>>,
     whole_values: WholeValues,
 }
@@ -89,7 +90,8 @@ impl Recorder {
         self.records_of(*record.slots().start(), 1).push(record);
     }
 
-    /// Records that a database or slot with `keys` keys was emptied.
+    /// Records that a database or hash slot was emptied, and counts its `keys` removed keys as
+    /// unsaved changes.
     pub(crate) fn record_emptied(&mut self, record: &Record<'_>, keys: usize) {
         self.record(record);
         self.changes.add((keys as u64).saturating_sub(1));
@@ -117,7 +119,8 @@ impl Recorder {
         self.records_of(slot, 1).push_string(&head, value);
     }
 
-    /// Appends already encoded records that amount to `changes` changes.
+    /// Appends already encoded journal records for the hash slot `slot`, and adds `changes` to the
+    /// count of unsaved changes.
     #[inline]
     pub(crate) fn record_encoded(&mut self, slot: SlotId, records: &[u8], changes: u64) {
         if let Some(followed) = &mut self.followed {
@@ -162,7 +165,8 @@ impl Recorder {
         self.followed.as_mut()?.take()
     }
 
-    /// Stops capturing changes for a snapshot.
+    /// Stops capturing changes to the large collections that a snapshot was writing in several
+    /// steps.
     pub fn unfollow(&mut self) {
         self.followed = None;
     }
@@ -180,7 +184,8 @@ impl Recorder {
         }
     }
 
-    /// Drops the records of the open batch from `since` on, because the journal has them already.
+    /// Drops the records after the mark `since` from the current, unfinished batch, because the
+    /// journal already has those changes.
     pub fn discard_open(&mut self, since: RecordsMark) {
         let mut lent = Vec::new();
         self.batches.records().split_off(since).clear(&mut lent);
@@ -197,7 +202,8 @@ impl Recorder {
         self.whole_values.clone()
     }
 
-    /// Whether a [`Record::Renamed`] may be written.
+    /// Whether RENAME may be journaled as a compact [`Record::Renamed`]. If not, because a snapshot
+    /// or resync in progress forbids it, the whole value must be journaled.
     pub(crate) fn accepts_renames(&self) -> bool {
         Arc::strong_count(&self.whole_values.0) == 1
     }
@@ -235,7 +241,8 @@ impl Recorder {
         self.held.dismiss(slot);
     }
 
-    /// Takes the records of operation `op`, for the shard that coordinates it.
+    /// Takes the journal records that the multi-shard operation `op` has made on this shard, to
+    /// send them to the shard that coordinates it.
     pub fn take_held(&mut self, op: OpId) -> Records {
         self.held.take(op)
     }

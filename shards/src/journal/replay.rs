@@ -11,9 +11,9 @@ use super::{BatchHead, FrameHead, Position};
 /// Error for missing or out-of-order batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The expected position.
+    /// The journal position that the next batch should have had.
     pub expected: Position,
-    /// The position found instead.
+    /// The journal position that was found instead of the expected one.
     pub found: Position,
 }
 
@@ -105,7 +105,7 @@ impl Replay {
     }
 }
 
-/// Returns the records of the first batch in `bytes`, if it is complete.
+/// Returns the records of the first journal batch in `bytes`, if that batch is complete.
 fn whole(bytes: &[u8]) -> Option<&[u8]> {
     let (head, rest) = bytes.split_first_chunk()?;
     let len = usize::try_from(BatchHead::decode(*head)?.0).ok()?;

@@ -14,7 +14,8 @@ use super::{Json, JsonError};
 
 /// Maximum memory of a compiled regular expression.
 const MAX_PATTERN_BYTES: usize = 1 << 20;
-/// The cost of compiling a regular expression, in steps of the query's work budget.
+/// The cost of compiling a regular expression in a JSONPath filter, which is charged to the budget
+/// that limits the work of one query.
 const PATTERN_COST: usize = 16 << 10;
 const CACHED_PATTERNS: usize = 8;
 
@@ -32,7 +33,8 @@ fn order(left: &Json, right: &Json) -> Option<Ordering> {
     }
 }
 
-/// Estimates the states of a regular expression, each of which may examine every byte of a text.
+/// Estimates the number of automaton states of a regular expression. Matching costs up to this much
+/// work per byte of text.
 fn pattern_states(pattern: &str) -> usize {
     let bounds = pattern.split('{').skip(1).filter_map(|rest| rest.split('}').next());
     let counts =

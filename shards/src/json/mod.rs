@@ -23,7 +23,8 @@ pub(crate) use text::TextWriter;
 
 /// Maximum nesting of arrays and objects, which is also that of `serde_json`.
 pub const MAX_DEPTH: usize = 127;
-/// Maximum memory of a document. A snapshot writes it in one step.
+/// Maximum memory of a JSON document. It is limited because a snapshot must serialize a document
+/// all at once.
 pub const MAX_BYTES: usize = 128 << 20;
 /// Maximum length of the text that one command returns.
 pub const MAX_TEXT_BYTES: usize = 512 << 20;
@@ -83,7 +84,8 @@ pub(crate) fn allocation(len: usize) -> usize {
     if len == 0 { 0 } else { (len + 8).next_multiple_of(16).max(32) }
 }
 
-/// Memory that a member adds to an object, without its value's content.
+/// The memory that a member called `name` adds to a JSON object, excluding the heap memory of its
+/// value.
 pub(crate) fn member_bytes(name: &str) -> usize {
     MEMBER_BYTES + allocation(name.len())
 }
@@ -111,7 +113,7 @@ impl Json {
         }
     }
 
-    /// The element or the member's value at a position.
+    /// The array element, or the value of the object member, at index `position`.
     pub(crate) fn child(&self, position: usize) -> Option<&Self> {
         match self {
             Self::Array(items) => items.get(position),
@@ -133,7 +135,7 @@ impl Json {
         })
     }
 
-    /// The number of nested arrays and objects.
+    /// The maximum nesting depth of arrays and objects in this value.
     pub(crate) fn depth(&self) -> usize {
         match self {
             Self::Array(_) | Self::Object(_) => {

@@ -116,7 +116,7 @@ fn limit_repeats(matches: Vec<Match<'_>>) -> Result<Vec<Match<'_>>, JsonError> {
     Ok(matches)
 }
 
-/// The value that `steps` lead to.
+/// Walks a JSON path's `steps` from `value`, and returns the value that they select, if it exists.
 pub(crate) fn follow<'j>(mut value: &'j Json, steps: &[Step<'_>]) -> Option<Match<'j>> {
     let mut location = Location::with_capacity(steps.len());
     for step in steps {
@@ -130,7 +130,8 @@ pub(crate) fn follow<'j>(mut value: &'j Json, steps: &[Step<'_>]) -> Option<Matc
     Some(Match { location, value })
 }
 
-/// The fast path for `.name`, `[0]` and `['name']` without escapes, which needs no query parser.
+/// Parses a JSON path that consists only of `.name`, `[0]` and `['name']` without escapes; `None`
+/// for any other path, which needs the full query parser.
 fn plain_steps(mut text: &str) -> Option<Vec<Step<'_>>> {
     let mut steps = Vec::new();
     while !text.is_empty() {

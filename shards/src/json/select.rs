@@ -20,7 +20,7 @@ pub struct Match<'j> {
     pub value: &'j Json,
 }
 
-/// The state of one query.
+/// The evaluation state of one JSONPath query.
 pub(super) struct Selection<'j> {
     pub(super) root: &'j Json,
     budget: usize,
@@ -72,7 +72,8 @@ impl<'j> Selection<'j> {
         Ok(())
     }
 
-    /// The values that `segments` select, starting at `start`.
+    /// Evaluates the `segments` of a JSONPath query from the value `start`, and returns all
+    /// matches.
     pub(super) fn all(
         &mut self,
         start: &'j Json,

@@ -131,7 +131,7 @@ impl Json {
             .map_err(|error| JsonError::Syntax(error.to_string()))
     }
 
-    /// The text without white space.
+    /// Serializes the value as compact JSON text.
     pub fn to_text(&self) -> Vec<u8> {
         let mut writer = TextWriter { max_len: usize::MAX, ..TextWriter::new(Style::default()) };
         let written = writer.value(self);

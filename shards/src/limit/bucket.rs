@@ -25,11 +25,11 @@ use base::rate::{Debt, Rate, Tokens};
 pub struct Bucket {
     /// When the bucket is full again, in whole nanoseconds.
     full_at: u64,
-    /// The fractional nanosecond of the time at which the bucket is full (`full_at`), in units of
-    /// `1 / parts_each`.
+    /// The sub-nanosecond part of the time at which the bucket is full (`full_at`), as the
+    /// numerator of a fraction over `parts_each`.
     parts: u64,
-    /// The denominator of the fractional nanosecond `parts`. 0 in a bucket that has never been
-    /// used.
+    /// The denominator of the sub-nanosecond part of the time at which the bucket is full; `parts`
+    /// is the numerator. 0 in an unused bucket.
     parts_each: u64,
     /// The time that the empty bucket needs to refill, in nanoseconds, rounded up.
     capacity: u64,

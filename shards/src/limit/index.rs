@@ -20,7 +20,7 @@ pub(super) const PLACE_BITS: u32 = 24;
 /// Number of upper hash bits that select a segment of the bucket index.
 const SEGMENT_BITS: u32 = 10;
 
-/// Initial entries of a segment: one cache line.
+/// Initial number of entries in each segment of the bucket hash index: one cache line.
 const SMALLEST: usize = 8;
 
 const _: () = assert!(KeyHash::SHORT_BITS + PLACE_BITS <= 64, "an entry is a word");
@@ -37,8 +37,8 @@ struct Segment {
     taken: usize,
 }
 
-/// The segment and the start of the probe sequence for a hash. With Fibonacci hashing, the upper
-/// bits of the product depend on all bits of the hash.
+/// Maps a hash to its segment of the index and the start of its probe sequence. Uses Fibonacci
+/// hashing, so that both depend on all bits of the hash.
 #[inline]
 fn spread(hash: u64) -> (usize, usize) {
     let bits = hash.wrapping_mul(0x9E37_79B9_7F4A_7C15);

@@ -1,8 +1,8 @@
 //! The rate limits of one shard.
 //!
-//! A plain token bucket is decided only by the shard that owns its name's slot, so a limit is exact
-//! for any number of shards. The caller supplies the time, and decides what to do if the table is
-//! full.
+//! A token bucket that needs no node-wide limit service is decided only by the shard that owns the
+//! hash slot of its name, so the limit is exact for any number of shards. The caller supplies the
+//! time, and decides what to do if the bucket table is full.
 
 #![forbid(unsafe_code)]
 
@@ -106,7 +106,7 @@ impl Limiter {
         rate
     }
 
-    /// Prefetches a bucket's index entry.
+    /// Prefetches into the CPU cache the hash index entry of the bucket whose name hashes to `at`.
     #[inline]
     pub fn prefetch_entry(&self, at: KeyHash) {
         self.table.prefetch_entry(at);
@@ -171,8 +171,8 @@ impl Limiter {
         Some(decision)
     }
 
-    /// Applies an operation of the admin API to a plain token bucket; `None` if the bucket belongs
-    /// to no configured limit.
+    /// Applies an admin API operation to a token bucket that this shard stores itself; `None` if
+    /// the bucket belongs to no configured limit.
     pub fn apply(
         &mut self,
         name: &[u8],
@@ -203,7 +203,8 @@ impl Limiter {
         })
     }
 
-    /// Up to `count` of the most rejected buckets, with their estimated rejections.
+    /// Up to `count` buckets that have rejected the most requests, each with its name and estimated
+    /// number of rejections.
     pub fn top_rejected(&self, count: usize, now: Nanos) -> Vec<(Vec<u8>, u64)> {
         self.rejections.top(count, now)
     }

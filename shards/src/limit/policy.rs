@@ -31,7 +31,7 @@ pub(super) fn limit_name(bucket: &[u8]) -> &[u8] {
     &bucket[..bucket.iter().position(|byte| *byte == b':').unwrap_or(bucket.len())]
 }
 
-/// A configuration error in the names of limits.
+/// An invalid or duplicate rate limit name in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PolicyError {
     /// A name is empty, longer than [`MAX_BUCKET_NAME_BYTES`], or has a colon in it.
@@ -87,7 +87,7 @@ impl Policies {
         self.counts.get(limit_name(bucket)).map(|counts| &**counts)
     }
 
-    /// The rule of the limit with this name.
+    /// The settings of the rate limit named `limit`.
     pub fn rule(&self, limit: &[u8]) -> Option<&LimitRule> {
         self.rules.iter().find(|rule| rule.name.as_bytes() == limit)
     }

@@ -22,7 +22,8 @@ pub enum Algorithm {
     SlidingLog,
     /// A fixed window, whose count restarts at multiples of the period or at calendar boundaries.
     FixedWindow,
-    /// A limit on concurrent requests. The period is the lifetime of a reservation.
+    /// A limit on concurrent requests. The limit's period is the time after which an unreleased
+    /// slot expires.
     Concurrency,
 }
 
@@ -32,9 +33,11 @@ pub enum Scope {
     /// Each node counts separately.
     #[default]
     Node,
-    /// One node of the cluster decides for each bucket.
+    /// The limit is cluster-wide and exact: each bucket is owned by one node, which decides all its
+    /// requests.
     Strict,
-    /// Each node decides itself, and reports its usage to the others.
+    /// The limit is cluster-wide and eventually consistent: each node decides locally, and reports
+    /// its usage to the others.
     Eventual,
 }
 
@@ -76,7 +79,7 @@ impl Calendar {
     }
 }
 
-/// The settings of one limit, except how requests map to buckets.
+/// The settings of one rate limit, except for how requests are mapped to its buckets.
 #[derive(Clone, Debug, Default)]
 pub struct LimitRule {
     /// The limit's name, which is the first part of its buckets' names.
@@ -100,15 +103,16 @@ pub struct LimitRule {
     /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
     /// balance then goes negative, and must refill first.
     pub has_overdraft: bool,
-    /// Whether responses report the cost (`chargeAfter`). A request with zero cost then requires at
-    /// least one token in the bucket.
+    /// Whether a request's cost is read from its response and charged afterwards (`chargeAfter`). A
+    /// request with zero upfront cost then still needs at least one token in the bucket.
     pub has_late_charge: bool,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
 }
 
 impl LimitRule {
-    /// Whether the node's limit service keeps the buckets. Plain token buckets stay in the shards.
+    /// Whether this limit's buckets are kept by the node-wide limit service, rather than in the
+    /// shards.
     pub fn is_managed(&self) -> bool {
         self.algorithm != Algorithm::TokenBucket
             || self.scope != Scope::Node
@@ -141,7 +145,8 @@ impl LimitRule {
         self.quota_of(bucket).is_some_and(|quota| quota.rate == 0)
     }
 
-    /// Whether [`Self::blocks`] can be true for some bucket.
+    /// Whether any bucket of this limit may have the rate 0, which rejects all requests (see
+    /// [`Self::blocks`]).
     pub fn may_block(&self) -> bool {
         self.quota.rate == 0 || !self.overrides.is_empty()
     }

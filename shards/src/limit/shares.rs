@@ -39,7 +39,8 @@ impl Shares {
         self.share = self.reserve.div_ceil(self.limits.len() as u32 + 1);
     }
 
-    /// Whether this bucket's limit holds fewer buckets than its share of the reserve.
+    /// Whether the rate limit that `bucket` belongs to may still add a bucket once the table is
+    /// full: it must hold fewer than its equal share of the spare entries.
     pub(super) fn has_room(&self, bucket: &[u8]) -> bool {
         *self.limits.get(limit_name(bucket)).unwrap_or(&self.unnamed) < self.share
     }

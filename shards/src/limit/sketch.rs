@@ -1,7 +1,7 @@
-//! Finds the most rejected buckets in fixed memory.
+//! Finds the rate limit buckets that reject the most requests, in fixed memory.
 //!
-//! Each bucket hashes to one slot, in which the buckets hold a Boyer-Moore majority vote.
-//! Under heavy load only a sample of the rejections is recorded.
+//! Each bucket hashes to one slot, and a Boyer-Moore majority vote picks the bucket that the slot
+//! tracks. Under heavy load only a sample of the rejections is recorded.
 
 use super::MAX_BUCKET_NAME_BYTES;
 use crate::time::Nanos;

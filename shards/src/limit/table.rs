@@ -25,7 +25,7 @@ pub const MAX_BUCKETS: u32 = (1 << PLACE_BITS) - 1;
 /// The longest name that is stored in its entry: `per-client:` and any IPv4 address fit.
 const INLINE: usize = 26;
 
-/// Marks an entry without a bucket.
+/// The value of a table entry's `len` field that marks the entry as unused.
 const FREE: u16 = u16::MAX;
 
 /// Flag in an entry's length field: the bucket belonged to a configured limit when it was inserted.
@@ -59,8 +59,8 @@ impl<'a> BucketName<'a> {
     }
 }
 
-/// The position of a bucket, valid until the bucket is removed. A stale handle matches again only
-/// after 2^32 reuses of its entry.
+/// The position of a rate limit bucket in its shard's table, valid until the bucket is removed. A
+/// stale handle is detected unless its entry has been reused 2^32 times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketHandle {
     place: u32,
@@ -89,8 +89,8 @@ impl BucketEntry {
         usize::from(self.len & !OF_LIMIT)
     }
 
-    /// The index of the entry's long name in [`LongNames`]. In a free entry, the index of the next
-    /// free entry plus one.
+    /// The `u32` that this entry stores in place of an inline name: the index of its name in
+    /// [`LongNames`] or, if the entry is unused, the index of the next free entry plus one.
     fn link(&self) -> u32 {
         let [a, b, c, d, ..] = self.inline;
         u32::from_ne_bytes([a, b, c, d])
@@ -208,7 +208,8 @@ impl Table {
         self.index.prefetch(at.short());
     }
 
-    /// Prefetches the bucket for a hash, once its index entry is cached.
+    /// Prefetches into the CPU cache the bucket whose name hashes to `at`. Call this after
+    /// `prefetch_entry`, because it reads the hash index.
     #[inline]
     pub(super) fn prefetch_place(&self, at: KeyHash) {
         if let Some(place) = self.index.find(at.short(), |_| true) {

@@ -29,7 +29,7 @@ fn spread(number: u16) -> SlotId {
     slot(number * (SLOTS / SLOTS_USED))
 }
 
-/// The state of an operation on one of its shards.
+/// The progress of a simulated multi-shard operation on one of its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     NotAsked,

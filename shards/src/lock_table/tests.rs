@@ -152,7 +152,8 @@ pub(super) fn requested(slots: u16) -> impl Strategy<Value = Requested> {
 struct Line(Vec<(OpId, Requested, bool)>);
 
 impl Line {
-    /// Grants each request that conflicts with no earlier one.
+    /// Grants each lock request that conflicts with no earlier one, and returns the newly granted
+    /// operations.
     fn grant(&mut self) -> Vec<OpId> {
         let mut granted = Vec::new();
         for i in 0..self.0.len() {

@@ -10,7 +10,8 @@ use crate::command::Shard;
 use crate::lock_table::{LockRequest, OpId};
 use crate::time::Now;
 
-/// Maximum number of keys evicted before a multi-shard operation excludes its slots from eviction.
+/// Maximum number of keys that a shard evicts under `maxmemory` just before a multi-shard operation
+/// starts on it. The operation's hash slots are then exempt from eviction until it ends.
 const MAX_EVICTIONS: usize = 64;
 
 /// The clock and the `maxmemory` decision that a multi-shard operation uses on all of its shards.

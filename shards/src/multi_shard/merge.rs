@@ -52,7 +52,8 @@ pub(super) fn arrays(mut replies: Vec<Reply>, protocol: Protocol) -> Reply {
     uninterrupted
 }
 
-/// Interleaves arrays of strings. `order` gives the source array of each output element.
+/// Merges the shards' array replies back into key order, as for MGET. `order` gives the index of
+/// the reply that each output element comes from.
 pub(super) fn in_order(mut replies: Vec<Reply>, order: &[u16], protocol: Protocol) -> Reply {
     if let Some(error) = first_error(&mut replies) {
         return error;

@@ -71,18 +71,18 @@ pub struct ShardTask {
     pub commands: Vec<SubCommand>,
     /// Whether to release the lock afterwards.
     pub release: bool,
-    /// Whether commands that normally yield between steps, such as KEYS, must run to completion at
-    /// once, because the operation holds locks on other shards meanwhile.
+    /// Whether commands that normally yield to the event loop, such as KEYS, must run to completion
+    /// at once, because the operation holds locks on other shards meanwhile.
     pub uninterrupted: bool,
     /// Whether the coordinator expects a reply to the task.
     pub wants_reply: bool,
     /// Whether the task's journal records are returned with its reply, to form one batch with those
     /// of the other shards.
     pub grouped: bool,
-    /// Whether the lock request waits behind clients that are blocked on keys in its slots, as in
-    /// BLPOP, and are about to be served. Allowed only for an operation's first lock.
+    /// Whether the task's lock request first lets blocked clients (as in BLPOP) be served from its
+    /// hash slots. Allowed only for an operation's first lock.
     pub yields_to_waiters: bool,
-    /// The lock that the task has asked for, once it has been submitted.
+    /// The hash slots that the task has asked to lock; set when the task is submitted on its shard.
     held: Option<LockRequest>,
     isolation: Isolation,
 }
@@ -145,7 +145,8 @@ enum Kind {
     Exec,
 }
 
-/// A shard's task reply that has not arrived yet, and the commands that its sub-replies belong to.
+/// A reply that the coordinator of a multi-shard operation still expects from a shard, and the
+/// commands that the reply's parts belong to.
 #[derive(Debug)]
 struct PendingAnswer {
     shard: ShardId,
@@ -182,7 +183,7 @@ pub struct MultiShardOp {
     /// The sub-command replies of each running command, in the order of its sub-commands.
     replies: Vec<Vec<Option<SubReply>>>,
     pending: Vec<PendingAnswer>,
-    /// The sub-commands to send once the last lock is granted.
+    /// The final round of sub-commands, held back until the operation has locked its last shard.
     last_stage: Stage,
     random: u64,
     /// Number of sub-commands sent.
@@ -225,7 +226,8 @@ pub struct OpStart<'a> {
     pub databases: u8,
     /// A random number, for RANDOMKEY.
     pub random: u64,
-    /// The client's per-shard cluster port, if any. The operation covers only that port's slots.
+    /// The port on which the client connected, if it is a shard's own Redis Cluster port. The
+    /// operation then covers only the hash slots of that port.
     pub port: Option<ClusterPort>,
     /// Whether changes are journaled.
     pub journaled: bool,
@@ -403,8 +405,8 @@ impl MultiShardOp {
         self.id
     }
 
-    /// The locks held by the operation's script. Empty if the operation has no script, or is still
-    /// acquiring locks.
+    /// The locks that this operation holds for its Lua script. Empty if it has no script, or is
+    /// still acquiring locks.
     pub fn held_by_script(&self) -> &[(ShardId, LockRequest)] {
         let runs = self.granted == self.locks.len() && self.items.iter().any(OpCommand::is_script);
         if runs { &self.locks } else { &[] }
@@ -425,7 +427,8 @@ impl MultiShardOp {
         self.pending.iter().map(|owed| owed.shard)
     }
 
-    /// The time that the operation's commands see.
+    /// The time that the operation's commands see: `now` with the wall clock frozen, so that no key
+    /// expires in the middle of an atomic operation.
     pub fn clock(&self, now: Now) -> Now {
         self.isolation.clock(now)
     }
@@ -585,8 +588,8 @@ impl MultiShardOp {
         stage
     }
 
-    /// Sends the sub-commands of a stage. In the `last` stage, the tasks also release their shards'
-    /// locks where possible.
+    /// Sends one round of sub-commands to their shards. If it is the `last` round, the shards are
+    /// also told to release their locks where possible.
     fn send(&mut self, stage: Stage, last: bool) -> Step {
         let last = last && !self.grouped;
         let mut tasks: Tasks = Vec::new();

@@ -19,7 +19,8 @@ use super::isolation::Isolation;
 use super::reservations::{ReservationId, Reservations};
 use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskReply, Work};
 
-/// A shard's locks, and the tasks that wait for them. At most one task waits per operation.
+/// A shard's side of multi-shard operations: its hash slot locks, and the tasks that wait for them.
+/// At most one task waits per operation.
 #[derive(Debug, Default)]
 pub struct Participant {
     locks: LockTable,
@@ -31,15 +32,15 @@ pub struct Participant {
 /// Work whose lock has been granted.
 #[derive(Debug)]
 pub enum Granted {
-    /// A task may run.
+    /// This task of a multi-shard operation has got its lock and may run.
     Task(ShardTask),
     /// A command that called [`Participant::lock`] may run, and must then release its lock.
     Command(OpId),
 }
 
 impl Participant {
-    /// Whether no slot is locked, or reserved for a blocked client. This is the only check on the
-    /// single-key fast path.
+    /// Whether no hash slot is locked and none is reserved for a blocked client (as in BLPOP). This
+    /// is the only check on the single-key fast path.
     #[inline]
     pub fn is_idle(&self) -> bool {
         self.locks.is_idle() && self.reservations.is_empty()
@@ -58,7 +59,8 @@ impl Participant {
         self.locks.is_locked(slot) && !holder.is_some_and(|op| self.locks.is_granted_to(op, slot))
     }
 
-    /// Whether the slot is reserved for a blocked client.
+    /// Whether the hash slot is reserved for a blocked client (as in BLPOP) that is about to be
+    /// served.
     pub fn is_reserved(&self, slot: SlotId) -> bool {
         self.reservations.contains(slot)
     }
@@ -74,7 +76,8 @@ impl Participant {
         self.reservations.add(slots)
     }
 
-    /// Ends a reservation. Returns the work that is now granted, in arrival order.
+    /// Ends a blocked client's reservation of hash slots. Returns the tasks and commands whose
+    /// locks are granted as a result, in arrival order.
     pub fn end_reservation(&mut self, id: ReservationId) -> Vec<Granted> {
         for (op, slots) in self.reservations.remove(id) {
             if self.locks.request(op, slots) {
@@ -106,14 +109,15 @@ impl Participant {
         None
     }
 
-    /// Requests the slots of a single command, in order with operations. Returns `true` if granted
-    /// immediately. This cannot deadlock, since the command holds no other lock.
+    /// Requests a lock on a single command's hash slots, in the same FIFO queues as multi-shard
+    /// operations. Returns `true` if granted immediately. This cannot deadlock, since the command
+    /// holds no other lock.
     pub fn lock(&mut self, op: OpId, slots: SlotSet) -> bool {
         self.request(op, LockRequest::Slots(slots), true)
     }
 
-    /// Requests all slots, in order with operations, for a script that may use any key of the
-    /// shard. Returns `true` if granted immediately.
+    /// Requests a lock on all hash slots, behind earlier requests, for a script that may use any
+    /// key of the shard. Returns `true` if granted immediately.
     pub fn lock_all(&mut self, op: OpId) -> bool {
         self.request(op, LockRequest::All, true)
     }
@@ -123,8 +127,9 @@ impl Participant {
         self.locks.is_all_locked()
     }
 
-    /// Locks the slots of a running script that has yielded, ahead of all waiters. Returns `false`
-    /// if the grant has to wait for the release of the lock under which the script started.
+    /// Requests a lock, ahead of all waiters, on the hash slots of a running script that has
+    /// yielded to the event loop. Returns `false` if it is granted only once the lock under which
+    /// the script started is released.
     pub fn seize(&mut self, op: OpId, slots: LockRequest) -> bool {
         self.locks.seize(op, slots)
     }
@@ -156,7 +161,7 @@ impl Participant {
     }
 }
 
-/// A task that has its lock and is executing.
+/// One shard's part of a multi-shard operation, which has got its lock and is executing.
 #[derive(Debug)]
 pub struct RunningTask {
     /// The operation that the task belongs to.
@@ -171,8 +176,8 @@ pub struct RunningTask {
     /// the operation's other shards.
     changes: Records,
     grouped: bool,
-    /// The newly granted lock, until the task's first step has excluded its slots from expiry and
-    /// eviction.
+    /// The hash slots that the task has just locked. Taken by the task's first step, which exempts
+    /// them from expiry and eviction.
     held: Option<LockRequest>,
     isolation: Isolation,
     client: ClientInfo,
@@ -249,8 +254,8 @@ impl RunningTask {
         self.left.as_slice().iter().map(of_part).sum()
     }
 
-    /// Runs sub-commands until all are done (`true`) or an incremental one yields. `session` stands
-    /// in for the client.
+    /// Runs the task's sub-commands. Returns `true` when all are done, or `false` if a long one,
+    /// such as KEYS, has yielded to the event loop. `session` stands in for the client's session.
     pub fn step(
         &mut self,
         shard: &mut Shard,

@@ -30,7 +30,7 @@ pub struct Pipeline {
     homes: Vec<(ShardId, RequestList)>,
     /// Per request: the index of its shard in `homes`, and whether its reply is suppressed.
     order: Vec<(u16, bool)>,
-    /// The slots of all keys.
+    /// The hash slots of the keys of all requests in the pipeline.
     slots: Vec<SlotId>,
     first: Option<&'static CommandSpec>,
     writes: bool,
@@ -39,7 +39,7 @@ pub struct Pipeline {
     for_each_home: usize,
     /// The replies in request order, once all shards have replied.
     merged: Option<Reply>,
-    /// Empty lists, kept for reuse.
+    /// Empty per-shard request lists, kept to reuse their buffers.
     spare: Vec<RequestList>,
 }
 
@@ -89,7 +89,7 @@ impl Pipeline {
         self.has_buckets |= spec.group == Group::Limits;
     }
 
-    /// Whether any request is for a token bucket.
+    /// Whether any request in the pipeline uses a rate limit bucket, as CL.THROTTLE does.
     pub(super) fn has_buckets(&self) -> bool {
         self.has_buckets
     }
@@ -119,7 +119,7 @@ impl Pipeline {
         self.first
     }
 
-    /// The slots of all keys, in any order.
+    /// Takes the hash slots of all keys in the pipeline, in no particular order.
     pub(super) fn take_slots(&mut self) -> Vec<SlotId> {
         std::mem::take(&mut self.slots)
     }
@@ -231,7 +231,8 @@ pub(super) fn execute(
     SubReply::Pipeline(reply, requests)
 }
 
-/// Prefetches the first keys of up to `CHUNK` requests, starting at `from`.
+/// Prefetches into the CPU cache the first key of each of up to `CHUNK` pipelined requests,
+/// starting at index `from`.
 fn prefetch(
     requests: &RequestList,
     from: usize,

@@ -70,7 +70,7 @@ impl<B> RequestList<B> {
         RequestList { bytes, spans, blobs, requests, replies, ends }
     }
 
-    /// The first-key hashes of the requests in `range`.
+    /// The hash of the first key, if known, of each request in `range`.
     pub(super) fn keys(&self, range: Range<usize>) -> impl Iterator<Item = Option<KeyHash>> {
         self.requests[range].iter().map(|head| head.first)
     }

@@ -18,8 +18,8 @@ pub struct ReservationId(u64);
 struct Deferred {
     op: OpId,
     slots: LockRequest,
-    /// The newest slot reservation that the deferred lock request waits for. It does not wait for
-    /// later ones, so that it cannot starve.
+    /// The newest reservation (of hash slots for a blocked client, as in BLPOP) that this deferred
+    /// lock request waits for. It ignores later reservations, so that it cannot starve.
     behind: ReservationId,
 }
 
@@ -50,7 +50,8 @@ impl Reservations {
         self.last
     }
 
-    /// Ends a reservation. Returns the requests that may enter the lock table now, in order of arrival.
+    /// Ends a blocked client's reservation of hash slots. Returns the deferred lock requests that
+    /// may now enter the lock table, in order of arrival.
     pub(super) fn remove(&mut self, id: ReservationId) -> Vec<(OpId, LockRequest)> {
         self.active.retain(|(other, _)| *other != id);
         let is_free =

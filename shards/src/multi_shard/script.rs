@@ -1,8 +1,9 @@
 //! Runs a script that may touch keys of several shards.
 //!
-//! The script runs on its client's shard. Each command that it calls is split like a standalone
-//! one, and the script resumes with the reply. The operation holds the locks of the declared keys,
-//! or of all slots, throughout. So the script is atomic, and its changes form one journal batch.
+//! The script runs on its client's shard. Each command that it calls is split into per-shard
+//! sub-commands, and the script resumes with the merged reply. The hash slots of the declared keys,
+//! or all slots, stay locked throughout. So the script is atomic, and its changes form one journal
+//! batch.
 
 #![forbid(unsafe_code)]
 
@@ -21,7 +22,7 @@ use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 #[derive(Debug)]
 pub(super) struct ScriptOp {
     run: Option<ScriptRun>,
-    /// Splits the commands that the script calls.
+    /// Splits the commands that the script calls into per-shard sub-commands.
     splitter: Splitter<'static>,
     /// The slots that this node serves.
     served: StripeSet,
@@ -48,7 +49,8 @@ impl ScriptOp {
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
 
-    /// Continues the current call, or the script, with the replies to the last sub-commands.
+    /// Passes the shards' replies to the command that the script is waiting for, and resumes the
+    /// script once that command is complete.
     pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> Next {
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();

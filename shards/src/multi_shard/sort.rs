@@ -38,8 +38,8 @@ pub(super) struct Sort {
     args: OwnedArgs,
     stage: Stage,
     elements: Vec<Vec<u8>>,
-    /// For each element whose pattern value is being fetched: the index of its sub-command, and of
-    /// its value in that reply.
+    /// For each element being sorted, where the value of the current BY or GET pattern will arrive:
+    /// the index of the sub-command, and the position in its reply.
     sources: Vec<(usize, usize)>,
     /// The results of the GET patterns so far.
     columns: Vec<Column>,
@@ -63,8 +63,8 @@ impl Target {
         (home, SubCommand::new(self.db, Work::Command(self.spec, args)))
     }
 
-    /// Requests the values of `pattern` from their shards, once for each distinct element. Also
-    /// returns where each element's value will be in the replies.
+    /// Builds the sub-commands that read a SORT pattern's (BY or GET) value for each distinct
+    /// element. Also returns where each element's value will be in the replies.
     fn fetch(self, pattern: &[u8], elements: &[Vec<u8>]) -> (Parts, Vec<(usize, usize)>) {
         let mut requests: Vec<(ShardId, OwnedArgs)> = Vec::new();
         let mut known = std::collections::BTreeMap::new();
@@ -108,7 +108,8 @@ impl Sort {
         vec![self.target.part(self.target.home(args.at(1)), request)]
     }
 
-    /// Advances to the next stage with the replies to the previous one.
+    /// Processes the shards' replies to the last round of a cross-shard SORT, and returns the next
+    /// round or the final reply.
     pub(super) fn resume(&mut self, sub_replies: Vec<SubReply>, protocol: Protocol) -> Next {
         let mut replies: Vec<_> =
             sub_replies.into_iter().map(|it| it.into_reply(protocol)).collect();
@@ -168,7 +169,7 @@ impl Sort {
     }
 }
 
-/// Collects the value of each element from the replies to a fetch.
+/// Extracts each element's value of one SORT pattern (BY or GET) from the shards' replies.
 fn column(
     replies: &[Reply],
     sources: &[(usize, usize)],

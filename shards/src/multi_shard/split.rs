@@ -30,7 +30,7 @@ use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 /// Sub-commands, each with its destination shard.
 pub(super) type Parts = Vec<(ShardId, SubCommand)>;
 
-/// The execution plan and progress of one command of an operation.
+/// The execution plan and progress of one command of a multi-shard operation.
 #[derive(Debug)]
 pub(super) enum OpCommand {
     /// The command runs on the client's shard.
@@ -40,7 +40,8 @@ pub(super) enum OpCommand {
     Announced(&'static CommandSpec, OwnedArgs, Parts),
     /// All sub-commands are sent at once, and their replies are merged.
     Split(&'static CommandSpec, Parts, Merge),
-    /// A pipeline of requests, with its first command and the database of all its requests.
+    /// A pipeline of requests, with the spec of its first command and the database that all its
+    /// requests use.
     Pipeline(&'static CommandSpec, DbId, Box<Pipeline>),
     /// The command runs in stages that depend on earlier replies.
     Staged(&'static CommandSpec, Box<StagedCommand>),
@@ -59,20 +60,21 @@ pub(super) enum Merge {
     All,
     /// Each reply is an array, and the result is their concatenation.
     Values,
-    /// Each reply is an array of values. Holds, for each key in order, the index of the reply with
-    /// its value.
+    /// Each shard replies with an array of values, as for MGET, and these are merged back into key
+    /// order. Holds, for each key, the index of the reply that has its value.
     Keys(Vec<u16>),
     /// The command runs on all shards, and their replies are merged by this response policy.
     Gather(ResponsePolicy),
 }
 
-/// The context needed to split commands.
+/// The context needed to split a client's commands into per-shard sub-commands.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Splitter<'a> {
     pub(super) partition: Partition,
     pub(super) db: DbId,
     pub(super) databases: u8,
-    /// The client's per-shard cluster port, if any. The operation covers only that port's slots.
+    /// The port on which the client connected, if it is a shard's own Redis Cluster port. Its
+    /// commands then cover only the hash slots of that port.
     pub(super) port: Option<ClusterPort>,
     /// The client's identity as a Pub/Sub subscriber.
     pub(super) subscriber: Subscriber,
@@ -83,7 +85,8 @@ pub(super) struct Splitter<'a> {
 }
 
 impl<'a> Splitter<'a> {
-    /// The splitter for the commands that a script calls.
+    /// Derives the context for splitting the commands that a script calls into per-shard
+    /// sub-commands.
     fn of_script(&self, db: DbId) -> Splitter<'static> {
         let Self { partition, databases, port, subscriber, .. } = *self;
         Splitter { partition, db, databases, port, subscriber, topics: None, scripts: None }
@@ -123,8 +126,8 @@ impl<'a> Splitter<'a> {
         self.partition.home(slot_of(key))
     }
 
-    /// Whether a command may need shards that own no keys, for example for their rate limit
-    /// buckets.
+    /// Whether a command may have to run on shards that own no hash slots of the keyspace, for
+    /// example because they hold rate limit buckets.
     pub(super) fn needs_shards_without_keys(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
         match &self.scripts {
             Some((context, _)) => {
@@ -134,7 +137,8 @@ impl<'a> Splitter<'a> {
         }
     }
 
-    /// Splits one command. Invalid arguments are left for the command's handler to reject.
+    /// Splits one command into per-shard sub-commands. Invalid arguments are left for the command's
+    /// handler to reject.
     pub(super) fn split(&self, spec: &'static CommandSpec, args: &Args<'_>) -> OpCommand {
         let spec = resolve(spec, args);
         let local = || OpCommand::Local(spec, args.to_owned());
@@ -348,8 +352,8 @@ impl<'a> Splitter<'a> {
         Some(OpCommand::Staged(spec, Box::new(staged)))
     }
 
-    /// Plans a command whose keys are temporarily moved to one shard to run it. Returns `None`
-    /// without keys, so that the handler reports the error.
+    /// Plans a multi-key command that runs on one shard after its other keys have been temporarily
+    /// moved there. Returns `None` if it names no keys, so that its handler reports the error.
     fn together(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
         let mut keys: Vec<&[u8]> = spec.keys.of(args).map(|n| args.at(n)).collect();
         let home = self.home(keys.first()?);
@@ -410,8 +414,8 @@ impl OpCommand {
         }
     }
 
-    /// Whether the command needs at most one round of sub-commands, so that later commands can be
-    /// sent with it.
+    /// Whether the command needs at most one round trip to the shards, so that the following
+    /// commands can be sent in the same round.
     pub(super) fn is_simple(&self) -> bool {
         !matches!(self, Self::Staged(..))
     }
@@ -479,7 +483,8 @@ impl OpCommand {
     }
 }
 
-/// Whether a shard has not found the target of CLIENT TRACKING's REDIRECT.
+/// Whether a shard's reply to CLIENT TRACKING says that it does not have the client named by
+/// REDIRECT.
 fn is_not_found(sub_reply: &SubReply) -> bool {
     matches!(sub_reply, SubReply::Reply(reply) if reply.bytes == b":0\r\n")
 }

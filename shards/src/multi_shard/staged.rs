@@ -75,7 +75,7 @@ pub(super) enum StagedCommand {
     Script(ScriptOp),
 }
 
-/// The command behind a cross-shard key move or copy.
+/// Which command, such as RENAME or COPY, is moving or copying a key to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MoveKind {
     Rename,

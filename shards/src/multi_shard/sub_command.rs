@@ -42,8 +42,8 @@ impl ClientInfo {
 pub struct SubCommand {
     /// The database that is selected.
     pub db: DbId,
-    /// The protocol version of the reply. Set on sending, since a HELLO may precede it in a
-    /// transaction.
+    /// The RESP version of the reply. Set only when the sub-command is sent, because an earlier
+    /// HELLO in the same transaction may change it.
     pub protocol: Protocol,
     /// The action to perform.
     pub work: Work,
@@ -62,21 +62,22 @@ pub enum Work {
         spec: &'static CommandSpec,
         /// The command's arguments.
         args: OwnedArgs,
-        /// The keys of other shards, with their entries.
+        /// The command's keys that other shards own, moved here with their values while it runs.
         remote_keys: Vec<Visitor>,
     },
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
-    /// Reads a key's entry for a RENAME or COPY to another shard. The key stays until a `Remove`.
-    /// If a large value is moved out, the key is empty meanwhile, but the slot's lock hides that
-    /// from other clients.
+    /// Reads a key's value and metadata for a RENAME or COPY to another shard. The key stays until
+    /// a `Remove`. A large value may be moved out rather than copied, which the hash slot's lock
+    /// hides from other clients.
     Take {
         /// The key whose entry is read.
         key: Box<[u8]>,
         /// Whether a large value is moved instead of copied.
         hand_over: bool,
     },
-    /// Puts back an entry that `Take` has moved out of its key, without allocating.
+    /// Undoes a `Take` after a failed cross-shard move: puts the value back into its key, without
+    /// allocating.
     Restore {
         /// The key that gets its entry back.
         key: Box<[u8]>,
@@ -85,7 +86,7 @@ pub enum Work {
     },
     /// Removes a key whose entry has moved, and emits the given keyspace event, if any.
     Remove(Box<[u8]>, Option<&'static str>),
-    /// Stores an entry that was taken from another key.
+    /// Stores the value of a cross-shard RENAME or COPY under its destination key.
     Put {
         /// The destination key.
         key: Box<[u8]>,
@@ -94,8 +95,8 @@ pub enum Work {
         /// The keyspace event to emit, if any.
         event: Option<&'static str>,
     },
-    /// Stores an entry that was moved to another shard for a command and modified there. That shard
-    /// has already journaled the change.
+    /// Stores a key that comes back from another shard, to which it was temporarily moved for a
+    /// multi-key command that modified it. That shard has already journaled the change.
     Return {
         /// The key of the modified entry.
         key: Box<[u8]>,
@@ -105,8 +106,9 @@ pub enum Work {
     /// Checks that none of the client's watched keys on this shard has changed, and removes the
     /// client's watches.
     WatchesUnbroken,
-    /// Begins a point-in-time RDB dump for the client, limited to the cluster port's slots if one
-    /// is given. Replies with the number of hashes whose fields expire.
+    /// Begins a point-in-time RDB dump for the client, limited to the hash slots of one shard's
+    /// Redis Cluster port if one is given. Replies with the number of hashes that have fields with
+    /// a TTL.
     BeginDump(Option<ClusterPort>),
     /// Does nothing. The operation continues in the next event loop iteration (`true`) or
     /// immediately.
@@ -146,12 +148,14 @@ pub enum SubReply {
     /// The reply of a command that ran with keys moved here from other shards, and those keys, each
     /// with whether it has changed.
     Gather(Reply, Vec<(bool, Visitor)>),
-    /// The result of a check, or the completion of work without a reply.
+    /// The result of a yes/no sub-command such as `AnyExists`, or the acknowledgement of a
+    /// sub-command that has no reply.
     Flag(bool),
     /// The result of `Take`: the entry, `None` if the key does not exist, or an error if the copy
     /// failed.
     Taken(Result<Option<Box<MovedEntry>>, OutOfMemory>),
-    /// The result of `Put` and `Return`. If an allocation failed, the error returns the entry.
+    /// The result of storing a key's entry that came from another shard (`Put` or `Return`). If an
+    /// allocation failed, the error gives the entry back.
     Put(Result<(), Box<MovedEntry>>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy,
@@ -164,7 +168,7 @@ pub enum Started {
     Done(SubReply),
     /// The command continues in steps, each of which appends to the reply.
     Incremental(IncrementalOp, Reply),
-    /// A long value is copied in steps.
+    /// The sub-command is copying a large value, in steps between which the event loop runs.
     Copying(Box<EntryCopy>),
     /// The sub-command completes in the next event loop iteration.
     Pausing,
@@ -263,7 +267,8 @@ impl SubCommand {
     }
 }
 
-/// Inserts keys of other shards into this store, runs a command, and takes them out again.
+/// Runs a multi-key command on this shard: temporarily inserts its keys from other shards into the
+/// local store, runs it, and removes those keys again.
 fn run_gathered(
     (spec, args): (&'static CommandSpec, &OwnedArgs),
     remote_keys: Vec<Visitor>,
@@ -322,8 +327,8 @@ fn run_gathered(
 }
 
 impl SubReply {
-    /// Extracts the command's reply. Any other variant is a bug and becomes an error reply, which
-    /// keeps later replies aligned.
+    /// Extracts the client reply from a sub-command's result. A result without one is a bug and
+    /// becomes an error reply, so that later replies still match their requests.
     pub(super) fn into_reply(self, protocol: Protocol) -> Reply {
         match self {
             Self::Reply(reply) | Self::Closing(reply) => reply,
@@ -332,7 +337,7 @@ impl SubReply {
     }
 }
 
-/// The error that stands in for a reply lost to a bug.
+/// Builds the error reply that the client gets if a bug has left its command without a reply.
 pub(super) fn missing_reply(protocol: Protocol) -> Reply {
     debug_assert!(false, "a part without a reply");
     refused(&CommandError::Text("ERR internal error: a part without a reply"), protocol)

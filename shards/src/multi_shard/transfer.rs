@@ -64,7 +64,8 @@ pub struct SendEntry {
     item: crate::store::MovedItem,
 }
 
-/// A moved key and its entry, in transit.
+/// The name and entry of a key that is temporarily moved to another shard for one command, in
+/// `Send` form.
 type PackedVisitor = (Box<[u8]>, Option<Box<SendEntry>>);
 
 #[derive(Debug)]
@@ -94,11 +95,14 @@ pub enum SendTaskReply {
     /// The reply of a command that ran with keys moved from other shards, and those keys, each with
     /// whether it has changed.
     Gather(SendReply, Vec<(bool, PackedVisitor)>),
-    /// The result of a check, or the completion of work without a reply.
+    /// The result of a yes/no sub-command, or the acknowledgement of a sub-command that has no
+    /// reply.
     Flag(bool),
-    /// An entry taken from a key.
+    /// The entry that was read from the source key of a cross-shard RENAME or COPY; `None` if the
+    /// key does not exist.
     Taken(Result<Option<Box<SendEntry>>, OutOfMemory>),
-    /// The result of storing an entry.
+    /// The result of storing a key's entry that came from another shard. If an allocation failed,
+    /// the error gives the entry back.
     Put(Result<(), Box<SendEntry>>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy,
@@ -122,17 +126,18 @@ pub struct FromThread<'a> {
 }
 
 impl ToThread<'_> {
-    /// Detaches a blob from its store, and copies it if it is shared.
+    /// Detaches a reference-counted large value from this shard's store so that it can move to
+    /// another thread. Copies it if it has other references.
     fn detach(&self, blob: Blob) -> SendBlob {
         self.blobs.detach(blob)
     }
 
-    /// Packs a command's arguments.
+    /// Converts a command's arguments to their `Send` form, for another shard's thread.
     pub fn args(&self, args: OwnedArgs) -> SendArgs {
         args.pack(|blob| self.detach(blob))
     }
 
-    /// Packs a task.
+    /// Converts a task to its `Send` form, for another shard's thread.
     pub fn task(&self, task: ShardTask) -> SendTask {
         let part = |part: SubCommand| {
             let work = match part.work {
@@ -195,7 +200,7 @@ impl ToThread<'_> {
         SendReply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// Packs a sub-command's result.
+    /// Converts a sub-command's result to its `Send` form, for another shard's thread.
     pub fn task_reply(&mut self, sub_reply: SubReply) -> SendTaskReply {
         match sub_reply {
             SubReply::Reply(reply) => SendTaskReply::Reply(self.reply(reply)),
@@ -220,12 +225,13 @@ impl ToThread<'_> {
 }
 
 impl FromThread<'_> {
-    /// Unpacks a command's arguments.
+    /// Converts a command's arguments back from the `Send` form in which they came from another
+    /// shard.
     pub fn args(self, args: SendArgs) -> OwnedArgs {
         args.unpack(|detached| self.blobs.adopt(detached))
     }
 
-    /// Unpacks a task.
+    /// Converts a task back from the `Send` form in which it came from another shard.
     pub fn task(self, task: SendTask) -> ShardTask {
         let part = |(db, protocol, work)| {
             let work = match work {
@@ -283,14 +289,15 @@ impl FromThread<'_> {
         Visitor { key, entry: entry.map(|entry| self.entry(*entry)) }
     }
 
-    /// Unpacks a reply.
+    /// Converts a reply back from the `Send` form in which it came from another shard.
     pub fn reply(self, reply: SendReply) -> Reply {
         let borrow = |(at, lent)| (at, Blob::imported(lent, self.releases));
         let blobs = reply.blobs.into_iter().map(borrow).collect();
         Reply { bytes: reply.bytes, blobs, protocol: reply.protocol }
     }
 
-    /// Unpacks a sub-command's result.
+    /// Converts a sub-command's result back from the `Send` form in which it came from another
+    /// shard.
     pub fn task_reply(self, sub_reply: SendTaskReply) -> SubReply {
         match sub_reply {
             SendTaskReply::Reply(reply) => SubReply::Reply(self.reply(reply)),

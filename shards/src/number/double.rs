@@ -11,10 +11,11 @@ use super::decimal;
 
 /// Maximum length of a formatted number: sign, 17 digits, point, and exponent or padding zeroes.
 const MAX_LEN: usize = 32;
-/// Maximum padding zeroes before an exponent is used instead.
+/// Maximum number of zeroes with which a formatted score is padded. Beyond it, scientific notation
+/// is used.
 const MAX_ZEROES: i32 = 7;
 
-/// A number as text, without an allocation.
+/// A formatted `f64`, stored inline without an allocation.
 #[derive(Clone, Copy, Debug)]
 pub struct DoubleText {
     bytes: [u8; MAX_LEN],

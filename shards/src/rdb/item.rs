@@ -1,5 +1,5 @@
-//! The memcached metadata of strings in RDB files: an auxiliary field before the key, which other
-//! servers skip.
+//! Stores a key's memcached flags and CAS token in RDB files, as an auxiliary field before the key,
+//! which Redis and Valkey skip.
 
 use super::{mark, put_string};
 use crate::store::ItemMeta;

@@ -38,7 +38,7 @@ pub fn json_payload(value: &Json) -> Vec<u8> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Reads a document with this version of the module's encoding.
+    /// Reads a JSON document from RDB data, in the given `version` of RedisJSON's encoding.
     pub(super) fn json_value(&mut self, version: u64) -> Outcome<Value> {
         if !(2..=CBOR_VERSION).contains(&version) {
             return self.skip_module().map(|()| Value::Foreign("JSON in an unknown format"));

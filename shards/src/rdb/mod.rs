@@ -76,7 +76,7 @@ pub enum Value {
     Hash(Vec<Field>),
     /// A stream's entries and consumer groups.
     Stream(Box<Stream>),
-    /// The buffer of a Bloom filter or Count-Min sketch of Corelane.
+    /// The serialized form of a Bloom filter or Count-Min sketch, in Corelane's own format.
     Sketch(Kind, Vec<u8>),
     /// A JSON document.
     Json(Json),
@@ -127,7 +127,8 @@ pub(crate) mod kind {
     pub(crate) const HASH_EXPIRING_LISTPACK: u8 = 25;
     /// A stream with the state of idempotent producers (Redis 8.6).
     pub(crate) const STREAM_4: u8 = 26;
-    /// A stream whose groups list their released entries (XNACK, Redis 8.8).
+    /// The RDB type of a stream whose consumer groups also list the entries released by XNACK
+    /// (Redis 8.8).
     pub(crate) const STREAM_5: u8 = 27;
     pub(crate) const ARRAY: u8 = 28;
 }

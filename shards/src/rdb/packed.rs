@@ -174,7 +174,7 @@ impl ListpackWriter {
 }
 
 /// Size of the backlen field after a listpack entry of `len` bytes. Each byte holds seven bits. As
-/// in Redis, the largest value that would fit in two or more bytes is given one byte more.
+/// in Redis, the boundary lengths 2^14 - 1, 2^21 - 1 and 2^28 - 1 get one byte more than they need.
 fn back_length_bytes(len: usize) -> usize {
     (1..5).find(|units| len + usize::from(*units > 1) < 1 << (7 * units)).unwrap_or(5)
 }

@@ -18,7 +18,7 @@ const VERSION: u16 = 11;
 /// journal record.
 const MAX_DECOMPRESSED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// Why a payload cannot be restored. The texts are Valkey's.
+/// Why a DUMP payload cannot be restored. The error messages match Valkey's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
     /// The payload is truncated or altered, or comes from a newer server.

@@ -147,20 +147,21 @@ impl<R: Read> Reader<R> {
         self.stream_db
     }
 
-    /// The code of the libraries of functions that have been read so far.
+    /// Takes the source code of the Redis Functions libraries that have been read so far.
     pub fn take_libraries(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.libraries)
     }
 
-    /// Counts decoded bytes against the budget.
+    /// Deducts `bytes` from the memory budget for decoded RDB data, and fails if the budget is
+    /// exceeded.
     pub(super) fn charge(&mut self, bytes: usize) -> Outcome<()> {
         self.budget = self.budget.checked_sub(bytes).ok_or_else(|| self.damaged())?;
         Ok(())
     }
 
-    /// Reads a string that holds a listpack or a similar container. If it was highly compressed,
-    /// fails unless its decoded items would fit the memory budget even if all were as small as
-    /// possible.
+    /// Reads an RDB string that holds a listpack or a similar container. Guards against
+    /// decompression bombs: a highly compressed one is rejected if decoding its items could exceed
+    /// the memory budget.
     pub(super) fn packed_string(&mut self) -> Outcome<Vec<u8>> {
         let (start, bytes) = (self.at, self.string()?);
         let is_dense = bytes.len() as u64 > 4 * (self.at - start);

@@ -31,8 +31,8 @@ fn raw_id(bytes: [u8; 16]) -> StreamId {
     StreamId::from_bits(u128::from_be_bytes(bytes))
 }
 
-/// Appends the entries of a node to `stream`; `None` if the node is damaged or its strings exceed
-/// `budget` bytes.
+/// Appends the entries of one listpack node of an RDB stream to `stream`; `None` if the node is
+/// corrupt or its strings exceed `budget` bytes.
 fn append_node(
     stream: &mut Stream,
     master: StreamId,

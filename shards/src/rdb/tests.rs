@@ -100,7 +100,8 @@ proptest! {
     }
 }
 
-/// Reads a dump of 1,200 keys while `changes` (action, database, key) are applied.
+/// Checks an RDB dump of 1,200 keys that is taken while `changes` (action, database, key) are
+/// applied.
 fn check_dump(changes: &[(u8, u8, u16)]) {
     let mut store = Store::new(StoreConfig { databases: 2, seed: 1, stats: Default::default() });
     let (hasher, now, client) = (store.hasher(), Now::default(), ClientId(1));

@@ -10,8 +10,8 @@ const MAGIC: &[u8; 8] = b"CLREPL01";
 
 const _: () = assert!(MAGIC.len() + 4 * 8 + MAX_EPOCHS * 16 + 4 <= CHECKPOINT_BYTES);
 
-/// Maps a journal position to its replication offset. From that position on, the journal holds a
-/// complete copy of the keys.
+/// Ties a position in the node's local journal to the matching offset of the replication stream.
+/// From that position on, the node's persisted copy of the keys is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
     /// The position in the node's journal.
@@ -38,7 +38,8 @@ impl Anchor {
 /// restart. It must be on disk before the journal batches that follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The ID of the replica map that the node last followed.
+    /// The ID of the cluster's replica map (the Raft-replicated assignment of nodes to replica
+    /// sets) that the node last used.
     pub map_id: u64,
     /// The mapping from journal positions to replication offsets, and the epoch history of the log;
     /// `None` while the node has no complete copy of the keys.

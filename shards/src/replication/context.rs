@@ -21,7 +21,8 @@ use crate::time::Nanos;
 /// Time after which a Raft proposal is retried. The earlier attempt may still commit.
 pub(super) const PROPOSAL_RETRY: Nanos = millis(100);
 
-/// The identity of a node's copy of the keys at process start.
+/// The node's ID and the properties of its copy of the keys, as replication needs them at process
+/// start.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeIdentity {
     /// The node's number in the cluster.
@@ -34,14 +35,14 @@ pub struct NodeIdentity {
     pub databases: u8,
 }
 
-/// This node's view of the committed replica map and cluster membership.
+/// This node's view of the cluster's membership and replica sets, as committed through Raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
     pub(super) map: Arc<ReplicaMap>,
     pub(super) spec: ClusterSpec,
     /// The node's replica set. A spare node, which belongs to none, follows the first replica set.
     pub(super) set: ReplicaSet,
-    /// The index of this node's replica set in the map.
+    /// The index of this node's replica set in the cluster's list of replica sets.
     pub(super) index: usize,
     /// All nodes of the cluster.
     pub(super) nodes: BTreeSet<MemberId>,
@@ -50,7 +51,8 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// The view of node `me`. `nodes` are all nodes of the cluster.
+    /// Builds the view of the cluster's replica sets as node `me` sees it. `nodes` are all nodes of
+    /// the cluster.
     pub fn new(
         map: Arc<ReplicaMap>,
         me: MemberId,
@@ -87,8 +89,8 @@ pub struct LocalState {
     /// The mode (primary or replica) that all shards have switched to; `None` while they are
     /// switching.
     pub mode: Option<StoreMode>,
-    /// The offset of the last journal batch that the node acknowledges to the primary: on disk with
-    /// `durability: always`, otherwise in memory. The caller holds this offset back to apply
+    /// The replication offset that this node may acknowledge to the primary: data up to it is on
+    /// disk with `durability: always`, otherwise in memory. The caller can hold it back to apply
     /// backpressure to the primary.
     pub confirmed: Option<Offset>,
     /// The offset of the last journal batch that would survive a restart. A node without a journal
@@ -96,31 +98,33 @@ pub struct LocalState {
     pub durable: Option<Offset>,
     /// Whether the journal or the shards are too far behind to accept more data of a full resync.
     pub is_congested: bool,
-    /// The node's health. The replicator adds the result of its clock check.
+    /// The node's health as the caller sees it. The replicator also takes its own check of the
+    /// node's clock into account.
     pub health: Health,
     /// The node's zone and host.
     pub domain: FailureDomain,
     /// The node's memory use and limit.
     pub capacity: Capacity,
-    /// The plan of which slots to serve, hold and discard that all shards have switched to; `None`
-    /// while they are switching to a new one.
+    /// The hash slot assignment (which slots to serve, pause and delete) that all shards have
+    /// applied; `None` while they are switching to a new one.
     pub slots: Option<SlotPlan>,
     /// Whether the shards have deleted all keys of the hash slots that the node has given up.
     pub is_clean: bool,
-    /// Whether reads on this replica have recently waited for a commit.
+    /// Whether client reads on this replica have recently had to wait for the primary to report
+    /// their data as committed.
     pub has_waiting_reads: bool,
-    /// The handover that an operator has asked this node for.
+    /// The node that an operator has asked to take over as primary from this node, if any.
     pub successor: Option<Successor>,
 }
 
-/// An effect that the caller of the [`super::Replicator`] must perform. The caller first passes the
-/// current conditions for client replies ([`super::Gate`]) to the shards, then runs the actions in
-/// order.
+/// An effect that the caller of the [`super::Replicator`] must perform. Before it runs a list of
+/// actions in order, the caller must give the shards the current [`super::Gate`], which says when
+/// they may reply to clients.
 #[derive(Debug)]
 pub enum Action {
     /// Send a message, or drop it if there is no link.
     Send(MemberId, Message),
-    /// Propose a change of the replica map to Raft.
+    /// Propose a change of the cluster's replica sets to Raft.
     Propose(MapChange),
     /// Apply the journal records of slots that are migrating to this primary, as its own writes.
     Import(Vec<u8>),
@@ -163,7 +167,7 @@ pub(super) struct Context {
     /// When this node last granted a leader lease to a primary. A new process assumes that it
     /// granted one just before it started.
     pub(super) last_grant: Nanos,
-    /// The replica set version that this node's last Raft proposal was meant to replace.
+    /// The version of the replica set on which this node based its last Raft proposal.
     pub(super) proposed_version: u64,
     pub(super) proposed_at: Nanos,
     pub(super) counters: Counters,
@@ -220,8 +224,8 @@ impl Context {
             .push(Action::Propose(MapChange::Set(ReplicaSet { version: version + 1, ..next })));
     }
 
-    /// Builds the replica set for the next epoch, with a new primary. The old primary stops
-    /// counting as in sync, unless too few in-sync members would remain.
+    /// Builds the replica set's configuration for the next epoch, with a new primary. The old
+    /// primary leaves the in-sync members, unless too few would remain.
     pub(super) fn next_epoch(&self, primary: MemberId, incarnation: Incarnation) -> ReplicaSet {
         let mut next = self.view.set.clone();
         next.in_sync.insert(primary, incarnation);

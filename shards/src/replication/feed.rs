@@ -13,8 +13,8 @@ use crate::time::Nanos;
 
 /// Maximum unconfirmed bytes in flight to one follower.
 pub(super) const WINDOW_BYTES: u64 = if cfg!(test) { 8 << 10 } else { 8 << 20 };
-/// Maximum bytes of full resync chunks that may wait for room in the flow control window. Beyond
-/// this, the shards pause their key scans.
+/// Maximum bytes of full resync data that may be queued for a replica while its flow control window
+/// is full. Beyond this, the shards pause their key scans.
 const QUEUED_CHUNK_BYTES: u64 = WINDOW_BYTES / 8;
 /// How long a replica may be silent before the primary stops counting it as in sync. Shorter than
 /// the failover timeout, so that if only the link between the two is broken, the primary usually
@@ -45,7 +45,7 @@ pub(super) struct Feed {
     last_contact: Nanos,
     /// Whether the follower's last acknowledgement arrived over the current link.
     is_fresh: bool,
-    /// The last batch of the primary's log that the follower has confirmed.
+    /// The replication offset up to which the follower has acknowledged the primary's log.
     pub(super) confirmed: Option<Offset>,
     progress_at: Nanos,
     /// The offset of the last batch sent to the follower; `None` while nothing is being sent.
@@ -93,7 +93,8 @@ impl Feed {
         (self.ack, self.last_contact, self.is_fresh) = (ack, cx.now, true);
     }
 
-    /// The follower's position, if its log is a prefix of the primary's.
+    /// The follower's replication log `position`, if its log is a prefix of the primary's;
+    /// otherwise `None`.
     fn prefix(&self, cx: &Context, position: Option<LogPosition>) -> Option<LogPosition> {
         let prefix = position.filter(|at| cx.log.contains(*at));
         Mutant::ResumesDivergedLog.replace(prefix, position)
@@ -105,8 +106,8 @@ impl Feed {
         (self.sent, self.resync, self.is_fresh) = (None, None, false);
     }
 
-    /// Extends the follower's timeouts by the time `pause` for which the primary's own process was
-    /// stalled. The primary's lease is not extended.
+    /// Extends the timeouts that the primary applies to this follower by `pause`, the time for
+    /// which the primary's own process was stalled. The primary's leader lease is not extended.
     pub(super) fn discount_pause(&mut self, pause: Nanos, now: Nanos) {
         self.last_contact = self.last_contact.after(pause).min(now);
         self.progress_at = self.progress_at.after(pause).min(now);
@@ -116,7 +117,8 @@ impl Feed {
         self.ack.heartbeat.after(LEASE)
     }
 
-    /// Whether the follower may be serving reads, so that no write may be acknowledged without it.
+    /// Whether the follower may still hold a read lease, in which case no write may be acknowledged
+    /// to a client until this follower has it.
     pub(super) fn may_serve_reads(&self, now: Nanos) -> bool {
         !self.read_lease.stripes(now).is_empty()
     }
@@ -131,7 +133,8 @@ impl Feed {
         cx.now.since(self.progress_at) >= timeout.after(Nanos(outstanding * NANOS_PER_BYTE))
     }
 
-    /// Whether the follower acknowledges and makes progress.
+    /// Whether the follower is still sending acknowledgements and its replication is making
+    /// progress.
     pub(super) fn is_working(&self, cx: &Context) -> bool {
         self.ack.health.can_replicate() && !self.is_silent(cx.now) && !self.is_stuck(cx)
     }

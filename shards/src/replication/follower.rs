@@ -18,7 +18,8 @@ pub(super) struct Follower {
     /// The primary of the current epoch with its latest heartbeat, once it has sent one.
     primary: Option<(MemberId, Heartbeat)>,
     silent_since: Nanos,
-    /// The send time of the heartbeat for which this node last granted the primary a lease.
+    /// The send time of the last heartbeat that this node has acknowledged, and thereby renewed the
+    /// primary's leader lease.
     granted: Option<Nanos>,
     last_ack: Option<Ack>,
     resync: Option<IncomingResync>,
@@ -139,7 +140,7 @@ impl Follower {
         }
     }
 
-    /// Sends an acknowledgement if anything has changed since the last one.
+    /// Sends the primary an acknowledgement, if its content has changed since the last one.
     fn acknowledge(&mut self, cx: &mut Context) {
         let (Some((primary, _)), Some(heartbeat)) = (self.primary, self.granted) else { return };
         let reported = self.last_ack.map(|ack| ack.resync);
@@ -179,8 +180,8 @@ impl Follower {
     }
 }
 
-/// Sends a new primary the batches after its position `after`, if its log is a prefix of this
-/// node's.
+/// Sends a newly elected primary the part of the replication log that follows its position `after`,
+/// if its log is a prefix of this node's.
 fn send_tail(cx: &mut Context, to: MemberId, after: LogPosition) {
     if !cx.log.is_complete || !cx.log.contains(after) {
         return;

@@ -1,4 +1,5 @@
-//! The replicated log: which batches a node has, and the backlog of the latest ones.
+//! The replication log: a node's position in the stream of change batches, and the backlog of the
+//! latest ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// The records of each batch.
+    /// Iterates over the block's batches of changes, yielding the encoded journal records of each.
     pub fn batches(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.bytes[..];
         std::iter::from_fn(move || {
@@ -56,7 +57,8 @@ impl Block {
         self.first + self.count - 1
     }
 
-    /// The batches after `offset`, of which there must be at least one.
+    /// The part of this block that follows the replication offset `offset`. At least one batch of
+    /// changes must follow it.
     fn after(&self, offset: Offset) -> Self {
         let skipped = (offset + 1).saturating_sub(self.first);
         if skipped == 0 {
@@ -73,7 +75,7 @@ impl Block {
     }
 }
 
-/// The epoch history of a log: the offset at which each epoch starts.
+/// The history of a replication log: the offset at which each epoch (term of a primary) starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
     /// The first known position of each epoch, oldest first. Never empty.
@@ -150,8 +152,8 @@ impl Log {
         offset + 1 >= self.backlog.front().map_or(self.end() + 1, |(_, block)| block.first)
     }
 
-    /// The batches of a received block that this log lacks, if the block continues it. `previous`
-    /// is the position before the block in the sender's log.
+    /// The part of a received `block` of changes that this log lacks, if the block follows on from
+    /// the log without a gap. `previous` is the position before the block in the sender's log.
     pub(super) fn continuation(&self, previous: LogPosition, block: &Block) -> Option<Block> {
         let tail = self.tail();
         let overlaps =
@@ -175,7 +177,8 @@ impl Log {
         begins_epoch
     }
 
-    /// Drops old blocks beyond [`BACKLOG_BYTES`], but none with a batch after `needed_after`.
+    /// Shrinks the replication backlog to [`BACKLOG_BYTES`] by dropping its oldest data, but keeps
+    /// everything after the offset `needed_after`.
     pub(super) fn trim(&mut self, needed_after: Offset) {
         while self.backlog.len() > 1
             && self.backlog_bytes() > BACKLOG_BYTES
@@ -193,12 +196,13 @@ impl Log {
         self.backlog.get(self.backlog.partition_point(|(_, block)| block.last() <= offset))
     }
 
-    /// Memory of the backlog's blocks after `offset`.
+    /// Bytes of memory that the replication backlog uses for the data after `offset`.
     pub(super) fn bytes_after(&self, offset: Offset) -> u64 {
         self.entry_after(offset).map_or(0, |(before, _)| self.appended_bytes - before)
     }
 
-    /// The block that follows `offset`, with the position before it.
+    /// The next run of change batches after `offset` in the replication backlog, with the log
+    /// position that precedes it.
     pub(super) fn block_after(&self, offset: Offset) -> Option<(LogPosition, Block)> {
         let (_, block) = self.entry_after(offset).filter(|_| self.can_resume(offset))?;
         Some((self.history.position_at(offset)?, block.after(offset)))

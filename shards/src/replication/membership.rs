@@ -82,8 +82,9 @@ impl Membership {
     }
 }
 
-/// The spares and the members of incomplete sets in a zone. Taking a spare from the zone that has
-/// the most leaves the other sets a choice.
+/// Counts the nodes in an availability zone that are spares or belong to a replica set with too few
+/// members. New replicas come from the zone with the highest count, so that other replica sets can
+/// still spread across zones.
 fn unplaced_in_zone(cx: &Context, zone: u64) -> usize {
     let map = &cx.view.map;
     let is_unplaced = |node: MemberId| {

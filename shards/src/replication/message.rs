@@ -53,12 +53,13 @@ pub struct Capacity {
     pub used: u64,
     /// `maxmemory`, or else the machine's memory. 0 if neither is known.
     pub limit: u64,
-    /// Whether an export is reading the node's keys.
+    /// Whether an RDB export is reading the node's keys.
     pub is_exporting: bool,
 }
 
 impl Capacity {
-    /// Bytes of memory that an incoming slot move may use. A reserve is left for client writes.
+    /// Bytes of memory available for the keys of an incoming hash slot migration, after a reserve
+    /// for client writes.
     pub fn free(&self) -> u64 {
         if self.limit == 0 {
             u64::MAX
@@ -80,11 +81,13 @@ pub struct Message {
 pub enum Body {
     /// A node's periodic status, sent to all other nodes.
     Status(Status),
-    /// The primary's lease request, sent to its replicas and the spares.
+    /// The primary's periodic request to renew its leader lease, sent to its replicas and to the
+    /// spare nodes.
     Heartbeat(Heartbeat),
     /// A follower's acknowledgement, sent to the primary.
     Ack(Ack),
-    /// A new primary's request for the batches after its own log position.
+    /// A newly elected primary's request for the part of the replication log that follows its own
+    /// position.
     Fetch(LogPosition),
     /// Batches of changes from the replication log, with the log position that precedes them.
     Batches(LogPosition, Block),
@@ -93,9 +96,9 @@ pub enum Body {
     Resync(ResyncStart),
     /// A chunk of keys in a full resync.
     Chunk(ResyncChunk),
-    /// Records of a slot move, sent from its source to its target.
+    /// Journal records of migrating hash slots, sent from the source primary to the target primary.
     MoveData(MoveData),
-    /// The target's acknowledgement of a slot move's records.
+    /// The target primary's acknowledgement of the records of a hash slot migration.
     MoveAck(MoveAck),
     /// Pub/Sub messages, sent from any node to all others.
     Publish(Arc<Vec<u8>>),
@@ -109,13 +112,13 @@ pub enum Body {
 pub(super) enum MoveStage {
     /// The moving slots' keys and their changes are being sent to the target.
     Copying,
-    /// All keys have been sent. Changes still follow.
+    /// The source has sent all keys of the migrating slots, and continues to send their changes.
     Copied,
     /// All keys and changes of the migrating slots have been sent, and no more will follow.
     Sealed,
 }
 
-/// One message of a slot move's record stream.
+/// One message in the stream of journal records that a hash slot migration sends to its target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveData {
     pub(super) id: u64,
@@ -126,14 +129,15 @@ pub struct MoveData {
     pub(super) records: Vec<u8>,
 }
 
-/// The target's acknowledgement of its progress in a slot move. The first one confirms that the
-/// target's slots are empty.
+/// The target primary's acknowledgement of its progress in a hash slot migration. The first one
+/// confirms that it has no keys in those slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveAck {
     pub(super) id: u64,
     /// Bytes of the record stream that the target has received, for flow control.
     pub(super) received: u64,
-    /// The stage of the slot move up to which the target and its in-sync replicas have all records.
+    /// The last stage of the slot migration whose records the target and its in-sync replicas have
+    /// all received.
     pub(super) stage: MoveStage,
     /// Whether the target has run out of memory.
     pub(super) is_full: bool,
@@ -149,7 +153,8 @@ pub struct Status {
     pub(super) health: Health,
     pub(super) domain: FailureDomain,
     pub(super) wall_clock: UnixMs,
-    /// The id of the replica set that `version` and `position` belong to.
+    /// The ID of the sender's replica set, to which the `version` and `position` in this status
+    /// refer.
     pub(super) set: u32,
     pub(super) capacity: Capacity,
     /// Whether the node is in contact with a Raft leader. Older releases do not send this.
@@ -162,7 +167,7 @@ pub struct Status {
     pub(super) durable: Option<Offset>,
 }
 
-/// The primary's periodic request for a lease.
+/// The primary's periodic heartbeat, which asks the followers to renew its leader lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     /// Send time on the primary's clock.
@@ -172,7 +177,8 @@ pub struct Heartbeat {
     pub(super) is_serving: bool,
 }
 
-/// A follower's acknowledgement, which grants the primary a lease and confirms batches.
+/// A follower's acknowledgement, which renews the primary's leader lease and reports the follower's
+/// replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
     pub(super) incarnation: Incarnation,
@@ -180,13 +186,15 @@ pub struct Ack {
     /// clock.
     pub(super) heartbeat: Nanos,
     pub(super) position: Option<LogPosition>,
-    /// The last batch that the follower has confirmed; see [`super::LocalState::confirmed`].
+    /// The replication offset up to which the follower acknowledges the log; see
+    /// [`super::LocalState::confirmed`].
     pub(super) confirmed: Option<Offset>,
     pub(super) resync: ResyncProgress,
     pub(super) health: Health,
     /// The follower's request for a read lease. Older releases neither send nor read this.
     pub(super) lease: Option<LeaseRequest>,
-    /// An operator's request for a handover. Older releases neither send nor read this.
+    /// An operator's request that the primary hand its role over to a replica. Older releases
+    /// neither send nor read this.
     pub(super) successor: Option<Successor>,
 }
 
@@ -195,17 +203,17 @@ pub struct Ack {
 pub enum Successor {
     /// The primary chooses among the in-sync replicas.
     Any,
-    /// The replica on this node.
+    /// The replica on the node with this ID becomes the next primary.
     Node(MemberId),
 }
 
 impl Successor {
-    /// Whether `node` satisfies the request.
+    /// Whether the operator's choice of the next primary permits `node`.
     pub fn allows(self, node: MemberId) -> bool {
         self == Self::Any || self == Self::Node(node)
     }
 
-    /// Encodes an optional request as one word, which is 0 for none.
+    /// Encodes an operator's optional choice of the next primary as a `u64`, with 0 for `None`.
     pub(super) fn encode(request: Option<Self>) -> u64 {
         match request {
             None => 0,
@@ -219,31 +227,38 @@ impl Successor {
     }
 }
 
-/// A follower's request for a read lease.
+/// A follower's request for a read lease: the primary's time-limited permission to serve reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseRequest {
     /// A time before the request was sent, on the follower's clock.
     pub(super) sent_at: Nanos,
-    /// The generation of the last grant that the follower has received.
+    /// The revocation counter of the last read lease that the follower has received. Echoing it
+    /// confirms to the primary that the follower knows of the revocations so far.
     pub(super) generation: u64,
-    /// Whether reads wait for commits, so that the primary should report each one at once.
+    /// Whether client reads on the follower are waiting for changes to be committed, so that the
+    /// primary should report each commit at once.
     pub(super) wants_commits: bool,
 }
 
-/// A read lease as the primary sends it. It replaces all earlier ones.
+/// The message with which the primary grants a replica a read lease: time-limited permission to
+/// serve reads. It replaces all earlier grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The copy that may be read.
+    /// The ID of the replica's copy of the keys for which the read lease is valid. A restart or
+    /// full resync changes that ID.
     pub(super) incarnation: Incarnation,
-    /// Incremented when slots are revoked. The follower confirms it in its next request.
+    /// A counter that the primary increments whenever it revokes hash slots from the read lease.
+    /// The follower echoes it in its next request to confirm the revocation.
     pub(super) generation: u64,
-    /// The request's send time on the follower's clock, from which `duration` counts.
+    /// When the follower sent its lease request, on its own clock. The read lease's `duration`
+    /// counts from then.
     pub(super) requested_at: Nanos,
     pub(super) duration: Nanos,
     pub(super) stripes: StripeSet,
-    /// The batch that the follower must have before it uses the lease.
+    /// The replication offset that the follower must reach before it serves reads under this lease.
     pub(super) required: Offset,
-    /// The last batch that all in-sync replicas have; `None` with `acknowledge: primary`.
+    /// The replication offset that all in-sync replicas have reached; `None` if writes are
+    /// acknowledged without waiting for replicas (`acknowledge: primary`).
     pub(super) committed: Option<Offset>,
 }
 
@@ -272,8 +287,8 @@ pub struct ResyncChunk {
     pub resync: u64,
     /// Index of the primary's shard that produced the chunk.
     pub shard: u16,
-    /// The scan cursor range whose keys are complete with this chunk. `None` if more parts of the
-    /// chunk follow.
+    /// The range of scan cursors whose keys have all been sent once this message arrives; `None` if
+    /// the range's data continues in further messages.
     pub range: Option<(ScanCursor, ScanCursor)>,
     /// The chunk's keys, as journal records.
     pub records: Vec<u8>,

@@ -59,8 +59,8 @@ pub const fn millis(count: u64) -> Nanos {
 }
 
 const HEARTBEAT_INTERVAL: Nanos = millis(100);
-/// Duration of the lease that an acknowledged heartbeat grants the primary, counted from the
-/// heartbeat's send time.
+/// Duration of the primary's leader lease, counted from the send time of a heartbeat that the
+/// replicas have acknowledged.
 const LEASE: Nanos = millis(800);
 /// How long the primary may be silent before a replica takes over. The margin over [`LEASE`] covers
 /// clock drift.
@@ -98,7 +98,8 @@ enum Mutant {
 }
 
 impl Mutant {
-    /// Returns `correct`, except in a simulation run that breaks this rule.
+    /// A mutation testing hook: returns `correct`, or `broken` in a simulation run that
+    /// deliberately breaks this safety rule.
     #[inline(always)]
     fn replace<T>(self, correct: T, broken: T) -> T {
         #[cfg(test)]

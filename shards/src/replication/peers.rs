@@ -54,8 +54,8 @@ impl Peers {
         Some(&peer.status)
     }
 
-    /// Whether the last status of a node came from a release that cannot read all of our records.
-    /// `None` if the node has not reported to this process.
+    /// Whether `node` last reported an older release, which cannot read all journal record types of
+    /// this one. `None` if it has not reported to this process.
     pub(super) fn is_old(&self, node: MemberId) -> Option<bool> {
         self.peers.get(&node).map(|peer| peer.status.record_level < RECORD_LEVEL)
     }

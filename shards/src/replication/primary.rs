@@ -1,4 +1,5 @@
-//! The primary of one epoch: it recovers the log, feeds the followers, and decides who is in sync.
+//! The primary role during one epoch (term): it recovers the replication log, streams it to the
+//! followers, and decides which of them are in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,8 +31,8 @@ pub struct Gate {
     /// End of the primary's lease. A reply may be sent only if the clock, read after the command
     /// has executed, is before this time.
     pub lease_until: Nanos,
-    /// The last batch that the replicas have confirmed. A reply may be sent only if its command saw
-    /// no later batch. `None` means no limit.
+    /// The replication offset that the replicas have acknowledged. A reply may be sent only if its
+    /// command saw no change beyond it. `None` means no limit.
     pub confirmed: Option<Offset>,
     /// Whether in-sync replicas are so far behind that clients which write must wait.
     pub is_behind: bool,
@@ -116,7 +117,7 @@ impl Primary {
         self.last_served.is_some_and(|at| now.since(at) < CLIENT_TIMEOUT)
     }
 
-    /// Whether the epoch has begun, and the shards accept writes.
+    /// Whether this primary has finished its recovery and its shards accept writes.
     pub(super) fn is_active(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
     }
@@ -211,7 +212,8 @@ impl Primary {
         cx.log.trim(needed.unwrap_or(Offset::MAX));
     }
 
-    /// Grants the in-sync replicas read leases for `stripes`, and revokes all other read leases.
+    /// Grants the in-sync replicas leases to serve reads of the hash slots in `stripes`, and
+    /// revokes all other read leases.
     pub(super) fn update_read_leases(&mut self, cx: &mut Context, stripes: StripeSet) {
         let gate = self.gate(cx);
         for (&node, feed) in &mut self.feeds {
@@ -301,8 +303,8 @@ impl Primary {
         }
     }
 
-    /// The replication stream to a replica that the replica map lists, if the node still has the
-    /// copy of the keys that `incarnation` identifies.
+    /// The primary's replication state for the replica on `node`, if that node still has the copy
+    /// of the keys that `incarnation` identifies.
     fn feed_of(&self, node: MemberId, incarnation: Incarnation) -> Option<&Feed> {
         let feed = self.feeds.get(&node);
         let listed = feed.filter(|feed| feed.ack.incarnation == incarnation);
@@ -319,8 +321,9 @@ impl Primary {
         replicas.map(|(node, incarnation)| (*node, self.feed_of(*node, *incarnation)))
     }
 
-    /// The replication streams to all replicas that are in sync, may become so, or hold a read
-    /// lease. Yields `None` for a copy that no longer exists.
+    /// The replication state of each replica that client replies must wait for: those that are in
+    /// sync, may become so, or hold a read lease. Yields `None` for a replica that has lost its
+    /// copy of the keys.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
         let listed = self.in_sync(cx).map(|(_, feed)| feed);
         let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
@@ -432,8 +435,8 @@ impl Primary {
             && self.successors(cx).count() >= cx.view.spec.min_in_sync()
     }
 
-    /// Whether this primary cannot serve without a change of its replica set, but only a replica
-    /// can reach Raft to propose one.
+    /// Whether this primary is stuck: it has lost its leader lease and cannot reach a Raft leader,
+    /// while a healthy replica that could take over can.
     fn is_stranded(&self, cx: &Context) -> bool {
         let reaches_raft = |(node, feed): (MemberId, &Feed)| {
             feed.ack.health == Health::Good
@@ -446,8 +449,8 @@ impl Primary {
             && self.successors(cx).any(reaches_raft)
     }
 
-    /// The successor that an operator has asked this node or a follower for, if a handover to it
-    /// would succeed.
+    /// The next primary that an operator has requested, through this node or a follower, if a
+    /// handover to it would succeed.
     fn requested_successor(&self, cx: &Context) -> Option<Successor> {
         let followers = self.feeds.values().filter(|feed| !feed.is_silent(cx.now));
         let mut requests =

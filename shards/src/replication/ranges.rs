@@ -8,10 +8,12 @@ use std::borrow::Cow;
 use crate::ids::DbId;
 use crate::journal::{Record, SlotRange};
 
-/// A flush (`None`) or a swap with another database, of some slots of a database.
+/// A FLUSHDB or SWAPDB limited to a range of hash slots: the database, the database to swap with
+/// (`None` for a flush), and the range.
 type RangeChange = (DbId, Option<DbId>, SlotRange);
 
-/// Returns `batch` with the adjacent slot ranges of consecutive flushes or swaps merged.
+/// Merges consecutive FLUSHDB or SWAPDB records for adjacent hash slot ranges in a journal `batch`,
+/// and returns the resulting batch.
 pub fn join_ranges(batch: &[u8]) -> Cow<'_, [u8]> {
     let (mut joined, mut copied) = (Vec::new(), 0);
     let (mut run, mut rest) = (Vec::<RangeChange>::new(), batch);

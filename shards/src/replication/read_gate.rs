@@ -1,8 +1,9 @@
 //! Decides when a replica's shards may serve a read, as in CRAQ (Terrace and Freedman, 2009).
 //!
-//! The replication thread records the last change of each slot before it confirms that change. A
-//! read therefore sees every acknowledged write once its shard has applied the slot's last change.
-//! Its reply waits until the primary has committed what the read has seen.
+//! The replication thread records the position of each hash slot's last change before it
+//! acknowledges that change to the primary. A read therefore sees every acknowledged write once its
+//! shard has applied the slot's last change. Its reply waits until the primary has committed the
+//! data that was read.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -12,21 +13,25 @@ use crate::journal::{Position, SlotRange};
 use crate::stripes::{STRIPES, StripeSet, stripe_of};
 use crate::time::Nanos;
 
-/// The read lease and the recent changes of a replica. The replication thread writes them, and the
-/// shards read them.
+/// Decides whether a replica may serve a read, from its read lease and the last change of each hash
+/// slot. The replication thread writes this state, and the shards read it.
 #[derive(Debug)]
 pub struct ReadGate {
-    /// The end of the lease for each stripe, on the lease clock.
+    /// When the replica's read lease ends for each group of 64 hash slots, in nanoseconds of
+    /// `CLOCK_BOOTTIME`.
     leases: [AtomicU64; STRIPES],
     /// The journal position of each slot's last change.
     changes: Box<[AtomicU64]>,
-    /// The journal position of the last committed batch.
+    /// The journal position up to which the primary has reported all changes as committed.
     committed: AtomicU64,
-    /// Incremented when the leased slots change. In between, the store may have been replaced.
+    /// Incremented whenever the set of hash slots under the read lease changes. A waiting read then
+    /// starts over, because the replica's data may have been replaced.
     term: AtomicU64,
-    /// Whether the replica's copy, and so its list of ACL users, is current.
+    /// Whether the replica is in sync with its primary, so that its list of ACL users is also
+    /// current.
     pub is_in_sync: AtomicBool,
-    /// Set by a shard that has a waiting read, so that the thread asks for commits without delay.
+    /// Set by a shard on which a read is waiting, so that the replication thread asks the primary
+    /// to report commits without delay.
     pub has_waiters: AtomicBool,
 }
 
@@ -43,19 +48,22 @@ impl Default for ReadGate {
     }
 }
 
-/// A read lease in terms of the node's journal.
+/// A replica's permission to serve reads, with the replication offset converted to a position in
+/// the node's own journal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GateLease {
-    /// End of the lease, on the lease clock.
+    /// When the read lease ends, on `CLOCK_BOOTTIME`.
     pub until: Nanos,
     /// The slots whose keys may be read.
     pub stripes: StripeSet,
-    /// The last batch that a reply may reflect.
+    /// The journal position up to which changes are committed. A reply must not reflect any later
+    /// change.
     pub committed: Position,
 }
 
 impl GateLease {
-    /// Converts a lease with the anchor of the node's copy. Without either, no slot is leased.
+    /// Converts a read lease's replication offset to a journal position, using the mapping
+    /// `anchor`. If either argument is `None`, the result permits no reads.
     pub fn new(lease: Option<super::ReadLease>, anchor: Option<super::Anchor>) -> Self {
         let convert = |(lease, anchor): (super::ReadLease, super::Anchor)| {
             let committed = match lease.committed {
@@ -68,7 +76,8 @@ impl GateLease {
     }
 }
 
-/// The last change that a read depends on.
+/// The journal position of the last change to the hash slots that a read on a replica accesses. The
+/// read must wait until that change is applied and committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadTicket {
     term: u64,
@@ -76,7 +85,8 @@ pub struct ReadTicket {
 }
 
 impl ReadGate {
-    /// Records a change. Must precede both its confirmation and its application.
+    /// Records `position` as the last change of the hash slots `slots`. Must be called before the
+    /// change is acknowledged to the primary, and before a shard applies it.
     #[inline]
     pub fn record_change(&self, slots: &SlotRange, position: Position) {
         let changes = &self.changes[slots.start().get().into()..=slots.end().get().into()];
@@ -98,10 +108,11 @@ impl ReadGate {
         }
     }
 
-    /// The last change of `slots`, or `None` without a lease for all of them.
+    /// Checks that the replica's read lease covers all hash slots in `slots`, and returns the
+    /// position of their last change; `None` if it does not.
     ///
-    /// `now` must have been read after the request arrived, and after the shard applied its last
-    /// batch.
+    /// `now` must have been read after the request arrived, and after the shard last applied
+    /// replicated changes.
     #[inline]
     pub fn admit(&self, slots: impl Iterator<Item = SlotId>, now: Nanos) -> Option<ReadTicket> {
         let (term, mut position) = (self.term.load(Ordering::Acquire), 0);
@@ -115,7 +126,9 @@ impl ReadGate {
         Some(ReadTicket { term, position: Position(position) })
     }
 
-    /// Whether a read can be executed and answered at once by a shard that has `applied` this batch.
+    /// Whether a read on a replica can be answered at once: the last change to its hash slots
+    /// (`ticket`) is committed, and is not beyond `applied`, the journal position that the shard
+    /// has reached.
     #[inline]
     pub fn is_clean(&self, ticket: ReadTicket, applied: Position) -> bool {
         Mutant::ReadsUnappliedSlot.replace(ticket.position <= applied, true)
@@ -130,8 +143,9 @@ impl ReadGate {
     }
 }
 
-/// A read that waits for a change of its slots. Later changes do not prolong the wait, so that a
-/// key which is written all the time can still be read.
+/// A read on a replica that waits until the last change to its hash slots is applied and committed.
+/// Later changes do not prolong the wait, so that a key which is written all the time can still be
+/// read.
 #[derive(Debug)]
 pub struct PendingRead<R> {
     ticket: Option<ReadTicket>,
@@ -150,7 +164,8 @@ pub enum ReadOutcome<R> {
 }
 
 impl<R> PendingRead<R> {
-    /// Creates a read with the result of [`ReadGate::admit`] at its arrival.
+    /// Creates a waiting read. `ticket` is the result that [`ReadGate::admit`] gave when the
+    /// request arrived.
     pub fn new(ticket: Option<ReadTicket>) -> Self {
         Self { ticket, reply: None }
     }

@@ -1,9 +1,9 @@
-//! Read leases, under which replicas serve reads.
+//! Read leases: the primary's time-limited permission for a replica to serve reads.
 //!
-//! While a replica holds a lease, the primary acknowledges no write that the replica lacks, and
-//! neither another primary nor another replica set serves the leased slots. A lease is a part of
-//! the primary's own, so a takeover outlasts it. In all other cases the primary revokes it, or
-//! waits until it has expired.
+//! While a replica holds one, the primary acknowledges no write that the replica lacks, and neither
+//! another primary nor another replica set serves the leased hash slots. A read lease ends before
+//! the primary's own leader lease, so it has expired by the time of a failover. In all other cases
+//! the primary revokes it, or waits until it has expired.
 
 use super::context::Context;
 use super::log::Offset;
@@ -13,7 +13,8 @@ use crate::replica_map::Incarnation;
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
-/// The share of the primary's remaining lease that a replica gets. The rest covers clock drift.
+/// Duration of a replica's read lease, as a percentage of the time left on the primary's own leader
+/// lease. The rest is a margin for clock drift.
 const GRANTED_PERCENT: u64 = 80;
 
 /// A replica's permission to serve reads.
@@ -23,20 +24,24 @@ pub struct ReadLease {
     pub until: Nanos,
     /// The slots whose keys may be read.
     pub stripes: StripeSet,
-    /// The last batch that a reply may reflect. `None` means no limit.
+    /// The replication offset up to which changes are committed. A reply must not reflect any later
+    /// change. `None` means no limit.
     pub committed: Option<Offset>,
 }
 
 /// The primary's record of the read lease of one follower.
 #[derive(Debug, Default)]
 pub(super) struct GrantedLease {
-    /// The latest grant.
+    /// The latest read lease that the primary has granted to this follower.
     grant: Option<LeaseGrant>,
-    /// Whether the latest grant was sent over the current link.
+    /// Whether the latest read lease grant has been sent over the current connection to the
+    /// follower.
     is_sent: bool,
-    /// The time by which all grants have expired, on the primary's clock.
+    /// The time by which all read leases granted to this follower have expired, on the primary's
+    /// clock.
     pub(super) until: Nanos,
-    /// Slots of earlier grants whose revocation the follower has not confirmed.
+    /// Hash slots that have been revoked from the follower's read lease, but whose revocation it
+    /// has not confirmed yet.
     revoked: StripeSet,
 }
 
@@ -51,8 +56,8 @@ impl GrantedLease {
         self.is_sent = false;
     }
 
-    /// Grants, renews or narrows the lease so that it covers `stripes`. Returns the message for the
-    /// follower, if one is due.
+    /// Grants, renews or narrows a follower's read lease so that it covers exactly the hash slots
+    /// in `stripes`. Returns the message for the follower, if one is due.
     pub(super) fn update(
         &mut self,
         cx: &Context,
@@ -100,11 +105,13 @@ impl GrantedLease {
 /// A follower's read lease.
 #[derive(Debug, Default)]
 pub(super) struct HeldLease {
-    /// The grant in use.
+    /// The read lease under which the follower currently serves reads.
     active: Option<LeaseGrant>,
-    /// A newer grant, which waits until the log has the batches that it requires.
+    /// A newer read lease, which takes effect once the follower's replication log has reached the
+    /// offset that it requires.
     pending: Option<LeaseGrant>,
-    /// The generation of the latest grant.
+    /// The revocation counter of the latest read lease received, which the follower echoes to the
+    /// primary to confirm revocations.
     pub(super) generation: u64,
 }
 
@@ -116,14 +123,15 @@ impl HeldLease {
         self.pending = Some(grant);
     }
 
-    /// Starts using the latest grant once the log has caught up. Call this only after the host has
-    /// taken the log's batches.
+    /// Switches to the pending read lease if the replication log has reached the offset that it
+    /// requires. Call this only after the I/O layer has taken the log's new changes to apply them.
     pub(super) fn activate(&mut self, cx: &Context) {
         let ready = self.pending.take_if(|grant| grant.required <= cx.log.end());
         self.active = ready.or(self.active);
     }
 
-    /// The lease, if it is valid. A node with a wrong clock would misjudge expiry times.
+    /// The follower's read lease, if it is still valid and the node is healthy. In particular, a
+    /// node with a skewed clock serves no reads, since it would misjudge key expiry.
     pub(super) fn get(&self, cx: &Context) -> Option<ReadLease> {
         let grant = self.active.filter(|grant| grant.incarnation == cx.incarnation)?;
         let until = grant.requested_at.after(grant.duration);

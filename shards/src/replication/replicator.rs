@@ -1,5 +1,5 @@
-//! One node's replication state machine: it takes the role that the replica map and its peers'
-//! messages give it.
+//! One node's replication state machine. It acts as primary, replica or spare, according to the
+//! replica sets committed through Raft and its peers' messages.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub struct Counters {
     pub full_resyncs: u64,
     /// Number of replica streams that this node has resumed from its backlog.
     pub partial_resyncs: u64,
-    /// Slot moves that this node has finished as their source.
+    /// Number of hash slot migrations that this node has completed as their source.
     pub moves: u64,
     /// Slot moves from this node that were cancelled.
     pub cancelled_moves: u64,
@@ -54,28 +54,29 @@ pub struct Counters {
 pub struct ReplicaState {
     /// The replica's node.
     pub node: MemberId,
-    /// Whether the replica map lists the replica as in sync.
+    /// Whether the replica is listed as in sync in the cluster state committed through Raft.
     pub is_in_sync: bool,
     /// Whether the replica acknowledges heartbeats.
     pub is_connected: bool,
-    /// The last batch that the replica has confirmed.
+    /// The replication offset that the replica has acknowledged.
     pub confirmed: Option<Offset>,
     /// The offset of the last confirmed batch that the replica has reported to be on its disk.
     pub durable: Option<Offset>,
 }
 
-/// A node's state, for `status` and metrics.
+/// A node's replication state, for the `status` command and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The node's role.
     pub role: Role,
     /// The highest known epoch, which counts the primaries that the replica set has had.
     pub epoch: u64,
-    /// Whether the replica map lists this node as in sync.
+    /// Whether this node is listed as in sync in the cluster state committed through Raft.
     pub is_in_sync: bool,
     /// The end of this node's replication log; `None` without a complete copy of the keys.
     pub offset: Option<Offset>,
-    /// Batches that this node lacked at the primary's last heartbeat.
+    /// Replication lag: the number of change batches that this node lacked at the primary's last
+    /// heartbeat.
     pub lag: u64,
     /// Progress of this node's full resync in percent, if one is running.
     pub resync_percent: Option<u8>,
@@ -237,7 +238,8 @@ impl Replicator {
         }
     }
 
-    /// Appends batches that this node's shards have written, each as its length and records.
+    /// Appends `count` batches of changes that this node's shards have written to the replication
+    /// log. In `bytes`, each is encoded as its length and its journal records.
     pub fn append(&mut self, bytes: Vec<u8>, count: u64) {
         let tail = self.cx.log.tail();
         let bytes = Arc::new(bytes);
@@ -246,14 +248,14 @@ impl Replicator {
         self.cx.log.append(block);
     }
 
-    /// Sends messages of PUBLISH to all other nodes, at most once.
+    /// Forwards encoded Pub/Sub messages to all other nodes, with at-most-once delivery.
     pub fn publish(&mut self, messages: Vec<u8>) {
         self.cx.broadcast(&Body::Publish(Arc::new(messages)));
     }
 
     /// Reports that a shard could not store the migrating keys of an [`Action::Import`]; `is_full`
-    /// if it lacked memory. Call this before reporting that the shards have applied a later change
-    /// of their hash slots.
+    /// if it lacked memory. The caller must report this before it reports any later hash slot
+    /// assignment as applied.
     pub fn import_failed(&mut self, is_full: bool) {
         self.mover.import_failed(is_full);
     }
@@ -272,8 +274,9 @@ impl Replicator {
             || matches!(&self.state, State::Primary(primary) if primary.feeds.values().any(Feed::wants_chunks))
     }
 
-    /// Adds a chunk of a resync or slot move. Call this after appending all batches that the chunk
-    /// reflects, and before any later batch that changes its keys.
+    /// Queues a chunk of keys for a full resync or slot migration. To keep the stream in order,
+    /// call this after appending all changes that the chunk reflects, and before appending any
+    /// later change to its keys.
     pub fn add_chunk(&mut self, chunk: ResyncChunk) {
         if let (State::Primary(primary), Some(chunk)) =
             (&mut self.state, self.mover.add_chunk(chunk))
@@ -361,8 +364,9 @@ impl Replicator {
         }
     }
 
-    /// The lease under which this replica may serve reads. The caller publishes it together with
-    /// [`Replicator::gate`], because the next acknowledgement confirms a revocation.
+    /// The lease under which this replica may serve reads. The caller must pass it to the shards
+    /// together with [`Replicator::gate`], before it sends messages, because the next
+    /// acknowledgement tells the primary that revoked slots are no longer read.
     pub fn read_lease(&self) -> Option<ReadLease> {
         match &self.state {
             State::Follower(follower) => follower.read_lease.get(&self.cx),
@@ -411,12 +415,12 @@ impl Replicator {
         self.cx.epoch
     }
 
-    /// Whether the map lists this node's copy as in sync.
+    /// Whether this node is listed as in sync in the cluster state committed through Raft.
     pub fn is_in_sync(&self) -> bool {
         self.cx.is_in_sync()
     }
 
-    /// The last batch that a reachable node has reported.
+    /// The replication offset that `node` last reported, if it is reachable.
     pub fn offset_of(&self, node: MemberId) -> Option<Offset> {
         Some(self.cx.peers.status(node, self.cx.now)?.position?.offset)
     }
@@ -467,7 +471,7 @@ impl Replicator {
         }
     }
 
-    /// The node's state, for `status` and metrics.
+    /// The node's replication state, for the `status` command and metrics.
     pub fn progress(&self) -> Progress {
         let cx = &self.cx;
         let role = self.role();

@@ -1,8 +1,8 @@
 //! The receiving side of a full resync.
 //!
-//! The primary sends chunks of keys and batches of changes in the order in which they arose. A
-//! change of a key whose chunk is still to come is dropped, because that chunk will contain it. No
-//! changes are buffered for later.
+//! The primary interleaves chunks of its keys with the live stream of changes, in the order in
+//! which they were produced. A change to a key that has not been sent yet is dropped, because the
+//! key's chunk will include it. So no changes are buffered.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,7 @@ impl IncomingResync {
         Self { hasher: Hasher::new(seed), shards: BTreeMap::new(), loaded_width: 0 }
     }
 
-    /// Records that remove all keys, users and libraries.
+    /// Builds the journal records that remove all keys, ACL users and function libraries.
     pub(super) fn flush_records(databases: u8) -> Vec<u8> {
         let mut records = Vec::new();
         for db in (0..databases).map(DbId) {

@@ -20,7 +20,7 @@ pub struct KnownNode {
     pub is_connected: bool,
 }
 
-/// The replica map with the addresses of its nodes.
+/// The cluster's replica sets and their hash slots, with the client addresses of the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterTopology {
     /// The replica sets and the slots that each owns.
@@ -31,7 +31,8 @@ pub struct ClusterTopology {
     pub nodes: BTreeMap<MemberId, KnownNode>,
 }
 
-/// The kind of port that a client connected to. Redirections name the same kind on other nodes.
+/// The kind of port that a client connected to: per-shard or node-wide, and TLS or plain. Its MOVED
+/// redirections name the same kind of port on other nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PortKind {
     is_per_shard: bool,
@@ -111,10 +112,11 @@ impl ClusterTopology {
     }
 }
 
-/// One shard's slot routing state in a cache that has, or has had, several primaries.
+/// One shard's hash slot routing state in a cache that has, or has had, several primaries.
 ///
-/// A command is *admitted* by the shard of its client, and *executed* by the shard that owns its
-/// keys. A slot is admitted only while all shards of the node execute it.
+/// A command is first accepted (*admitted*) by its client's shard, and then *executed* by the shard
+/// that owns its keys. Commands for a slot are accepted only while every shard of the node is
+/// willing to execute them.
 #[derive(Debug)]
 pub struct SlotRouting {
     /// The owners of the slots and their addresses.

@@ -9,9 +9,9 @@ use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, MapChange, ReplicaSet, epoch_number, set_id};
 use crate::time::Nanos;
 
-/// How long a spare node's keys must stay obsolete and unchanged before they are dropped. It
-/// exceeds the lifetime of a status message, so that if a primary has just made this node its
-/// replica, the node learns of it first.
+/// How long a spare node's keys must stay obsolete and unchanged before they are dropped. Longer
+/// than a peer's status stays valid, so that the node first learns if a primary has just made it a
+/// replica.
 const DROP_DELAY: Nanos = millis(1_500);
 
 /// Identifies the state of the node's keys: the random ID of its copy, and its position in the
@@ -27,7 +27,8 @@ pub(super) struct Spare {
     /// The obsolete copy of the keys that is about to be dropped, and the time since which it is
     /// obsolete.
     obsolete: Option<(CopyId, Nanos)>,
-    /// The identity of the stores' contents just after the last obsolete copy was dropped.
+    /// Identifies the node's empty state just after it last dropped an obsolete copy of the keys,
+    /// so that it is not dropped again.
     emptied: Option<CopyId>,
 }
 
@@ -106,7 +107,8 @@ fn is_confirmed_spare(cx: &Context) -> bool {
         && map.sets.iter().all(is_current)
 }
 
-/// Whether this node is the first healthy spare among those whose zone has the fewest primaries.
+/// Whether this node is the spare that should become the next new primary: the first healthy one
+/// among those whose availability zone has the fewest primaries.
 fn is_first_spare(cx: &Context) -> bool {
     let view = &cx.view;
     let is_healthy = |node: MemberId| match cx.peers.status(node, cx.now) {

@@ -26,14 +26,16 @@ pub struct Endpoint {
     pub shard_ports: Vec<u16>,
     /// The TLS cluster port of each shard; empty if the node announces none.
     pub shard_tls_ports: Vec<u16>,
-    /// The port of `--resp-direct`, if the node has one.
+    /// The port of `--resp-direct`, on which a replica serves clients itself instead of relaying
+    /// them to the primary; `None` if not configured.
     pub direct_port: Option<u16>,
     /// The port of `--sentinel`, if the node has one.
     pub sentinel_port: Option<u16>,
 }
 
 impl Endpoint {
-    /// The port that reports the node's true role, or else its Redis port.
+    /// The port on which the node itself serves clients even as a replica (`--resp-direct`), or its
+    /// ordinary Redis port if it has none.
     pub fn direct_port(&self) -> u16 {
         self.direct_port.unwrap_or(self.port)
     }
@@ -138,14 +140,15 @@ pub struct ShardReplication {
     pub topology: Arc<Topology>,
     /// The progress of the in-sync replicas.
     pub confirmed: Arc<ConfirmedPositions>,
-    /// Set once a shard has accepted a change that older releases cannot read.
+    /// Set once a shard has accepted a write whose journal record type older releases cannot read.
     pub has_new_records: Arc<AtomicBool>,
     /// Number of journal batches that the shard has closed. WAIT uses it to tell when its client's
     /// writes have a journal position.
     pub batch_ends: u64,
     /// The node's journal position when the shard last closed a journal batch.
     pub end: Position,
-    /// Encoded PUBLISH messages for the subscribers on the replicas' direct ports.
+    /// Encoded PUBLISH messages to be forwarded to subscribers that are connected directly to the
+    /// replicas (`--resp-direct`).
     pub published: Vec<u8>,
 }
 
@@ -156,11 +159,12 @@ pub struct Upstream {
     pub me: MemberId,
     /// The primary that serves clients, with its epoch; `None` during a failover.
     pub serving: Option<(MemberId, Epoch)>,
-    /// The announced address of the primary that the map names.
+    /// The announced address of the replica set's primary, according to the cluster state committed
+    /// through Raft.
     pub primary: Arc<Endpoint>,
     /// The slots that this node's replica set owns.
     pub stripes: StripeSet,
-    /// This node's state.
+    /// This replica's own replication state.
     pub progress: Progress,
 }
 
@@ -169,25 +173,28 @@ pub struct Upstream {
 pub struct ShardReplica {
     /// The node's replica set.
     pub upstream: Arc<Upstream>,
-    /// The node's read lease and recent changes.
+    /// Decides whether the replica may serve a read, from its read lease and the last change of
+    /// each hash slot.
     pub gate: Arc<ReadGate>,
-    /// The last batch that the shard has applied.
+    /// The journal position up to which this shard has applied replicated changes.
     pub applied: Position,
-    /// The lease clock, read after the current requests arrived and the last batch was applied.
+    /// The `CLOCK_BOOTTIME` time against which the read lease is checked. Read after the current
+    /// requests arrived and the latest replicated changes were applied.
     pub now: Nanos,
 }
 
-/// A request for a handover, on its way to the replication thread.
+/// An operator's request that the primary hand its role over to a replica, passed atomically to the
+/// replication thread.
 #[derive(Debug, Default)]
 pub struct FailoverRequest(AtomicU64);
 
 impl FailoverRequest {
-    /// Asks for a handover to `successor`.
+    /// Requests that the primary hand its role over to `successor`.
     pub fn set(&self, successor: Successor) {
         self.0.store(Successor::encode(Some(successor)), Ordering::Relaxed);
     }
 
-    /// Takes the latest request.
+    /// Takes the pending request for a change of primary, if any.
     pub fn take(&self) -> Option<Successor> {
         Successor::decode(self.0.swap(0, Ordering::Relaxed))
     }

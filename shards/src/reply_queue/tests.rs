@@ -28,8 +28,9 @@ fn flatten(bytes: &[u8], blobs: &[(usize, Blob)]) -> Vec<u8> {
     whole
 }
 
-/// Plays requests: an uppercase letter is forwarded, a lowercase one gets a local reply, `=X`
-/// completes the pending reply of `X` with `X`, and `|` shows the ready output.
+/// Runs `script` against a reply queue and compares the output with `expect`. An uppercase letter
+/// is a request whose reply is pending, a lowercase one is answered at once, `=X` completes `X`,
+/// and `|` flushes the output.
 #[track_caller]
 fn check(script: &str, expect: &str) {
     let (mut queue, mut ready, mut seen) = (ReplyQueue::default(), Reply::default(), String::new());
@@ -110,8 +111,8 @@ fn a_change_of_protocol_reaches_ready() {
     assert_eq!(queue.buffer(&mut ready).protocol, Protocol::Resp2);
 }
 
-/// A client always has requests in flight. No buffer grows, and nothing is allocated after a
-/// warm-up, whether or not replies complete in order.
+/// Checks that a reply queue that always has requests in flight does not grow, and allocates
+/// nothing after a warm-up, whether or not replies complete in order.
 #[test]
 fn buffers_stay_small_though_it_is_never_empty() {
     let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
@@ -203,7 +204,8 @@ struct Model {
 }
 
 impl Model {
-    /// The expected ready output: the longest complete prefix.
+    /// The output that the client should have been sent so far: all replies before the first
+    /// incomplete one.
     fn ready(&self) -> Vec<u8> {
         self.replies.iter().map_while(|reply| reply.clone()).flatten().collect()
     }

@@ -264,7 +264,8 @@ unsafe extern "C-unwind" fn set_repl(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// Whether the script's user may run a command.
+/// Implements `redis.acl_check_cmd`: returns to Lua whether the script's ACL user may run a
+/// command.
 unsafe extern "C-unwind" fn acl_check_cmd(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {
@@ -447,7 +448,8 @@ unsafe extern "C-unwind" fn guarded(lua: *mut lua_State) -> c_int {
     }
 }
 
-/// `pcall`, except that a command's error table is returned as its message.
+/// The sandbox's `pcall`: like Lua's, except that when a Redis command fails, it returns the error
+/// message instead of the error table.
 unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
     // SAFETY: as above.
     unsafe {

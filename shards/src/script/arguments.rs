@@ -51,7 +51,7 @@ pub(super) fn finish(
     }
 }
 
-/// Arguments of one call.
+/// The arguments of one call from Lua to a function written in Rust.
 pub(super) struct Arguments<'a> {
     lua: &'a Lua,
     function: &'static str,
@@ -81,7 +81,7 @@ impl<'a> Arguments<'a> {
         self.values.len()
     }
 
-    /// Returns an argument by its 1-based number, as in Lua's messages.
+    /// Returns the Lua function's argument at the 1-based position `number`.
     pub(super) fn get(&self, number: usize) -> Value {
         self.values.get(number - 1).cloned().unwrap_or(Value::Nil)
     }

@@ -1,5 +1,5 @@
-//! The client context of a script, needed when ACL rules restrict the client or MONITOR and
-//! tracking observe it.
+//! The client of a running script. Needed only if ACL rules restrict the client, or if MONITOR or
+//! CLIENT TRACKING must see the script's commands.
 
 #![forbid(unsafe_code)]
 
@@ -18,13 +18,13 @@ pub struct Caller {
     pub user: Option<Arc<User>>,
     /// The number of databases that the client sees.
     pub databases: u8,
-    /// Whether the keys that the script reads are tracked.
+    /// Whether the keys that the script reads are recorded for the client's CLIENT TRACKING.
     pub tracks_reads: bool,
-    /// Whether the node has monitors.
+    /// Whether any client of the node is running MONITOR.
     pub is_monitored: bool,
 }
 
-/// An action of a script that its shard must report to tracking, MONITOR or the ACL log.
+/// An action of a script that its shard must report to CLIENT TRACKING, MONITOR or the ACL log.
 #[derive(Debug)]
 pub(crate) enum ScriptEvent {
     /// A script that runs for this connection has read this key.
@@ -32,12 +32,13 @@ pub(crate) enum ScriptEvent {
     /// A script has called a command in this database. Holds the arguments quoted as MONITOR shows
     /// them.
     Called(DbId, Vec<u8>),
-    /// The script of this connection was denied a command.
+    /// ACL rules have denied a command to a script. Holds the client's connection number and the
+    /// ACL LOG entry.
     Denied(u64, LogEntry),
 }
 
 impl Caller {
-    /// The error and log entry for a command that the user may not run.
+    /// Builds the error reply and the ACL LOG entry if the script's user may not run a command.
     pub(super) fn denial(
         &self,
         spec: &'static CommandSpec,

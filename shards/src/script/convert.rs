@@ -1,6 +1,7 @@
 //! Converts command replies to Lua values, and a script's return value to a reply.
 //!
-//! Both follow Valkey's rules. Unsafe for the same reasons as [`super::api`].
+//! Both follow Valkey's rules. Unsafe because it works directly on Lua's stack through the C API,
+//! like [`super::api`].
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_int};
@@ -92,7 +93,7 @@ unsafe fn push_array(lua: *mut lua_State, mut rest: &[u8], len: i64) -> &[u8] {
     }
 }
 
-/// Pushes a RESP3 map or set. The members of a set become table keys.
+/// Converts a RESP3 map or set to a table on the Lua stack. The members of a set become table keys.
 unsafe fn push_pairs<'a>(
     lua: *mut lua_State,
     mut rest: &'a [u8],
@@ -182,7 +183,8 @@ pub(super) unsafe fn write_value(lua: *mut lua_State) {
     }
 }
 
-/// Pushes a field of the top table if it has the type `kind`. Bypasses metamethods.
+/// Whether the table on top of the Lua stack has a field `name` of the type `kind`. If so, pushes
+/// that field. Bypasses metamethods.
 unsafe fn has_field(lua: *mut lua_State, name: &CStr, kind: c_int) -> bool {
     // SAFETY: as above.
     unsafe {
@@ -257,7 +259,8 @@ unsafe fn write_table(lua: *mut lua_State) {
     }
 }
 
-/// Encodes the top table as a map, or its keys as a set.
+/// Encodes the table on top of the Lua stack as a RESP map or, without `with_values`, its keys as a
+/// set.
 unsafe fn write_pairs(lua: *mut lua_State, with_values: bool) {
     // SAFETY: as above.
     unsafe {
@@ -282,7 +285,7 @@ unsafe fn write_pairs(lua: *mut lua_State, with_values: bool) {
     }
 }
 
-/// Encodes the top table as an array, up to its first nil.
+/// Encodes the table on top of the Lua stack as a RESP array, up to its first nil.
 unsafe fn write_array(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {

@@ -33,15 +33,16 @@ use crate::reply::{Protocol, Reply};
 
 /// Default of `script-memory-limit`, and the limit while a script is compiled.
 pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
-/// Longest string that a library function builds outside of Lua's memory.
+/// Maximum size of a string that a Lua library function written in Rust may build. Such buffers do
+/// not count against Lua's own memory limit.
 pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
 /// Virtual size of a coroutine stack; pages are committed on use. Lua nests up to 200 C calls, and
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Maximum number of time slices within which a function library's top-level code must finish:
-/// about half a second. Slices are counted in Lua instructions, so every shard reaches the same
-/// verdict.
+/// Maximum number of times that a function library's top-level code may yield while it loads: about
+/// half a second in total. Yields are triggered by Lua's instruction count, so a library loads on
+/// every shard or on none.
 const MAX_LOAD_PAUSES: u32 = 10_000;
 
 /// The reason why a script's coroutine has yielded to the shard that runs it.
@@ -81,7 +82,8 @@ pub(super) struct Exchange {
     pub(super) max_memory: usize,
     /// The command that the script is calling.
     pub(super) call: OwnedArgs,
-    /// The reply to `call`, and finally the script's own reply.
+    /// The buffer for the reply to the command that the script is calling. When the script ends, it
+    /// holds the script's own reply.
     pub(super) reply: Reply,
     /// Protocol of the replies that the script receives (`redis.setresp`).
     pub(super) protocol: Protocol,
@@ -256,7 +258,8 @@ impl Engine {
         exchange.refused.take().map_or(Ok(registrations), |reason| Err(CommandError::Other(reason)))
     }
 
-    /// Prepares a run. The first `keys` of `args` are keys. Leaves the previous run's buffer in `args`.
+    /// Prepares the engine to run a script. The first `keys` elements of `args` become `KEYS`, and
+    /// the rest `ARGV`. `args` is swapped with the previous run's buffer, for reuse.
     pub(super) fn begin(
         &mut self,
         script: Arc<Script>,
@@ -288,7 +291,8 @@ impl Drop for Engine {
     }
 }
 
-/// Body of the coroutine: serves the host's requests until the engine is dropped.
+/// The body of the coroutine that owns a Lua state: compiles and runs scripts on request until the
+/// engine is dropped.
 fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
     // SAFETY: the host is suspended while this runs, and the yielder outlives it.
     unsafe { (*exchange).yielder = yielder };

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use super::engine::Engine;
 use crate::time::Nanos;
 
-/// Number of states that are kept however long they have been idle.
+/// Number of idle Lua states that are kept regardless of the idle timeout.
 const MIN_KEPT: usize = 4;
 /// Idle time after which Lua states beyond [`MIN_KEPT`] are freed.
 const IDLE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
@@ -22,7 +22,8 @@ pub(super) struct IdleStates {
     /// Each state with the time since which it is idle, oldest first.
     states: VecDeque<(Engine, Nanos)>,
     now: Nanos,
-    /// The timer deadline that [`Self::expire`] last returned.
+    /// The deadline of the pending timer for freeing idle Lua states, as last returned by
+    /// [`Self::expire`].
     timer: Nanos,
 }
 
@@ -52,7 +53,7 @@ impl IdleStates {
         Some(self.timer)
     }
 
-    /// When the oldest surplus state times out.
+    /// When the longest-idle Lua state times out; `None` if no more than `MIN_KEPT` are idle.
     #[inline]
     fn next_expiry(&self) -> Option<Nanos> {
         (self.states.len() > MIN_KEPT).then(|| self.states[0].1.after(IDLE_TIMEOUT))

@@ -26,7 +26,8 @@ pub(super) struct Registration {
 /// A function of a library.
 #[derive(Clone, Debug)]
 pub(crate) struct Function {
-    /// The script that FCALL runs. Its text is the function's name.
+    /// The function in the form of a script, which FCALL runs. The script's `text` field holds the
+    /// function's name instead of source code.
     pub(crate) script: Arc<Script>,
     pub(crate) description: Option<Vec<u8>>,
     pub(crate) flags: Vec<&'static str>,
@@ -61,7 +62,7 @@ impl Libraries {
         self.functions.len()
     }
 
-    /// The function with this name, in any case.
+    /// Looks up a library function by name, ignoring case.
     pub(crate) fn function(&self, name: &[u8]) -> Option<&Arc<Script>> {
         match name.iter().any(u8::is_ascii_uppercase) {
             true => self.functions.get(&name.to_ascii_lowercase()),

@@ -109,7 +109,8 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// Returns the end of the single-character pattern item at `from`.
+    /// Returns the offset after the Lua pattern item at `from` that matches a single character: a
+    /// literal, a `%` class or a `[set]`.
     fn item_end(&self, from: usize) -> Result<usize, Failure> {
         match self.byte(from) {
             Some(b'%') if self.byte(from + 1).is_none() => Err("malformed pattern (ends with '%')"),

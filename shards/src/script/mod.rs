@@ -64,7 +64,8 @@ struct Known {
     script: Arc<Script>,
     /// Whether SCRIPT LOAD added the script, which exempts it from eviction.
     stays: bool,
-    /// Value of `Scripts::uses` at the last use, for LRU eviction.
+    /// The value of the script cache's use counter (`Scripts::uses`) when this script was last
+    /// used, for LRU eviction.
     used: u64,
 }
 
@@ -160,17 +161,17 @@ impl Scripts {
         self.known.get(sha).map(|known| &known.script)
     }
 
-    /// The scripts from SCRIPT LOAD.
+    /// The cached scripts that were added by SCRIPT LOAD rather than EVAL.
     pub(crate) fn loaded(&self) -> impl Iterator<Item = &Arc<Script>> {
         self.known.values().filter(|known| known.stays).map(|known| &known.script)
     }
 
-    /// Looks up a script from SCRIPT LOAD by its SHA-1.
+    /// Looks up a script by its SHA-1, among those that SCRIPT LOAD has added.
     pub(crate) fn get_loaded(&self, sha: &Sha) -> Option<&Arc<Script>> {
         self.known.get(sha).filter(|known| known.stays).map(|known| &known.script)
     }
 
-    /// Removes a script from SCRIPT LOAD.
+    /// Removes a script that SCRIPT LOAD has added from the cache.
     pub(crate) fn unload(&mut self, sha: &Sha) {
         if let Some(script) = self.get_loaded(sha).cloned() {
             self.known.remove(sha);
@@ -220,7 +221,8 @@ impl Scripts {
         }
     }
 
-    /// Caches a script that another shard has compiled.
+    /// Caches a script that another shard has compiled. `stays` exempts it from eviction, as for
+    /// SCRIPT LOAD.
     pub fn add(&mut self, script: Arc<Script>, stays: bool) {
         if self.known.contains_key(&script.sha) {
             return self.keep(&script.sha, stays);
@@ -285,7 +287,7 @@ impl Scripts {
         !self.pool.running.borrow().is_empty()
     }
 
-    /// The function that has run longest, if any runs.
+    /// The state of the longest-running FCALL on this shard, if any.
     pub(crate) fn running_function(&self) -> Option<Rc<RunControl>> {
         self.pool.running.borrow().iter().find(|control| control.function.is_some()).cloned()
     }
@@ -296,7 +298,8 @@ impl Scripts {
         self.pool.errors.take()
     }
 
-    /// The name of an unknown command that a script has called. Each name is returned once.
+    /// Takes the next name of an unknown command that a script has called, for the log. Each name
+    /// is returned once.
     pub fn next_unknown_command(&self) -> Option<String> {
         self.pool.unknown_commands.borrow_mut().next_unreported()
     }

@@ -16,7 +16,7 @@ use super::arguments::{Arguments, Failed, finish};
 const MAX_INTEGER_BYTES: usize = 32;
 const NATIVE_ALIGNMENT: usize = 8;
 
-/// Parser of a format string.
+/// Parser of a format string of Lua's `struct.pack` and `struct.unpack`.
 struct Format<'a> {
     rest: &'a [u8],
     big: bool,

@@ -97,9 +97,10 @@ fn find_plain(text: &[u8], wanted: &[u8]) -> Result<Option<usize>, Failed> {
     Ok(None)
 }
 
-/// Finds the next match from an offset. Returns its start, end and captures, or nothing.
+/// Finds the next match of a Lua pattern from an offset, for `gmatch` and `gsub`. Returns its
+/// start, end and captures, or nothing.
 ///
-/// The fourth argument says whether `^` anchors the pattern, which it does not in `gmatch`.
+/// The fourth Lua argument says whether `^` anchors the pattern, which it does not in `gmatch`.
 fn match_from(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());

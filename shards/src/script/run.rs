@@ -1,7 +1,7 @@
 //! One execution of a script, and the checks on the commands that it calls.
 //!
-//! The rules and error messages follow Valkey's (script.c). This module knows nothing of keys or
-//! shards.
+//! The rules and error messages follow Valkey's (script.c). Executing those commands is left to the
+//! caller.
 
 #![forbid(unsafe_code)]
 
@@ -72,7 +72,7 @@ impl PartialEq for ScriptRequest {
     }
 }
 
-/// The invocation of a script that has not started running yet.
+/// The arguments of a script call, held until the script starts running.
 #[derive(Debug)]
 struct Call {
     /// The script's `KEYS`, followed by its `ARGV`.
@@ -99,8 +99,8 @@ pub struct ScriptRun {
     pub db: DbId,
     /// Whether the script has called a command and has not been resumed since.
     has_called: bool,
-    /// Whether the errors of the script's commands are counted for `INFO errorstats` here, because
-    /// the shards that execute them do not count them.
+    /// Whether this run must count the errors of the script's commands for `INFO errorstats`
+    /// itself, because the shards that execute those commands do not.
     pub(crate) counts_errors: bool,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub(crate) caller: Option<Caller>,
@@ -228,8 +228,8 @@ impl ScriptRun {
         }
     }
 
-    /// Runs the script until it calls a command, yields or ends. A forbidden command gets its error
-    /// reply here.
+    /// Runs the script until it calls a command, yields or ends. A command that the script may not
+    /// call is answered with an error without returning to the caller.
     pub fn advance(&mut self) -> ScriptRequest {
         if let Some(call) = self.unstarted.take() {
             self.start_error = self.start(call).err();

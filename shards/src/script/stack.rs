@@ -175,7 +175,8 @@ pub(super) fn build(
 pub(super) struct Builder {
     state: *mut lua_State,
     len: c_int,
-    /// Number of Lua stack slots that are known to exist. Lua gives each call twenty.
+    /// Number of Lua stack slots that are known to be allocated. Lua guarantees 20 to each C
+    /// function.
     capacity: c_int,
 }
 

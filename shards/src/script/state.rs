@@ -27,7 +27,7 @@ const KEPT_BYTES: usize = 8 << 20;
 /// Lua registry references that running scripts need.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Registered {
-    /// The table of globals.
+    /// The Lua registry reference of the table of globals.
     pub(super) globals: i32,
     /// The message handler that adds the source location to errors.
     pub(super) describe: i32,
@@ -48,7 +48,8 @@ pub(super) struct State {
     /// A Lua function like `pcall`, under which the called function yields periodically like a
     /// script.
     interruptible: Function,
-    /// The callbacks of each evaluated library, by name.
+    /// For each function library that this Lua state has evaluated, by its SHA-1: a table from
+    /// function name to Lua function.
     libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
 }
 
@@ -129,7 +130,7 @@ impl State {
         Ok((callbacks, registrations.map_err(|error| failed(message(&error)))?))
     }
 
-    /// The callback of a library's function.
+    /// Returns the Lua function that the library `source` registers under `name`.
     fn callback(&mut self, source: &Script, name: &[u8]) -> Result<Function, String> {
         let callbacks = match self.libraries.get(&source.sha) {
             Some(callbacks) => callbacks.clone(),

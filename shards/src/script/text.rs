@@ -41,8 +41,8 @@ pub struct Script {
     pub reach: Reach,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
-    /// Whether the script mentions or has called CL.THROTTLE or INFO. These commands also involve
-    /// the shards that own no keys.
+    /// Whether the script mentions or has called CL.THROTTLE or INFO. These commands may need every
+    /// shard, including shards that store no keys.
     pub(super) needs_other_shards: AtomicBool,
 }
 

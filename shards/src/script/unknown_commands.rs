@@ -8,7 +8,7 @@ const MAX_NAME_BYTES: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct UnknownCommands {
     names: Vec<String>,
-    /// Number of `names` that have been logged.
+    /// Number of unknown command names, from the start of `names`, that have already been logged.
     reported: usize,
 }
 

@@ -1,8 +1,8 @@
-//! Settings that persist across restarts: from flags, from a configuration document (the Keyspace
-//! or a Redis configuration file), and from CONFIG REWRITE.
+//! Settings that persist across restarts: from command-line flags, from a configuration document
+//! (the Keyspace resource or a Redis configuration file), and from CONFIG REWRITE.
 //!
-//! A flag always wins. A value of CONFIG REWRITE is stored together with the document's value at
-//! that time, and overrides the document until that value changes there.
+//! A flag always wins. A value stored by CONFIG REWRITE overrides the document, until that
+//! parameter is changed in the document.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use super::{PARAMETERS, Rejection, Settings, parameter};
 use crate::journal::{Bytes, put_string, take_string};
 use crate::persistence::Durability;
 
-/// Values as CONFIG GET shows them, by the parameter's main name.
+/// CONFIG parameter values in the text form of CONFIG GET, keyed by each parameter's canonical
+/// name.
 pub type Values = BTreeMap<&'static str, Vec<u8>>;
 
 /// Parameters that are secret or describe one node, and that are therefore never shared or stored.
@@ -24,7 +25,7 @@ const NODE_PARAMETERS: [&str; 7] = [
     "requirepass",
 ];
 
-/// Other names of parameters, with their main names.
+/// Aliases of CONFIG parameters, each with the parameter's canonical name.
 const ALIASES: [(&str, &str); 8] = [
     ("commandlog-execution-slower-than", "slowlog-log-slower-than"),
     ("commandlog-slow-execution-max-len", "slowlog-max-len"),
@@ -42,7 +43,8 @@ pub enum SettingError {
     /// CONFIG has no parameter of this name.
     #[error("unknown parameter; `CONFIG GET *` lists all")]
     Unknown,
-    /// The parameter is a password, or belongs to one node.
+    /// The parameter is a password or is specific to one node, so it cannot be set in configuration
+    /// that all nodes share.
     #[error("the parameter is not shared between nodes; use a flag of `corelane serve`")]
     NotShared,
     /// The parameter does not accept the value.
@@ -73,14 +75,15 @@ impl StoredSetting {
     }
 }
 
-/// The sources of a node's persistent settings.
+/// The sources of a node's persistent settings: defaults, command-line flags, the configuration
+/// document and CONFIG REWRITE.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
     /// Defaults of this node that differ from [`Settings::default`].
     pub defaults: Values,
     /// Values from the command line.
     pub flags: Values,
-    /// The upper bound of `maxclients` that the limit of open files imposes.
+    /// The upper bound of `maxclients` that the process's open file limit imposes.
     pub client_limit: Option<u32>,
     /// Parameters whose values were taken over from the previous process in an upgrade. Loading the
     /// stored settings skips them.
@@ -134,7 +137,7 @@ fn get(settings: &Settings, name: &str) -> Vec<u8> {
     parameter(name).map_or_else(Vec::new, |parameter| (parameter.get)(settings))
 }
 
-/// The main names of the parameters that CONFIG REWRITE stores.
+/// The canonical names of the parameters that CONFIG REWRITE stores.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     let settable = PARAMETERS.iter().filter(|it| it.set.is_some()).map(|it| it.name);
     settable.filter(|name| !NODE_PARAMETERS.contains(name) && main_name(name) == *name)

@@ -76,7 +76,8 @@ const fn settable(name: &'static str, get: Get, set: Set, summary: &'static str)
     Parameter { name, get, set: Some(set), summary }
 }
 
-/// Defines a parameter that limits the packed encoding of a collection type.
+/// Defines a CONFIG parameter that limits a collection type's compact encoding, such as
+/// `hash-max-listpack-entries`.
 macro_rules! packing {
     ($name:literal, $field:ident, $read:ident, $summary:literal) => {
         settable(

@@ -13,8 +13,8 @@ use crate::persistence::Persistence;
 pub struct RedisServer {
     /// Whether clients of other machines are rejected while the default user has no password.
     pub protected_mode: bool,
-    /// The `appendonly` directive. Even without it, the node keeps a journal if `save` points are
-    /// configured.
+    /// The `appendonly` directive. Even if it is off, the node keeps its journal (write-ahead log)
+    /// when `save` points are configured.
     pub appendonly: bool,
     /// The path of the configuration file, or empty.
     pub config_file: String,
@@ -24,7 +24,7 @@ pub struct RedisServer {
     pub users: Arc<ConfiguredUsers>,
     /// Directives such as `dir` that CONFIG GET reports and CONFIG SET cannot change.
     pub reported: Arc<BTreeMap<String, String>>,
-    /// The state of `dbfilename`, shared with the thread that writes it.
+    /// The save status of the RDB file (`dbfilename`), shared with the thread that writes the file.
     pub dump_file: Arc<DumpFile>,
 }
 
@@ -35,13 +35,13 @@ pub struct DumpFile {
     pub saves: Persistence,
     /// Whether the node shuts down after the next save (SHUTDOWN SAVE).
     pub shuts_down: AtomicBool,
-    /// Whether SIGTERM must write the file first if there are save points. False until the keys
-    /// are loaded, and once the node has saved for its exit or got SHUTDOWN NOSAVE.
+    /// Whether SIGTERM must write the RDB file before exiting, if `save` points are configured.
+    /// False until the keys are loaded, and again after the final save or SHUTDOWN NOSAVE.
     pub saves_at_exit: AtomicBool,
 }
 
-/// Two values are equal only if they are the same object, because their state changes independently
-/// of the settings that are being compared.
+/// Compares by identity, because the save status changes independently of the settings that are
+/// being compared.
 impl PartialEq for DumpFile {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)

@@ -1,7 +1,7 @@
 //! Scalable Bloom filters (Almeida and others, 2007).
 //!
-//! A full filter gets another sub-filter (layer) with half the error rate, so all rates add up to
-//! at most the requested one.
+//! A full filter gets another sub-filter (layer) with half the previous one's error rate, so the
+//! sum of their error rates stays within the requested rate.
 
 use std::f64::consts::LN_2;
 

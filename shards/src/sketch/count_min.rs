@@ -20,8 +20,9 @@ pub struct Dimensions {
 }
 
 impl Dimensions {
-    /// The dimensions for which an estimate exceeds the true count by more than `error` times the
-    /// total count with at most this `probability`.
+    /// The dimensions of a Count-Min sketch for the given accuracy (CMS.INITBYPROB): an estimate is
+    /// too high by more than `error` times the total count with a probability of at most
+    /// `probability`.
     pub fn for_error(error: f64, probability: f64) -> Self {
         Self { width: (2.0 / error).ceil() as u32, depth: (-probability.log2()).ceil() as u32 }
     }

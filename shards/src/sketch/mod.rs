@@ -8,7 +8,8 @@
 pub mod bloom;
 pub mod count_min;
 
-/// A pseudo-random sequence seeded by an item, which yields its bit or counter positions.
+/// A pseudo-random sequence seeded by an item's hash, which yields the item's bit positions in a
+/// Bloom filter or its counter positions in a Count-Min sketch.
 #[derive(Clone, Copy, Debug)]
 pub struct Probes(u64);
 

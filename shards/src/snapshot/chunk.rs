@@ -22,8 +22,8 @@ pub enum ChunkKind {
 pub struct ChunkHead {
     /// Length of the records.
     pub len: u64,
-    /// The last journal position that the chunk's records reflect. In the snapshot's final chunk
-    /// (`ChunkKind::End`): the journal's end after the last data chunk was taken.
+    /// The journal position at which the chunk was taken: its keys include all changes up to there.
+    /// In the trailer (`ChunkKind::End`), the journal's end after the last data chunk was taken.
     pub position: Position,
     /// Start of the range of scan cursors that the chunk covers. In the snapshot's final chunk
     /// (`ChunkKind::End`): the number of chunks.

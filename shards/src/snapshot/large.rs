@@ -21,12 +21,12 @@ use super::walk::STEP_BYTES;
 const FIRST_ITEMS: usize = 16;
 /// Maximum items of a large collection that a snapshot writes per step: about 30 us.
 const MAX_ITEMS: usize = 512;
-/// Number of attempts to write large collections incrementally, after which a snapshot writes them
-/// in one step to guarantee progress.
+/// Number of times that a snapshot tries to write a large collection over several steps while
+/// clients change it. After that it writes the collection in one step, to guarantee progress.
 const MAX_ATTEMPTS: u32 = 8;
 
-/// A snapshot's progress in writing, over several steps, the large collections whose keys share one
-/// scan cursor.
+/// A snapshot's progress in writing large collections over several steps. It covers the keys at one
+/// position of the key scan, since several keys can have the same scan cursor.
 #[derive(Clone, Debug)]
 pub(super) struct LargeCollectionWriter {
     at: ScanCursor,
@@ -95,7 +95,8 @@ impl LargeCollectionWriter {
         Ok(Some(entries))
     }
 
-    /// Starts or restarts writing the large collections at the cursor.
+    /// Starts or restarts writing the large collections at the current scan cursor into the
+    /// snapshot.
     fn begin(&mut self, store: &Store, recorder: &mut Recorder) {
         self.attempts += 1;
         self.keys.clear();
@@ -146,8 +147,8 @@ impl LargeCollectionWriter {
         true
     }
 
-    /// Appends the collections' expiries and the other entries at the cursor. Returns the number of
-    /// keys.
+    /// Finishes the snapshot chunk: appends the large collections' expiry times, and the other keys
+    /// that have the same scan cursor. Returns the number of keys.
     fn add_rest(&self, store: &Store, recorder: &mut Recorder, records: &mut Records) -> u32 {
         let is_large = |db, name: &[u8]| self.keys.iter().any(|key| key.is(db, name));
         let (slot, mut entries) = (self.slot, 0);

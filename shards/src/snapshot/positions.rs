@@ -15,7 +15,7 @@ use super::ChunkHead;
 pub struct Positions {
     /// End cursor and journal position of each chunk, sorted and without gaps.
     chunks: Vec<(ScanCursor, Position)>,
-    /// For each slot, the index of the first chunk that overlaps it.
+    /// For each hash slot, the index in `chunks` of the first snapshot chunk that overlaps it.
     first: Vec<u32>,
 }
 
@@ -54,8 +54,9 @@ impl Positions {
         Ok(Self::of_sorted(&heads))
     }
 
-    /// Builds the map from the surviving chunks of a damaged snapshot. Missing cursor ranges get
-    /// journal position 0, so that all journal records for them are replayed.
+    /// Builds the mapping from scan cursors to journal positions out of the surviving chunks of a
+    /// damaged snapshot. Missing cursor ranges get position 0, so that all journal records for them
+    /// are replayed.
     pub fn patched(mut heads: Vec<ChunkHead>) -> Self {
         heads.sort_unstable_by_key(|head| head.from);
         let mut whole: Vec<ChunkHead> = Vec::with_capacity(heads.len());
@@ -73,8 +74,9 @@ impl Positions {
         Self::of_sorted(&whole)
     }
 
-    /// Builds the map from the cursors of individual keys; all other cursors get the position
-    /// `rest`. For snapshots whose hash seed is lost, which makes the chunk ranges meaningless.
+    /// Builds the mapping from scan cursors to journal positions out of individual keys; all other
+    /// cursors get the position `rest`. For snapshots whose hash seed is lost, which makes the
+    /// chunks' cursor ranges meaningless.
     pub fn of_keys(mut keys: Vec<(ScanCursor, Position)>, rest: Position) -> Self {
         keys.retain(|(_, position)| *position != rest);
         keys.sort_unstable();
@@ -104,12 +106,13 @@ impl Positions {
         Self { chunks, first }
     }
 
-    /// The earliest chunk position. The snapshot contains all changes up to it.
+    /// The lowest journal position at which any chunk of the snapshot was taken. The snapshot
+    /// contains all changes up to it.
     pub fn earliest(&self) -> Position {
         self.chunks.iter().map(|(_, at)| *at).min().unwrap_or_default()
     }
 
-    /// The latest chunk position.
+    /// The highest journal position at which any chunk of the snapshot was taken.
     pub fn latest(&self) -> Position {
         self.chunks.iter().map(|(_, at)| *at).max().unwrap_or_default()
     }

@@ -38,8 +38,9 @@ pub struct Walk {
     weights: Vec<(ScanCursor, usize, bool)>,
     /// Large collections that are being written in several steps.
     large: Option<LargeCollectionWriter>,
-    /// While the snapshot has covered only part of a slot: a guard that makes RENAME write the
-    /// whole value to the journal.
+    /// Held while the snapshot is partway through a hash slot. Makes RENAME journal the whole
+    /// value, since the snapshot may capture one of the two keys before the rename and the other
+    /// after it.
     within_slot: Option<WholeValues>,
     has_catalog: bool,
 }
@@ -164,7 +165,7 @@ impl Walk {
         to
     }
 
-    /// Writes the next part of the large collections at the cursor, whose chunk spans several
+    /// Writes the next part of the large collections that the snapshot is writing over several
     /// steps.
     fn step_large(
         &mut self,

@@ -1,4 +1,5 @@
-//! One logical database of a store, divided into the partitions that can move between shards.
+//! One logical database of a shard's store, divided into partitions: ranges of hash slots that can
+//! move between shards.
 
 #![forbid(unsafe_code)]
 
@@ -36,8 +37,9 @@ pub(super) struct Database {
     /// The keys of each partition, a range of hash slots that can move between shards as a unit;
     /// `None` for the partitions of other shards. Empty if the store's slots never move.
     partitions: Vec<Option<Box<Db>>>,
-    /// All keys if the database has no partitions. Otherwise only keys that have been moved here
-    /// from other shards for the duration of one command.
+    /// The keys that belong to no partition (movable range of hash slots). That is all keys if the
+    /// database is not partitioned, and otherwise only keys borrowed from other shards for one
+    /// command.
     other: Db,
     totals: Rc<KeyCounts>,
 }
@@ -51,8 +53,8 @@ impl Database {
         Self { layout: Partition::SINGLE, partitions: Vec::new(), other, totals }
     }
 
-    /// Creates a database with one partition for each shard of `layout`. Only the partitions that
-    /// `owns` accepts are allocated.
+    /// Creates a database that is divided into movable ranges of hash slots, one for each shard of
+    /// `layout`. Only the ranges that match `owns` are allocated.
     pub(super) fn partitioned(
         memory: &Rc<Memory>,
         layout: Partition,
@@ -133,7 +135,7 @@ impl Database {
         self.totals.expiring.get()
     }
 
-    /// The first slot from `from` on that has keys, or the number of slots.
+    /// The lowest hash slot at or after `from` that has keys, or 16384 if there is none.
     pub(super) fn next_occupied(&self, from: u16) -> u16 {
         let next = |db: &Db| if db.len() == 0 { SLOTS } else { db.next_occupied(from) };
         let first = self.layout.home(SlotId::new(from).unwrap_or(SlotId::LAST));

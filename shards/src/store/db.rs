@@ -1,7 +1,7 @@
-//! The keys of one logical database in a range of slots: the key index, the slab that holds index
-//! and entries, and the large values.
+//! The keys of one logical database in a range of hash slots: the hash index of the keys, the slab
+//! allocator that holds the index and the entries, and the large values.
 //!
-//! It knows nothing of other databases, watches or timers.
+//! Other databases, WATCH and expiry timers are handled by the store that owns it.
 
 #![forbid(unsafe_code)]
 
@@ -43,7 +43,7 @@ pub(super) struct Db {
     /// The key counters of the whole logical database, to which the keys of this slot range
     /// contribute.
     totals: Rc<KeyCounts>,
-    /// Whether any hash field has ever had an expiry.
+    /// Whether any Redis hash in this database has ever had a field with a TTL.
     pub(super) parts_expire: bool,
     /// The names of the most recently expired hash fields, encoded as in the journal.
     pub(super) expired_parts: Vec<u8>,
@@ -53,7 +53,7 @@ pub(super) struct Db {
     pub(super) names: FieldNames,
     /// Scratch buffer for assembling values.
     pub(super) scratch: Vec<u8>,
-    /// Cursor of the running compaction pass.
+    /// The scan cursor of the running memory defragmentation pass, if there is one.
     pub(super) compaction: Option<ScanCursor>,
 }
 
@@ -77,8 +77,9 @@ impl Db {
         }
     }
 
-    /// Moves the memory and key accounting to other counters. No reference to the previous counters
-    /// remains, so the database can be sent to another thread together with the new ones.
+    /// Transfers this database's memory and key accounting to `new_memory` and `new_totals`. It
+    /// keeps no `Rc` to the old counters, so it can be sent to another thread together with the new
+    /// ones.
     pub(super) fn rebind(&mut self, new_memory: &Rc<Memory>, new_totals: &Rc<KeyCounts>) {
         let Self {
             generation,
@@ -125,7 +126,7 @@ impl Db {
         self.large_values.expiring()
     }
 
-    /// The first slot from `from` on that has keys, or the number of slots.
+    /// The lowest hash slot at or after `from` that has keys, or 16384 if there is none.
     pub(super) fn next_occupied(&self, from: u16) -> u16 {
         self.index.next_occupied(from)
     }
@@ -190,7 +191,7 @@ impl Db {
         }
     }
 
-    /// The value of a string's entry.
+    /// The string value that `entry` holds or refers to; `WrongKind` if the key has another type.
     pub(super) fn value_of<'a>(&'a self, entry: Entry<'a>) -> Result<Value<'a>, WrongKind> {
         match entry.value() {
             _ if entry.header.kind() != Kind::String => Err(WrongKind),
@@ -271,8 +272,8 @@ impl Db {
             .map_err(|OutOfMemory| self.large_values.take(number))
     }
 
-    /// Sets a key to a value of any type. Returns the expiry if it was newly set. A value stored
-    /// outside the entry may be the one that the entry already refers to.
+    /// Sets a key to a value of any type. Returns the expiry time if it was newly set. The new
+    /// value may be the same separately stored large value that the key already has.
     #[inline]
     pub(super) fn put(
         &mut self,
@@ -310,8 +311,9 @@ impl Db {
         outcome
     }
 
-    /// Copies a small collection from its entry to `out`, expanding a hash's interned field names.
-    /// Returns the encoding flag (`marked`) that an entry with the copied bytes must have.
+    /// Copies a small collection from its key's entry to `out`, expanding a hash's interned field
+    /// names. Returns the value of the entry header's encoding flag (`marked`) that goes with the
+    /// copied bytes.
     pub(super) fn copy_packed(&self, entry: Entry<'_>, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         match (entry.header.kind(), entry.header.modified()) {
             (Kind::Hash, true) => {
@@ -419,9 +421,9 @@ impl Db {
         true
     }
 
-    /// Returns an allocation for rewriting an existing key's entry, reusing the old one if its size
-    /// class matches. If the old entry referred to a large value, frees that value unless `keeps`
-    /// says that the new entry refers to it too.
+    /// Returns the allocation into which an existing key's entry is to be rewritten: the old one if
+    /// its size class matches. Frees the key's old large value, unless `keeps` is that value's
+    /// index.
     fn remake_entry(
         &mut self,
         key: Key<'_>,
@@ -482,7 +484,7 @@ impl Db {
         }
     }
 
-    /// Removes the entry at `ptr`, if the index still refers to it.
+    /// Removes the key whose entry is at `ptr`, unless `ptr` is stale. Returns whether it did.
     pub(super) fn remove_at(&mut self, at: KeyHash, ptr: SlabPtr) -> bool {
         let found = self.index.find(&self.slab, at, |other| other == ptr);
         found.is_some_and(|found| {
@@ -505,7 +507,8 @@ impl Db {
         self.count(-1, -isize::from(expiring));
     }
 
-    /// Whether [`Db::remove_if_due`] would remove anything.
+    /// Whether the key or one of its hash fields has expired by `now`, so that
+    /// [`Db::remove_if_due`] would remove something.
     pub(super) fn is_due(&self, key: Key<'_>, now: UnixMs) -> bool {
         let Some(ptr) = self.locate(key) else { return false };
         let entry = Entry::read(&self.slab, ptr);
@@ -569,7 +572,8 @@ impl Db {
         (due, next)
     }
 
-    /// Visits the entry at `ptr`, if the index still refers to it.
+    /// Calls `visit` with the key's entry at `ptr`, unless `ptr` is stale because the key has been
+    /// moved or removed.
     pub(super) fn look(&self, at: KeyHash, ptr: SlabPtr, mut visit: impl FnMut(Entry<'_>)) {
         if self.index.find(&self.slab, at, |other| other == ptr).is_some() {
             visit(Entry::read(&self.slab, ptr));
@@ -614,7 +618,8 @@ impl Db {
         self.slab.release_step()
     }
 
-    /// Converts the database and its expiry index for incremental freeing.
+    /// Consumes a flushed database and its expiry timers, and returns a value that frees their
+    /// memory in steps.
     pub(super) fn into_freeing(self, expiry_index: Option<Box<ExpiryIndex>>) -> FreeingDb {
         FreeingDb::new(self.large_values, self.slab, self.index, expiry_index, self.memory)
     }
@@ -632,7 +637,7 @@ pub(super) enum Due {
 /// An entry visited by a scan of the key index.
 pub(super) struct ScannedEntry<'a> {
     db: &'a Db,
-    /// The key's slot and the hash bits that the index stores.
+    /// The key's hash slot, and the bits of its hash that the key index stores.
     pub(super) at: KeyHash,
     pub(super) ptr: SlabPtr,
     pub(super) entry: Entry<'a>,

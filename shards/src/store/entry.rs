@@ -43,8 +43,8 @@ const USE_BITS: u32 = 22;
 const USE_MASK: u64 = (1 << USE_BITS) - 1;
 /// Maximum key length that fits in the entry header. Longer keys need an extra length word.
 const NARROW_KEY: usize = 255;
-/// Maximum length of a key that is stored in its entry. Longer keys are stored in a blob, so that a
-/// key and a value index always fit in an entry.
+/// Maximum length of a key that is stored inside its entry. Longer keys get a separate allocation,
+/// so that an entry always has room for its key and a reference to its value.
 pub(super) const INLINE_KEY: usize = 4 << 10;
 
 const _: () = assert!(USE_SHIFT + USE_BITS == 64, "the header is full");
@@ -80,7 +80,8 @@ impl Header {
         slab.bytes_mut(ptr, 8).copy_from_slice(&self.0.to_le_bytes());
     }
 
-    /// Whether the entry has type `kind`, no expiry, a short key and an inline value.
+    /// Whether the entry qualifies for the fast paths: it has the type `kind`, a short key, an
+    /// inline value, and neither an expiry nor memcached metadata.
     pub(super) fn plain(self, kind: Kind) -> bool {
         self.0 & (EXPIRES | LONG | WIDE | HAS_FLAGS | HAS_CAS | KIND_MASK)
             == kind.bits() << KIND_SHIFT
@@ -166,7 +167,8 @@ impl Header {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewEntry<'a> {
     pub(super) key: &'a [u8],
-    /// Index of the blob that holds the key, if the key is too long to be inline.
+    /// If the key is too long to be stored inside the entry: its index in the database's table of
+    /// large values.
     pub(super) key_blob: Option<u32>,
     pub(super) kind: Kind,
     /// The type-specific flag that affects OBJECT ENCODING, such as whether APPEND has modified a

@@ -35,8 +35,8 @@ const _: () = {
     travels::<MovedSlots>();
 };
 
-/// The keys of a range of slots, with their expiry timers, watches and CL.FETCH leases, in transit
-/// between two stores.
+/// The keys of a range of hash slots in transit between two shards' stores, with their expiry
+/// timers, WATCHes and the refresh locks that CL.FETCH has granted.
 pub struct MovedSlots {
     partitions: Partitions,
     expiries: Vec<(DbId, SlotId, UnixMs)>,
@@ -60,7 +60,7 @@ impl Store {
         self.own_slots = layout.slots(shard);
     }
 
-    /// The slots whose changes the store records.
+    /// The hash slots that this shard owns, and whose changes its store journals.
     pub fn own_slots(&self) -> SlotRange {
         self.own_slots.clone()
     }

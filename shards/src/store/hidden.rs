@@ -1,6 +1,6 @@
-//! Hides the slots that a node of a sharded cache does not serve.
+//! Hides the keys of the hash slots that this node does not serve.
 //!
-//! The node may hold keys in them, as a replica or while the slots move. These keys are not listed,
+//! The node may still hold such keys, as a replica or during a slot migration. They are not listed,
 //! counted or exported, and they neither expire nor get evicted.
 
 #![forbid(unsafe_code)]

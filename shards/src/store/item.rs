@@ -72,7 +72,8 @@ impl Db {
         })
     }
 
-    /// Writes the entry of an existing key again, with the same value.
+    /// Rewrites the entry of an existing key with the same value, to change its expiry or memcached
+    /// metadata.
     pub(super) fn rewrite(
         &mut self,
         key: Key<'_>,

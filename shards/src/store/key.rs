@@ -1,7 +1,7 @@
 //! Key hashing, and hints to the location of a key's entry.
 //!
-//! The slot selects a small hash table of the key index, and a seeded hash spreads keys over its
-//! cache lines.
+//! A key's hash slot selects one of the key index's small hash tables, and a seeded hash selects
+//! the position within it.
 
 #![forbid(unsafe_code)]
 
@@ -43,8 +43,8 @@ impl KeyHash {
 /// entry has moved or been removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryHint {
-    /// The ID of the database's contents (which changes with FLUSHDB), packed with the entry's slab
-    /// pointer; 0 for no hint.
+    /// The entry's slab pointer, packed with an ID of the database that changes with FLUSHDB, so
+    /// that a stale hint is detected. 0 means no hint.
     place: u64,
     /// The store's count of moved or removed entries when the hint was created. The hint is valid
     /// only while that count is unchanged.
@@ -56,7 +56,8 @@ impl EntryHint {
         Self { place: u64::from(generation.0) << SLAB_PTR_BITS | ptr.bits(), moves }
     }
 
-    /// Returns the hinted pointer, if the database is the same and no entry has moved.
+    /// The prefetched pointer to the key's entry; `None` if it may be stale, because the database's
+    /// contents (`generation`) or the count of moved entries (`moves`) has changed since.
     #[inline]
     pub(super) fn place(self, generation: DbGeneration, moves: u64) -> Option<SlabPtr> {
         let there = self.place >> SLAB_PTR_BITS == u64::from(generation.0);
@@ -64,8 +65,9 @@ impl EntryHint {
     }
 }
 
-/// Identifies a database's contents across SWAPDB and FLUSHDB. The 26-bit value repeats only long
-/// after its hints have become invalid.
+/// A 26-bit ID of a database's contents, which follows them through SWAPDB and changes with
+/// FLUSHDB. Used to detect stale prefetched entry pointers, which are long gone before an ID is
+/// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DbGeneration(pub(super) u32);
 

@@ -62,8 +62,8 @@ impl Store {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Records a key change for keyspace notifications, if they are enabled. A new value also ends
-    /// the key's CL.FETCH lease.
+    /// Records a key change for keyspace notifications, if they are enabled. A new value also
+    /// releases the refresh lock that CL.FETCH may have granted on the key.
     #[inline]
     pub(super) fn notify(&mut self, db: DbId, key: Key<'_>, what: ChangeKind) {
         if matches!(what, ChangeKind::Changed { .. }) {

@@ -77,7 +77,7 @@ use memory::Memory;
 use memory::defrag::DefragState;
 use memory::lazy_free::FreeingDb;
 
-/// Size of one chunk of a large reply.
+/// Size in bytes of the chunks in which a large reply is built.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Maximum length of a value, as in Redis (the default of `proto-max-bulk-len`).
@@ -116,7 +116,8 @@ impl From<OutOfMemory> for Refused {
     }
 }
 
-/// A SCAN cursor: a slot and a key hash within it, below 2^40. 0 is both start and end.
+/// A SCAN cursor below 2^40, made of a hash slot and a position in the order of key hashes within
+/// it. As in Redis, 0 both starts and ends a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScanCursor(pub u64);
 
@@ -180,8 +181,8 @@ pub struct Store {
     pub catalog: Catalog,
     /// The keys that clients WATCH.
     pub watches: WatchTable,
-    /// The leases that CL.FETCH grants to the one client that may refresh a key. A write to the key
-    /// ends its lease.
+    /// The per-key locks with which the CL.FETCH command lets only one client refresh a cached
+    /// value, to prevent stampedes. A write to the key releases its lock.
     pub refreshes: Refreshes,
     /// Hash slots whose keys must not expire or be evicted, because a script or transaction is
     /// using them.
@@ -192,7 +193,7 @@ pub struct Store {
     pub recorder: Option<Box<Recorder>>,
     /// Pending key changes, while keyspace notifications are enabled.
     changes: Option<Vec<KeyChange>>,
-    /// Scratch buffer for the records of a collection change.
+    /// Scratch buffer for encoding the journal records of a change to a collection.
     parts: Vec<u8>,
     /// The slots that this shard owns.
     own_slots: SlotRange,
@@ -283,14 +284,14 @@ impl Store {
         self.db(db, at.slot).prefetch_head(at);
     }
 
-    /// First prefetch phase for a batch of commands: fetches the cache line of the index in which
-    /// the key's lookup starts.
+    /// First of two CPU cache prefetch phases for pipelined commands: fetches the part of the key
+    /// index in which the key's lookup starts.
     pub fn prefetch_line(&self, db: DbId, at: KeyHash) {
         self.db(db, at.slot).prefetch_line(at);
     }
 
-    /// Second prefetch phase for a batch of commands: fetches the key's likely entry, and returns a
-    /// hint to its location.
+    /// Second of two CPU cache prefetch phases for pipelined commands: fetches the key's likely
+    /// entry, and returns a hint to its location.
     pub fn prefetch_entry(&self, db: DbId, at: KeyHash) -> EntryHint {
         self.db(db, at.slot).prefetch_entry(at)
     }
@@ -490,7 +491,8 @@ impl Store {
         }
     }
 
-    /// Counts an expiration, and breaks the key's watches.
+    /// Counts an expired key or expired hash fields in the statistics, and marks the key as changed
+    /// for WATCH.
     fn note_expired(&mut self, db: DbId, at: KeyHash, due: Due) {
         if due != Due::Nothing {
             match due {

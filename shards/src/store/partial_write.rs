@@ -1,4 +1,5 @@
-//! Partial updates of an entry: a byte range of its value, its expiry, or its modified flag.
+//! Partial updates of a key's entry: a byte range of its value, its expiry, or the flag that APPEND
+//! and SETRANGE set for OBJECT ENCODING.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! Counts, samples and removes the keys of a slot range. Used for a shard's Redis Cluster port
-//! while one shard stores the keys of several such ports.
+//! Counts, samples and removes the keys of a range of hash slots. Each shard's Redis Cluster port
+//! serves one such range, and one shard's store may hold the keys of several ranges.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ impl Store {
         (StripeSet::ALL - self.hidden).slots(slots).map(|slot| self.keys_in_slot(db, slot)).sum()
     }
 
-    /// A random live key of `slots`, or `None` if they have none.
+    /// A random unexpired key in the hash slots `slots`, or `None` if they have none.
     pub(crate) fn random_key_in(
         &mut self,
         db: DbId,

@@ -84,7 +84,7 @@ struct World {
     store: Store,
     model: Model,
     now: u64,
-    /// Blobs held as if by replies that are still being sent.
+    /// Large values that the test holds on to, as replies that are still being sent would.
     exported: Vec<Blob>,
 }
 
@@ -609,7 +609,8 @@ fn appending_does_not_copy_the_value() {
     );
 }
 
-/// Alternates filling and flushing, with values of all lengths and many short keys.
+/// Checks that used memory plus memory waiting to be freed stays bounded while a store is
+/// repeatedly filled and flushed.
 #[test]
 fn pending_frees_do_not_grow_total_memory() {
     let mut store = store(1);

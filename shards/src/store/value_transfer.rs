@@ -207,8 +207,8 @@ impl Store {
         lifted
     }
 
-    /// Restores a taken value without allocating. Does nothing if the key has expired or was
-    /// evicted meanwhile.
+    /// Undoes a failed move: puts a value that was taken out of its key back, without allocating.
+    /// Does nothing if the key has expired or was evicted meanwhile.
     pub(crate) fn put_back(&mut self, db: DbId, key: Key<'_>, lifted: MovedEntry) {
         let held = match lifted.value {
             MovedValue::Bytes(_) => return, // an inline value was only copied

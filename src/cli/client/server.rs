@@ -1,4 +1,4 @@
-//! Flags that select the node of a command, and its credentials.
+//! Flags that select which node a CLI command connects to, and with which credentials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -27,7 +27,7 @@ fn age(at_ms: Option<u64>) -> String {
     }
 }
 
-/// The word that kubectl prints for an action.
+/// The word that kubectl prints for a change to a resource, such as `created`.
 pub(super) fn action(action: Action) -> &'static str {
     match action {
         Action::Created => "created",
@@ -163,7 +163,8 @@ fn problems(problems: &[Problem]) -> String {
     }
 }
 
-/// Formats the shard placement lines of `corelane status`, for a node with several shards.
+/// Formats the lines of `corelane status` that say how many of a node's shards hold keys, and how
+/// many serve Redis connections.
 fn placement(placement: ShardPlacement) -> String {
     let ShardPlacement { shards, key_shards, connection_shards, all_slots_locked_ms, busy_ms } =
         placement;
@@ -240,7 +241,7 @@ fn cache_state(cache: &CacheStatus) -> String {
         .join("; ")
 }
 
-/// Whether both Raft groups have a leader, and every node is ready.
+/// Whether the status is current, the job scheduler (if any) has a leader, and every node is ready.
 pub(super) fn is_healthy(status: &Status) -> bool {
     status.stale.is_none()
         && status.scheduler.as_ref().is_none_or(|scheduler| scheduler.node.is_some())

@@ -18,7 +18,7 @@ pub(super) enum Condition {
     Request(Matcher),
     /// The client address is in one of the listed networks.
     Client(Vec<String>),
-    /// The request's file exists. A directory only counts with `or_directory`.
+    /// The requested file exists. A directory counts only if `or_directory` is set.
     FileExists {
         or_directory: bool,
     },

@@ -9,7 +9,7 @@ use super::model::{AccessList, Conversion, Files, Handler, Limit, Matcher, Rule,
 use super::precedence::{PADDING, PathMatch, path_matches, simplified};
 use super::services::Services;
 
-/// The default of `responseTimeout`, and the longest duration in seconds that a document can have.
+/// The default and the maximum of `responseTimeout` in a generated document, in seconds.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
 
 /// An HTTPRoute to write: sites that share the same rules, on each of `ports` for each of `hosts`.

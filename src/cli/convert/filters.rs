@@ -20,7 +20,7 @@ pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
     format!("[{}]", items.into_iter().collect::<Vec<_>>().join(", "))
 }
 
-/// A YAML map of the fields that have a value.
+/// Formats the `fields` that have a value as a YAML map.
 pub(super) fn map<const N: usize>(fields: [(&str, Option<String>); N]) -> String {
     let fields = fields
         .into_iter()
@@ -140,7 +140,7 @@ fn redirect(status: u16, target: &Text, pattern: Option<&str>) -> Option<String>
     rewrite(&whole(pattern.unwrap_or(".*")), &replacement, Some(status))
 }
 
-/// A header value in the syntax of templates.
+/// Formats a header value in Corelane's template syntax.
 fn header_template(value: &Text) -> String {
     match &value.0[..] {
         [start @ .., Piece::Path, Piece::Query] => template(start, header_text) + "${request.uri}",

@@ -13,7 +13,8 @@ pub(super) struct Conversion {
     pub(super) sites: Vec<Site>,
     /// The address that all ports listen on.
     pub(super) bind: Option<IpAddr>,
-    /// Automatic HTTPS: the contact address, and the ports for HTTP and HTTPS.
+    /// Automatic HTTPS through ACME: the account's contact address, the HTTP port and the HTTPS
+    /// port.
     pub(super) acme: Option<(String, u16, u16)>,
     /// Further flags of `corelane serve`, each with its value.
     pub(super) flags: BTreeSet<(&'static str, String)>,
@@ -125,7 +126,8 @@ pub(super) enum PathChange {
         to: String,
     },
     Constant(String),
-    /// A regular expression for the whole path, and a replacement with captures.
+    /// Rewrites the path with a regex for the whole path, and a replacement that may refer to its
+    /// capture groups.
     Pattern(String, Text),
     /// Replaces each occurrence of `old` by `new`, after the change `first`.
     ReplaceAll {
@@ -184,7 +186,7 @@ pub(super) enum Piece {
     Capture(usize),
     /// The path of the request.
     Path,
-    /// The query with its question mark, if there is one.
+    /// The request's query string including its `?`; empty if there is no query.
     Query,
 }
 
@@ -202,7 +204,7 @@ impl Text {
         }
     }
 
-    /// Converts the text into a rate limit or consistent hashing key.
+    /// Converts this template into the key expression of a rate limit or of consistent hashing.
     pub(super) fn as_key(&self) -> Result<String, Unsupported> {
         match &self.0[..] {
             [Piece::Variable(name)] if name == "client.address" || name.starts_with("header:") => {

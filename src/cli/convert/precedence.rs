@@ -13,7 +13,7 @@ use super::regex::with_slash_aliases;
 /// A regex that matches the empty string, used to lengthen a pattern and so raise its precedence.
 pub(super) const PADDING: &str = "(?:)";
 
-/// The path of a match in an HTTPRoute.
+/// The path condition of an HTTPRoute match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PathMatch {
     Exact(String),
@@ -56,7 +56,8 @@ fn with_aliases(mut rule: Rule) -> Rule {
     rule
 }
 
-/// The path match of each rule.
+/// Chooses an HTTPRoute path match for each rule, such that HTTPRoute precedence keeps the order of
+/// `rules`.
 pub(super) fn path_matches(rules: &[Rule]) -> Vec<PathMatch> {
     let mut matches: Vec<Option<PathMatch>> = vec![None; rules.len()];
     let overlaps = |a: usize, b: usize| rules[a].matcher.overlaps(&rules[b].matcher);

@@ -23,7 +23,8 @@ pub(super) fn anchored(regex: &str, ignore_case: bool) -> String {
     if ignore_case { format!("(?i:{whole})") } else { whole }
 }
 
-/// The characters outside classes and escapes, each with its position and its depth in groups.
+/// The characters of `regex` outside character classes and escapes, each with its position and its
+/// group nesting depth.
 fn structure(regex: &str) -> Vec<(usize, char, usize)> {
     let (mut found, mut chars) = (Vec::new(), regex.char_indices());
     let (mut depth, mut in_class) = (0_usize, false);
@@ -79,7 +80,8 @@ fn simplified(regex: &str) -> String {
     out
 }
 
-/// Expands `(?!WORD|WORD)` at the end of an expression, as in `/\.(?!well-known).*`.
+/// Rewrites a trailing negative lookahead of literal words, as in `/\.(?!well-known).*`, into an
+/// equivalent regex without lookahead.
 fn without_final_lookahead(regex: &str) -> String {
     let expanded = || {
         let (before, rest) = regex.split_once("(?!")?;
@@ -140,7 +142,7 @@ pub(super) fn without_lookarounds(regex: &str) -> String {
     }
 }
 
-/// The name of each capturing group, which is empty if it has none.
+/// The name of each capture group in `regex`; an empty string for an unnamed group.
 pub(super) fn groups(regex: &str) -> impl Iterator<Item = &str> {
     let starts =
         structure(regex).into_iter().filter(|(_, c, _)| *c == '(').map(|(at, ..)| &regex[at + 1..]);

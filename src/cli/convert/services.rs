@@ -1,4 +1,5 @@
-//! Writes the backends of rules: a URL where that is enough, or else a Service with its endpoints.
+//! Writes the backends of converted rules: as a plain URL where possible, or else as a Service with
+//! its endpoints.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use super::report::{Directive, Report};
 #[derive(Default)]
 pub(super) struct Services(Vec<Backend>);
 
-/// The host and port of a plain HTTP server.
+/// Splits an `http://` URL into host and port. `None` for other schemes.
 fn endpoint(url: &str) -> Option<(&str, &str)> {
     let authority = url.strip_prefix("http://")?.trim_end_matches('/');
     let (host, port) = authority

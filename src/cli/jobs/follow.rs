@@ -261,8 +261,8 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
     }
 }
 
-/// Sends a request with `ask`. With `is_patient`, retries it while a node restarts or another one
-/// takes over.
+/// Sends a request with `ask`. With `is_patient`, retries while the node restarts or the job
+/// scheduler fails over.
 fn with_retries<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
     let mut since = None;
     loop {

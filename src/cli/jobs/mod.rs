@@ -19,7 +19,6 @@ use crate::cli::client::Server;
 /// A failure of `corelane job`, with its exit status.
 struct Failure {
     message: String,
-    /// The exit status.
     status: u8,
 }
 
@@ -102,7 +101,7 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
     .map_err(Failure::from)
 }
 
-/// The request for `corelane job run`.
+/// Builds the admin API request for `corelane job run`.
 fn run_request(
     job: Option<String>,
     again: Option<String>,

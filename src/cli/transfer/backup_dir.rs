@@ -14,7 +14,8 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
-/// The list of the other files, in the format of `sha256sum`.
+/// The name of the backup's checksum file, which lists its other files in the format of
+/// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
 const PARTIAL: &str = ".partial";
 const COMPLETE: &str = ".complete";
@@ -52,7 +53,7 @@ pub(super) fn locate(directory: &Path, name: &str) -> PathBuf {
     if unmoved.exists() { unmoved } else { directory.join(name) }
 }
 
-/// Moves the files of a complete backup to their places.
+/// Moves the files of a finished backup from the `.complete` subdirectory into `directory`.
 fn move_complete(directory: &Path) -> io::Result<()> {
     let complete = directory.join(COMPLETE);
     if !complete.exists() {
@@ -65,7 +66,7 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     fs::remove_dir(complete)
 }
 
-/// A file's line in [`CHECKSUMS`].
+/// Computes the `sha256sum` line of the backup file `name`, for [`CHECKSUMS`].
 fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError> {
     let path = locate(directory, name);
     let mut file = File::open(&path).map_err(at(&path))?;
@@ -97,7 +98,7 @@ pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
 pub(super) struct NewBackup {
     directory: PathBuf,
     staging: PathBuf,
-    /// The open directory, which is locked.
+    /// The open backup directory, kept to hold its file lock.
     lock: File,
 }
 

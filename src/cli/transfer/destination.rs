@@ -107,7 +107,7 @@ impl Destination {
         Ok(())
     }
 
-    /// The single server, or all primaries.
+    /// The import's destination servers: the standalone server, or all primaries of the cluster.
     pub(super) fn servers(&mut self) -> Vec<&mut Server> {
         if self.is_cluster() { self.primaries.values_mut().collect() } else { vec![&mut self.seed] }
     }

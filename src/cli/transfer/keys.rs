@@ -64,7 +64,7 @@ impl Keys {
         self.total
     }
 
-    /// Whether keys of several databases are left.
+    /// Whether more than one database remains to be scanned.
     pub(super) fn has_several_databases(&self) -> bool {
         self.databases.len() > 1
     }

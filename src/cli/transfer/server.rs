@@ -57,7 +57,8 @@ impl Server {
         ranges.ok_or_else(|| format!("{}: CLUSTER SLOTS names no primary", self.name))
     }
 
-    /// A number that rises whenever slots of a sharded cache change their owner.
+    /// Fetches the version of a sharded cache's slot map, which increases whenever hash slots
+    /// change owner.
     pub(super) fn slots_version(&mut self) -> Result<u64, String> {
         Ok(self.info("cluster")?.number("corelane_slots_version"))
     }
@@ -174,7 +175,7 @@ impl Info {
     }
 }
 
-/// Slots of a cluster, with the host and port of their primary.
+/// A range of Redis Cluster hash slots, with the host and port of the primary that owns it.
 pub(super) struct SlotRange {
     pub(super) first: usize,
     pub(super) last: usize,

@@ -16,9 +16,9 @@ use super::keys::Keys;
 use super::server::{Server, string};
 use super::{LeftOut, STDIO_PATH};
 
-/// Maximum number of keys in one batch for the sink.
+/// Maximum number of keys that an import or export passes to its writer in one batch.
 const BATCH_KEYS: usize = 512;
-/// Approximate size at which a batch ends.
+/// Approximate maximum size of one batch of keys in an import or export.
 const BATCH_BYTES: usize = 1 << 20;
 /// Length of the EOF mark that `redis-cli --rdb -` appends to the RDB data.
 const EOF_MARK_BYTES: usize = 40;
@@ -60,7 +60,8 @@ impl Scan {
     }
 }
 
-/// Reads the keys of a node, or of each primary of its cache, at one point in time. Other servers and older nodes are scanned.
+/// Reads a point-in-time export of the keys of a Corelane node, or of each primary of a sharded
+/// cache. Falls back to SCAN if the server lacks CL.EXPORT.
 pub(super) fn read_node(
     address: &Address,
     left_out: &mut LeftOut,
@@ -137,7 +138,7 @@ fn try_begin_on_all_primaries(
     }
 }
 
-/// The bytes that CL.EXPORT returns.
+/// A reader that fetches a node's export in chunks with the CL.EXPORT command.
 struct ExportChunks {
     server: Server,
     chunk: Cursor<Vec<u8>>,
@@ -153,7 +154,8 @@ impl Read for ExportChunks {
     }
 }
 
-/// Reads an RDB file. Fails after its last key if it is only the first part of an append-only file.
+/// Reads the keys of an RDB file into `sink`. Fails after the last key if the file is only the base
+/// of an append-only file, since the later commands would be missing.
 pub(super) fn read_file(path: &Path, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
     let is_stdin = path == Path::new(STDIO_PATH);
     let name = if is_stdin { "standard input".into() } else { path.display().to_string() };

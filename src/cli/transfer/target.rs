@@ -1,7 +1,8 @@
 //! Writes imported keys to a node or cluster.
 //!
 //! A collection and its expiry are written in one transaction, so no client sees a partial value
-//! and no key is left without its TTL. Only a value too large for a transaction goes in pieces.
+//! and no key is left without its TTL. Only a value too large for a transaction is written without
+//! MULTI.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +92,7 @@ impl Target {
         })
     }
 
-    /// Whether all keys go into one database.
+    /// Whether the target URL names a database, which then receives all imported keys.
     pub(super) fn has_one_database(&self) -> bool {
         self.db.is_some()
     }

@@ -7,7 +7,7 @@ use redis::Pipeline;
 use super::address::Address;
 use super::server::{Server, strings};
 
-/// The rule words of the default user while it has no password and no restrictions.
+/// The ACL rules of Redis' default user when it has no password and no restrictions.
 const UNRESTRICTED: [&str; 6] = ["on", "nopass", "sanitize-payload", "~*", "&*", "+@all"];
 
 /// The lines of ACL LIST; `None` if the server rejects the command.

@@ -74,7 +74,7 @@ impl MeshInbox {
         self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the mesh gateway's upgrade phase.
+    /// Tells the mesh gateway the current phase of the node's hot restart.
     pub(crate) fn set_upgrade_phase(&self, phase: UpgradePhase) {
         let Some((_, proxy)) = &self.gateway else { return };
         let proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,8 +92,8 @@ impl MeshInbox {
         }
     }
 
-    /// Makes the mesh gateway forward each exported TLS server name to its ready instances, without
-    /// terminating TLS.
+    /// Makes the mesh gateway route connections by SNI to the ready instances of the services that
+    /// it exposes, without terminating TLS.
     fn serve_gateway(&self, snapshot: &Snapshot) -> Result<(), String> {
         let Some((_, proxy)) = &self.gateway else { return Ok(()) };
         let mut proxy = proxy.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,7 +126,8 @@ impl MeshInbox {
 pub(crate) struct NodeMesh {
     inbox: Arc<MeshInbox>,
     tls: Option<MeshTls>,
-    /// The snapshot that the mesh gateway and the routes serve.
+    /// The snapshot of the service mesh's instances that the mesh gateway and the routes currently
+    /// use.
     served: Option<Arc<Snapshot>>,
     /// The mesh backends from which the current proxy configuration was built; `None` if their TLS
     /// settings are outdated.

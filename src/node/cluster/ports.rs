@@ -16,7 +16,7 @@ pub(crate) const DEFAULT: SocketAddr =
 
 /// The Redis Cluster listeners of the shards.
 pub(crate) struct Cluster {
-    /// One listener per shard, or none.
+    /// The Redis Cluster listeners: one per shard, or none if the cluster ports are off.
     pub(crate) listeners: Vec<TcpListener>,
     /// The bound address of each listener.
     pub(crate) addresses: Vec<SocketAddr>,
@@ -76,7 +76,8 @@ impl Cluster {
     }
 }
 
-/// Creates one Redis Cluster node per shard, with random IDs. Either address list may be empty.
+/// Creates the Redis Cluster identity (random node ID and ports) of each shard, from its plaintext
+/// and TLS addresses. Either list may be empty.
 pub(crate) fn nodes(
     plain: &[SocketAddr],
     tls_addresses: &[SocketAddr],

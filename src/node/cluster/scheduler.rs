@@ -50,7 +50,8 @@ pub(crate) fn check_memory_limit(maxmemory: u64) {
     }
 }
 
-/// This node's proxy listeners, through which HTTP jobs send their requests for host names.
+/// This node's proxy listeners. HTTP jobs send their requests through them, so that the node's
+/// routes apply.
 pub(crate) fn own_listeners(listeners: &Listeners) -> OwnListeners {
     OwnListeners { default: listeners.for_names(), all: listeners.bound().collect() }
 }

@@ -56,7 +56,8 @@ fn warn_outside_cluster(options: &ServeOptions) {
     );
 }
 
-/// Warns that flags hide the documents stored by `corelane apply`.
+/// Warns that the configuration stored by `corelane apply` is not served, because command-line
+/// flags specify another one.
 fn warn_hidden_documents(options: &ServeOptions, state: &ConfigState) {
     let documents = match state.documents().len() {
         0 => return,
@@ -71,7 +72,8 @@ fn warn_hidden_documents(options: &ServeOptions, state: &ConfigState) {
     );
 }
 
-/// Returns the given flags that specify a configuration source.
+/// Returns the names of those flags in `options` that specify a configuration source, such as
+/// `--config`.
 pub(in crate::node) fn flags_of(options: &ServeOptions) -> Vec<&'static str> {
     let flags = [
         ("--config", !options.config.is_empty()),

@@ -34,7 +34,7 @@ enum Outcome {
 const RETRY_AFTER_POLLS: u64 = 2;
 
 impl<C: PartialEq> WatchedFiles<C> {
-    /// Starts watching, with `seen` as the contents in use.
+    /// Creates a file watcher. `seen` is the file contents that are currently in use.
     pub(crate) fn new(seen: Result<C, String>) -> Self {
         Self { seen, outcome: Outcome::InUse }
     }

@@ -11,7 +11,7 @@ use dataplane::shard::ShardHandle;
 use shards::settings::Settings;
 use shards::settings::lasting::{Values, add_value};
 
-/// How long the shards may take to follow a change of the settings.
+/// How long the shards may take to apply changed cache settings.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const BUSY: &str = "earlier settings have not reached all shards yet; try again";

@@ -13,7 +13,7 @@ use crate::node::options::Listen;
 use crate::node::startup::sockets::{PortRegistry, address_of};
 use crate::node::upgrade::SharedSocket;
 
-/// The default listener's address without `--http`.
+/// The address of the default HTTP listener if `--http` is not given.
 const DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
 /// Maximum number of distinct listener addresses over a process's lifetime. Closed listeners keep
@@ -300,8 +300,8 @@ impl Listeners {
         self.each("listening on")
     }
 
-    /// Returns a log line for each open listener that is not in `others`. `what` is the verb of the
-    /// line, which says what has happened to the listener.
+    /// Returns a log line for each open listener that is not in `others`, with `what` as the line's
+    /// verb.
     pub(crate) fn beyond(&self, others: &Self, what: &str) -> Vec<String> {
         let theirs = others.each(what);
         self.each(what).into_iter().filter(|own| !theirs.contains(own)).collect()
@@ -335,9 +335,9 @@ impl Listeners {
         Ok(served.listening(sockets).securing(self.uses_tls()))
     }
 
-    /// The port number in `config` whose routes `listener` serves; `None` for the routes without a
-    /// Gateway. With `has_acme`, the `--https` listener serves the routes of a Gateway on the
-    /// `--http` port, if there is one.
+    /// The port in `config` whose routes `listener` serves; `None` if it serves the routes that
+    /// have no Gateway. With `has_acme`, the `--https` listener serves the routes of a Gateway on
+    /// the `--http` port, if there is one.
     fn configured_port(
         &self,
         listener: &Listener,

@@ -132,8 +132,8 @@ pub(crate) fn refuse_own(loaded: &Loaded, listeners: &Listeners) -> Result<(), S
     if faults.is_empty() { Ok(()) } else { Err(described(&faults)) }
 }
 
-/// Formats errors as a count followed by one line each. A single error without a line number stands
-/// alone.
+/// Formats configuration errors as a count followed by one line each. A single error without a line
+/// number is printed without the count.
 pub(crate) fn described(faults: &[Diagnostic]) -> String {
     if let [one] = faults
         && one.location.line == 0

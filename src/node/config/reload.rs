@@ -48,7 +48,7 @@ pub(crate) struct ConfigStats {
     pub(crate) published: AtomicU64,
     pub(crate) refused: AtomicU64,
     pub(crate) kubernetes: Arc<controlplane::kubernetes::Stats>,
-    /// The active documents. Shards never take this lock.
+    /// The active configuration's documents. Shards never take this lock.
     loaded: Mutex<LoadedDocuments>,
     /// Errors for the parts of the configuration that are not served.
     faults: Mutex<Vec<String>>,
@@ -57,7 +57,7 @@ pub(crate) struct ConfigStats {
 }
 
 impl ConfigStats {
-    /// The active documents.
+    /// The documents of the active configuration.
     pub(crate) fn loaded(&self) -> LoadedDocuments {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -96,7 +96,7 @@ impl ConfigStats {
         *faults = now;
     }
 
-    /// Records that version `generation` of the configuration is now active.
+    /// Records that the configuration with the version number `generation` is now active.
     pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
         self.generation.store(generation, Ordering::Relaxed);
         let loaded = LoadedDocuments { generation, source };
@@ -130,7 +130,8 @@ pub(crate) struct Reload {
     pub(crate) stats: Arc<ConfigStats>,
     pub(crate) wakers: Vec<Waker>,
     pub(crate) shards: Arc<[Arc<ShardHandle>]>,
-    /// The state applied through the admin API. `None` if the configuration comes from files.
+    /// The configuration applied through the admin API. `None` if the configuration comes from
+    /// files.
     pub(crate) applied: Option<Arc<ConfigState>>,
     pub(crate) jobs: Arc<JobService>,
 }
@@ -352,7 +353,8 @@ impl Reload {
         Ok(())
     }
 
-    /// Republishes the active configuration if its host names resolve to other addresses.
+    /// Republishes the active configuration if the DNS results for its backends' hostnames have
+    /// changed.
     pub(crate) fn follow_names(&mut self) {
         let config = self.served.subscribe().get().config().clone();
         let resolved = dns::resolved(&config, &self.names.answers(), &self.listeners);
@@ -365,7 +367,8 @@ impl Reload {
         }
     }
 
-    /// Serves a new ACME state, or the current one again. Returns whether it succeeded.
+    /// Activates the ACME certificates and challenges in `state`, or with `None` re-evaluates the
+    /// current ones. Returns whether it succeeded.
     pub(crate) fn serve_acme(&mut self, state: Option<Arc<AcmeState>>) -> bool {
         let served = self.certificates.follow_acme(state).and_then(|()| self.follow_acme_names());
         self.stats.set_faults(&self.listeners, &self.certificates, &self.served);

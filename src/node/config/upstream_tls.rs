@@ -126,7 +126,8 @@ impl UpstreamCertificates {
         renewed
     }
 
-    /// Makes the next check return the last renewal again, because it could not be activated.
+    /// Makes the next poll report the renewed backend TLS files again, because activating them
+    /// failed.
     pub(crate) fn try_again(&mut self) {
         if let Some((watched, _)) = &mut self.loaded {
             watched.try_again();

@@ -181,7 +181,8 @@ pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<S
 }
 
 impl NodeView {
-    /// Each shard with its number.
+    /// Iterates over the shards' handles, each with the shard's index as a string for metric
+    /// labels.
     fn shards(&self) -> impl Iterator<Item = (String, &ShardHandle)> {
         self.node.iter().enumerate().map(|(n, control)| (n.to_string(), &**control))
     }
@@ -288,7 +289,7 @@ fn show_resources(page: &mut Page, Resources { cache, process, disk, .. }: Resou
     }
 }
 
-/// Writes the decisions of each rate limit, summed over all shards.
+/// Writes the metrics of each rate limit's decisions, summed over all shards.
 pub(crate) fn show_limits(page: &mut Page, served: &ActiveConfig) {
     let help = "Decisions of each limit on HTTP requests, CL.THROTTLE and descriptors of --rls. At most 1,000 limits.";
     family(page, "limit_decisions", true, help);

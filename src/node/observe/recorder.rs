@@ -1,6 +1,7 @@
-//! Samples the node's counters, for recent error rates and for the last hour of the console's charts.
+//! Samples the node's counters, for recent error rates and for the web console's charts of the last
+//! hour.
 //!
-//! It wakes no shard of an idle node.
+//! Sampling does not wake the shards of an idle node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,10 +20,10 @@ use super::stats::{server_errors, traffic};
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum length of the period that recent rates cover.
 const WINDOW: Duration = Duration::from_secs(10);
-/// Number of intervals in one hour.
+/// Number of statistics intervals that the history keeps: one hour's worth.
 const MAX_INTERVALS: usize = 3_600 / INTERVAL_SECONDS as usize;
 
-/// The counters from which recent rates are derived, at one time.
+/// A point-in-time sample of the node's counters, from which recent rates are computed.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
     pub(super) at: Instant,
@@ -42,7 +43,7 @@ pub(super) struct Totals {
     pub(super) auth_unavailable: u64,
 }
 
-/// The recent samples and the history of a node.
+/// A node's recent counter samples, and its statistics for the last hour.
 #[derive(Debug)]
 pub(super) struct Recorder {
     /// The samples, oldest first. Never empty.
@@ -69,7 +70,8 @@ impl Recorder {
         self.samples.push_back(sample);
     }
 
-    /// The errors from the oldest sample to `now`, with up to `max_routes` routes.
+    /// Counts the errors between the oldest retained sample and `now`, listing up to `max_routes`
+    /// routes.
     pub(super) fn recent_errors(&self, now: &Sample, max_routes: usize) -> RecentErrors {
         let (old, new) = (self.samples[0].totals, now.totals);
         let counts = self.route_counts(now).map(|(route, counts)| {
@@ -90,7 +92,7 @@ impl Recorder {
         }
     }
 
-    /// The rates of each route from the oldest sample to `now`.
+    /// Computes each route's traffic rates between the oldest retained sample and `now`.
     pub(super) fn route_traffic(&self, now: &Sample) -> BTreeMap<String, RouteTraffic> {
         let seconds = now.at.duration_since(self.samples[0].at).as_secs_f64().max(1.0);
         let rates = |counts: RequestMetrics| {
@@ -112,7 +114,8 @@ impl Recorder {
         self.route_counts(now).map(|(route, counts)| (route.clone(), rates(counts))).collect()
     }
 
-    /// The requests of each route from the oldest sample to `now`, if it had any.
+    /// Counts each route's requests between the oldest retained sample and `now`. Skips routes
+    /// without requests.
     fn route_counts<'a>(
         &'a self,
         now: &'a Sample,
@@ -123,7 +126,8 @@ impl Recorder {
         counts.filter(|(_, counts)| counts.classes.iter().any(|count| *count > 0))
     }
 
-    /// Appends the interval that ends at `end`. `stats` is `None` if the node was idle.
+    /// Appends the time interval that ends at `end` to the statistics history. `stats` is `None` if
+    /// the node was idle.
     pub(super) fn end_interval(&mut self, end: u64, stats: Option<NodeStats>) {
         let mut interval = Interval { end, ..Interval::default() };
         if let Some(new) = stats {
@@ -158,7 +162,7 @@ impl Recorder {
     }
 }
 
-/// Moves `baseline` to `new`, and returns the difference.
+/// Replaces the counters in `baseline` with `new`, and returns their increase.
 fn advance(baseline: &mut RequestStats, new: RequestStats) -> RequestStats {
     let added = |(bound, count): (&u64, &u64)| {
         let added = count.saturating_sub(baseline.latency_us.get(bound).copied().unwrap_or(0));

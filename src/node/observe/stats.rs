@@ -35,7 +35,7 @@ use crate::node::startup::shard_threads::ShardThreads;
 const MAX_NAMED: usize = 20;
 /// Maximum number of rate limits that the statistics list.
 const MAX_LIMITS: usize = 200;
-/// How long the first shard may take to copy its slow commands.
+/// Timeout for fetching the Redis slow log from the first shard.
 const SLOW_LOG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The gRPC codes that are the server's fault: `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`,
 /// `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
@@ -63,7 +63,8 @@ impl std::fmt::Debug for NodeStatsSource {
 }
 
 impl NodeStatsSource {
-    /// Creates the source, and starts the thread that records its history.
+    /// Creates the provider of the node's statistics, and starts the thread that records their
+    /// history.
     pub(crate) fn start(
         threads: &ShardThreads,
         served: Publisher<ActiveConfig>,
@@ -130,7 +131,8 @@ impl NodeStatsSource {
         Sample { at: Instant::now(), totals, routes }
     }
 
-    /// The counters and the latency histograms of the shards, which this wakes.
+    /// Collects the counters and latency histograms of all shards. Wakes the shards to get the
+    /// histograms.
     fn counters(&self) -> NodeStats {
         // First, since a shard updates its gauges when it responds.
         let stages: Vec<_> =
@@ -331,7 +333,8 @@ fn add_latency(stats: &mut RequestStats, nanos: &Histogram<u64>) {
     }
 }
 
-/// Rounds up to four significant bits, so that a quantile is at most 12.5 % too high.
+/// Rounds a latency up to its histogram bucket's bound (four significant bits), so that a quantile
+/// is at most 12.5 % too high.
 fn bucket_bound(micros: u64) -> u64 {
     micros.next_multiple_of(1 << micros.max(1).ilog2().saturating_sub(3))
 }
@@ -348,7 +351,8 @@ pub(crate) fn outbound_traffic(served: &ActiveConfig) -> TrafficByCallee {
     callees
 }
 
-/// The responses with a 5xx status, and the gRPC calls whose status blames the server.
+/// Counts the server errors in `counts`: 5xx responses, and gRPC calls with a server-side error
+/// status.
 pub(super) fn server_errors(counts: &RequestMetrics) -> u64 {
     let grpc_errors: u64 = GRPC_SERVER_ERRORS.iter().map(|code| counts.grpc_calls[*code]).sum();
     (counts.classes[5] + grpc_errors).min(counts.classes.iter().sum())

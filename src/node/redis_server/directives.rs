@@ -32,7 +32,8 @@ pub(super) struct Directive {
 }
 
 impl Directive {
-    /// An error message that names the directive and its place, but no value, which may be secret.
+    /// Formats an error message with the directive's name and source location. Omits its value,
+    /// which may be secret.
     pub(super) fn error(&self, reason: impl fmt::Display) -> String {
         let name = self.name.chars().take(64).collect::<String>().escape_debug().to_string();
         match &self.origin {
@@ -71,11 +72,12 @@ impl Directive {
 #[derive(Debug)]
 pub(crate) struct Directives {
     pub(super) list: Vec<Directive>,
-    /// The absolute path of `dir`. As in Redis, relative paths start there.
+    /// The absolute path of the `dir` directive. As in Redis, relative paths are resolved against
+    /// it.
     pub(super) dir: PathBuf,
     /// The absolute path of the configuration file, if there is one.
     pub(super) file: Option<PathBuf>,
-    /// The text that was read from standard input.
+    /// The configuration text that was read from standard input, if any.
     pub(super) stdin: Option<Vec<u8>>,
     files_read: usize,
 }

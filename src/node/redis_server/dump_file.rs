@@ -23,7 +23,7 @@ use crate::node::startup::storage::now;
 
 /// Interval at which the save points are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after a failed save in which no save point applies, as in Redis.
+/// Delay after a failed RDB save before the `save` rules can trigger another one, as in Redis.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Length of the random delimiter before and after the RDB file in the reply to SYNC.
@@ -53,8 +53,8 @@ pub(super) fn start(
     std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
 }
 
-/// Starts the save that precedes the exit, as in Redis with save points. Returns whether it has;
-/// the node then ends after the save.
+/// Starts the final RDB save at shutdown, as Redis does if `save` rules are configured. Returns
+/// whether a save was started, in which case the node exits after it.
 pub(crate) fn save_before_exit(settings: &Settings) -> bool {
     let Some(server) = &settings.redis_server else { return false };
     let state = &server.dump_file;

@@ -3,7 +3,8 @@
 
 use super::directives::Directive;
 
-/// Families of directives for features that are absent, or are tuned differently.
+/// Name prefixes of Redis directives that are ignored, because Corelane lacks the feature or tunes
+/// it differently.
 const IGNORED_PREFIXES: &str = "active- aof- bf- cf- cluster- cms- debug- hash- io-threads \
     lazyfree- list- log- lua- min-io-threads- min-replicas- min-slaves- min-string-size- oom-score- \
     primary rdb rdma- repl replica- search- set-max- shutdown- slave- stream- syslog- tls-session- \

@@ -30,12 +30,12 @@ use process::PidFile;
 /// The save points of Redis if the configuration has none.
 const DEFAULT_SAVE: &str = "3600 1 300 100 60 10000";
 
-/// The directives that the flags of `corelane serve` cannot express.
+/// The settings from Redis directives that the flags of `corelane serve` cannot express.
 #[derive(Debug)]
 pub(crate) struct RedisServerSetup {
     /// The addresses of `bind` that this machine has. The first one is also that of `--resp`.
     pub(crate) addresses: Vec<IpAddr>,
-    /// `addresses` as CONFIG GET shows them.
+    /// The value of `bind` as CONFIG GET reports it.
     pub(crate) bind: String,
     /// The permissions of the Unix socket (`unixsocketperm`).
     pub(crate) socket_mode: Option<u32>,
@@ -56,7 +56,7 @@ struct DataFiles {
     dump: PathBuf,
     /// The manifest of a multi-part append-only file (Redis 7).
     manifest: PathBuf,
-    /// The single append-only file of earlier releases.
+    /// The path of the single append-only file that Redis used before version 7.
     single_aof: PathBuf,
     /// Whether the last append-only file may end within a command (`aof-load-truncated`).
     allows_truncation: bool,

@@ -1,4 +1,4 @@
-//! Preserves a `dbfilename` file that this server has not written, before a save replaces it.
+//! Backs up an RDB file (`dbfilename`) that this server has not written, before a save replaces it.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,5 +1,5 @@
-//! `daemonize`, `logfile` and `pidfile`. The first two start the program again with other standard
-//! streams, which needs no `fork`.
+//! Implements Redis' `daemonize`, `logfile` and `pidfile` directives. The first two re-execute the
+//! program with redirected standard streams, which avoids `fork`.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Seek, Write};
@@ -22,7 +22,7 @@ pub(crate) fn is_detached() -> bool {
 pub(crate) struct Detachment {
     pub(super) is_daemon: bool,
     pub(super) log_file: Option<PathBuf>,
-    /// The configuration from standard input, which the next process must read again.
+    /// The configuration that was read from standard input, to pass on to the re-executed process.
     pub(super) stdin: Option<Vec<u8>>,
 }
 
@@ -88,7 +88,7 @@ impl Detachment {
 pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
-    /// Writes the file. As in Redis, a failure is only logged.
+    /// Writes this process's ID to the PID file at `path`. As in Redis, a failure is only logged.
     pub(super) fn write(path: PathBuf) -> Option<Self> {
         let written = fs::write(&path, format!("{}\n", std::process::id()));
         written.inspect_err(|error| tracing::warn!("pidfile: {}: {error}", path.display())).ok()?;

@@ -22,7 +22,7 @@ const OWN_FLAGS: &str = "shards key-shards connection-shards driver cpus drain-t
     memcached memcached-max-item-size";
 /// Flags of `corelane serve` without a value, which as directives take `yes` or `no`.
 const OWN_SWITCHES: [&str; 2] = ["memcached-no-auth", "memcached-flush-all"];
-/// Directives that this module reads by name.
+/// Redis directives that are translated individually, each by its own code.
 const READ_BY_NAME: &str = "aclfile aof-load-truncated appenddirname appendfilename appendonly \
     availability-zone bind daemonize dbfilename logfile loglevel pidfile port protected-mode \
     requirepass supervised tls-auth-clients tls-ca-cert-file tls-cert-file tls-key-file tls-port \
@@ -48,11 +48,12 @@ pub(crate) struct Translation {
     pub(crate) flags: Vec<OsString>,
     pub(crate) setup: RedisServerSetup,
     pub(crate) detachment: Detachment,
-    /// The names of the directives without an effect.
+    /// The names of the Redis directives that were given but have no effect in Corelane.
     pub(crate) ignored: BTreeSet<String>,
 }
 
-/// The directives that are CONFIG parameters, by their source.
+/// The values of those Redis directives that are CONFIG parameters, split into configuration files
+/// and command line.
 #[derive(Default)]
 struct Parameters {
     /// The parameter values from the configuration files.
@@ -170,7 +171,7 @@ impl Directives {
         self.last(name).map_or(Ok(default), Directive::is_yes)
     }
 
-    /// The absolute path of a directive; `None` if it is absent or empty.
+    /// The value of the directive `name` as an absolute path; `None` if it is absent or empty.
     fn path(&self, name: &str) -> Result<Option<PathBuf>, String> {
         let path = self.last(name).map(Directive::path).transpose()?;
         Ok(path.filter(|path| !path.as_os_str().is_empty()).map(|path| self.dir.join(path)))

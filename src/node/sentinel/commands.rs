@@ -16,7 +16,7 @@ const MAX_SUBSCRIPTIONS: usize = 128;
 /// Maximum length of a channel, pattern or client name.
 const MAX_NAME_BYTES: usize = 256;
 
-/// An error reply.
+/// An error reply to a Sentinel client.
 #[derive(Debug, thiserror::Error)]
 enum SentinelError {
     #[error("NOAUTH Authentication required.")]
@@ -213,7 +213,7 @@ impl Client {
         self.channels.len() + self.patterns.len()
     }
 
-    /// SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE and PUNSUBSCRIBE.
+    /// Handles SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE and PUNSUBSCRIBE for a Sentinel client.
     fn change_subscriptions(&mut self, command: &str, names: &[&[u8]]) -> Done {
         let (adds, total) = (!command.contains("un"), self.subscriptions());
         let is_too_long = names.iter().any(|name| name.len() > MAX_NAME_BYTES);

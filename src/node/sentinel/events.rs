@@ -1,4 +1,4 @@
-//! Derives the events of Redis Sentinel from the difference between two rosters.
+//! Derives Redis Sentinel's Pub/Sub events from changes in this node's view of the replica set.
 
 use dataplane::replication::Roster;
 
@@ -11,7 +11,8 @@ pub(super) struct SentinelEvent {
     pub(super) message: String,
 }
 
-/// The events for a change from `old` to `new`, in the order of Redis Sentinel.
+/// The Sentinel events for a change of the replica set from `old` to `new`, in the order in which
+/// Redis Sentinel emits them.
 pub(super) fn between(
     service: &str,
     old: Option<&Roster>,

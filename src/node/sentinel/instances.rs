@@ -1,4 +1,5 @@
-//! The primary, replicas and other Sentinels of a roster, in the terms of Redis Sentinel.
+//! Presents the nodes of the cache's replica set as Redis Sentinel does: as primary, replicas and
+//! other Sentinels.
 
 use dataplane::replication::{Roster, RosterNode};
 use shards::link::MemberId;
@@ -31,7 +32,8 @@ pub(super) struct Instance<'a> {
     roster: &'a Roster,
 }
 
-/// The instances of one kind. A node without `--resp-direct` is listed with its Redis port.
+/// Lists the replica set's primary, replicas or Sentinels, according to `kind`. A node without
+/// `--resp-direct` is listed with its ordinary Redis port.
 pub(super) fn of_kind(roster: &Roster, kind: Kind) -> impl Iterator<Item = Instance<'_>> {
     roster.nodes.iter().filter_map(move |(&id, node)| {
         let port = match kind {

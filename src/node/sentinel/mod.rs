@@ -30,7 +30,7 @@ use commands::Client;
 use events::SentinelEvent;
 use options::ReplicaOptions;
 
-/// How often the roster is compared with the last one.
+/// How often the Sentinel checks the replica set for changes to publish as events.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 4_096;
 /// Number of events that a subscriber may fall behind before it is disconnected.
@@ -53,7 +53,7 @@ struct Sentinel {
     /// The node's certificates, if the port has TLS.
     certificates: Option<Publisher<TlsConfigs>>,
     logins: LoginChecker,
-    /// The roster for which events have been published.
+    /// The state of the replica set as of the last published Sentinel events.
     roster: watch::Sender<Option<Arc<Roster>>>,
     events: broadcast::Sender<SentinelEvent>,
 }
@@ -178,7 +178,7 @@ async fn serve(
     tokio::time::timeout(CLIENT_TIMEOUT, socket.shutdown()).await?
 }
 
-/// A client's incomplete request.
+/// The input buffer and RESP parser state of one Sentinel client.
 #[derive(Default)]
 struct RequestBuffer {
     parser: Parser,

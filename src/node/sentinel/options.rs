@@ -1,4 +1,5 @@
-//! The flags of the Sentinel, the direct port and the node's zone.
+//! The flags for the Sentinel port, the Redis port that is not forwarded to the primary
+//! (`--resp-direct`), and the node's availability zone.
 
 use std::net::SocketAddr;
 

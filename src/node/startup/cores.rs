@@ -90,9 +90,9 @@ fn system_list(name: &str) -> Option<Vec<usize>> {
 /// A log message about the number of shards.
 #[derive(Debug)]
 enum Notice {
-    /// Explains the chosen default.
+    /// A message that explains the default number of shards.
     Choice(String),
-    /// Warns about an unwise flag value.
+    /// A warning that there are more shards than available cores.
     Warning(String),
 }
 

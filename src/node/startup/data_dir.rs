@@ -13,7 +13,7 @@ use crate::node::options::{Listen, ServeOptions};
 /// Parent of the default data directories, which are named after the Redis port.
 pub(crate) const DEFAULT: &str = "corelane-data";
 
-/// The subdirectory that marks a cluster member.
+/// The subdirectory of the data directory whose presence marks the node as a cluster member.
 const CLUSTER: &str = "cluster";
 
 /// Subdirectories that contain only the node's own files.
@@ -57,8 +57,8 @@ pub(crate) fn is_of_cluster(directory: &Path) -> bool {
     directory.join(CLUSTER).exists()
 }
 
-/// Whether an unusable directory may contain files, which would appear lost if the node started
-/// empty.
+/// Whether an inaccessible data directory may contain files, which would appear lost if the node
+/// started without it.
 pub(crate) fn may_have_files(directory: &Path) -> bool {
     match fs::read_dir(directory) {
         Ok(mut files) => files.next().is_some(),

@@ -1,4 +1,4 @@
-//! Builds each shard's proxy setup at startup.
+//! Builds the initial proxy state of each shard at startup.
 
 use std::sync::Arc;
 
@@ -11,14 +11,15 @@ use routing::config::CompiledConfig;
 
 use crate::node::config::listeners::Listeners;
 
-/// The published proxy configuration, and the setups not yet handed to shards.
+/// The published proxy configuration, and the per-shard initial proxy states that have not been
+/// handed out yet.
 pub(crate) struct ProxySetups {
     pub(crate) served: Publisher<ActiveConfig>,
     setups: std::vec::IntoIter<Setup>,
 }
 
 impl ProxySetups {
-    /// Creates one proxy setup per shard.
+    /// Creates the initial proxy state for each shard.
     pub(crate) fn new(
         listeners: &Listeners,
         (config, inputs): (CompiledConfig, &ActiveInputs),
@@ -42,7 +43,7 @@ impl ProxySetups {
         Ok(Self { served, setups: setups.into_iter() })
     }
 
-    /// Takes the setup for the next shard.
+    /// Takes the initial proxy state for the next shard.
     pub(crate) fn next(&mut self) -> Option<Setup> {
         self.setups.next()
     }

@@ -85,7 +85,8 @@ pub(crate) struct ShardThreads {
 struct ThreadSetup {
     shard: Setup,
     certificates: Publisher<TlsConfigs>,
-    /// The shard's TLS listeners for Redis clients, each with its server mode.
+    /// The shard's TLS sockets for Redis clients, each with the kind of port that it serves
+    /// (standalone or cluster).
     tls_listeners: Vec<(OwnedFd, Listener)>,
     storage: Option<ShardStorage>,
     import: Option<LoadPort>,

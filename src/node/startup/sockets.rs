@@ -22,7 +22,8 @@ pub(crate) struct BoundSockets {
     pub(crate) resp: Option<TcpListener>,
     pub(crate) resp_tls: Option<TcpListener>,
     pub(crate) resp_socket: Option<UnixListener>,
-    /// The listeners for the further addresses of `bind`, and the memcached and direct listeners.
+    /// Additional listeners: for the remaining addresses of `bind`, for memcached, and for
+    /// `--resp-direct`.
     pub(crate) further: Vec<(TcpListener, Listener)>,
     /// One listener per shard, or empty if the cluster ports are off.
     pub(crate) cluster: Vec<TcpListener>,
@@ -265,7 +266,7 @@ pub(crate) struct PortRegistry {
     bound: Vec<(String, SocketAddr)>,
     /// Sockets of the previous process that are not in use yet.
     inherited: Vec<SharedSocket>,
-    /// Whether a socket bound to `::` accepts only IPv6, as in Redis.
+    /// Whether a socket bound to `::` accepts only IPv6, as Redis' sockets do.
     is_v6_only: bool,
 }
 

@@ -60,14 +60,14 @@ pub(crate) struct NodeStorage {
     /// keys are inherited.
     pub(crate) imports: Vec<LoadPort>,
     key_shards: u16,
-    /// Reports whether the journal accepts writes.
+    /// A view of the journal's state, which tells readiness probes whether writes are accepted.
     pub(crate) journal: Arc<JournalView>,
     /// The locked data directory of a node that does not persist its keys. Kept only to hold the
     /// lock.
     pub(crate) without_keys: Option<DataDirectory>,
 }
 
-/// A directory whose keys have not been loaded yet.
+/// A data directory whose stored keys have not been loaded yet.
 pub(crate) struct StoredKeys {
     directory: DataDirectory,
     homes: LoadRouter,
@@ -82,7 +82,7 @@ pub(crate) struct Journal {
     journal: JournalHandle<RealDisk>,
     thread: JoinHandle<()>,
     snapshots: (SnapshotHandle, JoinHandle<()>),
-    /// Holds the directory lock.
+    /// The data directory, kept only to hold its lock.
     _directory: DataDirectory,
 }
 

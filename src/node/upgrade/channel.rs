@@ -36,7 +36,7 @@ impl SharedSocket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum Purpose {
-    /// Validate flags and configuration, then exit.
+    /// The new process only validates its flags and configuration, and then exits.
     Check,
     Upgrade,
     /// Run the previous binary because the new one has failed.
@@ -76,7 +76,8 @@ pub(super) enum Message {
     },
     /// Passes a memfd with the keys of one shard to the new process.
     Keys,
-    /// Passes a memfd with the quota usage recorded during the upgrade to the new process.
+    /// Passes a memfd with the rate limit quota usage recorded during the upgrade to the new
+    /// process.
     Quotas,
     /// Passes a memfd with the public keys of token issuers to the new process.
     IssuerKeys,

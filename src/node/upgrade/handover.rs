@@ -30,7 +30,7 @@ use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{Journal, NodeStorage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum number of endpoint addresses in the message to the new process.
+/// Maximum number of unhealthy endpoint addresses that an upgrade passes to the new process.
 const MAX_FAILING_ENDPOINTS: usize = 256;
 
 /// The components of a node that has finished starting.

@@ -30,7 +30,8 @@ use crate::node::startup::storage::NodeStorage;
 
 /// How long the new process of an upgrade waits to learn the service mesh's instances.
 const MESH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of characters of an error that fit into one message.
+/// Maximum length of the error text that the new process of an upgrade sends to the old one, so
+/// that it fits into one message.
 const MAX_REASON_CHARS: usize = 8_000;
 
 /// Sockets and keys inherited from the previous process. Empty unless an upgrade started this
@@ -77,7 +78,8 @@ impl Inheritance {
         self.predecessor.as_ref().map(|(_, offer)| offer)
     }
 
-    /// Whether this process only checks flags and configuration.
+    /// Whether this process is the dry run of an upgrade, which only validates flags and
+    /// configuration.
     pub(crate) fn is_check(&self) -> bool {
         self.offer().is_some_and(|offer| offer.purpose == Purpose::Check)
     }
@@ -136,8 +138,8 @@ impl Inheritance {
             .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
     }
 
-    /// Lets the shards accept connections, once the service mesh instances that routes lead to are
-    /// known.
+    /// Lets the shards of an upgrade's new process accept connections, once it knows the service
+    /// mesh instances that its routes use.
     pub(crate) fn take_over(
         &self,
         shards: &ShardThreads,

@@ -1,5 +1,5 @@
-//! Passes the public keys of token issuers to the new process, so that it accepts tokens at once,
-//! and during an outage of their issuer.
+//! Passes the public keys of JWT issuers to the new process of an upgrade, so that it accepts
+//! tokens at once, even if the issuer is down.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::successor::memory_file;
 
-/// The key set that was last fetched from one issuer.
+/// The JSON Web Key Set that was last fetched from one token issuer.
 #[derive(Serialize, Deserialize)]
 struct IssuerKeys {
     issuer: String,

@@ -75,7 +75,7 @@ impl RunningNode {
     }
 }
 
-/// The value of a line such as `MemAvailable:  1024 kB`.
+/// Reads the line `field` of a `/proc` file, such as `MemAvailable:  1024 kB`, in bytes.
 fn proc_bytes(file: &str, field: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(field))?;

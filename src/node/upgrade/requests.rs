@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 
 use super::UpgradeError;
 
-/// The request that `corelane upgrade` sends on the socket.
+/// The bytes that `corelane upgrade` sends to the node's upgrade socket to request an upgrade.
 pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The node's response on the socket, as JSON.
+/// The node's JSON response to an upgrade request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Response {

@@ -44,10 +44,10 @@ struct Successor {
     is_ready: bool,
 }
 
-/// The state that passes to a new process in memory.
+/// The memfds with the state that an upgrade passes to the new process.
 #[derive(Debug, Default)]
 pub(super) struct MemoryFiles {
-    /// The keys of each shard, on a node without a journal.
+    /// One memfd per shard with its keys, used if the node has no journal.
     pub(super) keys: Vec<Arc<File>>,
     pub(super) quotas: Option<Arc<File>>,
     pub(super) issuer_keys: Option<File>,
@@ -127,7 +127,8 @@ impl Successor {
         Ok(Self { child: command.spawn()?, channel: Channel(own), output, is_ready: false })
     }
 
-    /// Waits briefly for a message. Fails if the process has ended without one.
+    /// Waits briefly for a message from the upgrade's new process. Fails if that process has exited
+    /// without sending one.
     fn next_message(&mut self) -> Result<Option<Message>, StartError> {
         // First, so that the last message of a process that has ended is still read.
         let status = self.child.try_wait()?;

@@ -1,5 +1,4 @@
-//! Conversation tests (recorded requests and replies): the node must give the same replies as a
-//! reference server.
+//! Record-and-replay tests: the node must give the same replies as a reference server.
 //!
 //! The replies in `conversations/*.resp` and `conversations_cluster/*.resp` were recorded from the
 //! server named in each file's first line. `conversations_extensions/*.resp` covers commands that
@@ -55,7 +54,8 @@ fn same_replies_as_a_real_server(driver: &str) {
     all_hold(STANDALONE, node.resp);
 }
 
-/// Extension commands reply as specified by the sources that the files name.
+/// Commands that the reference server lacks give the replies listed in
+/// `tests/conversations_extensions`.
 fn same_replies_as_specified(driver: &str) {
     let node = Node::start(driver);
     all_hold(OWN, node.resp);
@@ -111,7 +111,7 @@ fn every_file_names_its_source_and_round_trips() {
     }
 }
 
-/// Persistence commands, which no recorded conversation covers because those run without
+/// Persistence commands, which the record-and-replay tests omit because they run without
 /// persistence. The `durability` and `transfer` tests cover them.
 const ABOUT_FILES: [&str; 7] =
     ["bgrewriteaof", "bgsave", "cl.export", "lastsave", "replconf", "save", "sync"];

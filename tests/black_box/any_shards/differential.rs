@@ -1,7 +1,7 @@
-//! Differential test: random scripts must get the same replies as from Debian's redis-server and
-//! Valkey.
+//! Differential test: random command sequences must get the same replies as from Debian's
+//! redis-server and Valkey.
 //!
-//! `CORELANE_SEED=N` selects other scripts. Intended differences are listed in `differences.txt`,
+//! `CORELANE_SEED=N` selects other sequences. Intended differences are listed in `differences.txt`,
 //! each with its reason.
 
 use std::net::SocketAddr;
@@ -17,7 +17,8 @@ const COMMANDS: usize = 150;
 /// A run stops after this many differences, since further ones are likely duplicates.
 const MAX_REPORTED: usize = 8;
 
-/// An intended difference, from `differences.txt`.
+/// An intended difference between Corelane's replies and those of Redis or Valkey, from
+/// `differences.txt`.
 struct Allowed {
     server: Kind,
     command: String,
@@ -275,7 +276,8 @@ fn more_types_and_features_are_the_same_as_valkey() {
 
 on_each_driver!(same_as_redis, same_as_valkey);
 
-/// Checks that the comparison can fail, and that a seed reproduces its script.
+/// Checks that the differential test can detect a difference, and that a seed reproduces its
+/// command sequence.
 #[test]
 fn the_comparison_detects_differences() {
     let words = ["MULTI".to_owned()];

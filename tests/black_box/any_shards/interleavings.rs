@@ -1,7 +1,8 @@
 //! A pipeline gets the same replies regardless of fragmentation and half-close.
 //!
-//! Random scripts use large arguments, transactions, long commands and suppressed replies. Each
-//! runs once request by request, and once in random fragments followed by a half-close.
+//! Random command sequences use large arguments, transactions, long commands and suppressed
+//! replies. Each runs once request by request, and once in random fragments followed by a
+//! half-close.
 
 use std::net::Shutdown;
 use std::time::Duration;

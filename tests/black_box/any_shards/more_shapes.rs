@@ -1,4 +1,5 @@
-//! Templates of random commands for the types and features in which Redis 7.0 differs.
+//! Templates of random commands for the data types and features in which Redis 7.0 differs from
+//! Corelane.
 //!
 //! `support::scripts::Writer::words` fills them in.
 

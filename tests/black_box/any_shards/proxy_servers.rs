@@ -53,7 +53,7 @@ fn echoes(addr: SocketAddr, rounds: usize) {
     }
 }
 
-/// Creates files with the generated bodies for their paths under `/files`.
+/// Creates one file per test body size, to be served as `/files/SIZE`.
 fn files() -> Folder {
     let dir = Folder::new();
     for len in LENGTHS {
@@ -156,8 +156,8 @@ fn node_js(driver: &str) {
     assert_eq!(counter(&node, "corelane_http_errors_total", &[]), 0);
 }
 
-/// An early response reaches the client, even one that reads only after sending its whole body (RFC
-/// 9112 section 9.6).
+/// A response that the backend sends before the request body ends reaches the client, even one that
+/// reads only after sending its whole body (RFC 9112 section 9.6).
 fn early_responses(driver: &str) {
     let server = http_peers::node("early", 0, Duration::from_secs(5));
     let behind = Upstream::start();

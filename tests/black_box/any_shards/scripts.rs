@@ -88,8 +88,8 @@ fn waiting_clients_get_busy(driver: &str) {
     eventually("the script outlasts the commands", SOON, || check_busy_script(driver));
 }
 
-/// Checks the BUSY replies during a long script. Returns `false` if the script ended too early for
-/// the check, which a delayed test can cause.
+/// Checks the BUSY replies during a long Lua script. Returns `false` if the script ended before the
+/// check was done, as can happen on a busy machine.
 fn check_busy_script(driver: &str) -> bool {
     let node = Node::start(driver);
     let (mut busy, mut client, mut waits) = (node.client(), node.client(), node.client());

@@ -1,5 +1,5 @@
-//! Bulk data sent by splice or `SEND_ZC`, or received directly, arrives intact and is counted under
-//! its I/O path.
+//! Bulk data sent by splice or `SEND_ZC`, or received without an intermediate copy, arrives intact
+//! and is counted in the metric of that I/O method.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

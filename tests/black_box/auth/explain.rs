@@ -1,4 +1,4 @@
-//! `corelane explain request`.
+//! Tests of `corelane explain request`.
 
 use serde_json::{Value, json};
 use support::Options;

@@ -1,4 +1,4 @@
-//! Forward authentication.
+//! Tests of forward authentication, in which an external service authorizes each request.
 
 use std::process::Command;
 use std::sync::{Mutex, mpsc};

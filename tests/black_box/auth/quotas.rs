@@ -1,4 +1,5 @@
-//! Large quotas under load, which the shards decide from tokens that they take in advance.
+//! Tests of large quotas under load, for which shards prefetch rate limit tokens and admit requests
+//! locally.
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -19,8 +20,8 @@ fn offer(clients: &mut [Client], bucket: &str) -> usize {
     replies.filter(|reply| reply.items()[0].int() == 0).count()
 }
 
-/// Sends enough rate limit requests to make the shards take tokens in advance, unless the machine
-/// is slow. Returns the number admitted.
+/// Sends enough rate limit requests to make the shards prefetch tokens, unless the machine is slow.
+/// Returns the number admitted.
 fn offer_load(clients: &mut [Client], bucket: &str) -> usize {
     (0..10).map(|_| offer(clients, bucket)).sum()
 }

@@ -140,7 +140,8 @@ fn scan(client: &mut Client) -> BTreeSet<String> {
     panic!("SCAN does not end: at cursor {cursor} with {} keys", found.len());
 }
 
-/// Keyless commands cover only the shard's own part of database 0.
+/// On a shard's Redis Cluster port, commands without key arguments see only that shard's keys in
+/// database 0.
 fn keyless_commands_see_only_local_keys(driver: &str) {
     for shards in [1, 2, 3] {
         let node = start(driver, shards);

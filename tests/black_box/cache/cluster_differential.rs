@@ -1,7 +1,7 @@
-//! Differential test of the cluster ports against a Valkey cluster with the same slots. Compares
-//! redirections, errors, transactions and the final keyspace.
+//! Differential test of the Redis Cluster ports against a Valkey cluster with the same slots.
+//! Compares redirections, errors, transactions and the final keyspace.
 //!
-//! `CORELANE_SEED=N` selects other scripts.
+//! `CORELANE_SEED=N` selects other random command sequences.
 
 use std::net::SocketAddr;
 
@@ -171,7 +171,8 @@ fn difference(
     (our != their).then(|| format!("seed {seed}: ours holds\n  {our:?}\n  and not\n  {their:?}"))
 }
 
-/// Counts of reply kinds, used to check that the scripts cover the interesting cases.
+/// Counts of reply kinds, used to check that the random command sequences cover the interesting
+/// cases.
 #[derive(Default)]
 struct Counts {
     moved: usize,

@@ -40,7 +40,7 @@ fn in_stages(before: &[&[&str]], after: &[&[&str]], round: u64) -> Vec<u8> {
     script
 }
 
-/// Sends a script of `requests` commands and returns the last reply.
+/// Sends `script`, a pipeline of `requests` encoded commands, and returns the last reply.
 fn play(client: &mut Client, script: &[u8], requests: usize) -> Value {
     client.send(script);
     let replies = client.replies(requests);

@@ -1,8 +1,8 @@
 //! Crashes a node at random moments under load, and restarts it with a different shard count. With
-//! `always`, every acknowledged write survives. No operation is ever applied in part.
+//! durability `always`, every acknowledged write survives. No operation is ever applied in part.
 //!
-//! To run more crashes, including power cuts on a private file system:
-//! `CORELANE_CRASHES=200 ./test quick crashes:: --include-ignored --nocapture`
+//! To run more crashes, including power cuts on a private file system: `CORELANE_CRASHES=200 ./test
+//! quick crashes:: --include-ignored --nocapture`
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -58,7 +58,8 @@ fn round(client: usize, n: i64) -> Vec<Vec<String>> {
     }
 }
 
-/// The progress of one client.
+/// Records which of one test client's numbered rounds of writes the node has acknowledged, and
+/// when.
 #[derive(Default)]
 struct Progress {
     /// The last round of writes that the node has acknowledged.
@@ -66,12 +67,14 @@ struct Progress {
     requested: i64,
     /// The number of the round of writes at which the client started.
     began: i64,
-    /// Recently acknowledged rounds and their times.
+    /// The client's recently acknowledged rounds of writes, as (time of acknowledgement, round
+    /// number).
     lately: VecDeque<(Instant, i64)>,
 }
 
 impl Progress {
-    /// Returns the last round acknowledged at or before `then`.
+    /// Returns the number of the last round of writes that the node acknowledged at or before
+    /// `then`.
     fn told_before(&self, then: Instant) -> i64 {
         self.lately.iter().rev().find(|(at, _)| *at <= then).map_or(self.began, |(_, n)| *n)
     }

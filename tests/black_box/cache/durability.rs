@@ -1,5 +1,5 @@
-//! Durability across crashes and shard count changes. `always` loses no acknowledged write, and the
-//! default loses none older than a second.
+//! Durability across crashes and shard count changes. `appendfsync always` loses no acknowledged
+//! write, and the default loses none older than a second.
 
 use std::fs::{self, File};
 use std::io::Read;

@@ -1,4 +1,5 @@
-//! Settings that outlast a restart: those of flags, of the Keyspace, and of CONFIG REWRITE.
+//! Tests of cache settings that survive a restart: those from flags, from the Keyspace document,
+//! and from CONFIG REWRITE.
 
 use support::http_node::Folder;
 use support::{Node, Options, Value};

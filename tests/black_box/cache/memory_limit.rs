@@ -1,5 +1,6 @@
 //! Eviction enforces `maxmemory`, also when new values are much larger than the evicted ones and
-//! when the limit is lowered. Also covers the precedence of the flag, CONFIG SET and the Keyspace.
+//! when the limit is lowered. Also covers the precedence of the flag, CONFIG SET and the Keyspace
+//! document.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use support::{Client, Node, Options, eventually};
 
 const ACCOUNTS: usize = 16;
 const TOTAL: i64 = 1_600;
-/// Minimum number of rounds per client.
+/// Minimum number of operations that each concurrent test client must complete.
 const ROUNDS: u64 = 500;
 
 fn start(driver: &str, shards: u16) -> Node {

@@ -96,7 +96,7 @@ fn documents_are_shown_compared_and_deleted() {
     assert_eq!(all["items"].as_array().map(Vec::len), Some(0), "{all}");
 }
 
-/// `diff` masks Secret values, and `--exit-code` reports whether anything differs.
+/// `corelane diff` masks Secret values, and `--exit-code` reports whether anything differs.
 #[test]
 fn diff_masks_secrets_and_sets_the_exit_status() {
     let dir = Folder::new();
@@ -167,7 +167,8 @@ fn apply_on_a_statically_configured_node_explains_the_migration() {
     assert!(!output.good && output.err.contains("--data-dir"), "{output:?}");
 }
 
-/// Flags override an applied configuration. The node logs this, and retains that configuration.
+/// Command-line flags override the configuration stored by `corelane apply`. The node logs this,
+/// and keeps the stored configuration.
 #[test]
 fn flags_that_override_an_applied_configuration_are_logged() {
     let server = http_peers::node("applied", 0, Duration::from_secs(5));

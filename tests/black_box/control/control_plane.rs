@@ -76,8 +76,8 @@ pub(crate) fn make_leader(via_node: &Node, number: &str) {
     });
 }
 
-/// Waits until a node knows three voters in the jobs Raft group, which is the last group to get its
-/// voters.
+/// Waits until a node knows three voters in the job scheduler's Raft group, which is the last Raft
+/// group to get its voters.
 #[track_caller]
 pub(crate) fn wait_for_job_voters(node: &Node) {
     eventually("three vote on jobs", SOON, || {

@@ -1,5 +1,5 @@
-//! Rate limits of the node's limit service on real nodes: across a cluster, through every
-//! interface, and across restarts.
+//! Tests of rate limits on real nodes: across a cluster, through every interface, and across
+//! restarts.
 
 use std::time::Duration;
 
@@ -36,7 +36,8 @@ fn status(node: &Node, path: &str) -> u16 {
     HttpClient::connect(node.http[0]).get(path).status
 }
 
-/// Whether CL.THROTTLE admits the quantity, and the tokens left.
+/// Sends CL.THROTTLE for `quantity` tokens of `bucket`. Returns whether they were granted, and how
+/// many tokens are left.
 fn throttle(node: &Node, bucket: &str, quantity: u32) -> (bool, i64) {
     let reply = node.client().call(&format!("CL.THROTTLE {bucket} 0 1 1 {quantity}"));
     (reply.items()[0].int() == 0, reply.items()[2].int())

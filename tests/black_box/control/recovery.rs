@@ -71,7 +71,8 @@ fn a_backup_restores_a_cluster_that_lost_all_nodes() {
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\nspec:\n  \
     schedule: '@yearly'\n  command: {argv: [sh, -c, 'echo token $CORELANE_FENCING_TOKEN']}\n";
 
-/// Starts run `number` of [`JOB`] and returns its fencing token.
+/// Starts a run of [`JOB`], which must get the run ID `number`, and returns the fencing token that
+/// the run prints.
 fn token_of_run(node: &Node, number: &str) -> u64 {
     eventually("it starts", SOON, || {
         let printed = run_with(node.admin, &["job", "run", "note"], "");

@@ -1,5 +1,5 @@
-//! Tests the probe for an in-sync cache and `status --strict`, while a machine of a cluster is
-//! replaced.
+//! Tests the cache's in-sync readiness probe and `corelane status --strict` while a node of the
+//! cluster is replaced.
 
 use rustix::process::Signal;
 use support::commands::{apply_soon, run_with};

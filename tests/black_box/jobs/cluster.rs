@@ -22,7 +22,7 @@ pub(super) fn start(dir: &Folder, name: &str, more: &[&str]) -> Node {
     Node::start_with(more.iter().fold(options, |options, flag| options.arg(*flag)))
 }
 
-/// Joins two worker nodes to `first`, and waits until all three run jobs and vote.
+/// Joins two worker nodes to `first`, and waits until all three accept jobs and are Raft voters.
 pub(super) fn cluster(dir: &Folder, first: Node) -> [Node; 3] {
     let line = must(first.admin, &["cluster", "token"]);
     let join = line.trim_end().strip_prefix("corelane serve --join ").expect("a line to paste");
@@ -110,8 +110,8 @@ pub(super) fn lines(dir: &Folder, file: &str) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// On drop, kills the processes listed in the file `processes`. Killed nodes leave them behind, and
-/// no restart cleans them up.
+/// A guard that, on drop, kills the job processes listed in the test's file `processes`. Killed
+/// nodes leave them running.
 struct Cleanup<'a>(&'a Folder);
 
 impl Drop for Cleanup<'_> {
@@ -193,7 +193,8 @@ fn no_due_run_is_lost_when_the_scheduler_is_killed() {
     assert!(seen.values().all(|tokens| tokens.is_sorted()), "{seen:?}");
 }
 
-/// When a single node forms a cluster, its active run continues, and all nodes see its run history.
+/// When a single node forms a cluster, its active job run continues, and all nodes see its job
+/// history.
 #[test]
 fn a_single_nodes_runs_carry_over_to_its_cluster() {
     let dir = Folder::new();
@@ -284,7 +285,8 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
     eventually("it ends", SOON, || states(&first, "often") == ["Cancelled"]);
 }
 
-/// A removed node can no longer report results, so it stops its runs and they restart elsewhere.
+/// A node that is removed from the cluster can no longer report results, so it stops its job runs,
+/// and they restart elsewhere.
 #[test]
 fn a_removed_node_ends_its_runs() {
     let dir = Folder::new();

@@ -14,7 +14,7 @@ use super::cluster::{SOON, cluster, command, kill, lines, scheduler, start, stat
 pub(super) const SECRET: &str =
     "---\napiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {PASSWORD: hunter2-x}\n";
 
-/// Starts a run once the scheduler knows the job.
+/// Starts a run of `job` as soon as the job scheduler knows that job.
 pub(super) fn run(node: &Node, job: &str) {
     eventually("the scheduler knows the job", SOON, || {
         run_with(node.admin, &["job", "runs", job], "").good

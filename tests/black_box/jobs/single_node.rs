@@ -203,7 +203,7 @@ fn a_script_waits_for_the_result() {
     eventually("the others are forgotten", LIMIT, || runs(&node) == ["repeated Succeeded"]);
 }
 
-/// The exit status distinguishes a failed run from an unknown result.
+/// The exit status of `corelane job` distinguishes a failed run from one whose result is unknown.
 #[test]
 fn an_unknown_result_has_its_own_exit_status() {
     let site = Site::new(&command("bad", "  schedule: \"@yearly\"", "printf half; exit 3"));
@@ -221,7 +221,7 @@ fn an_unknown_result_has_its_own_exit_status() {
     assert_eq!(ended_at(admin, &["run", "--wait", "bad"]).0, Some(125));
 }
 
-/// Truncated output is reported on stderr.
+/// Long output of a job run is either printed completely, or reported as truncated on stderr.
 #[test]
 fn long_output_is_complete_or_reported_as_truncated() {
     let write = |bytes: &str| format!("yes | head -c {bytes}");
@@ -246,7 +246,8 @@ fn long_output_is_complete_or_reported_as_truncated() {
     }
 }
 
-/// If a node restart interrupts a run, `--wait` reports the result of the next attempt.
+/// If a node restart interrupts a job run, `corelane job run --wait` reports the result of the next
+/// attempt.
 #[test]
 fn waiting_for_a_run_survives_a_node_restart() {
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
@@ -292,7 +293,7 @@ fn a_job_name_selects_its_only_active_run() {
     assert!(number.contains("`corelane job run --again "), "{number}");
 }
 
-/// Imports a directory of manifests, a directory of crontabs, and stdin.
+/// `corelane job import` accepts a directory of manifests, a directory of crontabs, and stdin.
 #[test]
 fn several_files_are_imported_together() {
     let dir = Folder::new();
@@ -370,7 +371,7 @@ fn resume_reports_that_a_suspended_job_stays_suspended() {
     }
 }
 
-/// Returns the ID that marks the processes of the jobs of this test's node.
+/// Returns the ID with which the test's node tags the processes of its jobs, read from its job log.
 fn identity(site: &Site) -> String {
     let log = fs::read(site.0.join("data/jobs/log")).expect("the log");
     let first = log.split(|byte| *byte == b'\n').next().expect("a line");
@@ -530,7 +531,8 @@ fn a_job_with_items_has_the_results_of_all() {
     assert!(output.good && output.err.contains("run 2 is that of y"), "{output:?}");
 }
 
-/// Child processes get time to clean up, even though their parent shell exits on the first signal.
+/// When a job is cancelled, its child processes get time to clean up, even though their parent
+/// shell exits on the first signal.
 #[test]
 fn a_cancelled_command_can_clean_up() {
     let script =
@@ -584,8 +586,8 @@ fn https_jobs_verify_certificates() {
     assert_eq!(upstream.requests(), 1);
 }
 
-/// `direct: true` bypasses the node's routes. The test needs a second name for 127.0.0.1 in
-/// /etc/hosts.
+/// An HTTP job with `direct: true` bypasses the node's routes. The test needs a second name for
+/// 127.0.0.1 in /etc/hosts.
 #[test]
 fn direct_requests_bypass_the_routes() {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
@@ -639,7 +641,7 @@ fn cgroups_of_a_killed_node_are_removed_on_restart() {
     eventually("they are gone", LIMIT, || control_groups(&site) == 0 && processes_of(&site) == 0);
 }
 
-/// A command runs as the configured user, and with resource limits if cgroups are available.
+/// A job's command runs as the configured user, and with resource limits if cgroups are available.
 #[test]
 fn a_command_has_its_user_and_its_limits() {
     // The shell buffers the substituted output in memory, which exceeds the limit.

@@ -16,7 +16,7 @@ use super::{
 };
 
 const CASES: &str = include_str!("conformance.txt");
-/// The first port of the test cases, each of which gets ten consecutive ports.
+/// The start of the port range from which each conformance test case gets ten consecutive ports.
 const FIRST_PORT: u16 = 10_000;
 /// Number of requests with which a weighted traffic split is checked. With this many, the allowed
 /// deviation (`TOLERANCE`) is six standard deviations of a backend's share, so the check does not

@@ -32,7 +32,8 @@ fn install() -> Vec<Value> {
     list["items"].as_array().expect("a list").clone()
 }
 
-/// A Helm release whose pod `n` runs on machine `first_machine + n`.
+/// A Helm release of the StatefulSet, whose pod `n` runs on the simulated machine
+/// `first_machine + n`.
 struct Release {
     set: StatefulSet,
     machines: Machines,
@@ -60,8 +61,8 @@ impl Release {
         self.on(pod, port, |at| TcpStream::connect(at).is_ok() && http::get(at, path).0 == 200)
     }
 
-    /// Waits until all pods are ready, are voters and have replicated the keys. Returns their node
-    /// IDs.
+    /// Waits until all pods are ready, are Raft voters and have replicated the cache's keys.
+    /// Returns their node IDs.
     #[track_caller]
     fn wait_until_formed(&self) -> BTreeSet<String> {
         let mut nodes = Vec::new();
@@ -96,7 +97,8 @@ impl Release {
         reply.expect("a reply").text()
     }
 
-    /// Starts pod 0 alone. It must be alive, and wait for the others.
+    /// Starts only pod 0 of the StatefulSet, and checks that it is live while it waits for the
+    /// other pods.
     #[track_caller]
     fn start_first_alone(&self) -> Process {
         let pod = self.start(0);

@@ -1,4 +1,5 @@
-//! Two clusters with their own CAs: exports, the mesh gateway, and failover.
+//! Tests of two mesh clusters with separate CAs: Services exported to the other cluster, the mesh
+//! gateway, and failover.
 
 use std::process::Command;
 

@@ -26,7 +26,8 @@ fn setting(node: &Node, name: &str) -> String {
     node.client().call(&format!("CONFIG GET {name}")).items()[1].text()
 }
 
-/// A Keyspace with `durability: none` is still stored, and can be replaced later.
+/// A Keyspace document with `durability: none` is itself still persisted, and can be replaced
+/// later.
 #[test]
 fn durability_none_can_be_reverted() {
     let (dir, resp) = (fresh_dir(), free_address().to_string());
@@ -49,7 +50,8 @@ fn durability_none_can_be_reverted() {
     fs::remove_dir_all(dir).expect("clean up");
 }
 
-/// The default directory depends on the port. After a port change, the log points to the old keys.
+/// The default data directory depends on the Redis port. After a port change, the log names the
+/// directory with the old keys.
 #[test]
 fn keys_of_another_port_are_named() {
     let dir = fresh_dir();

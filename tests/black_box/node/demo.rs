@@ -58,7 +58,7 @@ impl Demo {
         rest.split_once("/ui/").expect("a URL").0.parse().expect("an address")
     }
 
-    /// The number of live processes that work in the demo's directory.
+    /// The number of running processes whose working directory is in the demo's directory.
     fn children(&self) -> usize {
         let temporary = self.temporary.canonicalize().expect("the directory exists");
         let processes = fs::read_dir("/proc").expect("read /proc").flatten();

@@ -1,4 +1,5 @@
-//! Problems in `status` and in alerts, the tap, the key browser, and the help files.
+//! Tests of problem reports in `corelane status` and in Prometheus alerts, `corelane tap`, the
+//! console's key browser, and the man pages and shell completions.
 
 use std::process::Command;
 use std::time::Duration;

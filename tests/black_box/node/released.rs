@@ -35,8 +35,8 @@ const SOON: Duration = Duration::from_secs(20);
 /// The Git commits of the earlier releases whose data directories are archived as test fixtures.
 const RELEASES: [&str; 1] = ["65b804b"];
 
-/// The commands that produced the archived keys: some before the snapshot, some after it. Keys with
-/// a five-minute TTL have expired by the time the files are read.
+/// The commands that produced the keys in the archived data directories: some before the snapshot,
+/// some after it. Keys with a five-minute TTL have expired by the time the files are read.
 const WRITES: &[&str] = &[
     "MSET string one overwritten old removed x number 41",
     "SET expiring x PXAT 4102444800000",
@@ -256,7 +256,8 @@ pub(super) fn folder_of(release: &str) -> PathBuf {
     root().join("tests/released").join(release)
 }
 
-/// Unpacks data directories of a release.
+/// Unpacks the archive `file`, with data directories written by an earlier release, into a
+/// temporary directory.
 pub(super) fn unpack(release: &str, file: &str) -> Folder {
     let dir = Folder::new();
     let mut tar = Command::new("tar");
@@ -310,8 +311,8 @@ fn data_of_several_shards_opens() {
     }
 }
 
-/// Opens the archived clusters. Their members reuse stored peer ports, so this runs in a private
-/// network namespace.
+/// Starts the clusters whose data directories earlier releases wrote. Their members reuse stored
+/// peer ports, so this runs in a private network namespace.
 #[test]
 fn clusters() {
     tools::alone(module_path!(), "clusters");
@@ -411,7 +412,8 @@ fn write_shards(dir: &Folder) {
     end(node, Signal::TERM);
 }
 
-/// Writes enough entries to compact the log, so that it starts with a snapshot.
+/// Writes the data directory of a one-node cluster, with enough Raft entries that the log is
+/// compacted and starts with a snapshot.
 fn write_cluster_of_one(dir: &Folder) {
     let node = start(dir, "data", &["--peer", "127.0.0.1:21010"]);
     apply(node.admin, DOCUMENTS);

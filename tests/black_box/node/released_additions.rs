@@ -28,7 +28,7 @@ fn take_token(client: &mut Client) -> i64 {
     client.call("CL.THROTTLE quota 0 1 1").items()[2].int()
 }
 
-/// Writes a stream with the entries 2-0 and 3-0, of which 2-0 is pending.
+/// Writes a stream with the entries 2-0 and 3-0, of which 2-0 is pending in a consumer group.
 fn write_stream(client: &mut Client, key: &str) {
     for command in [
         "XADD KEY 1-0 f a",

@@ -1,5 +1,5 @@
 //! Tests that this release reads an earlier release's memcached items, JSON documents, stored
-//! settings and idempotent producers.
+//! settings and deduplication state of stream producers.
 //!
 //! The archive has each key twice: `in-snapshot:*` was written before a SAVE, and `in-journal:*`
 //! after it.

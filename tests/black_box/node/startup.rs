@@ -70,7 +70,7 @@ fn with_default_cluster(driver: &str) -> Node {
     Node::start_with(Options { default_cluster: true, ..options })
 }
 
-/// The default cluster ports are opened either all or not at all, and the node reports which.
+/// The default Redis Cluster ports are opened either all or not at all, and the node reports which.
 fn default_ports(driver: &str) {
     let [first, second] = [7000, 7001].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let node = with_default_cluster(driver);

@@ -24,7 +24,8 @@ const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
 
 on_each_driver!(clients_and_journal_survive, keys_survive_without_a_journal);
 
-/// A client that repeats a step until stopped. The step returns whether it made progress.
+/// A background client that repeats an operation until stopped. The operation returns whether it
+/// made progress.
 struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -46,7 +47,8 @@ impl Load {
         load
     }
 
-    /// Sends requests, and panics if one fails.
+    /// Starts a background client that keeps sending HTTP requests for `path`, and panics if one
+    /// fails.
     fn http(address: SocketAddr, path: &'static str, keeps_alive: bool) -> Self {
         let mut open = None;
         Self::start(move |_| {
@@ -93,7 +95,7 @@ impl Load {
         });
     }
 
-    /// Returns the number of successful steps.
+    /// Stops the background client, and returns its number of successful operations.
     fn finish(mut self) -> u64 {
         self.wait_for_progress();
         self.stop.store(true, Ordering::Relaxed);

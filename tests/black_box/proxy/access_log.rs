@@ -51,7 +51,8 @@ struct Saw {
     cause: &'static str,
 }
 
-/// Sends the `n`-th request of a mix, and returns its unique ID and the client's view of it.
+/// Sends the `n`-th of a series of varied requests. Returns its unique ID, and the status and byte
+/// counts that the client observed.
 fn ask(web: &mut HttpClient, n: usize) -> (String, Saw) {
     let id = format!("request-{:p}-{n}", &raw const *web);
     let (method, path, body) = match n % 6 {
@@ -228,7 +229,7 @@ impl Drop for Disk {
     }
 }
 
-/// Returns the node's count of lines that were dropped or could not be written.
+/// Returns the node's count of access log lines that were dropped or could not be written.
 fn lost(node: &Node) -> u64 {
     let fate = |fate: &str| {
         counter(node, "corelane_access_log_lines_total", &[&format!("fate=\"{fate}\"")])
@@ -292,8 +293,8 @@ fn expect_a_line(web: &mut HttpClient, reader: &mut fs::File) {
     serde_json::from_slice::<Value>(line).expect("the first line is whole");
 }
 
-/// A pipe without a reader is reported at startup and on SIGHUP, without blocking. A later reader
-/// gets the new lines.
+/// An access log pipe without a reader is reported at startup and on SIGHUP, without blocking. A
+/// later reader gets the new lines.
 fn a_pipe_without_a_reader(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let pipe = named_pipe(&dir);
@@ -324,7 +325,7 @@ fn a_pipe_without_a_reader(driver: &str) {
     assert_eq!(node.wait(Duration::from_secs(10)).code(), Some(0));
 }
 
-/// A pipe whose reader has stopped stalls neither requests nor shutdown.
+/// An access log pipe whose reader has stopped stalls neither requests nor shutdown.
 fn a_stuck_log_stalls_nobody(driver: &str) {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let pipe = named_pipe(&dir);

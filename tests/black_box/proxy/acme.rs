@@ -1,4 +1,5 @@
-//! Automatic HTTPS against Pebble: the three challenges, renewal, storage, clusters and failures.
+//! Automatic HTTPS against the ACME test server Pebble: the three challenge types, renewal,
+//! storage, clusters and failures.
 
 use std::fs;
 use std::net::SocketAddr;

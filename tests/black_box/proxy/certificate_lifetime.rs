@@ -1,4 +1,5 @@
-//! Certificates that expire or become valid while a node runs, and the choice by key type.
+//! Tests of certificates that expire or become valid while a node runs, and of certificate
+//! selection by key type.
 
 use std::fs;
 use std::process::Command;

@@ -22,7 +22,8 @@ fn read(name: &str) -> File {
     support::proxy_script::parse(&text, support::proxy_script::sockets::long())
 }
 
-/// Plays all cases of a conversation file against a node with the given I/O driver.
+/// Runs all scripted client and backend exchanges in the file `name` against a node with the given
+/// I/O driver.
 #[track_caller]
 fn hold(name: &str, driver: &str) {
     let file = read(name);
@@ -53,7 +54,7 @@ fn hold(name: &str, driver: &str) {
     assert!(played > 0, "none was played");
 }
 
-/// Generates one test per file and driver.
+/// Generates one test for each file of scripted HTTP exchanges and each I/O driver.
 macro_rules! files {
     ($($name:ident),* $(,)?) => {
         const FILES: &[&str] = &[$(stringify!($name)),*];

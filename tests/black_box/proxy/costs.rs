@@ -19,7 +19,8 @@ fn staged(driver: &str) -> (Upstream, Node, usize) {
     stage(driver)
 }
 
-/// In each of three rounds, a thousand clients start a large upload and stall.
+/// Checks that memory stays low while a thousand clients start a large upload and stall, three
+/// times in a row.
 fn stalled_uploads_cost_little(driver: &str) {
     const CLIENTS: usize = 1_000;
     let (upstream, node, files) = staged(driver);
@@ -51,8 +52,8 @@ fn stalled_uploads_cost_little(driver: &str) {
 /// buffers plus allocator fragmentation.
 const NO_BURST: u64 = 20 << 20;
 
-/// Waits until the node's memory is at most `max`. A low-priority thread releases burst memory at
-/// least every six seconds.
+/// Waits until the node's memory use is at most `max`. A low-priority thread returns the memory of
+/// traffic bursts to the system at least every six seconds.
 #[track_caller]
 fn memory_comes_back(node: &Node, max: u64) {
     let end = Instant::now() + Duration::from_secs(60);

@@ -1,5 +1,5 @@
-//! Sticky sessions, redacted queries, error pages from files, and the checks of filters. The
-//! conversations in `filters.http` cover the other filters.
+//! Sticky sessions, redacted queries, error pages from files, and the validation of filters. The
+//! scripted cases in `filters.http` cover the other filters.
 
 use std::fs;
 use std::process::Command;

@@ -13,7 +13,7 @@ fn routes(node: &Node) -> String {
     http::get(node.admin, "/routes").2
 }
 
-/// Failures are reported from the first failed request until the next success.
+/// A backend is reported as failing from its first failed request until its next success.
 #[test]
 fn a_backend_that_is_down_and_comes_back() {
     let backend = free_address();

@@ -11,7 +11,8 @@ use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::Upstream;
 use support::{Node, Options, Value, connect_from, eventually};
 
-/// Starts a node with `shards` shards whose only route has `limits`.
+/// Starts a node with `shards` shards and a single route, to which the rate limits in the YAML
+/// `limits` apply.
 fn limited(driver: &str, shards: u16, upstream: &Upstream, limits: &str) -> (Node, Folder) {
     let policy = format!(
         "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {{name: all}}\nspec:\n  \
@@ -135,7 +136,8 @@ fn every_interval_holds(admitted: &mut [Admitted]) {
     }
 }
 
-/// HTTP and RESP share a bucket, whose name consists of the limit's name and the key value.
+/// HTTP and Redis clients share a rate limit bucket, whose name consists of the limit's name and
+/// the key value.
 fn http_and_resp_share_a_bucket(driver: &str) {
     let upstream = Upstream::start();
     for shards in [1, 3] {

@@ -155,8 +155,8 @@ fn an_aborted_upload_ends_the_backend_connection(driver: &str) {
     eventually("each is counted", LIMIT, || errors(&node, "client_gone") == SIZES.len() as u64);
 }
 
-/// Opens a close-delimited response, a tunnel and a TCP relay, and leaves them quiet. Returns the
-/// node, and the client's and the backend's end of each.
+/// Opens three idle streams through the proxy: a close-delimited response, an upgraded connection
+/// and a TCP relay. Returns the node, and the client's and the backend's end of each.
 fn open_streams(driver: &str) -> (Node, Vec<(BufReader<TcpStream>, TcpStream)>) {
     let (sender, accepted) = mpsc::channel();
     let server = backend(move |conn, status| {

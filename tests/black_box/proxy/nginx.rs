@@ -21,7 +21,7 @@ use support::strict_http_reader::{Found, From, Message, read_from};
 use support::{BUSY, Node, Options, eventually, node};
 
 const LIMIT: Duration = Duration::from_secs(10);
-/// Number of exchanges per run.
+/// Number of generated request and response pairs in one test run.
 const EXCHANGES: usize = 1_500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ const DIFFERENCES: &[(Side, &str, &str)] = &[
     (Side::Response, "keep-alive", "hop-by-hop"),
 ];
 
-/// Starts a backend that sends the response of the exchange whose number is in the path.
+/// Starts a backend that sends the pre-generated response whose index is in the request path.
 fn server(from: From, exchanges: &Arc<Vec<Exchange>>) -> Server {
     let exchanges = Arc::clone(exchanges);
     Server::start(
@@ -138,7 +138,7 @@ struct Asker {
 }
 
 impl Asker {
-    /// Sends a request in fragments of the given sizes and reads its response.
+    /// Sends the request of `exchange` in fragments of the sizes `pieces`, and reads its response.
     fn ask(&mut self, exchange: &Exchange, pieces: &[usize]) -> Result<Message, String> {
         if self.stream.is_none() {
             let stream = TcpStream::connect_timeout(&self.to, LIMIT * BUSY).expect("connect");

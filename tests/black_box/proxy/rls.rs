@@ -33,8 +33,8 @@ spec:
   limits: [{name: budget, algorithm: slidingWindow, rate: 100, period: 1000h, overdraft: true}]
 ";
 
-/// Starts a node with three shards, so that most buckets are on a different shard than the
-/// connection.
+/// Starts a node with three shards, so that most rate limit buckets are on a different shard than
+/// the connection.
 fn start(driver: &str, backend: SocketAddr, dir: &Folder) -> (Node, SocketAddr) {
     let file = dir.write("a.yaml", &manifests(&[backend], "", POLICIES));
     let options = Options::driver(driver).arg("--shards").arg("3").arg("--rls=127.0.0.1:0");

@@ -225,7 +225,8 @@ fn judge(seen: &[Seen], wanted: &[String], cut: Option<&str>) -> Result<(), Stri
     }
 }
 
-/// Checks that the error counters have grown by exactly the expected rejections.
+/// Checks that the node's error counters have grown from `before` by exactly the proxy-generated
+/// errors in `replies`.
 fn counted(
     node: &Node,
     before: &BTreeMap<String, u64>,
@@ -274,8 +275,8 @@ fn no_request_is_smuggled(driver: &str) {
     assert!(cases.len() > 150, "{} cases", cases.len());
 }
 
-/// Sends a test case's bytes as the backend's response to `/first`, and checks that the next
-/// response is unaffected.
+/// Sends a smuggling test case's bytes as the backend's response to `/first`, and checks that the
+/// next response is unaffected.
 fn play_answer(case: &Case, node: &Node, server: &Server) -> Result<(), String> {
     drop(server.take());
     let (wanted, second) = case.wanted.rsplit_once(' ').expect("WANTED same or other");

@@ -205,7 +205,8 @@ fn a_changed_secret_is_reloaded_without_a_signal() {
     assert_eq!(subject(secure, "x"), "CN=second.test");
 }
 
-/// Each of several certificates is selected by its names, and is reloaded independently.
+/// With several `--tls-cert` flags, each certificate is selected by SNI, and is reloaded
+/// independently.
 #[test]
 fn several_certificates_by_flags() {
     let authority = Authority::new();

@@ -185,8 +185,8 @@ impl Cluster {
         drop(member);
     }
 
-    /// Waits until three nodes vote, all serve the newest configuration revision, and all cache
-    /// replicas are in sync.
+    /// Waits until the cluster has three Raft voters, all nodes serve the newest configuration
+    /// revision, and all cache replicas are in sync.
     pub(super) fn wait_until_settled(&self, replicas: usize) {
         let first = self.members().next().expect("a member");
         eventually("all nodes serve the newest revision", TIMEOUT, || {

@@ -1,8 +1,8 @@
 //! Soak test: real nodes under verified load, with random faults, membership changes and
 //! configuration changes.
 //!
-//! After each change, every node must have the keys, users, quota, job history and routes of a
-//! model. Run it with `./test soak`; CONTRIBUTING.md has its variables.
+//! After each change, every node's keys, users, quota, job history and routes must match a model of
+//! the expected state. Run it with `./test soak`; CONTRIBUTING.md lists its environment variables.
 
 mod changes;
 mod cluster;

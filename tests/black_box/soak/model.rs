@@ -37,7 +37,7 @@ impl Model {
         1_000_000 + self.edits % 3 * 1_000
     }
 
-    /// Applies the model's configuration.
+    /// Applies the soak test's expected configuration to the cluster.
     pub(super) fn apply(&self, cluster: &Cluster) {
         let Self { edits, replicas, .. } = self;
         let rate = self.rate();
@@ -126,7 +126,8 @@ impl Model {
     }
 }
 
-/// Whether the user created in `step` can log in, or `None` if the node gives no definite reply.
+/// Whether the ACL user created in soak test step `step` can log in, or `None` if the node gives no
+/// definite reply.
 fn login(step: usize) -> Option<bool> {
     let mut client = Client::try_connect(RESP).ok()?;
     client.send(format!("AUTH user{step} secret\r\n").as_bytes());

@@ -36,7 +36,7 @@ pub struct Client {
     out: Vec<u8>,
     written: usize,
     places: Vec<Place>,
-    /// Numbers of the requests that await a response.
+    /// The request log indexes of this client's requests that await a response.
     pub waiting: VecDeque<usize>,
     reader: Reader,
     depth: usize,
@@ -95,7 +95,7 @@ impl Client {
         self.link.is_some() && (!self.waiting.is_empty() || self.tunnel.is_some())
     }
 
-    /// Returns the number of the request that the client waits for.
+    /// Returns the request log index of the request whose response the client is waiting for.
     pub fn at_hand(&self) -> Option<usize> {
         self.waiting.front().copied().or(self.tunnel)
     }
@@ -196,7 +196,8 @@ impl Client {
         };
     }
 
-    /// Performs one randomly chosen possible action. Returns whether that was a new request.
+    /// Makes the simulated client perform one of its currently possible actions, chosen at random.
+    /// Returns whether that was a new request.
     pub fn act(
         &mut self,
         net: &mut Net,

@@ -23,7 +23,8 @@ fn decided(entry: &Entry, end: Nanos) -> Option<Span> {
     Some(Span { from: from.0, to: to.0 })
 }
 
-/// Checks all limits over the whole run. Returns the numbers of admitted and rejected requests.
+/// Checks that every rate limit was enforced correctly throughout a simulation run. Returns the
+/// numbers of admitted and rejected requests.
 pub fn hold(log: &RequestLog, end: Nanos) -> Result<(usize, usize), String> {
     let mut sum = (0, 0);
     for key in 0..KEYS {

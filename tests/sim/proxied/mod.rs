@@ -29,10 +29,10 @@ use super::trace::Trace;
 use plan::{EVENTS, Event};
 use world::World;
 
-/// Seeds that every test run tries.
+/// The proxy simulation seeds to run unless `SIM_SEEDS` is set.
 const SEEDS: Range<u64> = 0..80;
 
-/// The statistics of a run that passed.
+/// The statistics of a proxy simulation run that passed.
 #[derive(Default)]
 struct Run {
     hash: u64,
@@ -79,7 +79,8 @@ fn check(seed: u64) -> Run {
     seeds::check(seed, "proxied::proxy_seeds", run)
 }
 
-/// Causes of local error responses that a large set of runs must cover.
+/// The causes of proxy-generated error responses, each of which must occur in a large batch of
+/// simulation runs.
 const CAUSES: [&str; 9] = [
     "no_path",
     "no_endpoint",

@@ -81,7 +81,8 @@ pub const EVENTS: [Event; 31] = [
 pub const SERVERS: usize = 4;
 pub const SERVICES: usize = 3;
 
-/// First path segment of each route. The last one matches no route.
+/// The first path segments that simulated clients request: one per route, and `none`, which matches
+/// no route.
 pub const ROUTES: [&str; 5] = ["a", "b", "c", "d", "none"];
 pub const TIMED: usize = 1;
 pub const KEYED: usize = 2;
@@ -91,7 +92,8 @@ pub const NOWHERE: usize = 4;
 /// also give it a backend timeout.
 pub const REQUEST_MS: u64 = 400;
 pub const BACKEND_MS: u64 = 150;
-/// Number of distinct values of the header that is the rate limit key of the `KEYED` route.
+/// Number of distinct values that simulated clients send in the header which one route uses as its
+/// rate limit key.
 pub const KEYS: usize = 5;
 
 /// The configuration of a rate limit.
@@ -116,7 +118,7 @@ pub const LIMITS: [Limit; 3] = [
 pub struct Map {
     pub members: [Vec<usize>; SERVICES],
     pub routes: [Option<usize>; NOWHERE],
-    /// Whether the `TIMED` route has a `backendRequest` timeout.
+    /// Whether the route with a request timeout (`TIMED`) also has a `backendRequest` timeout.
     pub limits_servers: bool,
 }
 
@@ -126,12 +128,13 @@ impl Map {
         Self { members, routes: [Some(0), Some(1), Some(2), Some(0)], limits_servers: true }
     }
 
-    /// Draws the initial configuration of a run.
+    /// Generates the random initial routing configuration of a simulation run.
     pub fn drawn(rng: &mut Rng) -> Self {
         Self { limits_servers: rng.chance(40), ..Self::first() }
     }
 
-    /// Draws a changed configuration. The rate-limited routes and their limits are retained.
+    /// Generates a random routing configuration for a reload. The rate-limited routes and their
+    /// limits stay the same.
     pub fn changed(rng: &mut Rng) -> Self {
         let mut map = Self::drawn(rng);
         for members in &mut map.members {
@@ -220,7 +223,7 @@ pub fn address(server: usize) -> SocketAddr {
     SocketAddr::from(([127, 0, 1, server as u8 + 1], 9_000))
 }
 
-/// The parameters of one proxy run.
+/// The parameters of one proxy simulation run.
 pub struct Plan {
     pub shards: u16,
     pub parcels: usize,

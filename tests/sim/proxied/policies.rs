@@ -28,7 +28,8 @@ struct Scenario {
     seed: u64,
     balance: &'static str,
     endpoints: Vec<Endpoint>,
-    /// Index of the first burst that is exposed to the faults. All endpoints are healthy before it.
+    /// Index of the first burst of requests during which endpoints misbehave. All endpoints are
+    /// healthy before it.
     first_faulty_burst: usize,
     bursts: Vec<usize>,
 }

@@ -1,5 +1,5 @@
-//! Records each request of a run, its backend attempts and its outcome, and checks their
-//! invariants.
+//! Records each request of a proxy simulation, its backend attempts and its outcome, and checks
+//! their invariants.
 //!
 //! Bodies are generated from the request number, so that bytes of different requests cannot be
 //! confused.
@@ -125,7 +125,7 @@ pub struct Generation {
     pub until: Option<Nanos>,
 }
 
-/// The record of all requests of a proxy run.
+/// The record of all requests of a proxy simulation run.
 #[derive(Default)]
 pub struct RequestLog {
     pub entries: Vec<Entry>,
@@ -357,7 +357,7 @@ impl RequestLog {
     }
 }
 
-/// Checks that a request may be retried after the attempt `last`.
+/// Checks that the proxy was allowed to retry request `n` after the attempt `last`.
 fn may_repeat(n: usize, request: &RequestInfo, last: &Attempt, times: usize) -> Result<(), String> {
     let idempotent = ["GET", "HEAD", "PUT", "DELETE", "OPTIONS"].contains(&request.method);
     // RFC 9112 section 9.3.1: retry only if the connection died before any response byte. A reset

@@ -5,7 +5,7 @@ use dataplane::driver::sim::Rng;
 use super::plan::{Event, Plan};
 use super::request_log::{ANSWERED, RequestInfo, content};
 
-/// A backend's fault during or after a response.
+/// A fault with which a simulated backend interrupts or follows a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     Close,
@@ -33,7 +33,8 @@ pub struct Response {
     pub switches: bool,
 }
 
-/// Draws the random faults that a run's plan enables. Draws none after fault injection has ended.
+/// The random source that decides which of a simulation's enabled faults occur. None occur after
+/// fault injection has ended.
 pub struct Dice<'a> {
     pub rng: &'a mut Rng,
     pub plan: &'a Plan,
@@ -41,13 +42,14 @@ pub struct Dice<'a> {
 }
 
 impl Dice<'_> {
-    /// Returns `true` with the given probability, if the plan includes `event`.
+    /// Returns `true` with a probability of `percent`, if `event` is enabled in this simulation
+    /// run.
     pub fn falls(&mut self, event: Event, percent: usize) -> bool {
         !self.healed && self.plan.has(event) && self.rng.chance(percent)
     }
 }
 
-/// Draws a body length, usually a small one.
+/// Chooses a random body length, usually a small one.
 pub fn length(dice: &mut Dice<'_>) -> usize {
     if dice.falls(Event::LongContent, 8) {
         return *dice.rng.pick(&[9_000, 40_000, 70_000, 300_000, 600_000]);
@@ -202,7 +204,7 @@ fn with_content(
     response
 }
 
-/// Draws the offset at which a fault interrupts the response, if any.
+/// Randomly chooses whether a fault interrupts `response`, and at which byte offset.
 fn stops(dice: &mut Dice<'_>, response: &mut Response) {
     let len = response.bytes.len();
     let at = if dice.rng.chance(40) { 0 } else { dice.rng.below(len) };

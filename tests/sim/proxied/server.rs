@@ -31,9 +31,10 @@ pub struct Conn {
     pub server: usize,
     pub link: usize,
     reader: Reader,
-    /// The number of the current request, and of its attempt.
+    /// The request log index of the request that this connection is serving, and the index of the
+    /// attempt.
     at: Option<(usize, usize)>,
-    /// The previous request and attempt on this connection.
+    /// The request log index and attempt index of the previous request on this connection.
     before: Option<(usize, usize)>,
     asked_whole: bool,
     /// Whether the response is sent before the request is complete.
@@ -126,7 +127,8 @@ impl Conn {
         net.is_readable(self.link) || self.idle_deed || can_write
     }
 
-    /// The offset up to which the response is written before its fault.
+    /// The number of response bytes that the backend will write: all, or only those before an
+    /// injected fault.
     fn limit(&self) -> usize {
         self.response.as_ref().map_or(0, |a| a.stop.map_or(a.bytes.len(), |(at, _)| at))
     }
@@ -135,7 +137,7 @@ impl Conn {
         self.written < self.limit()
     }
 
-    /// Reads and writes as far as possible.
+    /// Makes the simulated backend read and write on this connection as far as possible.
     pub fn act(
         &mut self,
         net: &mut Net,
@@ -195,7 +197,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Processes the received bytes.
+    /// Processes the bytes that the simulated backend has received from the proxy.
     fn process_input(
         &mut self,
         log: &mut RequestLog,

@@ -8,7 +8,8 @@ use super::scene::Scene;
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 
-/// A Service with round-robin or hashing over two endpoints in `127.0.NETWORK.0/24`.
+/// The YAML of a Service with the load balancing algorithm `balance` and two endpoints in
+/// `127.0.NETWORK.0/24`.
 pub(super) fn service(name: &str, network: u8, balance: &str, policy: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: Service\nspec: {{ports: [{{port: 80}}]}}\n\

@@ -1,4 +1,5 @@
-//! The final phases of a proxy run: recovery from faults, a leak check, and a drain under load.
+//! The final phases of a proxy simulation: recovery from faults, a leak check, and a drain under
+//! load.
 
 use std::collections::BTreeMap;
 

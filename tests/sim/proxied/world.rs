@@ -1,4 +1,5 @@
-//! One proxy run: its seed decides which actor takes the next step, and which faults occur.
+//! One proxy simulation run: its seed decides which shard, client or backend acts next, and which
+//! faults occur.
 //!
 //! If nothing can make progress while a client waits, the cause must be a client or backend that
 //! stalls on purpose. Otherwise a wake-up was lost, and the run fails.
@@ -21,10 +22,10 @@ use super::request_log::{Generation, RequestLog};
 use super::response::Dice;
 use super::server::{Calls, Server};
 
-/// Maximum number of steps in one phase of a run.
+/// Maximum number of steps in one phase of a proxy simulation.
 const MAX_STEPS: u64 = 400_000;
 
-/// The state and scheduler of one proxy run.
+/// The state and scheduler of one proxy simulation run.
 pub struct World<'a> {
     pub plan: Plan,
     pub node: Node,
@@ -40,7 +41,7 @@ pub struct World<'a> {
     /// The delayed directions of simulated connections, each with the step at which its delay ends.
     held: BTreeMap<(usize, bool), u64>,
     stalled: BTreeMap<usize, u64>,
-    /// The time of the last activity of a client, backend or link.
+    /// The time at which a simulated client, backend or network connection was last active.
     quiet_since: Nanos,
     pub requested: usize,
     pub asks: bool,
@@ -114,7 +115,7 @@ impl<'a> World<'a> {
         self.clients.iter().any(Client::waits)
     }
 
-    /// Takes steps until `done`.
+    /// Runs simulation steps until `done` returns `true`.
     pub fn run(&mut self, done: impl Fn(&Self) -> bool) -> Result<(), String> {
         let end = self.trace.steps + MAX_STEPS;
         while !done(self) {
@@ -145,7 +146,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Occasionally injects an external event into the node.
+    /// Occasionally injects an event into the simulation, such as a configuration change, a network
+    /// delay or a shard stall.
     fn disturb(&mut self) {
         if self.log.healed.is_some() {
             return;
@@ -212,7 +214,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Chooses one of the currently possible steps at random.
+    /// Chooses one of the currently possible simulation steps at random.
     fn choose(&mut self) -> Option<Choice> {
         let now = self.trace.steps;
         let mut choices: Vec<Choice> = Vec::new();

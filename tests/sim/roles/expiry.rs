@@ -29,8 +29,8 @@ pub struct Expiry {
     number: u64,
     pending: Option<Pending>,
     set: Option<Set>,
-    /// The mark with which `Checks::lowest_since` returns the lowest value that the wall clock has
-    /// had since this client's last request.
+    /// The token to pass to `Checks::lowest_since` to get the lowest wall clock value since this
+    /// client's last request.
     lowest: u64,
 }
 
@@ -98,7 +98,7 @@ impl Role for Expiry {
         Ok(())
     }
 
-    /// Switches to a new key, because the state of the current one is unknown.
+    /// Switches to a new key after a lost reply, because the current key's state is then unknown.
     fn lost(&mut self, _: &mut RoleContext<'_>, _: u32) {
         (self.pending, self.set) = (None, None);
         self.keys += 1;

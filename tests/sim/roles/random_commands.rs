@@ -1,5 +1,5 @@
-//! Miscellaneous commands on private keys: long-running commands, other databases, reply modes,
-//! errors and CLIENT KILL. Only the order and type of replies are checked.
+//! A client workload of miscellaneous commands on its own keys: long-running commands, other
+//! databases, reply modes, errors and CLIENT KILL. Only the order and type of replies are checked.
 
 use std::collections::BTreeMap;
 
@@ -189,7 +189,7 @@ impl Role for RandomCommands {
         if fits { Ok(()) } else { Err(format!("what is {}?", resp::render(value))) }
     }
 
-    /// Forgets the request and restarts the SCAN.
+    /// Handles a request whose reply was lost: forgets it, and restarts the client's SCAN.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
         self.pending.remove(&tag);
         self.cursor = "0".into();

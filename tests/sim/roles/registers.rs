@@ -14,7 +14,7 @@ const KEYS: usize = 6;
 
 /// Maps the reply to a request onto recorded operations.
 enum Pending {
-    /// A single operation with its own reply.
+    /// A single-key command, whose reply is the result of one recorded operation.
     One(Noted),
     /// MSET: one reply for all operations.
     Gather(Vec<Noted>),

@@ -12,26 +12,28 @@ use crate::linearizability::Seen;
 #[derive(Clone, Copy)]
 enum Pending {
     Write,
-    /// A read of the given pair's ready key, which the writer sets after the data keys.
+    /// A read of the marker key of the key group with this number. The writer sets the marker after
+    /// the group's data keys.
     Ready(usize),
-    /// A read of a data key, which must have at least the given value.
+    /// A read of a data key after its marker key was seen. The result must be at least the given
+    /// value.
     Data(i64),
-    /// An atomic read of the ready key and all data keys.
+    /// An atomic read of a group's data keys and of the marker key that is written after them.
     All,
 }
 
-/// Number of data keys that are written before each ready key. With several, some live on a
-/// different shard than the ready key.
+/// Number of data keys that are written before each marker key. With several, some live on a
+/// different shard than the marker.
 const PARTS: usize = 3;
 
-/// A client workload that writes data keys followed by a ready key, and checks that no reader sees
-/// the ready key without the data.
+/// A client workload that writes data keys followed by a marker key, and checks that no reader sees
+/// the new marker without the new data.
 pub struct WriteOrder {
     tag: u32,
     pending: BTreeMap<u32, Pending>,
     pair: Option<usize>,
     written: i64,
-    /// After a read of a ready key (the marker written after a group of data keys): that group's
+    /// After a read of a marker key, which is written after a group of data keys: that group's
     /// number, and the minimum value that its data keys must now have.
     found: Option<(usize, i64)>,
 }
@@ -115,8 +117,8 @@ impl Role for WriteOrder {
         Ok(())
     }
 
-    /// Switches to new data and ready keys, because writes without a reply may still take effect
-    /// later.
+    /// Switches to a new set of keys after a lost reply, because unacknowledged writes may still
+    /// take effect later.
     fn lost(&mut self, _: &mut RoleContext<'_>, tag: u32) {
         self.pending.remove(&tag);
         (self.pair, self.found) = (None, None);

@@ -127,7 +127,7 @@ impl Client {
         self.break_off.is_some_and(|(acts, _)| acts == 0)
     }
 
-    /// Returns whether the client has a possible action.
+    /// Returns whether the simulated TLS client can do anything now.
     pub fn can_act(&self, net: &Net) -> bool {
         match self.state {
             State::Gone => false,
@@ -146,7 +146,8 @@ impl Client {
         is_answered || self.state == State::Ending && !self.has_finished
     }
 
-    /// Performs one randomly chosen possible action.
+    /// Makes the simulated TLS client perform one of its currently possible actions, chosen at
+    /// random.
     pub fn act(&mut self, net: &mut Net, rng: &mut Rng, trace: &mut Trace) -> Result<(), String> {
         if let Some((acts, way)) = &mut self.break_off
             && *acts > 0

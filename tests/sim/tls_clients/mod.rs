@@ -19,7 +19,7 @@ use world::World;
 /// The seeds to run unless `SIM_SEEDS` is set.
 const SEEDS: Range<u64> = 0..80;
 
-/// Statistics of a successful run.
+/// Statistics of a successful TLS simulation run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Run {
     steps: u64,

@@ -34,7 +34,7 @@ struct Upstream {
     is_gone: bool,
 }
 
-/// The state and scheduler of one TLS run.
+/// The state and scheduler of one TLS simulation run.
 pub struct World<'a> {
     pub node: Node,
     pub clients: Vec<Client>,

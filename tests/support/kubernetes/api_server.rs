@@ -14,7 +14,7 @@ use super::{Container, LIMIT, Process, SYSTEM};
 use crate::http_node::Folder;
 use crate::{eventually, machines, root, tools};
 
-/// The API server of one test.
+/// A Kubernetes API server that is private to one test.
 pub struct ApiServer {
     server: Option<Process>,
     /// `kubectl proxy`, which gives the test plain HTTP with the rights of an administrator.
@@ -151,7 +151,8 @@ impl ApiServer {
         }
     }
 
-    /// The only container of a Deployment in [`SYSTEM`], with a kubeconfig for its ServiceAccount.
+    /// The only container of a Deployment in the chart's namespace ([`SYSTEM`]), with a kubeconfig
+    /// for its ServiceAccount.
     #[track_caller]
     pub fn container_of(&self, deployment: &str) -> Container {
         let pod =

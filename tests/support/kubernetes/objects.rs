@@ -137,9 +137,9 @@ impl ApiServer {
         request["status"]["token"].as_str().expect("a token").into()
     }
 
-    /// Waits until the status of the object's current generation meets all space-separated
-    /// expectations: `[PART.]CONDITION=STATUS[:REASON]`, `PART.routes=N`, `PART.kinds=A,B`,
-    /// `address=A` or `parts=N`. `PART` is the name of a listener or parent.
+    /// Waits until the object's status is current (`observedGeneration`) and meets all
+    /// space-separated expectations: `[PART.]CONDITION=STATUS[:REASON]`, `PART.routes=N`,
+    /// `PART.kinds=A,B`, `address=A` or `parts=N`. `PART` is the name of a listener or parent.
     #[track_caller]
     pub fn wait_for(&self, kind: &str, name: &str, expected: &str) {
         let mut object = Value::Null;

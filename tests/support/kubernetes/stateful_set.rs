@@ -17,7 +17,7 @@ use crate::tools;
 const ENTER: &str =
     r#"mount --bind "$1" /etc/hosts && mount --bind "$2" "$3" && shift 3 && exec "$@""#;
 
-/// The objects of a release, and the files that its pods mount.
+/// The Kubernetes objects of a Helm release with a StatefulSet, and the files that its pods mount.
 pub struct StatefulSet {
     objects: Vec<Value>,
     dir: Folder,

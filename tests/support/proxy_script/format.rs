@@ -85,7 +85,7 @@ pub struct Service {
 pub struct Case {
     pub title: String,
     pub line: usize,
-    /// The RFC section or specification that the case checks.
+    /// The RFC section or specification that the scripted proxy test case checks.
     pub source: String,
     pub servers: Vec<char>,
     pub services: Vec<Service>,
@@ -130,7 +130,7 @@ impl Case {
         !has(other) && (shards == 1 || !has("one shard"))
     }
 
-    /// Returns whether the case's messages may be fragmented arbitrarily.
+    /// Returns whether the scripted test case's messages may be split into arbitrary fragments.
     pub fn may_be_cut(&self) -> bool {
         !self.only.iter().any(|only| only == "whole")
     }
@@ -142,7 +142,7 @@ impl Case {
     }
 }
 
-/// The part of the file that the parser is in.
+/// The section of a scripted proxy test file that the parser is currently reading.
 enum Place {
     Start,
     Block(String),

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use super::format::{Case, File};
 
-/// Builds the manifests of a case whose backends listen at `addresses`.
+/// Builds the Gateway API and Service manifests of a scripted proxy test case whose backends listen
+/// at `addresses`.
 pub fn manifests(file: &File, case: &Case, addresses: &[(char, SocketAddr)]) -> String {
     let mut all = match &case.yaml {
         Some(name) => {

@@ -34,8 +34,8 @@ impl Names {
         }
     }
 
-    /// Forgets the request IDs matched in the previous proxy-generated error response, whose
-    /// placeholders the `@problem` macro has named automatically.
+    /// Forgets the request IDs that were matched in the previous proxy-generated error response.
+    /// Their placeholders were named automatically, not by the test script.
     fn forget_ours(&mut self) {
         self.0.retain(|name, _| !name.starts_with("our answer"));
     }
@@ -129,7 +129,8 @@ fn id(name: Option<&str>, bytes: &[u8], names: &mut Names) -> Found {
     }
 }
 
-/// Matches `content` in any chunking. Chunk sizes must be lowercase hex without leading zeros.
+/// Checks whether `bytes` start with a chunked encoding of `content`, with any chunk sizes. The
+/// sizes must be lowercase hex without leading zeros.
 fn chunks(content: &[u8], bytes: &[u8]) -> Found {
     let (mut at, mut done) = (0, 0);
     while done < content.len() {

@@ -33,7 +33,8 @@ pub trait Transport {
     fn unsent(&mut self, conn: Conn) -> usize;
     /// Half-closes, closes or resets a connection, or stops or resumes reading from it.
     fn act(&mut self, conn: Conn, action: Action);
-    /// Returns the received bytes that no step has consumed yet, and the connection state.
+    /// Returns the connection's received bytes that the test case has not matched yet, and the
+    /// connection's state.
     fn inbox(&mut self, conn: Conn) -> (&mut Vec<u8>, State);
     /// Restarts the timeout that the following calls of [`Self::wait`] share.
     fn begin_to_wait(&mut self);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::strict_http_reader::{Found, From, Message, read_from};
 
-/// An input recorded by the backend.
+/// A request, or a part of one, that the test backend has recorded.
 #[derive(Clone, Debug)]
 pub enum Seen {
     /// A complete request and the index of its connection.
@@ -66,7 +66,7 @@ impl Server {
         self.open.load(Ordering::Acquire)
     }
 
-    /// Returns the inputs recorded since the last call.
+    /// Returns the requests that the test backend has recorded since the last call.
     pub fn take(&self) -> Vec<Seen> {
         std::mem::take(&mut self.seen.lock().expect("nobody has failed"))
     }

@@ -51,7 +51,7 @@ struct Peer {
     stalled: bool,
 }
 
-/// A node and the sockets of the current case.
+/// A running node, and the client and backend sockets of the current scripted proxy test case.
 pub struct Sockets {
     pub node: Node,
     file: PathBuf,

@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub enum Piece {
     Bytes(Vec<u8>),
     Date,
-    /// A request ID, optionally bound to a name.
+    /// Matches a request ID. With a name, all placeholders of that name must match the same ID.
     Id(Option<String>),
     Chunks(Vec<u8>),
     /// Matches a decimal number such as a `Content-Length` value. It must equal the number of bytes
@@ -38,7 +38,7 @@ pub enum Piece {
     Number,
     Mark,
     Marked,
-    /// Non-empty text up to the next double quote or control character.
+    /// Matches non-empty text up to the next double quote or control character.
     Sentence,
 }
 
@@ -91,8 +91,8 @@ pub fn cause(line: &str) -> Option<&str> {
     (words.next() == Some("@problem")).then(|| words.nth(1).expect("@problem STATUS CAUSE"))
 }
 
-/// Converts a line of a test script with `understand`, and appends CRLF unless the line ends with a
-/// single backslash.
+/// Parses a line of a test script with the callback `understand`, and appends CRLF unless the line
+/// ends with a single backslash.
 fn with_end<T: Extend<P> + IntoIterator<Item = P>, P>(
     line: &str,
     understand: impl Fn(&str) -> T,
@@ -230,7 +230,8 @@ fn patterns(text: &str) -> Vec<Piece> {
     all
 }
 
-/// Finds the first placeholder. Returns its start, end and pattern piece.
+/// Finds the first placeholder in a line of a test script. Returns its start and end offsets, and
+/// the pattern element that it stands for.
 fn placeholder(text: &str) -> Option<(usize, usize, Piece)> {
     text.match_indices('{').find_map(|(from, _)| {
         let escaped = text[..from].ends_with('\\');

@@ -14,7 +14,7 @@ use crate::target::Target;
 /// Limit of a response's header list.
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
-/// The validated requests of an HTTP/2 load.
+/// The validated request templates of an HTTP/2 benchmark, and the response that counts as correct.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     requests: Arc<Weighted<Message>>,
@@ -22,7 +22,7 @@ pub(crate) struct Workload {
     expected: Expected,
 }
 
-/// The condition for a correct response.
+/// The condition under which an HTTP/2 or gRPC response counts as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
     /// Expects the given HTTP status, or any from 200 to 399 if `None`.
@@ -119,7 +119,7 @@ pub(crate) struct Streams {
     completed: Slot,
     /// Requests that the server will not process, according to its GOAWAY frame.
     unprocessed: Vec<Slot>,
-    /// Arrival time of the bytes that are being read.
+    /// Arrival time of the received bytes that this connection is currently parsing.
     now: Nanos,
 }
 

@@ -36,7 +36,8 @@ impl Request {
     }
 }
 
-/// The validated requests of an HTTP/1.1 load.
+/// The encoded request templates of an HTTP/1.1 benchmark, and the checks to apply to their
+/// responses.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     requests: Arc<Weighted<Encoded>>,
@@ -50,7 +51,7 @@ pub(crate) struct Workload {
 struct Encoded {
     bytes: Vec<u8>,
     recorded_status: Option<u16>,
-    /// Whether responses have no body regardless of their headers (HEAD).
+    /// Whether this is a HEAD request, whose response has no body regardless of its headers.
     bodiless: bool,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct Routed {
     in_flight: InFlight,
     node: SocketAddr,
     redirects: u8,
-    /// Whether the command follows an ASK redirection.
+    /// Whether ASKING must be sent before this command, because it was redirected with ASK.
     needs_asking: bool,
 }
 
@@ -33,7 +33,8 @@ impl Cluster {
         Self { redis, topology }
     }
 
-    /// Wraps a connection setup command, which is never redirected.
+    /// Wraps a connection setup command, such as AUTH, with no redirections left, so that it is
+    /// never sent to another node.
     fn preamble(&self, in_flight: InFlight) -> Routed {
         let node = self.topology.nodes()[0];
         Routed { in_flight, node, redirects: MAX_REDIRECTS, needs_asking: false }

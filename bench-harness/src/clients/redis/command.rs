@@ -61,7 +61,8 @@ pub(crate) struct Command {
 /// The key that decides which node of a cluster gets a command.
 #[derive(Clone, Debug)]
 enum FirstKey {
-    /// A key made of the given prefix and the request's key number.
+    /// A generated key: this prefix followed by the number that is drawn at random for each
+    /// request.
     Numbered(String),
     /// A literal key in the given slot.
     Literal(SlotId),
@@ -187,7 +188,8 @@ pub(super) fn digits(mut number: u64) -> [u8; DIGITS] {
     digits
 }
 
-/// Generates values that start with the digits of their key's number, followed by filler bytes.
+/// Generates the values to store. Each starts with the numeric suffix of its key, so that reads can
+/// be verified, and is padded with filler bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Values(Vec<u8>);
 

@@ -104,10 +104,11 @@ impl Keys {
 struct Zipf {
     count: u64,
     exponent: f64,
-    /// The density's integral at the lower end of the sampled range.
+    /// The integral of the Zipf density at the lower end of the sampled range.
     first: f64,
     last: f64,
-    /// Distance below which a sample is accepted without the full test.
+    /// The squeeze bound of rejection sampling: a sample this close to its rounded rank is accepted
+    /// without the full acceptance test.
     squeeze: f64,
 }
 

@@ -23,7 +23,7 @@ use command::{DIGITS, Expects, Piece, digits};
 use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
 
-/// The validated commands and data of a Redis load.
+/// The command mix, keys, value sizes and connection settings of a Redis benchmark.
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) commands: Weighted<Command>,
@@ -32,7 +32,8 @@ pub(crate) struct Workload {
     pub(crate) sizes: Sizes,
     /// Whether every key has been set before the run, with a value size drawn from `sizes`.
     pub(crate) filled: bool,
-    /// Whether to check that each returned value begins with the digits of its key's number.
+    /// Whether to check that each returned value begins with the numeric suffix of its key, as the
+    /// values written by the benchmark do.
     pub(crate) verify: bool,
     /// Number of commands between MULTI and EXEC, or 0 without transactions.
     pub(crate) transaction: u64,
@@ -68,7 +69,7 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// A command without a key whose reply must be `OK`.
+    /// The in-flight state for a keyless command, such as AUTH, whose reply must be `OK`.
     const OK: Self = Self { expects: Expects::Simple("OK"), key: 0, command: 0 };
 }
 

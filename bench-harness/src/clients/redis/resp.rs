@@ -200,7 +200,8 @@ impl Scanner {
         }
     }
 
-    /// Counts a completed leaf element. Returns whether the reply has ended.
+    /// Records that one non-aggregate RESP element is complete. Returns whether it was the last one
+    /// of the reply.
     fn element(&mut self) -> bool {
         self.elements = self.elements.saturating_sub(1);
         self.elements == 0

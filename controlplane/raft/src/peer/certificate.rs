@@ -64,7 +64,8 @@ impl Authority {
         self.certificate.clone().into()
     }
 
-    /// The HMAC key for tokens, which is the CA's private key.
+    /// The HMAC key with which the cluster signs its access tokens, such as join tokens. It is the
+    /// CA's private key.
     pub fn secret(&self) -> &[u8] {
         self.key.as_bytes()
     }

@@ -135,7 +135,8 @@ async fn dial(
     TlsConnector::from(client).connect(expected_name(node), stream).await
 }
 
-/// Sends a request and reads the response. The inner error is the node's rejection.
+/// Sends one RPC on `connection` and reads the response. The outer error is an I/O failure; the
+/// inner one means that the other node rejected the call.
 async fn exchange(
     connection: &mut TlsStream<TcpStream>,
     service: u8,

@@ -1,4 +1,5 @@
-//! Data links: connections to the peer port that the data plane serves, including their TLS.
+//! Hands connections between the data planes of two nodes over from the shared peer port. The data
+//! plane then serves them itself, including the TLS handshake.
 
 use std::io;
 use std::sync::Arc;

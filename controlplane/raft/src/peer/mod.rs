@@ -31,10 +31,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum message size. A snapshot of a large configuration with its history fits.
 const MAX_LEN: u32 = 512 << 20;
-/// Bytes of a body that are copied to share a write with the header. Copying a whole snapshot would stall the thread.
+/// Maximum number of body bytes that are copied into the header's buffer, so that both go out in
+/// one write. Copying a whole Raft snapshot would stall the thread.
 const MAX_COPIED_BYTES: usize = 64 << 10;
 
-/// A message with `HEAD` header bytes and a body.
+/// A framed message between nodes: a fixed header of `HEAD` bytes and a variable-length body.
 struct Message<const HEAD: usize> {
     head: [u8; HEAD],
     body: Vec<u8>,

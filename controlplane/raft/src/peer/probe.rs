@@ -35,7 +35,8 @@ pub struct SharedSecret(hmac::Key);
 pub enum PeerState {
     /// The probed node belongs to no cluster and has no configuration.
     Empty,
-    /// The node is joining or bootstrapping a cluster, or has a configuration of its own.
+    /// The probed node is not a cluster member but not empty either: it is joining or bootstrapping
+    /// a cluster, or has a standalone configuration.
     Occupied,
     /// The node belongs to the cluster whose CA has this fingerprint.
     Member(Fingerprint),
@@ -99,7 +100,8 @@ impl PeerState {
 }
 
 impl ProbeResponder {
-    /// Responds on a connection whose preface has been read.
+    /// Answers a discovery probe with this node's membership state and an HMAC. The connection's
+    /// protocol preface must already have been read.
     pub(super) async fn respond(&self, mut stream: TcpStream) -> io::Result<()> {
         let mut nonce = Nonce::default();
         timeout(TIMEOUT, stream.read_exact(&mut nonce)).await??;
@@ -108,7 +110,8 @@ impl ProbeResponder {
         stream.write_all(&[state, tag].concat()).await
     }
 
-    /// Serves the peer port of a node that belongs to no cluster yet. Other connections are closed.
+    /// Answers discovery probes on the peer port of a node that belongs to no cluster yet. All
+    /// other connections are closed.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         loop {
             let Ok((mut stream, _)) = listener.accept().await else {

@@ -170,7 +170,8 @@ fn sides(identity: &Identity) -> Result<Sides, Error> {
     Ok(Sides { client: Arc::new(client), server: Arc::new(server) })
 }
 
-/// Verifies a server by the fingerprint of its CA, for clients that are not members.
+/// A rustls verifier that accepts servers whose CA has the pinned fingerprint. Used by clients that
+/// are not cluster members, and so lack the CA certificate.
 #[derive(Debug)]
 struct PinnedAuthority {
     fingerprint: Fingerprint,

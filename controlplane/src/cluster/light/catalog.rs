@@ -41,7 +41,8 @@ pub(super) struct Catalog {
     documents: Arc<DocumentIndex>,
     common: Part<Common>,
     services: BTreeMap<MemberName, Arc<Part<ServiceView>>>,
-    /// The sum of the checksums in `services`.
+    /// The sum of the checksums of all Services' mesh configuration, precomputed for sidecars that
+    /// subscribe to every Service.
     services_checksum: u64,
 }
 

@@ -21,8 +21,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// itself stalled, and that renewals may still be waiting unread.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 /// How long all workers and sidecars may be silent before the Raft leader suspects its own network
-/// and stops expiring leases. It must exceed one long poll, and the two together must be shorter
-/// than a lease.
+/// and stops expiring leases. It must exceed the long-poll timeout, and the sum of both must be
+/// less than the lease duration.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// How long the leader suspends lease expiry while all workers and sidecars are silent, which
 /// suggests that its own network is down. Afterwards leases expire anyway.
@@ -36,9 +36,9 @@ const LAST_RESORT: Duration = Duration::from_secs(72 * 3_600);
 pub(in crate::cluster) struct Leases {
     /// Time of each instance's last renewal.
     renewed: Mutex<HashMap<u64, Instant>>,
-    /// Time of the last call from a worker, a sidecar or another node. `None` if a worker or
-    /// sidecar has closed its connection since then, so that silence does not indicate a network
-    /// failure.
+    /// Time of the last call from a worker, a sidecar or another node, used to detect that this
+    /// node is partitioned. Reset to `None` when a worker or sidecar closes its connection, since
+    /// that explains any silence that follows.
     last_contact: Mutex<Option<Instant>>,
 }
 

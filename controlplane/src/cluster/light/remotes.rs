@@ -43,7 +43,8 @@ impl Remote {
         Some(Self { spec: spec.clone(), client, error: None })
     }
 
-    /// Polls the remote cluster. Returns its new state, or `None` to keep the last one.
+    /// Polls the remote cluster for its CAs, gateways and exported Services. Returns `None` if the
+    /// `last` result should be kept.
     async fn poll(&mut self, name: &str, last: Option<&RemoteView>) -> Option<RemoteView> {
         let response = self.client.call(calls::EXPORTS, b"null", CALL_TIMEOUT).await;
         let response = response.and_then(|body| decode_view(&body, &self.spec.trust_domain));

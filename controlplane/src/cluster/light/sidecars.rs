@@ -120,7 +120,8 @@ impl Session<'_> {
         decided.map_err(|error| LightError::Failed(error.to_string()))
     }
 
-    /// Signs a public key in PEM for the identity of the token.
+    /// Issues a certificate for the sidecar's public `key` (PEM), with the service identity from
+    /// the sidecar's token.
     pub(super) async fn certify(&self, key: String) -> Result<Signed, LightError> {
         self.server.member.certify_service(&self.claims.name, key).await
     }

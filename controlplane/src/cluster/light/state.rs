@@ -25,7 +25,7 @@ pub(in crate::cluster) enum MeshCommand {
     /// are already set.
     Begin(Authority, String),
     /// Records that tokens were issued for a service or worker name. The response is the name's
-    /// token generation, a counter that each revocation increments.
+    /// revocation counter, which the new tokens must carry.
     Invite(MemberName),
     /// Revokes all tokens issued so far for a service or worker name, by incrementing its
     /// revocation counter, and removes its instances.
@@ -70,7 +70,8 @@ pub(super) struct ServiceState {
 }
 
 impl ServiceState {
-    /// The instances by address. A restarted sidecar has two entries until the old lease ends.
+    /// The Service's instances, deduplicated by address and preferring ready ones. A restarted
+    /// sidecar is registered twice until its old lease expires.
     pub(super) fn distinct_instances(&self) -> Vec<Instance> {
         let mut instances: Vec<Instance> = self.instances.values().cloned().collect();
         instances.sort_by_key(|instance| (instance.address, !instance.ready));

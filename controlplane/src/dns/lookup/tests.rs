@@ -37,7 +37,8 @@ impl Fixture {
         self.zone.lock().unwrap().insert(format!("{name}."), records);
     }
 
-    /// The last byte, port and weight of each address that gets requests.
+    /// Resolves `name`, and returns the last IPv4 octet, the port and the weight of each
+    /// non-fallback address.
     fn resolve(&mut self, name: &str) -> Result<Vec<(u8, Option<u16>, u32)>, LookupError> {
         let conf = ResolvConf::parse(b"search prod.test test");
         let (answer, _) = self.runtime.block_on(self.lookup.resolve_with(conf, name))?;

@@ -16,7 +16,8 @@ const COPIED_FIELDS: [&str; 7] = [
     "failedJobsHistoryLimit",
 ];
 
-/// Unsupported fields that affect behaviour: of the container, the pod and the job, in this order.
+/// The CronJob fields that affect behaviour but cannot be imported, as three lists: for the
+/// container, the pod spec and the Job spec.
 const LEFT_OUT: [&[&str]; 3] =
     [&["lifecycle"], &["affinity"], &["completions", "parallelism", "podFailurePolicy"]];
 
@@ -40,8 +41,8 @@ pub(super) fn import(documents: &PlainDocuments) -> Imported {
     imported
 }
 
-/// Converts a CronJob to one job, or with init containers to a chain of jobs. The first one has the
-/// name and the schedule.
+/// Converts a CronJob to one job or, if it has init containers, to a chain of dependent jobs. The
+/// first job gets the CronJob's name and schedule.
 fn jobs(name: &str, cron_job: &Value, notes: &mut Vec<String>) -> Result<Vec<Value>, String> {
     let mut first_fields = Some(schedule(&cron_job["spec"])?);
     let job = &cron_job["spec"]["jobTemplate"]["spec"];
@@ -140,7 +141,8 @@ fn step_spec(
     Ok(spec)
 }
 
-/// Converts the schedule and the fields that are copied unchanged.
+/// Builds the start of a ScheduledJob spec from the CronJob spec `of`: its schedule, and the fields
+/// that need no conversion.
 fn schedule(of: &Value) -> Result<Value, String> {
     let mut spec = json!({});
     for field in COPIED_FIELDS {
@@ -211,8 +213,8 @@ fn attempts(name: &str, job: &Value, spec: &mut Value, notes: &mut Vec<String>) 
     }
 }
 
-/// Whether a field differs from its default. The value 1 is the default of `completions` and
-/// `parallelism`.
+/// Whether a CronJob field has a non-default value. Null, empty and 1 (the default of `completions`
+/// and `parallelism`) count as unset.
 fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,

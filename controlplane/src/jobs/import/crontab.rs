@@ -154,7 +154,8 @@ fn has_background(command: &str) -> bool {
     false
 }
 
-/// Whether the first word of a command looks like a sixth schedule field.
+/// Whether `word`, the first word of a crontab command, looks like a sixth schedule field rather
+/// than a program.
 fn is_field(word: &str) -> bool {
     const DAYS: [&str; 7] = ["MON", "TUE", "WED", "THU", "FRI", "SAT", "SUN"];
     let rest = DAYS.iter().fold(word.to_ascii_uppercase(), |word, day| word.replace(day, "0"));

@@ -43,7 +43,8 @@ impl WorkerToken<'_> {
         *self.worker.get_or_init(|| self.number(key))
     }
 
-    /// Derives a worker's ID from its secret key, in a way that only nodes can compute.
+    /// Derives a worker's ID from its secret `key` and its token, with an HMAC whose key only nodes
+    /// have.
     fn number(&self, key: u64) -> WorkerId {
         let input = serde_json::to_vec(&("worker", self.name, self.scope, key)).unwrap_or_default();
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.anchor_key), &input);

@@ -17,7 +17,8 @@ use crate::jobs::state::WorkerId;
 use crate::jobs::worker::{Context, Trusted, Worker, Workspaces, find_container_engine};
 use crate::light::{LightClient, LightJoin, Role};
 
-/// How often the known nodes are compared with those in the data directory.
+/// How often a worker saves its list of cluster node addresses to its data directory, if the list
+/// has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 

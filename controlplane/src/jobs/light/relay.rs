@@ -49,8 +49,8 @@ pub(in crate::jobs) enum Response {
 }
 
 type Outcome = Result<Response, ProtocolError>;
-/// The ID and the outcome of a worker request that another node has relayed to the scheduler. The
-/// ID is unique per relaying connection.
+/// The request ID and outcome of a worker request that another node has relayed to the scheduler.
+/// The ID is unique per relaying connection.
 type Completion = (u64, Outcome);
 
 /// The body of [`RELAY_SUBMIT`]: a batch of worker requests that a node relays to the scheduler.
@@ -75,7 +75,8 @@ struct Queued {
     reply: oneshot::Sender<Outcome>,
 }
 
-/// The scheduler's end of a link over which another node relays its workers' requests.
+/// The scheduler's state for one other node that relays its workers' requests: the responses that
+/// node has yet to collect.
 struct InboundLink {
     completions: mpsc::UnboundedSender<Completion>,
     /// The receiver of completed requests; `None` while a poll for responses is using it.
@@ -188,8 +189,8 @@ impl JobState {
     }
 }
 
-/// Keeps a link to the current scheduler's node open, and relays the queued worker requests over
-/// it.
+/// Keeps connections to the current scheduler's node open, and relays the queued worker requests
+/// over them.
 async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queued>) {
     let mut last_contact = Instant::now();
     loop {

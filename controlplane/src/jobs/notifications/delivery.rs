@@ -76,7 +76,8 @@ pub(in crate::jobs) struct Notifier {
     last_queued: u64,
 }
 
-/// The part of a [`Notifier`] that its tasks share.
+/// The state shared by the webhook delivery tasks of a [`Notifier`], including the limit on
+/// concurrent connections.
 struct Sender {
     jobs: Arc<JobState>,
     connections: Semaphore,
@@ -102,7 +103,7 @@ impl Notifier {
         }
     }
 
-    /// Queues the notifications that are new in the committed state.
+    /// Queues for delivery those committed webhook notifications that have not been queued yet.
     pub(in crate::jobs) fn send_new(&mut self, committed: &Notifications) {
         if committed.pending().is_empty() {
             self.queues.clear();

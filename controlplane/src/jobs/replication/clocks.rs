@@ -68,13 +68,14 @@ pub(crate) struct ClockSkew {
 enum Comparison {
     Agreed,
     Skewed(ClockSkew),
-    /// There is no majority for or against this node's clock.
+    /// The local clock agrees with no majority of the Raft voters, but no majority shows it to be
+    /// wrong either.
     Undecided,
 }
 
-/// Checks the local clock against its offsets from the other voters' clocks. If the local clock has
-/// just jumped by `jump`, its earlier setting counts as one more clock, which breaks the tie when a
-/// voter is unreachable.
+/// Decides from the `offsets` to the other voters' clocks whether a majority agrees with the local
+/// clock. If the local clock has just been stepped by `jump`, its reading before the step counts as
+/// one more clock, which breaks the tie when a voter is unreachable.
 fn compare(mut offsets: Vec<SignedDuration>, jump: SignedDuration, voters: usize) -> Comparison {
     let majority = voters / 2 + 1;
     if 1 + offsets.iter().filter(|offset| offset.abs() <= MAX_SKEW).count() >= majority {
@@ -139,8 +140,9 @@ impl Member {
         compare(offsets, jump.unwrap_or_default(), voters.len())
     }
 
-    /// Checks a time that was just read from the local clock. If it is wrong, another voter becomes
-    /// the leader. Blocks only while the time is in doubt.
+    /// Checks `now`, just read from the local wall clock, against the other Raft voters' clocks. If
+    /// it is skewed, transfers the leadership to another voter. Blocks only if the cached readings
+    /// of their clocks do not confirm it.
     pub(crate) fn check_clock(&self, now: Timestamp) -> Result<(), ClockSkew> {
         let is_recent =
             |it: Reading| it.1.elapsed() < CHECK_INTERVAL && it.offset(now).abs() < MAX_JUMP;

@@ -20,8 +20,9 @@ use crate::jobs::state::{Change, State, WorkerId};
 const LOOK: Duration = Duration::from_millis(100);
 /// Timeout of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often the Raft state machine and the scheduler merge their equal copy-on-write job tables to
-/// save memory. After each merge, the first write to a chunk of the table copies that chunk again.
+/// How often the Raft state machine and the scheduler deduplicate their identical copy-on-write job
+/// tables, to save memory. Afterwards, the first write to each chunk of the table has to copy that
+/// chunk again.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of new jobs in one log entry.
@@ -63,7 +64,7 @@ enum Response {
     Done,
     /// Another node has become the scheduler.
     Stale,
-    /// This version cannot decode the command.
+    /// This release cannot decode the Raft command, which probably comes from a newer one.
     Unknown,
 }
 

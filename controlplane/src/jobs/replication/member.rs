@@ -122,8 +122,8 @@ impl Member {
         Ok(())
     }
 
-    /// Asks a leader that was removed from the cluster, and does not know it, to transfer the
-    /// leadership to this node.
+    /// If the `leader` of the jobs Raft group has been removed from the cluster without noticing,
+    /// asks it to transfer the leadership to this node. Only the first remaining voter does so.
     async fn replace(
         &self,
         leader: NodeId,

@@ -60,7 +60,8 @@ impl Scheduler {
         self.raise(incident, next, now);
     }
 
-    /// Clears the `Overdue` alert of a dependency graph whose run has just ended without a failure.
+    /// Sends the notifications for a dependency graph run that has just ended without a failure,
+    /// and clears its `Overdue` alert unless it is still late. `first` is the root job's run.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
         self.alert_graph_end(first, now);
         if self.is_overdue_after_success(first, now) {

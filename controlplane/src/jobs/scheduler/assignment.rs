@@ -207,7 +207,8 @@ impl Scheduler {
         run.token.filter(|_| is_there).map(|token| (token, run.session))
     }
 
-    /// Tracks an attempt that its worker has confirmed as running.
+    /// Starts tracking a running attempt that its worker has reported, and counts it against that
+    /// worker's capacity. Stops the attempt if the run was cancelled meanwhile.
     pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
         let Some(run) = self.state.run(id) else { return };
         let Some(known) = self.known(&run.job) else { return };
@@ -280,8 +281,8 @@ impl Scheduler {
         Rank { priority: Reverse(priority), is_backfill: self.belongs_to_backfill(id, run) }
     }
 
-    /// Whether the queue entry with timestamp `at` is the run's current entry, rather than a stale
-    /// one.
+    /// Whether the scheduler queue entry with timestamp `at` is still valid for this run.
+    /// Requeueing a run leaves its old entry behind as a stale one.
     pub(super) fn has_place(&self, id: RunId, at: Timestamp) -> bool {
         self.turns.get(&id).is_some_and(|turn| turn.place == at)
     }

@@ -9,8 +9,8 @@ use super::workers::{Demand, Target};
 use crate::jobs::state::WorkerId;
 use crate::schedule::{JobName, JobSpec};
 
-/// Number of upcoming jobs of each kind, and of queued runs, that one search examines. Each
-/// needs its document parsed.
+/// Number of upcoming jobs of each kind (commands and HTTP), and of queued runs, that are examined
+/// in one search for jobs that no worker can run. Each needs its document parsed.
 const MAX_EXAMINED: usize = 50;
 
 impl Fleet {

@@ -16,8 +16,9 @@ use crate::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, La
 /// Maximum number of due jobs that [`Scheduler::waiting_for_workers`] reads.
 const MAX_COUNTED_JOBS: usize = 1_000;
 
-/// Returns the index of a job's timer queue (0 for commands, 1 for HTTP) and when to check next
-/// whether the job is due: `now` if it has no record. `None` if it will never be due.
+/// Returns the index of a job's timer queue (0 for commands, 1 for HTTP) and the time at which the
+/// job may next be due. That is `now` for a job without stored state (`record`). `None` if it will
+/// never be due.
 pub(in crate::jobs) fn next_check(
     jobs: &Jobs,
     name: &str,
@@ -96,8 +97,8 @@ impl Scheduler {
         self.timetables[kind].insert(self.clock, name);
     }
 
-    /// Rechecks whether a due job that was blocked by its own active runs may start, after their
-    /// number has changed.
+    /// Called when the number of a job's active runs changes. If the job is due but was held back
+    /// by those runs, checks again whether it may start.
     pub(super) fn has_changed(&mut self, job: &JobName) {
         if self.held.remove(job) {
             self.recheck(job);
@@ -110,8 +111,8 @@ impl Scheduler {
         open.filter_map(|(_, timetable)| timetable.first()).min()
     }
 
-    /// Decides whether to start or drop the runs of due jobs, within [`BUDGET`]. Also returns
-    /// whether all of them were handled.
+    /// Decides, for each due job, whether its runs start or are dropped. Makes at most [`BUDGET`]
+    /// decisions, and also returns whether all due jobs were handled.
     pub(super) fn due(&mut self, now: Timestamp) -> (Vec<(JobName, Decision)>, bool) {
         let (mut decisions, mut left) = (Vec::new(), BUDGET);
         // A job may be in a timetable more than once, and its runs are created after all decisions.

@@ -60,8 +60,8 @@ impl Scheduler {
         !workers.is_empty()
     }
 
-    /// Ends a waiting `everyNode` run whose worker is not expected to take it, and returns whether
-    /// it did.
+    /// Ends a waiting `everyNode` run if the worker that it is bound to is gone, cordoned or no
+    /// longer suitable. Returns whether the run was ended.
     pub(super) fn end_if_stranded(
         &mut self,
         id: RunId,

@@ -32,8 +32,8 @@ pub struct StepContext {
     /// The workspace directory that the attempt shares with the other steps of its dependency
     /// graph's run.
     pub workspace: Option<WorkspaceUse>,
-    /// Whether the attempt is a repeated `waitFor` check, in which case the output of older checks
-    /// can be deleted.
+    /// Whether the attempt repeats a `waitFor` check (a probe that is rerun until it succeeds), in
+    /// which case the output of older checks can be deleted.
     pub is_check: bool,
 }
 

@@ -29,7 +29,8 @@ pub(super) struct Fleet {
     /// Cache of the largest CPU and memory among the workers that suit each set of requirements.
     /// Cleared when a worker's capacity or labels change.
     largest: RefCell<HashMap<Demand, (u32, u64)>>,
-    /// Cached results of [`Self::why_full`], which reads all workers. Cleared with each change.
+    /// Cached explanations of why no worker can take an attempt, by its requirements, since
+    /// [`Self::why_full`] scans all workers. Cleared whenever a worker changes.
     reasons: RefCell<HashMap<Demand, String>>,
     /// Whether some workers may not have reconnected yet after a scheduler failover.
     pub(super) is_incomplete: bool,
@@ -183,8 +184,9 @@ impl Fleet {
         workers.filter(|(_, worker)| worker.suits(demand)).collect()
     }
 
-    /// The resource requirements to use for placement. An attempt that exceeds every worker's
-    /// capacity gets the largest worker to itself.
+    /// The resource requirements to use for placing an attempt. CPU and memory are capped at those
+    /// of the largest suitable worker, so that an oversized attempt still runs, alone on that
+    /// worker.
     fn effective(&self, need: &Need) -> Demand {
         let mut demand = need.demand.clone();
         // Jobs of all other namespaces can share their rankings.
@@ -208,8 +210,8 @@ impl Fleet {
         self.reservations.get(&id).filter(|reservation| reservation.blocks(demand, priority))
     }
 
-    /// Reserves the least loaded worker that is large enough, for a run that currently fits
-    /// nowhere.
+    /// Reserves a worker for a run that currently fits on none, so that smaller runs cannot starve
+    /// it. Picks the least loaded worker whose total capacity is large enough.
     pub(super) fn reserve(&mut self, need: &Need, priority: i32, run: RunId) {
         let demand = self.effective(need);
         if !demand.has_limits() || need.target == Target::Every {

@@ -39,7 +39,8 @@ pub(super) struct Graph {
 /// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
 #[derive(Debug, Default)]
 pub(super) struct GraphProgress {
-    /// The steps that have ended, and whose dependents have not been considered yet.
+    /// For each dependency graph run, keyed by its root job's run: the jobs that have ended but
+    /// whose dependents have not been started or skipped yet.
     pub(super) ended: BTreeMap<RunId, BTreeSet<JobName>>,
     /// The dependency graph runs, by root run, in which every step's start condition has been
     /// evaluated once. Afterwards, only the direct dependents of an ended step need evaluation.
@@ -210,7 +211,8 @@ impl Scheduler {
         }
     }
 
-    /// Names the dependencies that kept a job from starting, and how they ended.
+    /// Builds the status message of a job that is skipped in a dependency graph run: the
+    /// dependencies that kept it from starting, and how they ended.
     fn why_left_out(
         &self,
         job: &JobName,

@@ -59,9 +59,8 @@ impl Scheduler {
         }
     }
 
-    /// The ended runs of a job, newest first, and whether each is within the job's limits or its
-    /// retention. Also returns the earliest expiry of a run that is kept only by the retention
-    /// period.
+    /// A job's ended runs, newest first, each with whether the history limits or `keepRunsFor` keep
+    /// it. Also returns the earliest expiry of a run that only `keepRunsFor` keeps.
     fn history(&self, job: &JobName) -> (Vec<(RunId, bool)>, Option<Timestamp>) {
         let Some(known) = self.known(job) else { return (Vec::new(), None) };
         let (retention, mut next_expiry) = (self.retention(&known.spec), None);

@@ -17,9 +17,9 @@ const MAX_EXAMINED: usize = 20_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum JobCondition {
-    /// The latest run has failed.
+    /// Matches jobs whose latest run has failed.
     Failed,
-    /// A run has not ended.
+    /// Matches jobs that have a waiting or running run.
     Active,
     Paused,
 }

@@ -59,7 +59,8 @@ mod tests {
     use crate::jobs::State;
     use crate::load_text;
 
-    /// Lists `jobs` jobs. Returns the number of steps and the response.
+    /// Builds the chunked listing of a scheduler with `jobs` jobs. Returns the number of chunks and
+    /// the response.
     fn list(jobs: usize) -> (usize, Reply) {
         let job = |n| {
             format!(

@@ -16,7 +16,8 @@ const MAX_WAITING: usize = 100;
 /// The minimum interval between two scheduled times of a job.
 const SHORT: SignedDuration = SignedDuration::from_secs(1);
 
-/// Whether a run is waiting for its first attempt, and is not a requested repetition.
+/// Whether a job run is still waiting for its first attempt, and is not a rerun that a user
+/// requested.
 pub(super) fn is_new(run: &Run) -> bool {
     matches!(run.phase, Phase::Waiting(_))
         && run.tries.is_none()
@@ -24,11 +25,13 @@ pub(super) fn is_new(run: &Run) -> bool {
         && run.wait.is_none()
 }
 
-/// The suffix of the detail message of a run that was skipped in favour of a later run.
+/// The suffix of the status message of a run that was skipped because a later run supersedes it
+/// under `missedRuns`.
 pub(super) const REPLACED: &str = "stands for it (missedRuns)";
 
 impl Scheduler {
-    /// How many more scheduled runs may be created before a waiting one starts.
+    /// How many more scheduled runs of a job may be created, given those that are already waiting.
+    /// Only one may wait unless the policy is `missedRuns: All`.
     pub(super) fn waiting_capacity(&self, job: &str, missed: MissedRuns) -> usize {
         let max = if missed == MissedRuns::All { MAX_WAITING } else { 1 };
         let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
@@ -96,8 +99,8 @@ impl Scheduler {
         first.filter(|id| self.may_start(*id) && self.turns.contains_key(id))
     }
 
-    /// Skips the older runs of a dependent job that are late or paused and have not started, in
-    /// favour of its new run `id`.
+    /// Lets the new run `id` of a dependent job supersede that job's older runs: skips those that
+    /// have not started and are late or paused.
     pub(super) fn stand_in(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id).filter(|run| self.is_of_schedule(run)) else { return };
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else { return };

@@ -94,7 +94,8 @@ use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
 const BUDGET: usize = 10_000;
 /// The start delay above which a run counts as late.
 const LATE: SignedDuration = SignedDuration::from_secs(10);
-/// A backward clock step above this size requeues all waiting runs.
+/// If the wall clock steps backward by more than this, the scheduler rebuilds its queues of waiting
+/// runs.
 const BACK: SignedDuration = SignedDuration::from_secs(1);
 
 /// An instruction for a worker, to be sent once the scheduler's changes are committed.
@@ -155,7 +156,7 @@ pub struct Counts {
     pub dropped: u64,
     /// Attempts that were started.
     pub started: u64,
-    /// Runs that began late.
+    /// Runs whose start delay exceeded the scheduler's lateness threshold.
     pub late: u64,
     /// Failed attempts that were retried.
     pub retried: u64,
@@ -210,8 +211,8 @@ pub struct Scheduler {
     later: BTreeSet<(Timestamp, RunId)>,
     /// Runs that wait for a worker with capacity.
     queue: Queue,
-    /// The current queue position of each waiting run. Entries in the timer set `later` and the
-    /// worker queue `queue` that do not match it are stale.
+    /// The current queue position of each waiting run. Entries of the scheduler's `later` and
+    /// `queue` fields that do not match it are stale, and are skipped.
     turns: FastMap<RunId, Turn>,
     attempts: Attempts,
     /// Runs that were running when this scheduler took over, by worker, for workers that have not
@@ -220,8 +221,8 @@ pub struct Scheduler {
     /// The number of running attempts by job and, within a job, by group of runs created together
     /// for `withItems` or `everyNode`. A group is identified by its first run.
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
-    /// Jobs whose ended runs still need post-processing, which is done once per job, since
-    /// thousands of runs may end together.
+    /// Jobs with newly ended runs, whose history must still be trimmed and whose next run queued.
+    /// This is done once per job, since thousands of runs may end together.
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
     inputs_cache: InputsCache,
@@ -244,7 +245,8 @@ pub struct Scheduler {
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
-    /// The result of the attempt whose report is being processed.
+    /// The result that a worker has just reported for an attempt, with the attempt's fencing token.
+    /// Held here while the report is processed.
     reported: Option<(FencingToken, RunResult)>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
@@ -255,8 +257,8 @@ pub struct Scheduler {
     changes: Vec<Change>,
     effects: Vec<Effect>,
     counts: Counts,
-    /// Ended runs in two stages: those that ended since the last [`Self::take`], and those whose
-    /// end is among the changes that it last returned.
+    /// Ended runs, double-buffered: first those that ended since the last [`Self::take`], then
+    /// those whose end that call returned for committing.
     ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
 }
 
@@ -432,7 +434,8 @@ impl Scheduler {
         None
     }
 
-    /// Takes the changes since the last call, and the effects to carry out once they are committed.
+    /// Returns and clears the pending state changes, and the worker instructions to send once those
+    /// changes are committed.
     pub fn take(&mut self) -> (Vec<Change>, Vec<Effect>) {
         self.settle(self.clock);
         self.ended_runs.1 = std::mem::take(&mut self.ended_runs.0);
@@ -452,7 +455,7 @@ impl Scheduler {
         waiting.into_iter().chain(self.next_check()).min()
     }
 
-    /// The current state, including changes that were not taken yet.
+    /// The current job state, including changes that have not been committed yet.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
@@ -686,7 +689,8 @@ impl Scheduler {
         self.ended_jobs.insert(job);
     }
 
-    /// Follows up on ended runs: continues graphs, trims histories and queues the next runs.
+    /// Follows up on ended runs: starts their dependent jobs, trims the run histories, and queues
+    /// the runs that were waiting for them.
     fn settle(&mut self, now: Timestamp) {
         self.release_stopped();
         let trimmed_later = self.follow_graphs(now);

@@ -13,15 +13,16 @@ use crate::schedule::{Dropped, JobEvent, JobName, JobSpec};
 
 /// The start delay after which a run is overdue, if its job sets no `overdueAfter`.
 const MAX_START_DELAY: SignedDuration = SignedDuration::from_mins(1);
-/// The time that workers get to report to a new scheduler before their absence makes a job overdue.
+/// How long workers have to reconnect to a new scheduler before their absence makes a job overdue.
 const WORKER_GRACE: SignedDuration = SignedDuration::from_secs(5);
-/// Maximum number of due jobs without a worker that are read in one call.
+/// Maximum number of due jobs that one scan reads when it sets the `Overdue` deadlines of jobs that
+/// no worker can run.
 const MAX_SCANNED: usize = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Run(RunId),
-    /// A job that is due, but whose run cannot be created yet.
+    /// The `Overdue` deadline of a job that is due, but whose run cannot be created yet.
     Job(JobName),
     /// The `noSuccessWithin` deadline of this job.
     Success(JobName),
@@ -30,7 +31,7 @@ enum Subject {
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
     timers: BTreeSet<(Timestamp, Subject)>,
-    /// The number of timers that were left after the last purge of ended runs' timers.
+    /// The number of deadline timers that remained after those of ended runs were last purged.
     live: usize,
     /// The scan position in each queue of due jobs (commands and HTTP), for finding jobs that are
     /// overdue because no worker can run them.
@@ -118,7 +119,8 @@ impl Scheduler {
             && !self.deadlines.late.recovered.insert(run.job.clone())
     }
 
-    /// Sets the deadline of a job that is due, but whose run cannot be created yet.
+    /// Starts the `Overdue` timer of a job that is due, but whose run cannot be created yet. The
+    /// timer fires no sooner than `earliest`.
     pub(super) fn watch_due_job(&mut self, job: &JobName, earliest: Timestamp) {
         if let Some((_, at)) = self.job_deadline(job) {
             self.deadlines.timers.insert((at.max(earliest), Subject::Job(job.clone())));

@@ -54,12 +54,14 @@ impl Queue {
         self.0.values().filter_map(|runs| Some(runs.last()?.0.priority.0)).min()
     }
 
-    /// The queue time and the ID of each entry, including stale ones.
+    /// The timestamp and run ID of every queue entry, including stale entries of runs that were
+    /// since requeued or cancelled.
     pub(super) fn runs(&self) -> impl Iterator<Item = (Timestamp, RunId)> {
         self.0.values().flatten().map(|(_, since, run)| (*since, *run))
     }
 
-    /// The queue time and the ID of the first entry of up to `max` queues, including stale ones.
+    /// The timestamp and run ID at the head of up to `max` queues, of which there is one per set of
+    /// worker requirements. The entries may be stale.
     pub(super) fn oldest_runs(&self, max: usize) -> impl Iterator<Item = (Timestamp, RunId)> {
         self.0.values().filter_map(BTreeSet::first).take(max).map(|(_, since, run)| (*since, *run))
     }

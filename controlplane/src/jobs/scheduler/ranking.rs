@@ -9,8 +9,8 @@ use super::workers::{Demand, Load, Worker};
 use crate::jobs::FastMap;
 use crate::jobs::state::WorkerId;
 
-/// Number of entries that the log of worker changes keeps in addition to one per worker. A cached
-/// ranking of workers by load is rebuilt if it is older than the log.
+/// The log of changed workers keeps this many entries, plus one per worker. A cached ranking of
+/// workers by load that has fallen further behind is rebuilt instead of updated.
 const MIN_LOG_LENGTH: usize = 64;
 /// Maximum total number of entries in the cached worker rankings. Beyond it, all rankings are
 /// dropped and rebuilt on use.

@@ -33,9 +33,9 @@ pub(super) struct PendingPauses {
     since: Timestamp,
 }
 
-/// Returns a fencing token above all that the backed-up cluster issued before `at_ms`: that time in
-/// microseconds. This works because tokens count up from 1, or from an earlier result of this
-/// function, by less than a million per second.
+/// Returns a fencing token higher than any that the backed-up cluster issued before the backup time
+/// `at_ms`, namely that time in microseconds. This is safe because the counter starts at 1, or at
+/// an earlier result of this function, and grows by less than a million per second.
 pub(in crate::jobs) fn token_floor(at_ms: u64) -> FencingToken {
     FencingToken(at_ms.saturating_mul(1_000).min(i64::MAX as u64))
 }

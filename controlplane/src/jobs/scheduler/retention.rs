@@ -61,15 +61,17 @@ pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
 }
 
 impl Scheduler {
-    /// The result that is being reported for a run's latest attempt.
+    /// Takes the result that a worker has just reported for this run's latest attempt. Returns an
+    /// empty result if there is none.
     pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
         let token = self.state.run(id).and_then(|run| run.token);
         let reported = self.reported.take_if(|(reported, _)| Some(*reported) == token);
         reported.map(|(_, result)| result).unwrap_or_default()
     }
 
-    /// Returns the part of a run's result to replicate. Output values are needed only in a
-    /// dependency graph, and a standalone node keeps the log output in a file.
+    /// Returns the part of a run's result to store in the job state, if any. Output values are kept
+    /// only while its dependency graph is unfinished. The log tail is left out on a standalone
+    /// node, which has it in a local file.
     pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
         let run = self.state.run(id)?;
         let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };

@@ -13,9 +13,10 @@ use crate::schedule::ConcurrencyPolicy;
 /// The status message of a run whose worker was declared lost. This stored text identifies the
 /// attempts to reinstate if the worker returns.
 const SILENT: &str = "its node was silent for too long";
-/// Number of lost attempts of a run that are retried without backoff.
+/// Number of times a run is retried without backoff after losing its worker.
 const IMMEDIATE_REPEATS: u32 = 2;
-/// Maximum exponent of the backoff, which doubles from 1 to 32 seconds.
+/// Maximum exponent of the backoff before retrying a run whose worker was lost. The backoff doubles
+/// from 1 to 32 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 5;
 
 /// Size at which the index of attempts that were declared lost ([`GivenUp`]) is rebuilt from the
@@ -103,7 +104,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether another run has started that must not overlap with this run.
+    /// Whether resuming this run would violate its job's concurrency policy, because another run of
+    /// the job has started meanwhile.
     fn would_overlap(&self, id: RunId, run: &Run) -> bool {
         let is_exclusive = self
             .known(&run.job)

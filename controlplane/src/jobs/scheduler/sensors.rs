@@ -150,7 +150,9 @@ impl Scheduler {
         })
     }
 
-    /// The first job in `waitFor.jobs` whose matching run has not succeeded, for a run without attempts.
+    /// The first job in the run's `waitFor.jobs` that has not succeeded yet, with the period of
+    /// scheduled times in which it must. `None` if all have, or if the run has already had an
+    /// attempt.
     fn missing_run(&self, run: &Run, spec: &JobSpec) -> Option<(JobName, AwaitedPeriod)> {
         let jobs = &spec.pipeline.wait_for.as_ref().filter(|_| run.tries.is_none())?.jobs;
         jobs.iter().find_map(|job| {
@@ -183,8 +185,9 @@ impl Scheduler {
         })
     }
 
-    /// Whether a run of `job` in the period has ended without a failure, with all its items. A run
-    /// does not count once its scheduled time is being rerun.
+    /// Whether a run of `job` scheduled within `period` has ended without a failure, for all its
+    /// `withItems` items. A run does not count once its scheduled time is being rerun. `root` is
+    /// the root job of `job`'s dependency graph.
     fn has_succeeded(&self, job: &JobName, root: &JobName, period: AwaitedPeriod) -> bool {
         let runs_of = |job: &str| {
             let runs =

@@ -13,8 +13,8 @@ use crate::schedule::{Expression, Job, JobName, JobSpec, Schedule};
 /// Interval at which the cache of parsed jobs evicts unused entries. An entry is evicted after
 /// going unused for two intervals.
 const KEPT: SignedDuration = SignedDuration::from_secs(30);
-/// Size of the recently used entries at which older entries are evicted early: about 100,000
-/// typical jobs.
+/// Once the recently used entries of the parsed-job cache reach this size, the older ones are
+/// evicted early. It holds about 100,000 typical jobs.
 const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 128 << 20 };
 
 /// A parsed job document and its schedule.

@@ -14,8 +14,8 @@ use crate::jobs::state::State;
 use crate::resources::JobDifference;
 use crate::schedule::JobName;
 
-/// How long after a job's due time a follower waits before it reads the job's next due time, so
-/// that the leader has committed its decision on the run.
+/// How long after a job's due time a Raft follower waits before it recomputes the job's next due
+/// time. By then the leader has normally committed the start or skip of the run.
 const DECIDED: SignedDuration = SignedDuration::from_secs(2);
 /// Number of jobs that are read at a time while the replicated job state is locked.
 const STEP: usize = 250;
@@ -35,7 +35,8 @@ pub(crate) struct Standby {
     /// The jobs' due times, as [`crate::jobs::Scheduler`] keeps them. An entry may be too early,
     /// but never too late.
     pub(crate) timetables: [Timetable; 2],
-    /// The number of the next run, as of the last update from the committed state.
+    /// The ID that the next job run will get, as of this follower's last update from the committed
+    /// state.
     next_run: u64,
     /// For each queue of due times (commands and HTTP jobs), the number of due jobs that the
     /// follower's next update may re-read.

@@ -79,7 +79,8 @@ impl Scheduler {
         }
     }
 
-    /// Reports a graph run that has ended without a failure.
+    /// Sends the `Succeeded` notification for a dependency graph run that has ended without a
+    /// failure. `first` is the root job's run.
     pub(super) fn alert_graph_end(&mut self, first: RunId, now: Timestamp) {
         let Some(run) = self.state.run(first) else { return };
         let cause = "all steps have ended".into();

@@ -14,9 +14,9 @@ use crate::schedule::JobName;
 /// How long a run is protected from history trimming after a client last polled for its result.
 const KEPT: SignedDuration = SignedDuration::from_secs(10);
 
-/// The runs that clients are waiting for, with their job and last poll time. The runs of one
-/// `withItems` or `everyNode` start share an entry, keyed by the first, since a client polls them
-/// one after the other.
+/// The runs whose results clients are waiting for, each with its job and the time of the last poll.
+/// Runs created together by `withItems` or `everyNode` share one entry, keyed by the first of them,
+/// since a client polls them one after the other.
 #[derive(Debug, Default)]
 pub(super) struct Watched(HashMap<RunId, (JobName, Timestamp)>);
 

@@ -130,7 +130,8 @@ impl Scheduler {
         }
     }
 
-    /// Describes the wait of a run whose workspace is on a worker that has shut down.
+    /// The status message for a run that is waiting because the worker with its workspace directory
+    /// has shut down; `None` for any other run.
     pub(super) fn restart_reason(&self, id: RunId) -> Option<String> {
         let worker = self.workspaces.get(&self.workspace_owner(id)?)?;
         let until = self.restarting.get(worker)?;

@@ -10,8 +10,8 @@ use crate::jobs::run_result::RunResult;
 use crate::jobs::submissions::Submission;
 use crate::schedule::{JobName, Variables};
 
-/// A stored transition of the state.
-/// An update of a job or run that does not exist has no effect.
+/// One record of the job log: a change to the state of jobs and runs. An update of a job or run
+/// that does not exist has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Change {

@@ -123,7 +123,7 @@ pub struct Run {
     pub phase: Phase,
     /// The fencing token of the latest attempt.
     pub token: Option<FencingToken>,
-    /// The attempts so far; none before the first one.
+    /// The number and start times of the run's attempts; `None` before the first attempt.
     pub tries: Option<AttemptHistory>,
     /// The number of failed attempts that count against the retry limit.
     pub failures: u32,

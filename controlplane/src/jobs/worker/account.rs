@@ -32,7 +32,7 @@ impl Account {
         }
     }
 
-    /// Why this node cannot run commands as this user, if so.
+    /// An error message if this node lacks the privilege to run commands as this user.
     pub(super) fn rejection(&self) -> Option<String> {
         (!self.is_own() && !may_change_user()).then(|| {
             let own = Self::find(None).map_or_else(|reason| reason, |own| own.name);

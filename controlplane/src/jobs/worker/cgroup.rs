@@ -8,7 +8,8 @@ use std::{fs, io};
 
 use crate::schedule::spec::Limits;
 
-/// The log target of this module, which log filters and JSON logs depend on.
+/// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
+/// log consumers depend on it.
 const LOG_TARGET: &str = "controlplane::jobs::worker::control_group";
 
 /// The CPU quota period, in microseconds.
@@ -22,7 +23,8 @@ const MOVES: u32 = 10;
 /// processes cannot enable controllers for its children.
 const NODE: &str = "corelane-node";
 
-/// A controller, with the file and value that set its limit in v2 (`unified`) and v1 (`separate`).
+/// One resource limit: its cgroup controller, and the control file and value that set it in cgroup
+/// v2 (`unified`) and in v1 (`separate`).
 struct Setting {
     controller: &'static str,
     unified: (&'static str, String),
@@ -179,8 +181,8 @@ fn settings(limits: &Limits) -> Vec<Setting> {
     settings
 }
 
-/// Creates a v2 cgroup under the nearest ancestor that allows it. On failure, returns the nearest
-/// ancestor's error.
+/// Creates a v2 cgroup under this process's own cgroup or the nearest ancestor that allows it. If
+/// none does, returns the first error.
 fn unified(
     name: &str,
     settings: &[Setting],

@@ -188,7 +188,8 @@ impl CommandAttempt<'_> {
         Ok(result)
     }
 
-    /// The variables of the job and of the attempt. The job's `env` overrides its Secrets.
+    /// The command's environment variables: those from Secrets, overridden by the job's `env`,
+    /// overridden by the attempt's `CORELANE_*` variables.
     fn variables(&self) -> BTreeMap<String, String> {
         let Assignment { job, run, attempt, token, scheduled, part, secrets, .. } = self.assignment;
         let own = [

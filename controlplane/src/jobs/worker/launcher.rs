@@ -1,7 +1,7 @@
-//! The launcher for commands that have limits or run as another user.
+//! The launcher for job commands that have resource limits or run as another user.
 //!
-//! The node executes its own binary for this setup, since forking a large process stalls it for
-//! long. This module runs in that new process.
+//! The node re-executes its own binary to do this setup, because forking a large process would
+//! stall it for a long time. This module runs in that new process.
 
 use std::io;
 use std::os::unix::process::CommandExt;

@@ -59,7 +59,8 @@ pub(super) struct Context {
     pub(super) output_limit: u64,
     /// Distinguishes this worker's processes from those of others on the machine.
     pub(super) identity: String,
-    /// The node's own proxy listeners, which receive HTTP jobs' requests for host names.
+    /// This node's proxy listeners. An HTTP job whose URL has a host name is sent through them, so
+    /// that the node's routes apply, unless it sets `direct: true`.
     pub(super) own_listeners: Arc<Mutex<OwnListeners>>,
     pub(super) reaper: Reaper,
     /// The path of the Podman or Docker executable.
@@ -118,8 +119,8 @@ pub(super) struct Worker<T> {
     finished: mpsc::UnboundedSender<AttemptResult>,
     /// The run ID and attempt number of each output file that this worker stores.
     stored: RefCell<BTreeSet<(RunId, u32)>>,
-    /// The poll to send next: the ID of the scheduler's instruction stream, and the number of
-    /// instructions received on it.
+    /// The worker's next long poll for scheduler instructions: the ID of its instruction stream,
+    /// and the number of instructions received on it so far.
     position: Cell<Poll>,
     /// When the last acknowledged heartbeat was sent.
     acknowledged: Cell<Instant>,
@@ -132,7 +133,7 @@ struct RunningAttempt {
     needs_lease: bool,
 }
 
-/// The results of a [`Worker`]'s tasks, for [`Worker::serve`].
+/// The channel on which a [`Worker`]'s attempts deliver their results to [`Worker::serve`].
 pub(super) struct Finished(mpsc::UnboundedReceiver<AttemptResult>);
 
 impl<T: Transport> Worker<T> {

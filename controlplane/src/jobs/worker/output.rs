@@ -24,14 +24,14 @@ const DIGITS: usize = 20;
 #[derive(Debug)]
 pub(super) struct Output {
     file: File,
-    /// Number of bytes written from the beginning of the output, which is stored up to `limit`.
+    /// Number of bytes stored so far from the beginning of the attempt's output; at most `limit`.
     written: u64,
     /// Maximum number of bytes stored from the beginning of the output.
     limit: u64,
     end: VecDeque<u8>,
     left_out: usize,
     masker: Masker,
-    /// The last bytes, for the attempt's result.
+    /// The last bytes of the attempt's output, which are reported with its result.
     tail: VecDeque<u8>,
 }
 
@@ -116,7 +116,8 @@ pub(in crate::jobs) fn note_place(length: u64) -> Option<u64> {
     (length > END as u64).then(|| length.saturating_sub(longest as u64))
 }
 
-/// Parses the number of omitted bytes from the last bytes of an output.
+/// Parses the number of omitted bytes from the truncation notice of an output file, given the end
+/// of the file. `None` if there is no notice.
 pub(in crate::jobs) fn left_out(last: &[u8]) -> Option<u64> {
     let before = &last[..last.len().checked_sub(END)?];
     let before = before.strip_suffix(NOTE[1].as_bytes())?;

@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// The open proxy listeners of this node.
 #[derive(Clone, Debug, Default)]
 pub struct OwnListeners {
-    /// The listener for URLs without a port.
+    /// The proxy listener that receives HTTP job requests whose URL has no port.
     pub default: Option<SocketAddr>,
-    /// All listeners.
+    /// The addresses of all open proxy listeners of this node.
     pub all: Vec<SocketAddr>,
 }
 
-/// Why a request for a host name has no destination.
+/// Why an HTTP job's request to a host name cannot be sent to one of this node's proxy listeners.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NoListener {
     #[error(

@@ -44,8 +44,8 @@ struct Helper(Child);
 pub(super) struct Registration<'a> {
     reaper: &'a Reaper,
     tree: String,
-    /// The last part of the line that registers the command with the helper process that kills
-    /// orphans: empty, or a space and the container engine's path.
+    /// The suffix of this command's messages to the helper process that kills orphaned commands: a
+    /// space and the container engine's path, or empty if no container is used.
     engine: String,
 }
 

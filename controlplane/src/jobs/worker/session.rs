@@ -31,7 +31,8 @@ pub(in crate::jobs) trait Transport {
     /// Time without a heartbeat after which the scheduler considers this worker lost.
     fn timeout(&self) -> Duration;
     fn is_draining(&self) -> bool;
-    /// Whether another worker could repeat this worker's attempts.
+    /// Whether the scheduler could reassign this worker's attempts to another worker. If so, a
+    /// worker that loses contact with the scheduler must abort the attempts that need a lease.
     fn is_clustered(&self) -> bool;
     /// Selects the scheduler for a new session.
     async fn connect(&self) -> Result<(), ProtocolError>;
@@ -137,7 +138,8 @@ impl<T: Transport> Worker<T> {
         Ok(channel)
     }
 
-    /// Delivers the last results, so that interrupted runs continue elsewhere at once.
+    /// Sends the remaining attempt results to the scheduler when the worker exits, so that
+    /// interrupted runs continue on another worker at once.
     pub(super) async fn flush(&self) {
         let flush = async {
             let mut must_leave = T::IS_LIGHT;

@@ -16,7 +16,7 @@ use crate::jobs::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
 use crate::jobs::secrets::SecretFile;
 use crate::schedule::CommandSpec;
 
-/// The environment variable with the path of the file.
+/// The environment variable with the path of the file to which a command writes its output values.
 pub(super) const VARIABLE: &str = "CORELANE_OUTPUT";
 /// The environment variable with the path of the file that holds the output values of the job's
 /// dependencies.
@@ -53,7 +53,8 @@ pub(super) struct StepOutputs {
     pub(super) masked: BTreeSet<String>,
 }
 
-/// An empty file in a private directory. Dropping it removes both.
+/// An attempt's `CORELANE_OUTPUT` file, created empty in a private directory. Dropping this removes
+/// both.
 pub(super) struct OutputsFile {
     directory: PathBuf,
     /// The parent directory of the output file: `directory`, or a subdirectory that a container
@@ -95,7 +96,8 @@ impl OutputsFile {
         &self.parent
     }
 
-    /// Lets a command that runs as another user write the file.
+    /// Makes `user` the owner of the output file's directory, so that a command that runs as that
+    /// user can write the file.
     pub(super) fn give_to(&self, user: u32) -> Result<(), OutputsError> {
         Ok(chown(&self.directory, Some(user), None)?)
     }

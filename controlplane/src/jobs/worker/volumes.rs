@@ -43,10 +43,11 @@ impl Mount {
 
 /// The files from which the volumes of one attempt come.
 pub(super) struct VolumeSources<'a> {
-    /// The paths of `--worker-volume`.
+    /// The host paths that volumes may mount (`--worker-volume`).
     pub(super) allowed: &'a [String],
     pub(super) secrets: &'a [SecretFile],
-    /// The attempt's private directory, which gets the files of Secrets.
+    /// The attempt's `CORELANE_OUTPUT` file, in whose private directory the files of Secret volumes
+    /// are also written.
     pub(super) outputs_file: &'a OutputsFile,
     pub(super) workspace: Option<&'a Workspace>,
 }
@@ -74,7 +75,8 @@ impl VolumeSources<'_> {
     }
 }
 
-/// Resolves all links in a path, and checks that the result is allowed.
+/// Resolves all symlinks in a volume's host path, and checks the result against the `allowed`
+/// paths.
 fn resolve(path: &str, allowed: &[String]) -> Result<PathBuf, VolumeError> {
     let resolved = std::fs::canonicalize(path)
         .map_err(|source| VolumeError::Io { volume: path.into(), source })?;

@@ -27,7 +27,8 @@ struct BackendPort {
     /// mesh's mutual TLS can be used for its connections.
     is_plain: bool,
     is_unverified_tls: bool,
-    /// Whether only endpoints with a sidecar get requests, since sidecars enforce an AuthPolicy.
+    /// Whether requests go only to endpoints with a sidecar, because the Service has an AuthPolicy
+    /// that its sidecars enforce.
     needs_sidecar: bool,
 }
 
@@ -92,8 +93,8 @@ fn addresses(store: &Store, service: &Id, port_name: &str) -> Vec<SocketAddr> {
     addresses
 }
 
-/// The Service and port behind a `backendRef`. `needs_grant` tells whether another namespace must
-/// allow the reference.
+/// Resolves a route's `backendRef` to its Service and port. If `needs_grant`, a cross-namespace
+/// reference requires a ReferenceGrant.
 pub(in crate::kubernetes) fn resolve_service<'s>(
     resolver: &Resolver<'s>,
     route: &Object,
@@ -135,7 +136,8 @@ pub(super) struct Backends<'a, 's> {
     positions: HashMap<(&'s Id, u16, bool), Position>,
     /// For each BackendTLSPolicy, the Gateways whose routes use its Service.
     ancestors: HashMap<&'s Id, BTreeSet<&'s Id>>,
-    /// Whether the gateway knows which pods have sidecars.
+    /// Whether the gateway is connected to the mesh control plane, so that it can leave the
+    /// AuthPolicies of Services to their sidecars.
     is_in_mesh: bool,
     /// The AuthPolicies of Services that the gateway enforces in place of sidecars, by backend index.
     service_auth: HashMap<usize, ListenerPolicies<'s>>,
@@ -166,8 +168,9 @@ impl<'a, 's> Backends<'a, 's> {
         }
     }
 
-    /// Adds the AuthPolicies of a rule's backends and mirrors after its own. A TCP rule has no credentials, so it
-    /// loses such backends.
+    /// Appends the AuthPolicies of the Services that a route rule forwards or mirrors to, after the
+    /// rule's own policies. A TCP connection carries no credentials, so backends that require them
+    /// are removed from a TCP rule.
     pub(super) fn enforce_service_auth(&self, rule: &mut Rule, is_tcp: bool) {
         let mirrors: Vec<_> = rule.filters.iter().flat_map(|it| it.mirrors()).collect();
         for policies in mirrors.into_iter().filter_map(|it| self.service_auth.get(&(it as usize))) {

@@ -39,7 +39,7 @@ impl IngressState<'_> {
 
 /// The hostnames claimed by Gateway API routes and listeners, which Ingresses must not take over.
 pub(super) struct Claims<'s> {
-    /// The routes that name a host, including wildcards.
+    /// The Gateway API routes by hostname, which may be a wildcard.
     routes: HashMap<&'s str, Vec<&'s Object>>,
     /// Routes without hostnames on a listener shared with Ingresses. Excludes listeners that are
     /// open to all namespaces.
@@ -80,7 +80,8 @@ impl<'s> Claims<'s> {
         Self { routes, catch_all_routes, listeners: named.collect() }
     }
 
-    /// The routes that get requests for a host.
+    /// The Gateway API routes that may receive requests for `host`, including wildcard and
+    /// catch-all routes.
     pub(super) fn routes_of(&self, host: Option<&str>) -> Vec<&'s Object> {
         let mut all = self.catch_all_routes.clone();
         let Some(host) = host else { return all };
@@ -98,7 +99,8 @@ impl<'s> Claims<'s> {
         all
     }
 
-    /// Checks that no route of another namespace has the host.
+    /// Checks that an Ingress in `namespace` may use `host`: no Gateway API route of another
+    /// namespace may serve that host.
     pub(super) fn check_routes(&self, namespace: &str, host: Option<&str>) -> Result<(), Problem> {
         let routes = self.routes_of(host);
         let Some(route) = routes.iter().find(|it| it.id.namespace != namespace) else {

@@ -32,9 +32,9 @@ pub(super) struct Layout<'s> {
     pub(super) backend_ports: BackendPorts,
     proxy_settings: ProxySettings,
     session_key: String,
-    /// The served routes and all valid policies and filters.
+    /// The served routes and all valid policies and filters, as configuration documents.
     documents: Arc<[Arc<ViewDocument>]>,
-    /// The status of everything except Gateways.
+    /// The desired statuses of all Kubernetes objects except Gateways.
     reports: Vec<Report>,
 }
 
@@ -140,7 +140,8 @@ fn proxy_settings(store: &Store, namespace: &str, reports: &mut Vec<Report>) -> 
     settings
 }
 
-/// The UID of the gateway's namespace: a random value that all replicas know, and no client does.
+/// The secret key for session persistence: the UID of the gateway's namespace, which is random,
+/// known to all replicas, and unknown to clients.
 fn session_key(resolver: &Resolver<'_>, namespace: &str) -> Option<String> {
     let id = Id { namespace: String::new(), name: namespace.into() };
     let Content::Namespace { uid, .. } = &resolver.get(Kind::Namespace, &id)?.content else {

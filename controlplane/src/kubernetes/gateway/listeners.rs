@@ -29,7 +29,8 @@ pub(super) struct GatewayState<'s> {
     pub(super) listeners: Vec<ListenerState<'s>>,
 }
 
-/// Port settings, fixed by the port's oldest listener.
+/// The protocol and client certificate settings that all Gateway listeners on one port must share.
+/// The oldest listener on the port sets them.
 struct PortUse {
     transport: Transport,
     clients: Option<String>,
@@ -292,7 +293,8 @@ impl<'s> Listeners<'s> {
         }
     }
 
-    /// Explains why a listener that is served may not behave as its owner expects.
+    /// A status message that warns if a served listener's port is missing from the gateway's
+    /// Service, or if clients get an older Gateway's certificate. Empty otherwise.
     fn advice(&self, listener: &ListenerState<'_>) -> String {
         let port = listener.spec.port;
         if let Some(service) = self.service.map(|service| &service.model)

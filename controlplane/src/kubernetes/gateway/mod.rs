@@ -144,7 +144,8 @@ pub trait Proxy: Send {
 pub struct GatewayOptions {
     /// The proxy that serves the routes.
     pub proxy: Box<dyn Proxy>,
-    /// The Gateways to serve; empty for all of our GatewayClasses.
+    /// The Gateways to serve. If empty, all Gateways of this controller's GatewayClasses are
+    /// served.
     pub only: Vec<Id>,
     /// The classes of the Ingresses to serve. Without any, Ingresses are not watched.
     pub ingress_classes: Vec<String>,
@@ -159,13 +160,14 @@ struct Settings {
     options: GatewayOptions,
     /// The Service whose addresses are published in the Gateways' status.
     service: Option<Id>,
-    /// The namespace of the ProxySettings.
+    /// The namespace from which the ProxySettings object is read.
     namespace: String,
     /// All listener ports that have been used since the process started.
     used_ports: HashSet<u16>,
 }
 
-/// State of the active configuration.
+/// The object references, backends and port availability of the configuration that the proxy
+/// currently serves.
 struct Served {
     /// The objects that the configuration refers to, whether they exist or not.
     targets: HashSet<(Kind, Id)>,

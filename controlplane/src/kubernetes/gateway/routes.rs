@@ -20,7 +20,7 @@ use crate::resources::model::{BackendRef, Id};
 /// Maximum routing table entries per namespace, so that one namespace cannot crowd out the others.
 const MAX_NAMESPACE_CANDIDATES: usize = MAX_CANDIDATES / 10;
 
-/// The routes of the proxy, oldest first.
+/// Builds the proxy's routes from Kubernetes route objects, oldest first.
 pub(super) struct Routes<'a, 's> {
     pub(super) resolver: &'a Resolver<'s>,
     pub(super) policies: &'a Policies<'s>,
@@ -30,9 +30,9 @@ pub(super) struct Routes<'a, 's> {
     pub(super) served: Vec<&'s Object>,
     /// The indices of the backends of TCPRoutes and TLSRoutes.
     pub(super) tcp_backends: HashSet<usize>,
-    /// The kind of the oldest route of each TCP or TLS listener.
+    /// The kind of the oldest route attached to each TCP or TLS listener, by listener index.
     claimed: HashMap<usize, Kind>,
-    /// Number of routing table rows used so far.
+    /// Number of routing table entries that the routes added so far use.
     candidates: usize,
     /// Number of routing table entries that each namespace has used so far.
     namespace_candidates: HashMap<&'s str, usize>,

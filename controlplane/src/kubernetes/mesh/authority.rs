@@ -18,7 +18,8 @@ use crate::kubernetes::RETRY_INTERVAL;
 use crate::kubernetes::client::{ApiError, CONFLICT};
 use crate::kubernetes::objects::text;
 
-/// Age at which our certificates are replaced. They are valid for 72 hours.
+/// Age at which the mesh control plane replaces its own TLS certificates, which are valid for 72
+/// hours.
 const RENEWAL_AGE: Duration = Duration::from_secs(3_600);
 /// The key in the CA Secret that holds the trust anchor's certificate and private key.
 const ANCHOR_KEY: &str = "authority.json";

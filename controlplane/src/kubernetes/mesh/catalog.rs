@@ -25,7 +25,8 @@ use crate::resources::model::Id;
 
 /// Maximum number of ports of Services that sidecars serve.
 const MAX_PORTS: usize = 30_000;
-/// Maximum total number of route matches. Each counts once per port of its Service.
+/// Maximum total number of route matches in the sidecars' routing tables. A match counts once for
+/// each port of its route's Service.
 const MAX_MATCHES: usize = 500_000;
 
 /// A quota on the size of sidecar routing tables, which fail to compile if they grow too large. One

@@ -99,7 +99,8 @@ impl<'s> EndpointIndex<'s> {
         }
     }
 
-    /// The pod of an endpoint with its name and identity, if it has a sidecar.
+    /// Finds an endpoint's pod, and returns its name, the pod and its service account. `None` if
+    /// the pod is unknown or has no sidecar.
     fn find_pod(
         &self,
         namespace: &str,

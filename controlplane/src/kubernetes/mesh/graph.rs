@@ -19,7 +19,8 @@ use crate::service::ServiceGraph;
 /// The RPC service and call number by which a control plane replica requests another replica's
 /// service graph edges.
 const EDGES_CALL: (u8, u8) = (0, 0);
-/// The service and call number by which a replica polls a tap on the sidecars of another one.
+/// The RPC service and call number by which a control plane replica fetches live request events (a
+/// tap) from the sidecars connected to another replica.
 const TAP_CALL: (u8, u8) = (EDGES_CALL.0, 1);
 
 /// Collects the service graph (traffic edges and instances) of the whole mesh from all control

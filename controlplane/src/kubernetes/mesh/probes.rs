@@ -11,7 +11,7 @@ use crate::mesh::{ADMIN_PORT, PortRanges, ProbeTable, ProbeTarget};
 
 const PROBES: [&str; 3] = ["/startupProbe", "/readinessProbe", "/livenessProbe"];
 const HOOKS: [&str; 2] = ["/lifecycle/postStart", "/lifecycle/preStop"];
-/// The kubelet escapes these characters in a path.
+/// The characters that the kubelet percent-encodes in the path of an HTTP probe.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// Rewrites the probes of one pod.
@@ -44,7 +44,8 @@ impl ProbeRewriter<'_> {
         Ok(())
     }
 
-    /// The target of a probe or hook that must be rewritten.
+    /// The original target of a probe or lifecycle hook, or `None` if it need not be redirected to
+    /// the sidecar's admin port.
     fn target(&self, handler: &Value, ports: &Value, is_hook: bool) -> Option<ProbeTarget> {
         let (http, is_https) = (handler.get("httpGet"), handler["httpGet"]["scheme"] == "HTTPS");
         let action = match http {

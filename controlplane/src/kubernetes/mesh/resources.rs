@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::objects::items;
 
-/// Resource names, with the default amounts for a Guaranteed pod if the template sets no limit.
+/// The resource names, each with the amount that a sidecar gets in a pod of QoS class Guaranteed if
+/// the sidecar template sets no limit.
 const RESOURCES: [(&str, &str); 2] = [("cpu", "250m"), ("memory", "128Mi")];
 const BOUNDS: [&str; 2] = ["requests", "limits"];
 
@@ -72,7 +73,8 @@ fn is_guaranteed(resources: &Value) -> bool {
     })
 }
 
-/// A quantity in thousandths. Zero counts as none, as it does for the QoS class.
+/// Parses a Kubernetes resource quantity into thousandths. Returns `None` for zero, which
+/// Kubernetes treats as unset when it determines the QoS class.
 fn amount(value: &Value) -> Option<u128> {
     let parsed = value.as_str().map_or_else(|| quantity(&value.to_string()), quantity);
     parsed.filter(|amount| *amount > 0)

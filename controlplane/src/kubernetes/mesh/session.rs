@@ -22,9 +22,9 @@ use crate::resources::model::Id;
 
 const MAX_CONNECTIONS: usize = 16_384;
 const MAX_REQUEST_BYTES: u32 = 32 << 10;
-/// Timeout of the handshake and the first call together.
+/// Timeout for a sidecar to complete the TLS handshake and its first RPC.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of waiting for a call, and of sending a response.
+/// Timeout for receiving a sidecar's next RPC, and for sending a response to it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Age at which a connection is closed, so that the sidecar must show a valid token again.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(3_600);
@@ -155,10 +155,10 @@ fn changes<K: Ord + Clone, T>(
     changed.chain(removed.map(|key| (key.clone(), None))).collect()
 }
 
-/// A sidecar whose token the API server has verified.
+/// The connection of a sidecar or gateway whose service account token the API server has verified.
 struct Session<'a> {
     server: &'a MeshServer,
-    /// The namespace and name of the service account.
+    /// The namespace and name of the client's service account.
     identity: MemberName,
     pod: Id,
     sent: Sent,
@@ -241,7 +241,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Handles a long poll: returns once the mesh view has changed, or after its timeout.
+    /// Handles a long poll: returns once the client's mesh configuration has changed, or after the
+    /// poll's timeout.
     async fn poll(&mut self, poll: &Poll) -> Result<Update, LightError> {
         self.record_traffic(poll)?;
         let (start, server) = (Instant::now(), self.server);

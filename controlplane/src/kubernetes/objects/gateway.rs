@@ -113,7 +113,7 @@ struct PortTls {
     validation: Option<ClientValidation>,
 }
 
-/// The CAs of client certificates.
+/// A Gateway's settings for validating client certificates: the CA references and the mode.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(in crate::kubernetes) struct ClientValidation {

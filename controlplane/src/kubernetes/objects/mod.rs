@@ -85,7 +85,7 @@ pub(super) enum Content {
     /// `ca.crt` of a ConfigMap.
     Authorities(String),
     Pod(Box<Pod>),
-    /// Why the object cannot be used.
+    /// An invalid object, with the error message.
     Invalid(String),
 }
 

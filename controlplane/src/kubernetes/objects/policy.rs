@@ -104,8 +104,8 @@ impl Policy {
 }
 
 impl DocumentReader<'_> {
-    /// Parses `spec` as a replacement AccessPolicy for the invalid policy being read, so that the
-    /// invalid policy's targets fail closed.
+    /// Parses `spec` as an AccessPolicy that is enforced in place of the invalid policy being read,
+    /// so that the targets of that policy fail closed.
     fn read_access_policy(&mut self, spec: &Value) -> Option<PolicyRules> {
         let name = match self.kind {
             Kind::AccessPolicy => self.id.name.clone(),

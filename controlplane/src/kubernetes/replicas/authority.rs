@@ -28,7 +28,8 @@ enum SecretError {
     Certificate(String),
 }
 
-/// Keeps `current` equal to the CA in the Secret.
+/// Loads or creates the controller replicas' CA in the Secret `SERVICE-replicas`, and periodically
+/// reloads it into `current`.
 pub(super) async fn follow(
     client: ApiClient,
     service: Id,

@@ -212,7 +212,8 @@ fn identity(authority: &Authority, node: MemberId) -> Result<Identity, String> {
     Ok(Identity { node, authorities, certificate, until_ms, key: key.to_der() })
 }
 
-/// The endpoints of a Service. A dual-stack Service lists each pod twice, so only IPv4 counts there.
+/// The controller replicas listed in the EndpointSlices of `service`. A dual-stack Service lists
+/// each pod twice, so only its IPv4 endpoints are used.
 fn listed_replicas(store: &Store, service: &Id, port: u16) -> BTreeMap<MemberId, Replica> {
     let endpoints = || store.slices_of(service).flat_map(|slice| &slice.endpoints);
     let has_ipv4 = endpoints().any(|endpoint| endpoint.ip.is_ipv4());

@@ -54,7 +54,7 @@ pub(super) struct ListenerStatus {
     pub(super) conditions: Vec<Condition>,
 }
 
-/// The conditions of a route or policy with respect to one parent.
+/// A route's parent or a policy's ancestor, with the status conditions that apply to it.
 pub(super) type ParentStatus = (Reference, Vec<Condition>);
 
 /// The part of a Kubernetes object's status that this controller writes.

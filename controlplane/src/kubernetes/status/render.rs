@@ -17,7 +17,7 @@ const MAX_ENTRIES: usize = 16;
 /// The condition types that we write. Others belong to other programs.
 const OWN_CONDITIONS: [&str; 4] = ["Accepted", "Programmed", "ResolvedRefs", "Conflicted"];
 
-/// Identifies our entries in the status of a route or policy.
+/// Identifies the entries in the status of a route or policy that belong to this controller.
 pub(in crate::kubernetes) struct StatusOwner {
     controller: &'static str,
     /// The Gateways that this controller serves. If not empty, status entries for other Gateways

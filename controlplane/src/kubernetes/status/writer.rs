@@ -57,7 +57,8 @@ struct Entries {
     deferred: Vec<ObjectKey>,
 }
 
-/// The observed and the desired status of all objects. Every replica keeps it current.
+/// The observed and the desired status of all watched Kubernetes objects. Every controller replica
+/// keeps it current, although only the Lease holder writes status.
 pub(in crate::kubernetes) struct StatusBook {
     owner: StatusOwner,
     entries: Mutex<Entries>,

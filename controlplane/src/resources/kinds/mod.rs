@@ -54,7 +54,7 @@ pub static KINDS: [&Kind; 23] = [
     &job_settings::DEFAULTS,
 ];
 
-/// The API group of Gateway API.
+/// The `apiVersion` of Gateway API documents.
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
 
 /// Fields that every document has.

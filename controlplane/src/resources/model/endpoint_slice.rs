@@ -109,7 +109,8 @@ fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<Stri
     (addresses, names)
 }
 
-/// Reads an EndpointSlice's ports. `has_ports` means that SRV records supply missing numbers.
+/// Reads an EndpointSlice's ports. If `has_ports`, port numbers may be omitted, because DNS SRV
+/// records supply them.
 fn ports(items: &[Node], has_ports: bool, reader: &mut Reader<'_>) -> Vec<SlicePort> {
     let name = |node| reader.text(node, "name").map_or_else(String::new, |name| name.value);
     let named = items.iter().enumerate().map(|(n, node)| (n, node, name(node)));

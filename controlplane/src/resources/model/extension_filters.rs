@@ -32,7 +32,8 @@ pub(super) fn read_document(
     Some(HttpFilter { id, filter })
 }
 
-/// Reads the settings in `field` of a filter. Returns `None` if they are invalid.
+/// Reads the settings of one of Corelane's own route filters. `field` is the key of the settings,
+/// such as `cache`, which selects the filter type. Returns `None` if they are invalid.
 pub(super) fn read(
     field: &str,
     path: &str,
@@ -216,7 +217,8 @@ fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Stat
     })
 }
 
-/// Normalizes a path prefix to the form of [`StaticFiles::strip_prefix`].
+/// Normalizes a path prefix and strips its trailing slashes, as [`StaticFiles::strip_prefix`]
+/// requires. `None` if the path is invalid.
 pub(super) fn normal_prefix(prefix: &str) -> Option<String> {
     Some(route_path(prefix).ok()?.trim_end_matches('/').to_owned())
 }

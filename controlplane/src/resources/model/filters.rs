@@ -194,8 +194,8 @@ pub(super) fn extension_refs(path: &str, rule: &Node, reader: &Reader<'_>) -> Ve
     references
 }
 
-/// Reads the RequestMirror of a list, which is kept apart from the other filters because it refers to
-/// a Service.
+/// Reads the RequestMirror filter from a list of route filters. It is stored apart from the other
+/// filters because it refers to a Service.
 pub(super) fn mirror(
     path: &str,
     list: &[Node],

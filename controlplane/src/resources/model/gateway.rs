@@ -26,7 +26,8 @@ pub struct GatewayListener {
     pub name: String,
     /// Port to listen on.
     pub port: Spanned<u16>,
-    /// HTTP or TCP, inside TLS if there is a certificate.
+    /// The listener's application protocol, HTTP or TCP. It runs inside TLS if the listener has a
+    /// certificate.
     pub protocol: Protocol,
     /// Hostname to match; `None` for any.
     pub hostname: Option<String>,
@@ -43,11 +44,11 @@ pub struct GatewayListener {
 /// A listener's reference to a TLS Secret, or to certificate files.
 #[derive(Clone, Debug)]
 pub struct CertificateRef {
-    /// Field path for errors.
+    /// The path of this reference's field in the Gateway document, for error messages.
     pub path: String,
     /// Namespace of the Secret; `None` for the Gateway's own.
     pub namespace: Option<String>,
-    /// Name of the Secret, or `certFile`.
+    /// The name of the TLS Secret, or the path in `certFile` if the reference is to files.
     pub name: Spanned<String>,
     /// The certificate and key files, if the reference has a `certFile`.
     pub files: Option<CertificateFiles>,
@@ -124,7 +125,8 @@ fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Cer
     Some(CertificateRef { path: format!("{path}.name"), namespace, name, files: None })
 }
 
-/// The name of the ConfigMap with the clients' CAs. `path` is the path of `validation`.
+/// Reads the name of the ConfigMap with the CAs that verify client certificates. `path` is the
+/// field path of `validation`, for error messages.
 fn client_authority(
     path: &str,
     validation: Option<&Node>,
@@ -138,7 +140,8 @@ fn client_authority(
     reader.text(references.items().first()?, "name")
 }
 
-/// `spec.tls.frontend`: the ConfigMaps with the CAs of the clients of HTTPS listeners.
+/// A Gateway's `spec.tls.frontend`: the names of the ConfigMaps with the CAs that verify client
+/// certificates, as a default and per port.
 #[derive(Default)]
 struct FrontendTls {
     default: Option<Spanned<String>>,

@@ -95,7 +95,7 @@ pub struct ParentRef {
 pub struct RouteRule {
     /// Name by which policies select the rule.
     pub name: Option<String>,
-    /// Alternative matches, of which one must hold.
+    /// The rule's matches. A request must satisfy at least one of them.
     pub matches: Vec<Match>,
     /// Weighted backends of matching requests.
     pub backends: Vec<BackendRef>,
@@ -127,13 +127,13 @@ pub struct BackendRef {
     pub path: String,
     /// Namespace of the Service; `None` for the route's own.
     pub namespace: Option<Spanned<String>>,
-    /// The Service's name, or the URL.
+    /// The name of the referenced Service, or the backend's URL if the reference has a `url`.
     pub name: Spanned<String>,
     /// The Service's port; `None` if it is invalid.
     pub port: Option<Spanned<u16>>,
     /// Relative weight; 0 for no requests.
     pub weight: u32,
-    /// The backend, if the reference has a `url`.
+    /// The parsed `url`, if the reference names a backend by URL instead of a Service.
     pub url: Option<Box<BackendUrl>>,
     /// The filters for the requests to this backend, if any.
     pub filters: Option<Box<BackendFilters>>,

@@ -12,8 +12,8 @@ use super::Reader;
 use crate::resources::tree::{Node, Value};
 use crate::schedule;
 
-/// Maximum rate of log-based limits. The log has one entry per request and is replicated as a
-/// whole.
+/// Maximum `rate` of a rate limit with the algorithm `slidingLog` or `concurrency`. These keep a
+/// log with one entry per request, which is replicated as a whole.
 const MAX_LOG_ENTRIES: u32 = 10_000;
 
 fn word<'a>(node: &'a Node, field: &str) -> Option<&'a str> {

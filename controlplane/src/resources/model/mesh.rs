@@ -50,7 +50,8 @@ pub(super) fn is_service(reference: &Node) -> bool {
     reference.get("kind").and_then(Node::text) == Some("Service")
 }
 
-/// The Services in `spec.FIELD` of a document.
+/// Reads the references to Services in the list `spec.<field>` of a document, such as `parentRefs`
+/// or `targetRefs`.
 pub(super) fn service_refs(
     id: &Id,
     document: &Node,

@@ -325,9 +325,9 @@ impl Reader<'_> {
         value.filter(|value| !self.misspelt.contains(&at(&value.location)))
     }
 
-    /// Whether each of `fields` is a valid string, or is absent with no misspelling of its name
-    /// present. A reference with other fields is not resolved, since it could resolve to the wrong
-    /// target.
+    /// Whether each of `fields` in `node` is a valid string, or is absent without a misspelt key in
+    /// its place. References that fail this check are not resolved, since they could resolve to the
+    /// wrong target.
     fn are_valid(&self, node: &Node, fields: &[&str]) -> bool {
         // Without schema errors, no field is invalid or misspelt.
         self.misspelt.is_empty()

@@ -30,7 +30,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// The same Secret as read from another location.
+    /// Returns a copy of this Secret with a different source location.
     pub(in crate::resources) fn relocated(&self, location: SourceLocation) -> Self {
         Self { location, ..self.clone() }
     }

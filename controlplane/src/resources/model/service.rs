@@ -46,7 +46,8 @@ pub struct ServicePort {
     pub is_https: bool,
     /// Whether the endpoints speak HTTP/2.
     pub is_http2: bool,
-    /// Whether `appProtocol` declares plain HTTP/1 or HTTP/2; `None` without the field.
+    /// Whether the port's `appProtocol` declares plaintext HTTP/1 or HTTP/2; `None` if
+    /// `appProtocol` is not set.
     pub is_http: Option<bool>,
     /// Numeric `targetPort`, which EndpointSlices must match.
     pub target: Option<Spanned<u16>>,

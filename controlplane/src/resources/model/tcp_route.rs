@@ -19,7 +19,7 @@ pub struct TcpRoute {
     pub is_tls: bool,
     /// Server names of a TLSRoute; empty for any.
     pub hostnames: Vec<Spanned<String>>,
-    /// Name of the only rule, for display.
+    /// The name of the route's single rule, if it has one. Used only for display.
     pub rule: Option<String>,
     /// Weighted backends of the connections.
     pub backends: Vec<BackendRef>,

@@ -74,7 +74,8 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
     }
 }
 
-/// Reports circuit breaker fields that require the missing field `needed`.
+/// Reports an error for each of the circuit breaker `fields` that is set in `node`. Call this if
+/// the field `needed`, which they require, is missing.
 fn need(node: &Node, needed: &str, fields: &[&str], reader: &mut Reader<'_>) {
     for field in fields {
         if let Some(there) = node.get(field) {

@@ -92,8 +92,8 @@ struct Manager {
     advice: Mutex<HashMap<String, RenewalInfo>>,
 }
 
-/// The CA's renewal suggestion for the certificate that was `received` at a given time. Times are
-/// Unix seconds.
+/// The CA's suggested renewal time (ARI) for one certificate, which `received` identifies by the
+/// time it was obtained. All times are Unix seconds.
 #[derive(Clone, Copy)]
 struct RenewalInfo {
     received: u64,
@@ -151,8 +151,9 @@ impl Manager {
         thread::Builder::new().name("acme-order".into()).spawn(run).ok()
     }
 
-    /// Passes certificates that only this node has to its cluster, and forgets host names that no
-    /// route uses. An unexpired certificate is kept, since its route may come back.
+    /// Commits the ACME accounts and certificates that only this node has to its cluster, and
+    /// forgets the host names that are not in `names`. An unexpired certificate is kept, since its
+    /// route may come back.
     fn remove_unused(&self, names: &BTreeSet<String>) {
         let (state, now) = (self.store.state(), unix_now());
         let expired =

@@ -41,7 +41,8 @@ impl Store {
         Self { plane, directory, serve, copy: Mutex::new(copy) }
     }
 
-    /// Takes the cluster's newest state, and passes changes on to the file and the data path.
+    /// Merges the cluster's newest ACME state into this node's copy, and passes changes on to the
+    /// state file and the data path.
     pub(super) fn refresh(&self) {
         let (copy, cluster) = (&mut *lock(&self.copy), self.plane.cluster.get());
         if let Some(newest) = cluster.map(|cluster| cluster.acme_state())

@@ -1,6 +1,8 @@
-//! The list of problems behind `corelane status`, the console and the metric `corelane_problems`.
+//! Computes the operational problems that `corelane status`, the console and the metric
+//! `corelane_problems` show.
 //!
-//! Nodes report facts, and the node that is asked judges all of them here.
+//! Each node reports only raw health data. The node that serves the status request applies the
+//! thresholds to all reports.
 
 mod kinds;
 mod node;
@@ -18,10 +20,12 @@ pub(crate) use kinds::KINDS;
 
 /// Maximum number of listed problems of one kind.
 const MAX_PER_KIND: usize = 20;
-/// The time over which sidecars average their request rates.
+/// The window, in seconds, over which sidecars average the request rates that they report for the
+/// service graph.
 const EDGE_SECONDS: f64 = 15.0;
 
-/// Everything that the list of problems is derived from.
+/// The cluster status, node health reports and mesh traffic from which the problems in
+/// `corelane status` are derived.
 #[derive(Default)]
 struct Observations {
     status: Status,
@@ -34,7 +38,8 @@ struct Observations {
 }
 
 impl ControlPlane {
-    /// The status of all nodes with their problems. A frozen node delays it by some seconds.
+    /// The status of all nodes, with the operational problems detected on them. An unresponsive
+    /// node delays the result by a few seconds.
     pub(crate) fn status_with_problems(&self) -> Status {
         let seen = Observations {
             status: self.status(),
@@ -102,7 +107,8 @@ impl Observations {
         problems
     }
 
-    /// The problems in a node's row of the status. `responds` says whether it has sent its report.
+    /// The problems that the cluster's membership status shows for the node named `subject`.
+    /// `responds` tells whether that node answered the request for its health report.
     fn member_problems(&self, subject: &str, node: &NodeStatus, responds: bool) -> Vec<Problem> {
         // Without a leader all other nodes count as silent, although some may respond.
         match &node.silent {

@@ -1,4 +1,5 @@
-//! The thresholds at which the health report of one node has problems.
+//! The thresholds above or below which a node's health report is flagged as a problem in
+//! `corelane status`.
 
 use super::kinds::{self, Kind};
 use super::short_name;
@@ -6,15 +7,16 @@ use crate::api::Problem;
 use crate::cluster::health::{NodeHealth, RecentErrors, Resources, Usage};
 use crate::cluster::stats::BackendHealth;
 
-/// Used share of a memory limit or a disk from which it is a problem.
+/// The used fraction of a memory limit or a disk from which a problem is reported.
 const HIGH_USE: f64 = 0.9;
-/// Free bytes above which a disk is not a problem, whatever its size.
+/// Free disk space in bytes above which no problem is reported, however large the used fraction is.
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
 const DAY_SECONDS: u64 = 86_400;
-/// Remaining validity below which a certificate is a problem.
+/// Remaining validity, in seconds, below which a certificate is reported as expiring.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
 
-/// Whether so many requests have failed that chance does not explain it.
+/// Whether the error rate is high enough to report: at least 10 errors and 10 % of the requests, or
+/// at least 3 errors and 50 %.
 pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
     errors >= 10.0 && errors >= 0.1 * requests || errors >= 3.0 && errors >= 0.5 * requests
 }

@@ -56,7 +56,8 @@ pub struct Chunked {
     budget: u32,
     /// Number of trailer lines that may still follow.
     lines: u32,
-    /// Offset of the first incomplete line of an incomplete trailer section.
+    /// While the trailer section is incomplete: the offset of its first incomplete line, where
+    /// parsing resumes.
     at: u32,
     looked: u32,
 }

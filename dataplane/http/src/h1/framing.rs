@@ -247,8 +247,8 @@ impl HeadSummary {
         }
     }
 
-    /// Whether the connection stays open after this message (RFC 9112 section 9.3). An HTTP/1.0
-    /// client sees us as the origin server, so its keep-alive may be honored.
+    /// Whether the connection stays open after this message (RFC 9112 section 9.3). HTTP/1.0
+    /// `keep-alive` is honored, since a reverse proxy acts as the origin server toward its clients.
     #[inline]
     pub(super) fn persists(&self, version: Version) -> bool {
         !self.close && (version == Version::Http11 || self.keep_alive)

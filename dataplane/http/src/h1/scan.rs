@@ -14,7 +14,7 @@ use crate::{HeadLimits, ParseError, Sender};
 /// rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
-    /// Offset of the first incomplete line.
+    /// The offset in the buffered HTTP head of its first incomplete line, where scanning resumes.
     at: u32,
     /// Offset up to which the incomplete line has been searched for its LF.
     looked: u32,

@@ -4,12 +4,14 @@ use base::time::Nanos;
 
 use super::ConnectionError;
 
-/// Number of frames of one class that a peer may send in a burst.
+/// Number of stream resets, or of control frames, that an HTTP/2 peer may send in a burst before
+/// the flood limit applies.
 const BURST: u32 = 1_000;
-/// Interval at which a bucket regains one token.
+/// Interval at which a token bucket of the HTTP/2 frame flood limit regains one token.
 const REFILL_INTERVAL: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 
-/// A token bucket that is refilled by elapsed time and by useful work.
+/// A token bucket of the HTTP/2 frame flood limit. It is refilled over time, and as responses and
+/// data are sent.
 #[derive(Debug, Default)]
 struct Bucket {
     spent: u32,

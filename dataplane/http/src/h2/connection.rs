@@ -67,7 +67,8 @@ pub(super) struct PeerSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TableSize {
     Default,
-    /// The next header block must confirm a smaller size (RFC 7541 section 4.2).
+    /// The peer has lowered SETTINGS_HEADER_TABLE_SIZE, so our next header block must begin with a
+    /// dynamic table size update (RFC 7541 section 4.2).
     Lowered,
     Zero,
 }
@@ -75,9 +76,10 @@ pub(super) enum TableSize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shutdown {
     None,
-    /// The first GOAWAY is sent. Streams in flight are accepted until the PING returns.
+    /// The first GOAWAY of a graceful shutdown has been sent, followed by a PING. New streams are
+    /// still accepted until that PING is acknowledged.
     Announced,
-    /// The final GOAWAY is sent, with this last stream.
+    /// The final GOAWAY has been sent, with this last stream ID.
     Final(StreamId),
 }
 
@@ -104,12 +106,12 @@ pub struct Connection<T> {
     pub(super) windows: Windows,
     pub(super) budget: FloodBudget,
     pub(super) shutdown: Shutdown,
-    /// Open streams by ascending identifier.
+    /// The connection's open streams, sorted by ascending stream ID.
     pub(super) streams: VecDeque<Stream<T>>,
     /// The highest stream ID used so far.
     pub(super) last_stream: StreamId,
     pub(super) recent_resets: RecentResets,
-    /// Bytes in the queues of all streams.
+    /// Total number of bytes in the send queues of all streams.
     pub(super) queued: usize,
     /// The stream whose queued data [`Connection::pump`] sent last, for round-robin scheduling.
     pub(super) last_pumped: StreamId,
@@ -236,8 +238,8 @@ impl<T: Copy> Connection<T> {
         frame::write_goaway(out, last, code, debug);
     }
 
-    /// Finds a stream whose send queue has made no progress for `timeout`. Must be called
-    /// regularly, since the calls measure the progress.
+    /// Finds a stream whose send queue has made no progress for `timeout`, and returns its ID and
+    /// context. Must be called regularly, since a stall is timed from the first call that sees it.
     pub fn stalled_stream(&mut self, now: Nanos, timeout: Nanos) -> Option<(StreamId, Option<T>)> {
         let mut blocked = self.streams.iter_mut().filter(|stream| !stream.send.queue.is_empty());
         blocked.find_map(|stream| {

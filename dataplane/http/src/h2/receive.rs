@@ -245,7 +245,8 @@ impl<T: Copy> Connection<T> {
 }
 
 impl State {
-    /// Advances to the next frame header if this state is padding of length 0.
+    /// Returns the state for reading the next frame header if no padding remains to be skipped, and
+    /// otherwise `self`.
     fn or_next_frame(self) -> Self {
         if matches!(self, Self::Padding { remaining: 0 }) { Self::FrameHeader } else { self }
     }

@@ -159,7 +159,8 @@ impl<T: Copy> Connection<T> {
         Ok(Some(Event::Request { stream: id, end }))
     }
 
-    /// Handles a response or trailers. `summary` is `None` if they are malformed.
+    /// Handles a decoded header block on an already open stream: a response head or trailers.
+    /// `summary` is `None` if the block is malformed.
     fn on_open_stream(
         &mut self,
         index: usize,

@@ -9,8 +9,8 @@ use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
 use crate::write::Scheme;
 
-/// Size of the connection's output buffer from which DATA is queued per stream instead, to bound
-/// head-of-line blocking.
+/// Once the connection's output buffer holds this many bytes, further DATA waits in per-stream
+/// queues, which bounds head-of-line blocking.
 const MAX_OUTPUT_BYTES: usize = 256 << 10;
 
 impl<T: Copy> Connection<T> {
@@ -110,7 +110,7 @@ impl<T: Copy> Connection<T> {
         }
     }
 
-    /// Bytes in the queue of one stream.
+    /// Number of bytes that wait in the send queue of stream `id`.
     #[inline]
     pub fn backlog(&self, id: StreamId) -> usize {
         if self.queued == 0 {
@@ -119,7 +119,7 @@ impl<T: Copy> Connection<T> {
         self.position(id).map_or(0, |index| self.streams[index].send.queue.len())
     }
 
-    /// Bytes in the queues of all streams.
+    /// Total number of bytes that wait in the send queues of all streams.
     pub fn queued(&self) -> usize {
         self.queued
     }

@@ -45,7 +45,8 @@ pub(super) struct RecvHalf {
     pub(super) state: RecvState,
     /// Bytes that the peer may still send.
     pub(super) window: u32,
-    /// The size to which the window is refilled. It grows while the data is consumed.
+    /// The size to which the stream's receive window is refilled. It grows as long as the caller
+    /// keeps consuming the data.
     pub(super) target: u32,
     /// When the window was last refilled.
     pub(super) refilled_at: Nanos,

@@ -18,9 +18,9 @@ use super::retired::{Node, Retired, Unlinked};
 use super::{GENERATIONS, Generation};
 use crate::channel::sync::{Arc, AtomicUsize, Ordering};
 
-/// Number of times that one garbage collection pins and flushes crossbeam-epoch. Crossbeam runs a
-/// batch (bag) of deferred work only two epochs after it was queued, and at most eight batches per
-/// flush. Each subscriber that has switched to a new version leaves one batch.
+/// Number of times that one collection of old values pins and flushes crossbeam-epoch. Several
+/// rounds are needed: a batch of deferred work runs only two epochs after it was queued, a flush
+/// runs at most eight batches, and each subscriber that switches to a new value leaves one batch.
 const ROUNDS: usize = if cfg!(crossbeam_loom) { 2 } else { 16 };
 
 /// The state shared by publishers and subscribers. It is written only when a version of the value

@@ -199,8 +199,8 @@ impl Link {
     }
 }
 
-/// Moves the first `n` bytes of one queue to the end of another. Extending by a drain would copy
-/// them one by one, which takes a quarter of the simulator's time.
+/// Moves the first `n` bytes of `from` to the end of `into`. Copies whole slices, because draining
+/// byte by byte took a quarter of the simulator's run time.
 pub(super) fn move_front(
     from: &mut VecDeque<u8>,
     n: usize,

@@ -231,7 +231,8 @@ impl Net {
         self.links[link].reset_by_client(lose_arrived);
     }
 
-    /// Makes the peer vanish: from now on, its unread bytes count as unacknowledged.
+    /// Simulates a peer that disappears without closing the connection: from now on, its unread
+    /// bytes count as unacknowledged.
     pub fn vanish(&mut self, link: usize) {
         self.vanished.insert(link, self.mono);
     }

@@ -40,7 +40,8 @@ pub(super) struct Session {
     pub(super) connected_at: Option<Nanos>,
     /// Whether a send of encrypted records is in progress on the underlying socket.
     pub(super) in_flight: bool,
-    /// Whether the session is in the handshake queue.
+    /// Whether the session is queued to have its received handshake data processed. Only a few
+    /// handshake steps run per event loop iteration.
     pub(super) is_waiting: bool,
     /// Whether the peer has sent close_notify.
     pub(super) is_notified: bool,
@@ -119,7 +120,7 @@ impl Session {
         })
     }
 
-    /// Continues a session whose handshake is complete.
+    /// Wraps a rustls connection whose handshake is already complete in a new session.
     pub(super) fn established(key: ConnKey, tls: Connection, peer: Option<SocketAddr>) -> Self {
         Self {
             key,
@@ -335,7 +336,8 @@ impl Session {
         self.payload.take_if(|payload| payload.left() == 0)
     }
 
-    /// Returns `true`, once, when the TCP connection should be shut down.
+    /// Returns `true` once, after close_notify has been issued, to tell the caller to shut down the
+    /// sending side of the TCP connection.
     pub(super) fn take_end(&mut self) -> bool {
         let now = self.closing == Closing::Notified;
         if now {

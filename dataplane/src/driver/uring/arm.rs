@@ -57,7 +57,8 @@ impl Uring {
         }
     }
 
-    /// Cancels a listener's accepts, or removes it if none is armed.
+    /// Cancels a listener's pending io_uring accept requests, or removes the listener if it has
+    /// none.
     pub(super) fn disarm_accept(&mut self, index: usize) {
         match &self.listeners[index] {
             Some(listener) if listener.armed > 0 => {

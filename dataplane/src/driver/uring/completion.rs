@@ -29,7 +29,8 @@ pub(super) enum Op {
     Watch,
     /// A poll for writability, before sending from a pipe.
     Writable,
-    /// A zero-copy send. The key names an entry of `zero_copy_sends`, not a connection.
+    /// A zero-copy send (`SEND_ZC`). The key in its user data refers to an entry of
+    /// `zero_copy_sends`, not to a connection.
     SendZeroCopy,
 }
 
@@ -203,8 +204,9 @@ mod tests {
         events
     }
 
-    /// Returns the events of a connection whose receive runs out of buffers in the same loop
-    /// iteration in which a TCP reset is detected, and which is then paused.
+    /// Test scenario: a TCP reset arrives in the same event loop iteration in which the
+    /// connection's receive runs out of buffers, and the connection is then paused. Returns the
+    /// events that the driver reports for it.
     fn told_of_a_reset(and_resumed: bool) -> Vec<&'static str> {
         let mut driver = Uring::new().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

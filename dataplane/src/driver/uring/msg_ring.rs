@@ -12,14 +12,16 @@ use super::super::Waker;
 /// The state of ring-to-ring wake-ups.
 #[derive(Default)]
 pub(super) struct MsgRing {
-    /// The rings notified so far, with their wakers for the fallback. Entries are never removed.
+    /// The descriptors of the io_uring instances woken with `MSG_RING` so far, each with its waker
+    /// for the eventfd fallback. Entries are never removed.
     notified: Vec<(i32, Waker)>,
     refused: bool,
 }
 
 impl MsgRing {
-    /// Builds a wake-up request and returns it with its target's index, or writes the eventfd and
-    /// returns `None`. `token` is the user data of the target's completion.
+    /// Builds a `MSG_RING` request that wakes another shard, and returns it with that shard's index
+    /// in `notified`. If `MSG_RING` is unavailable, signals the eventfd instead and returns `None`.
+    /// `token` is the user data of the completion that the other shard receives.
     pub(super) fn ring(&mut self, waker: &Waker, token: u64) -> Option<(squeue::Entry, u32)> {
         let Some(ring) = waker.ring().filter(|_| !self.refused) else {
             waker.wake();

@@ -45,8 +45,9 @@ pub(super) struct Conn {
     pub(super) connecting_to: Option<Box<connect::Address>>,
     /// Whether the io_uring poll request that detects a connection reset is armed.
     pub(super) watched: bool,
-    /// Whether the poll that detects a connection reset has fired during a receive. The poll fires
-    /// only once, and the receive may run out of buffers without reporting the reset.
+    /// Whether the poll request that detects a TCP reset fired while a receive was pending. This is
+    /// recorded because the poll fires only once, and the receive may run out of buffers without
+    /// reporting the reset.
     pub(super) broken: bool,
     /// Whether the caller has requested to detach the connection and take its descriptor.
     pub(super) detaching: bool,

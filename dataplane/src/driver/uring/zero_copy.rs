@@ -25,7 +25,8 @@ pub(super) const REPORT_USAGE: u16 = 1 << 3;
 /// The zero-copy sends of one payload.
 pub(super) struct ZeroCopySend {
     conn: ConnKey,
-    /// The payload; `None` while the connection is still sending it.
+    /// The payload, kept alive until the kernel has finished reading it. `None` while the
+    /// connection still owns it and is sending it.
     payload: Option<Payload>,
     awaited_notifications: u32,
     bytes: u64,
@@ -116,8 +117,9 @@ impl Uring {
         }
     }
 
-    /// Releases a payload that the connection has finished with. Returns it, or an empty one if the
-    /// kernel may still read it.
+    /// Takes a payload that its connection has finished sending, and returns it for reuse. If it
+    /// was sent with `SEND_ZC`, keeps it until the kernel is done with it, and returns an empty
+    /// payload instead.
     #[inline]
     pub(super) fn release_payload(&mut self, key: ConnKey, payload: Payload) -> Payload {
         let entry = self.conn(key).and_then(|conn| conn.message.as_mut()?.zero_copy.current.take());

@@ -85,7 +85,8 @@ impl ActiveConfig {
     }
 }
 
-/// Endpoints as the balancer sees them.
+/// A backend's candidate endpoints, with the load, slow start and failure data that the load
+/// balancer needs to choose among them.
 struct EndpointList<'a> {
     places: &'a [u32],
     served: &'a ActiveConfig,

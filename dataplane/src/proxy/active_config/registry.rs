@@ -48,7 +48,7 @@ pub struct EndpointRegistry {
     /// Maglev tables, keyed by the hashes of their endpoints' addresses.
     key_tables: HashMap<Vec<u64>, Arc<Maglev>>,
     free: Vec<u32>,
-    /// Version of the latest endpoint list.
+    /// Version number of the most recently built list of all backend endpoints.
     lists: u32,
     shards: usize,
     /// Whether the first configuration has been built. Endpoints added after that get a slow start.
@@ -65,8 +65,8 @@ struct Variant {
     checked_by: Option<String>,
 }
 
-/// The TLS settings with which one backend reaches its endpoints, and the identity that they add to
-/// each endpoint.
+/// One backend's upstream TLS settings, and the key that keeps its endpoints apart from those of
+/// other backends at the same address.
 struct Transport<'a> {
     variant: Variant,
     tls: Option<&'a UpstreamTls>,

@@ -54,7 +54,8 @@ impl UnixSockets {
 #[derive(Debug)]
 pub(in crate::proxy) struct SocketGuard {
     policy: Arc<PathPolicy>,
-    /// The policy as of the generation's start; `None` if it allows all paths.
+    /// The policy of allowed socket paths, resolved when this configuration was activated; `None`
+    /// if it allows all paths.
     resolved: Option<ResolvedPolicy>,
 }
 

@@ -43,11 +43,13 @@ const WITHHELD: [&str; 10] = [
 #[derive(Debug, Default)]
 pub(super) struct ForwardResponse {
     status: u16,
-    /// The headers and the body of a rejection, which go to the client.
+    /// The headers of the forward authentication service's rejection, which are relayed to the
+    /// client with its body.
     headers: Pairs,
     body: Vec<u8>,
     is_too_large: bool,
-    /// The URL for a client whose request the service rejects with 401.
+    /// The sign-in page to which the client is redirected if the forward authentication service
+    /// responds with 401.
     sign_in_url: Option<Vec<u8>>,
 }
 
@@ -76,7 +78,8 @@ impl ForwardResponse {
             && !self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(b"www-authenticate"))
     }
 
-    /// Whether the response says that the request has no credentials.
+    /// Whether the forward authentication service's response asks the client to log in: a 401 or a
+    /// redirect.
     pub(super) fn asks_for_login(&self) -> bool {
         matches!(self.status, 300..=399 | 401)
     }

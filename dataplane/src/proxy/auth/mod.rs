@@ -58,11 +58,12 @@ pub(super) struct Authentication {
     /// Whether the request is a CORS preflight that a filter will answer. Browsers send no
     /// credentials with it.
     is_preflight: bool,
-    /// The verification that waits for a worker thread.
+    /// The request's token or password verification job, until it is submitted to a worker thread.
     job: Option<Job>,
     /// The request to a forward authentication service, while it is open.
     subrequest: Option<ExchangeId>,
-    /// The plan of the rule that has sent the subrequest, until the request continues.
+    /// The filters and policies of the route rule that sent the forward authentication subrequest.
+    /// Kept until the request resumes, to detect a configuration change.
     asking_plan: Option<Arc<FilterPlan>>,
     response: ForwardResponse,
     /// The `Set-Cookie` headers for the client from forward authentication services that have
@@ -70,7 +71,9 @@ pub(super) struct Authentication {
     cookies: Pairs,
     /// The fields for the request's line in the access log.
     log_fields: Vec<u8>,
-    /// A copy of [`RuleAuth::identity_headers`], since trailers may arrive under a later configuration.
+    /// The names of the headers that identify the caller, and are dropped from request trailers.
+    /// Copied from [`RuleAuth::identity_headers`], since trailers may arrive under a later
+    /// configuration.
     identity_headers: Vec<u8>,
 }
 
@@ -131,12 +134,13 @@ impl Rejection {
 }
 
 impl AuthRuntime {
-    /// Creates the resources of one of a node's `shards`.
+    /// Creates a shard's token cache and verification workers. `shards` is the node's shard count.
     pub(super) fn new(seed: u64, shards: u16) -> Self {
         Self { tokens: TokenCache::new(seed, shards), workers: Workers::new(), spare: Vec::new() }
     }
 
-    /// Keeps the buffers of a finished request for another one.
+    /// Clears a finished request's authentication state, and pools it so that its buffers are
+    /// reused.
     fn recycle(&mut self, mut auth: Box<Authentication>) {
         if self.spare.len() < MAX_SPARE {
             let Authentication { mut identity, mut log_fields, mut identity_headers, .. } =
@@ -158,7 +162,8 @@ impl Exchange {
         self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)
     }
 
-    /// Adds the headers that identify the caller to those that the request's trailers must not have.
+    /// Marks the headers that identify the caller to be dropped from the request's trailers, so
+    /// that the client cannot forge them there.
     pub(super) fn forbid_identity_trailers(&mut self) {
         if let Some(auth) = &self.routing.auth {
             self.request.hop_headers.extend_from_slice(&auth.identity_headers);

@@ -201,7 +201,8 @@ impl HttpProxy {
         self.auth.workers.submit(driver, self.now.mono, take_job);
     }
 
-    /// Releases the authentication of an exchange that ends, or that is routed again.
+    /// Releases an exchange's authentication state and abandons its subrequest, when the exchange
+    /// ends or is routed again.
     #[inline]
     pub(in crate::proxy) fn end_authentication(&mut self, id: ExchangeId) {
         if let Some(auth) = self.exchanges.get(id).and_then(|it| it.routing.auth.take()) {

@@ -24,10 +24,11 @@ pub(in crate::proxy) struct RuleAuth {
     pub(in crate::proxy) logged_claims: Vec<String>,
     /// Whether a CORS filter answers all preflight requests, so that none reaches a backend.
     pub(in crate::proxy) answers_preflights: bool,
-    /// The request headers that templates set, which may tell the backend who the caller is.
+    /// The names of the request headers that the rule's HeaderTemplate filters set, which may tell
+    /// the backend who the caller is.
     pub(super) template_headers: Vec<String>,
-    /// The names that are dropped from a request's trailers, since they identify the caller. Each is
-    /// followed by a comma.
+    /// The names of the headers that identify the caller, and are therefore dropped from request
+    /// trailers. Each is followed by a comma.
     pub(super) identity_headers: Vec<u8>,
 }
 
@@ -78,12 +79,14 @@ impl RuleAuth {
         }
     }
 
-    /// Whether a policy asks an external service, which may decide by the path and add headers.
+    /// Whether any of the rule's AuthPolicies uses forward authentication, whose service may decide
+    /// by the path and add headers.
     pub(in crate::proxy) fn has_forward(&self) -> bool {
         self.policies.iter().any(|policy| policy.config.forward.is_some())
     }
 
-    /// Whether a request that has passed `other` would pass this rule's policies in the same way.
+    /// Whether `other` has the same AuthPolicies, credentials and templated headers, so that a
+    /// request authenticated under it need not be authenticated again.
     pub(super) fn has_same_policies(&self, other: &Self) -> bool {
         let is_same = |(own, other): (&AuthPlan, &AuthPlan)| {
             own.config == other.config && own.secrets().eq(other.secrets())
@@ -126,7 +129,8 @@ impl AuthPlan {
         }
     }
 
-    /// The addresses of the policy's credentials, which change with their Secrets.
+    /// Pointers to the policy's API keys and users, compared to detect that a Kubernetes Secret has
+    /// changed.
     fn secrets(&self) -> impl Iterator<Item = *const Credentials> {
         self.api_keys.iter().chain(&self.users).map(Arc::as_ptr)
     }

@@ -15,17 +15,18 @@ const MAX_WAIT: Nanos = Nanos(10 * Nanos::SECOND.0);
 /// Waiting requests, by the hashes of their client address and user.
 pub(super) struct FairQueue<T> {
     clients: RoundRobin<RoundRobin<VecDeque<(T, Nanos)>>>,
-    /// Maximum number of requests of one address and user.
+    /// Maximum number of queued requests per client address and user.
     max_len: usize,
     /// Whether the newest request of an address and user is served first.
     is_lifo: bool,
-    /// The requests that have waited too long, or have made room for newer ones.
+    /// Requests that were dropped from the queue because they timed out, or were evicted for newer
+    /// ones.
     pub(super) abandoned: Vec<T>,
 }
 
 struct RoundRobin<Q> {
     queues: Vec<Q>,
-    /// Indexes of the non-empty queues, in the order of their turns.
+    /// Indexes of the non-empty queues, in round-robin order.
     turns: VecDeque<usize>,
 }
 
@@ -36,7 +37,8 @@ impl<Q> Default for RoundRobin<Q> {
 }
 
 impl<Q: Default> RoundRobin<Q> {
-    /// The queue for `hash`, which gets a turn if it is empty. The caller must leave it non-empty.
+    /// Returns the queue for `hash`, adding it to the round-robin order if it is empty. The caller
+    /// must then push to it.
     fn enter(&mut self, hash: u64, groups: usize, is_empty: impl Fn(&Q) -> bool) -> &mut Q {
         self.queues.resize_with(groups, Q::default);
         let index = hash as usize % groups;
@@ -57,7 +59,8 @@ impl<T> FairQueue<T> {
         self.clients.turns.is_empty()
     }
 
-    /// Adds a request. Returns `false` if its address and user have too many.
+    /// Queues a request. If the queue of its client address and user is full, evicts the oldest
+    /// request in LIFO mode, and otherwise returns `false`.
     pub(super) fn push(&mut self, request: T, (client, user): (u64, u64), now: Nanos) -> bool {
         let users = self.clients.enter(client, CLIENT_GROUPS, |users| users.turns.is_empty());
         let queue = users.enter(user, USER_GROUPS, VecDeque::is_empty);
@@ -71,7 +74,8 @@ impl<T> FairQueue<T> {
         true
     }
 
-    /// Takes the request whose turn it is, and abandons the overdue ones of its address and user.
+    /// Takes the next request, in round-robin order of client addresses and users. Timed-out
+    /// requests of the same address and user move to `abandoned`.
     pub(super) fn pop(&mut self, now: Nanos) -> Option<T> {
         let client = self.clients.turns.pop_front()?;
         let users = &mut self.clients.queues[client];

@@ -9,12 +9,13 @@ use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 /// Associativity of the token cache: the number of slots per set. The hash tags of one set fit in a
 /// cache line.
 const WAYS: usize = 8;
-/// Maximum memory of the entries of all shards of a node, and of one shard.
+/// Memory limit of the verified-token caches of all shards of a node together.
 const MAX_NODE_BYTES: usize = 256 << 20;
 const MAX_SHARD_BYTES: usize = 128 << 20;
-/// Maximum memory of the entries in a sidecar, whose container is small.
+/// Memory limit of a shard's verified-token cache in a sidecar, whose container has little memory.
 const MAX_SIDECAR_BYTES: usize = 16 << 20;
-/// Memory of entries for each slot. With 100,000 tokens in 128 MiB, about one in 500 finds its set full.
+/// Bytes of the token cache's memory limit per slot, which determines the number of slots. With
+/// 100,000 tokens in 128 MiB, about one insertion in 500 must evict another token.
 const BYTES_PER_SLOT: usize = 512;
 /// Number of token cache slots that each insertion checks for entries to evict.
 const SWEEP_STEP: usize = 16;
@@ -65,19 +66,21 @@ impl TokenCache {
         }
     }
 
-    /// Lowers the memory limit to that of a sidecar.
+    /// Lowers the token cache's memory limit to `MAX_SIDECAR_BYTES`.
     pub(super) fn limit_for_sidecar(&mut self) {
         self.max_bytes = self.max_bytes.min(MAX_SIDECAR_BYTES);
     }
 
-    /// The content of a token that `verifier` has accepted, unless a key has been withdrawn since.
+    /// Looks up a cached token that `verifier` has accepted. Returns `None` on a miss, or if one of
+    /// the issuer's signing keys has been withdrawn since.
     #[inline]
     pub(super) fn get(&self, verifier: &TokenVerifier, token: &[u8]) -> Option<&VerifiedToken> {
         let entry = self.entries[self.find(verifier.id(), token)?].as_ref()?;
         Some(&entry.content).filter(|content| content.epoch == verifier.keys().epoch())
     }
 
-    /// Caches a verified token, evicting another token if its set is full and the new one is live.
+    /// Caches a verified token. If its set of the set-associative cache is full, evicts another
+    /// token, unless the new one has already expired.
     pub(super) fn insert(
         &mut self,
         verifier: u64,

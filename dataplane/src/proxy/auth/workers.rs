@@ -50,7 +50,8 @@ pub(in crate::proxy) enum VerificationResult {
     },
     /// The result of a password check: the credentials, or `None` if the password is wrong.
     Password(Option<Box<BasicCredentials>>),
-    /// The job has waited too long, or its thread cannot be started.
+    /// The credentials were not verified: the job was queued for too long, or its worker thread
+    /// could not be started.
     Abandoned,
 }
 
@@ -75,7 +76,8 @@ struct LaneSettings {
 
 struct Lane {
     settings: &'static LaneSettings,
-    /// The waiting requests. Their jobs stay in their exchanges.
+    /// The requests that wait for this verification thread. Their credentials stay in their
+    /// exchanges until they are submitted.
     queue: FairQueue<ExchangeId>,
     thread: Option<VerifierThread>,
 }

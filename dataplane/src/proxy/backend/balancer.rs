@@ -38,8 +38,9 @@ impl Balancer<'_> {
         served.choose(rule, backend, draw)
     }
 
-    /// Selects another endpoint after `failed` has failed. If the configuration has changed
-    /// meanwhile, its IDs are stale, so the same address is tried again.
+    /// Selects another endpoint after connecting to `failed` has failed. If the configuration has
+    /// changed meanwhile, the rule and backend IDs in `failed` are stale, so the same address is
+    /// tried again.
     pub(crate) fn choose_again(self, failed: Target) -> Option<Target> {
         if self.served.config.generation() != failed.generation {
             return Some(failed);

@@ -37,8 +37,8 @@ pub(in crate::proxy) enum RetryReason {
 }
 
 impl HttpProxy {
-    /// Begins an attempt at `target`, or at other endpoints while connecting fails at once.
-    /// `may_reuse` allows an idle HTTP/1 connection.
+    /// Starts a backend attempt at `target`, moving on to other endpoints as long as connecting
+    /// fails immediately. `may_reuse` allows the use of an idle HTTP/1 connection.
     #[inline]
     pub(in crate::proxy) fn connect<D: Driver>(
         &mut self,
@@ -115,8 +115,9 @@ impl HttpProxy {
         is_served
     }
 
-    /// Starts connecting to a backend endpoint. `preface` is sent in the clear: before the TLS
-    /// handshake, or as the start of the returned output.
+    /// Starts connecting to a backend endpoint, and returns the connection with its output buffer.
+    /// `preface` is sent first, in plaintext: before the TLS handshake, or without TLS as the start
+    /// of that buffer.
     pub(in crate::proxy) fn dial_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -231,7 +232,8 @@ impl HttpProxy {
         true
     }
 
-    /// Sends the request over the upstream of a new attempt.
+    /// Sends the buffered request over the backend connection of a retry, and resumes reading from
+    /// the client.
     pub(super) fn send_again(&mut self, id: ExchangeId) {
         self.replay_request(id);
         self.resume_downstream(id);

@@ -18,8 +18,8 @@ const LOG_TARGET: &str = "dataplane::proxy::endpoint_failure";
 /// Minimum interval between failure logs for one endpoint. Without it, intermittent failures would
 /// flood the log.
 const SILENCE: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Offset of gRPC statuses in a stored failure, which is an HTTP status, a gRPC status,
-/// [`NOT_SERVING`] or a [`ProxyError`].
+/// Offset that is added to a gRPC status to encode it in the `u32` of an endpoint's last failure.
+/// Other ranges encode an HTTP status, [`NOT_SERVING`] or a [`ProxyError`].
 const FIRST_GRPC_STATUS: u32 = 1_000;
 const NOT_SERVING: u32 = 1_999;
 const FIRST_ERROR: u32 = 2_000;
@@ -87,7 +87,8 @@ impl LastFailure {
         self.number.store(number, Ordering::Relaxed);
     }
 
-    /// Whether a failure may be logged now. If so, starts a new quiet interval.
+    /// Rate-limits the log of an endpoint's failures. Returns whether one may be logged now, and if
+    /// so suppresses further ones for `SILENCE`.
     fn may_log(&self, now: Nanos) -> bool {
         let (until, order) = (self.silent_until.load(Ordering::Relaxed), Ordering::Relaxed);
         let next = now.after(SILENCE).0;
@@ -116,7 +117,8 @@ impl ActiveConfig {
         is_ejected
     }
 
-    /// Records a response or an accepted connection, for a request that started at the given time.
+    /// Records a success (a response or an accepted connection) in an endpoint's health state.
+    /// `sent_at` is when the request started.
     pub(crate) fn endpoint_succeeded(&self, target: &Target, sent_at: Nanos) {
         if let Some(endpoint) = self.find(target) {
             endpoint.shared.health.succeeded(sent_at);

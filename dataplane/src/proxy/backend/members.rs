@@ -16,7 +16,7 @@ use crate::tls::UpstreamTls;
 /// The addresses that a configured DNS name and port resolve to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvedName {
-    /// Regular endpoints, each with its weight among them.
+    /// The regular (non-standby) endpoint addresses, each with its relative weight.
     pub first: Vec<(SocketAddr, u32)>,
     /// Standby endpoints, used only while no regular endpoint is healthy.
     pub reserve: Vec<SocketAddr>,
@@ -35,7 +35,8 @@ pub struct ActiveInputs {
     pub acme: Option<Arc<crate::proxy::AcmeResponses>>,
     /// Timeouts and size limits.
     pub settings: ProxySettings,
-    /// Roles of listeners, and the instances of services.
+    /// Service mesh inputs: the role of each listener, and the discovered endpoints of each
+    /// backend.
     pub mesh: crate::proxy::MeshInputs,
     /// The files and Unix sockets that the configuration may use.
     pub paths: Arc<crate::path_policy::PathPolicy>,

@@ -15,8 +15,8 @@ pub(crate) struct Target {
     pub(crate) is_http2: bool,
     /// The endpoint's number on this node, stable across configuration changes.
     pub(crate) slot: u32,
-    /// The endpoint's index in the active configuration's endpoint list. Valid only while that
-    /// list's version equals `list`.
+    /// The endpoint's index in the active configuration's endpoint list. Valid only while that list
+    /// still has the version stored in the field `list`.
     pub(crate) index: u32,
     pub(crate) list: u32,
     /// The version of the configuration that `rule` and `backend` refer to.

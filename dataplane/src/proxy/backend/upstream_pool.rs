@@ -127,7 +127,8 @@ impl UpstreamPool {
         }
     }
 
-    /// Releases a removed endpoint, once it has no connections or requests here.
+    /// Drops the pool's state for an endpoint that has left the configuration, unless it still has
+    /// idle connections or in-flight requests.
     pub(crate) fn release(&mut self, slot: u32) {
         let entry = self.entry(slot);
         if entry.idle.is_empty() && entry.in_flight == 0 {

@@ -15,7 +15,7 @@ const REFERENCE_STEP_BYTES: usize = 1 << 20;
 const COPY_STEP_BYTES: usize = 64 << 10;
 
 impl BodyStream {
-    /// The stream's position in a cached body, if it has one.
+    /// The reader of the cached response body, if this stream sends a body from the response cache.
     pub(in crate::proxy) fn cached(&self) -> Option<&Reader> {
         if let Source::Cached(reader) = &self.source { Some(reader) } else { None }
     }

@@ -34,7 +34,8 @@ const MAX_QUEUED_BYTES: usize = 64 << 10;
 /// The source of the remaining bytes of a response body.
 #[derive(Debug)]
 pub(super) enum Source {
-    /// The part of a file, or of bytes in memory, that has not been read.
+    /// The body comes from a file or an in-memory buffer. Holds the byte range that is still to be
+    /// read.
     Local(Content, Range<u64>),
     /// The body comes from a backend. `trailers` is set once the body has ended.
     Backend { trailers: Option<Vec<u8>> },
@@ -46,7 +47,8 @@ pub(super) enum Source {
 #[derive(Debug)]
 pub(super) struct BodyStream {
     source: Source,
-    /// Bytes that the source has delivered. The first `consumed` of them have been sent.
+    /// Response body bytes received from the backend, file or cache. The first `consumed` of them
+    /// have already been sent to the client.
     queue: Vec<u8>,
     consumed: usize,
     filter: Option<BodyFilter>,
@@ -163,7 +165,8 @@ impl HttpProxy {
         }
     }
 
-    /// Notes the end of a backend's body.
+    /// Records that the backend's response body has ended with `trailers`, and lets the body stream
+    /// send the rest to the client.
     pub(super) fn queue_backend_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
         if let Source::Backend { trailers: own } = &mut stream.source {

@@ -46,7 +46,8 @@ pub(super) enum Phase {
     Failed,
 }
 
-/// The state of a body that its writer shares with the readers.
+/// The write progress of a cached response body, shared between its writer and its readers on all
+/// shards.
 #[derive(Debug)]
 pub(super) struct Progress {
     memory: Arc<Memory>,
@@ -152,7 +153,8 @@ impl Progress {
         fence(SeqCst);
     }
 
-    /// The shards, of `count`, that must be woken after a write.
+    /// The shards that must be woken after a write to the cached body. `count` is the node's number
+    /// of shards.
     pub(super) fn subscribers(&self, count: u16) -> impl Iterator<Item = ShardId> + use<> {
         fence(SeqCst);
         let mask = self.following_shards.load(SeqCst);

@@ -7,7 +7,8 @@ use crate::http::ResponseHead;
 use crate::proxy::date;
 use crate::proxy::filter::{Selection, parse_range};
 
-/// What a backend's response without a body says about the stored response.
+/// Whether a backend's 304, or its response to a HEAD, confirms the cached response, shows that it
+/// has changed, or is inconclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Confirmation {
     Same,
@@ -41,8 +42,8 @@ pub(super) fn confirmation(
     }
 }
 
-/// The part of a stored response that a request with these headers gets. Without the
-/// length of the body, it gets no range.
+/// Evaluates a request's preconditions and `Range` header against a cached response. The range is
+/// ignored if the body's length `len` is not known yet.
 pub(super) fn select(
     request: Lines<'_>,
     object: &Object,

@@ -44,7 +44,8 @@ enum Disposal {
 pub(super) enum NotStored {
     Uncacheable,
     NoRoom,
-    /// The response shows that the stored one is outdated, and cannot replace it.
+    /// The backend's response shows that the cached response is outdated, but cannot itself be
+    /// cached in its place.
     Outdated,
     /// The response to a HEAD neither confirms nor contradicts the stored one.
     Inconclusive,
@@ -54,7 +55,8 @@ pub(super) enum NotStored {
 /// body.
 struct NewResponse {
     head: NewHead,
-    /// An error after a 304 that does not allow storing. Only its own client gets the response then.
+    /// The response's freshness, or an error if a 304 has made the revalidated response
+    /// uncacheable. It is then sent only to the requesting client.
     freshness: Result<Freshness, NotStored>,
     content: Arc<Content>,
     /// How the cache handles the backend's response body.
@@ -233,7 +235,8 @@ impl ShardCache {
         Disposal::Serve(role)
     }
 
-    /// Begins a new stored response, or freshens the old one with a 304 or the response to a HEAD.
+    /// Builds a new cache entry from a backend's response, or refreshes the existing entry with a
+    /// 304 or the response to a HEAD.
     fn prepare(
         &mut self,
         state: &State,
@@ -331,7 +334,8 @@ impl ShardCache {
         self.end_fetch(state, fetch, Grant::Failed(None), now);
     }
 
-    /// Gives up storing a body that has outgrown its limit.
+    /// Stops caching a response whose body has outgrown the size limit: marks its key as
+    /// uncacheable, and notifies the shard that owns its URL.
     pub(super) fn report_oversized(&mut self, state: &State, reason: NotStored, now: Nanos) {
         self.tables().mark_uncacheable(state.uncacheable_key, reason.seconds(), now);
         self.report_change(state.request.url_hash);
@@ -348,7 +352,8 @@ impl ShardCache {
         }
     }
 
-    /// Releases what a request holds in the cache when it ends, or is routed again.
+    /// Ends a request's cache fetch or body write, and resumes the requests that wait for it.
+    /// Called when the request ends or is routed again.
     #[inline]
     pub(in crate::proxy) fn end_request(&mut self, state: &mut State, now: Nanos) {
         if let Some(grant) = state.grant.take() {

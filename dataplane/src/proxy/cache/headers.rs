@@ -4,7 +4,7 @@ use crate::http::Fields;
 
 /// A set of headers.
 pub(super) trait Headers<'a>: Copy {
-    /// The values of all lines with this name, which is compared without case.
+    /// The values of all headers named `name`, compared case-insensitively.
     fn values(self, name: &[u8]) -> impl Iterator<Item = &'a [u8]>;
 
     fn first(self, name: &[u8]) -> Option<&'a [u8]> {

@@ -14,7 +14,7 @@ use super::queues::{Queues, Slot};
 use super::shard::{Grant, Lookup, Message, ShardCache};
 use crate::proxy::exchange::ExchangeId;
 
-/// Maximum number of responses for one URL.
+/// Maximum number of cached responses (`Vary` variants) per URL.
 const MAX_VARIANTS: usize = 64;
 /// Number of responses that one eviction step examines.
 const EVICTION_STEP: usize = 32;
@@ -33,7 +33,7 @@ pub(super) struct Home {
     scans: VecDeque<Scan>,
 }
 
-/// The responses of one URL.
+/// The index entry that lists the cached responses (variants) of one URL.
 #[derive(Debug, Default)]
 struct Variants {
     /// The version of the URL's list of cached responses, updated on each change. 0 means that the
@@ -45,7 +45,7 @@ struct Variants {
     holders: Vec<ShardId>,
 }
 
-/// A purge in progress.
+/// The progress of a cache purge through the responses that this shard owns.
 #[derive(Debug)]
 struct Scan {
     order: Arc<PurgeOrder>,

@@ -21,13 +21,13 @@ const MAX_SPARE: usize = 256;
 /// The URL of an unsafe request, kept until the response shows whether the request has succeeded.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Invalidation {
-    /// The host, the path and the query.
+    /// The URL to invalidate in the response cache: its host, path and query.
     url: Vec<u8>,
     /// The filters of the rule that caches the URL, if any.
     plan: Option<Arc<FilterPlan>>,
 }
 
-/// The headers of a GET that no client has sent.
+/// An empty header set, for routing a synthetic GET to find the rule that caches a URL.
 struct NoHeaders;
 
 impl route::Headers for NoHeaders {
@@ -126,7 +126,8 @@ impl ShardCache {
         }
     }
 
-    /// Drops the references to the plans of earlier generations.
+    /// Frees the pooled invalidation buffers after a configuration change, since they keep the old
+    /// configuration's filters alive.
     pub(in crate::proxy) fn config_changed(&mut self) {
         self.spare.clear();
     }

@@ -102,7 +102,7 @@ fn push_host(out: &mut Vec<u8>, host: &[u8]) {
     out.extend(host.strip_suffix(b".").unwrap_or(host).iter().map(u8::to_ascii_lowercase));
 }
 
-/// Appends the parameters of a query that belong to the key.
+/// Appends the query parameters that are part of the cache key, skipping the `ignored` ones.
 pub(super) fn push_query(out: &mut Vec<u8>, query: Option<&[u8]>, ignored: &IgnoredQuery) {
     let (Some(query), IgnoredQuery::Names(names)) = (query, ignored) else { return };
     // Some backends also split at semicolons, which could hide another parameter in an ignored one.
@@ -124,7 +124,8 @@ pub(super) struct CacheRequest {
     pub(super) url_hash: u64,
     pub(super) credentials: Credentials,
     pub(super) directives: Directives,
-    /// The header lines as the backend gets them. Empty until [`Self::copy_headers`].
+    /// The request's header lines as sent to the backend. Empty until [`Self::copy_headers`] is
+    /// called.
     headers: Vec<u8>,
 }
 
@@ -154,8 +155,8 @@ impl CacheRequest {
         self.headers.clear();
     }
 
-    /// Reads the key, the credentials and the directives of a request. `sent_path` is the path
-    /// that the backend gets, unless a filter rewrites it.
+    /// Builds a request's cache key, and records its credentials and `Cache-Control` directives.
+    /// `sent_path` is the path that the backend gets, unless a filter rewrites it.
     pub(super) fn read(
         &mut self,
         edited: EditedRequest<'_>,
@@ -265,8 +266,8 @@ impl CacheRequest {
     }
 }
 
-/// Appends a member of a negotiation header without optional whitespace, and in lower case except
-/// for the values of its parameters.
+/// Appends one list element of a content negotiation header such as `Accept`, without optional
+/// whitespace, and in lower case except for parameter values.
 fn push_preference(out: &mut Vec<u8>, member: &[u8]) {
     for (n, part) in member.split(|byte| *byte == b';').map(<[u8]>::trim_ascii).enumerate() {
         let (name, value) = part.split_at(part.iter().take_while(|byte| **byte != b'=').count());
@@ -276,8 +277,8 @@ fn push_preference(out: &mut Vec<u8>, member: &[u8]) {
     }
 }
 
-/// Whether a backend may take a header's value for a part of the URL. CGI-style backends do not
-/// tell underscores from dashes.
+/// Whether a backend may use this header to build URLs or choose the resource, as with
+/// `X-Forwarded-Host`. Underscores count as dashes, as they do for CGI-style backends.
 fn is_routing_header(name: &[u8]) -> bool {
     let mut lower = [0; 32];
     let [b'x' | b'X', b'-' | b'_', ..] = name else { return false };

@@ -25,7 +25,7 @@ use crate::proxy::phases::{Incoming, Next, Routed};
 /// URL or for another request's fetch. After that it goes directly to the backend.
 const MAX_WAITS: u8 = 8;
 
-/// The result of a lookup.
+/// How a request proceeds after a response cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
     Serve,

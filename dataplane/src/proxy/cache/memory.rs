@@ -26,7 +26,8 @@ pub(super) struct Memory {
 pub struct CacheUsage {
     /// The memory limit in bytes.
     pub limit_bytes: u64,
-    /// Bytes of all responses, including those in transit.
+    /// Bytes of all cached responses, including those still being received from a backend or sent
+    /// to a client.
     pub used_bytes: u64,
     /// Number of stored responses.
     pub entries: u64,

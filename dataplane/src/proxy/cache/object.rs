@@ -61,7 +61,8 @@ pub(super) struct Object {
     reservation: Reservation,
 }
 
-/// The body of a stored response with its compressed variants. Revalidation keeps the content.
+/// The body of a cached response with its compressed variants. It is reused when the response is
+/// revalidated.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) identity: Body,
@@ -75,9 +76,11 @@ pub(super) struct ObjectState {
     /// response stop writing to shared memory.
     pub(super) frequency: AtomicU8,
     is_removed: AtomicBool,
-    /// Whether a newer response has been sent to the home shard.
+    /// Whether a newer response that replaces this one has been sent to the shard that owns the
+    /// URL.
     pub(super) has_successor: AtomicBool,
-    /// The monotonic time before which no other background refresh starts.
+    /// The earliest monotonic time at which another background refresh (`stale-while-revalidate`)
+    /// of this response may start.
     next_refresh: AtomicU64,
 }
 
@@ -185,7 +188,7 @@ impl Object {
         split_head(&self.head).1
     }
 
-    /// The memory that the response takes now.
+    /// The cached response's current memory use in bytes, including its compressed variants.
     pub(super) fn size(&self) -> usize {
         let encoded = self.content.encoded.iter().filter_map(OnceLock::get);
         self.reservation.bytes
@@ -213,7 +216,7 @@ impl ObjectState {
         }
     }
 
-    /// Hides the response from all shards at once.
+    /// Marks the cached response as removed, so that all shards stop serving it immediately.
     pub(super) fn remove(&self) {
         self.is_removed.store(true, Release);
     }

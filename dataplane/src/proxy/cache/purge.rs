@@ -1,7 +1,7 @@
 //! Cache purges: which responses they match, and how they are delivered from a control thread to
 //! all shards.
 //!
-//! The orders form a list that only grows at its end, so shards follow it without a lock.
+//! Purges form an append-only linked list, so shards read it without a lock.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(200);
 /// of them is not stored, since a forgotten purge may cover it.
 const MAX_REMEMBERED: usize = 1_024;
 
-/// A selection of cached responses.
+/// Selects the cached responses to purge: by URL, URL prefix or tag.
 #[derive(Clone, Debug)]
 pub struct Purge(Selector);
 
@@ -27,7 +27,8 @@ pub struct Purge(Selector);
 enum Selector {
     /// Selects one URL, given as its host and path, and its query.
     Url(Vec<u8>, Option<Vec<u8>>),
-    /// Selects the URLs that begin with a host and a path, or with a whole path and a query.
+    /// Selects URLs by prefix. Holds a prefix of the host and path, or the exact host and path
+    /// together with a prefix of the query.
     Prefix(Vec<u8>, Option<Vec<u8>>),
     Tag(Vec<u8>),
 }
@@ -38,7 +39,7 @@ pub enum PurgeError {
     /// The URL has no host, or an invalid path.
     #[error("expected a URL as in https://example.com/path, not '{}'", .0.escape_debug())]
     InvalidUrl(String),
-    /// The prefix ends with an asterisk, which would only match itself.
+    /// The URL prefix to purge ends with `*`, which would be matched literally, not as a wildcard.
     #[error("a prefix has no wildcards; leave out the * at its end")]
     Wildcard,
     /// The tag is empty, or contains a separator.
@@ -143,8 +144,8 @@ pub(super) struct PurgeLog {
 }
 
 impl PurgeOrder {
-    /// Whether the purge invalidates `object`: the selector matches, and the purge was issued after
-    /// the object's request.
+    /// Whether this purge invalidates the cached response `object`: it matches the response, and
+    /// was issued after the request that fetched it began.
     pub(super) fn covers(&self, object: &Object) -> bool {
         object.stamp.purges < self.number
             && self.purge.as_ref().is_some_and(|it| it.matches(object))
@@ -209,7 +210,8 @@ impl PurgeLog {
         Some(self.last.clone())
     }
 
-    /// Whether a purge that this shard has already seen may invalidate a new response.
+    /// Whether a response that is about to be cached may be invalidated by a purge that this shard
+    /// has seen since the response's request began.
     pub(super) fn covers(&self, object: &Object) -> bool {
         let missed = self.last.number.saturating_sub(object.stamp.purges) as usize;
         missed > self.recent.len()

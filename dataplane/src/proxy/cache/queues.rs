@@ -44,7 +44,8 @@ struct List {
 }
 
 impl Queues {
-    /// The memory of all responses, as of their last [`Self::resize`].
+    /// The total size in bytes of the responses in the eviction queues, each as of its last
+    /// [`Self::resize`].
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         self.lists[0].bytes + self.lists[1].bytes

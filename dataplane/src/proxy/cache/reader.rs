@@ -34,7 +34,8 @@ pub(super) struct Entry {
 #[derive(Debug)]
 pub(in crate::proxy) struct Reader {
     block: Rc<LocalBlock>,
-    /// The offset from the start of `block`. It may lie in a later block.
+    /// The read offset, relative to the start of `block`. It may point beyond that block, into a
+    /// later one.
     at: usize,
     /// The bytes that are left to read, if the body's length was known at the start.
     left: Option<u64>,
@@ -184,7 +185,8 @@ impl Reader {
         self.copy = Some(copy.into());
     }
 
-    /// Adds an encoder's output to the compressed copy, if one is being kept.
+    /// Appends an encoder's output to the compressed copy of the body that is being built for the
+    /// cache, if there is one.
     pub(in crate::proxy) fn copy_encoded(&mut self, data: &[u8]) {
         let Some(copy) = &mut self.copy else { return };
         copy.body.1.write(data);
@@ -197,7 +199,8 @@ impl Reader {
         }
     }
 
-    /// Stores the complete compressed copy. Returns the hash of its URL, whose size has changed.
+    /// Adds the finished compressed copy of the body to the cached response. If it was added,
+    /// returns the hash of the URL, so that the caller can report the size change.
     pub(in crate::proxy) fn store_encoded(&mut self) -> Option<u64> {
         let EncodedCopy { content, url_hash, encoding, body: (body, writer) } =
             *self.copy.take()?;

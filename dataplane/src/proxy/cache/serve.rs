@@ -33,10 +33,11 @@ const NOT_MODIFIED_HEADERS: [&str; 9] = [
     "vary",
     "via",
 ];
-/// The stored headers of a 416, which has no representation and must not be cached itself.
+/// The only cached headers that are copied into a 416 (Range Not Satisfiable) response, which has
+/// no representation and must not be cached itself.
 const UNSATISFIABLE_HEADERS: [&str; 2] = ["date", "via"];
 
-/// The form in which one client gets a stored response.
+/// The status, body and encoder with which a cached response is sent to one client.
 struct Reply {
     status: u16,
     /// The body length to declare in the response head; `None` if not known yet.

@@ -27,8 +27,8 @@ pub struct CacheMessage(Message);
 pub(super) enum Message {
     /// Reports a cache miss to the shard that owns the URL, which replies with [`Message::Resume`].
     Lookup(Lookup),
-    /// Passes a new response to its home shard. The body may still be arriving. `validated` is the
-    /// stored response whose body the new one has inherited.
+    /// Asks the shard that owns a URL to cache a new response, whose body may still be arriving.
+    /// After a revalidation, `validated` is the old response whose body the new one reuses.
     Store { object: Arc<Object>, validated: Option<Arc<Object>> },
     /// Tells the shard that owns a URL that the backend fetch with this hash, for which other
     /// requests may be waiting, has ended. The [`Grant`] says how they continue.
@@ -69,15 +69,18 @@ pub(super) enum Grant {
     Fetch { url_hash: u64, claim: u64 },
     /// The request searches the cache again.
     Retry,
-    /// The fetch that the request has waited for has brought this response.
+    /// The request waited for another request's backend fetch (request collapsing), which returned
+    /// this response.
     Response(Arc<Object>),
-    /// The fetch that the request has waited for has confirmed this response. It is valid only if
-    /// its home shard has stored it, since a purge may cover its body.
+    /// The request waited for another request's backend fetch, which revalidated this response. It
+    /// may be served only if the shard that owns the URL has stored it, since a purge may apply to
+    /// its reused body.
     Validated(Arc<Object>),
-    /// The fetch that the request has waited for has brought a response that is not shared.
+    /// The request waited for another request's backend fetch, but that response cannot be shared
+    /// with other clients.
     Unshared,
-    /// The fetch that the request has waited for has ended with a backend's 5xx response, or with
-    /// this error.
+    /// The request waited for another request's backend fetch, which failed with this error, or
+    /// with a 5xx response if `None`.
     Failed(Option<ProxyError>),
 }
 
@@ -88,7 +91,8 @@ pub(super) struct LocalVariants {
     pub(super) entries: Vec<Rc<Entry>>,
 }
 
-/// The bodies in transit on one shard.
+/// One shard's bookkeeping for the cached bodies that are still being written: their writers and
+/// their readers.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     /// The exchanges that read each incomplete body, by the address of its [`Progress`].
@@ -120,7 +124,7 @@ pub(crate) struct ShardCache {
     outbox: VecDeque<(ShardId, Message)>,
     pub(super) resumed: VecDeque<(ExchangeId, Grant)>,
     pub(super) transfers: Transfers,
-    /// Scratch space for a request's variant or URL.
+    /// Scratch buffer for a request's `Vary` header values, or for a URL.
     pub(super) variant: Vec<u8>,
     #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
     pub(super) spare: Vec<Box<Invalidation>>,
@@ -229,7 +233,8 @@ impl ShardCache {
         }
     }
 
-    /// Whether a control thread has ordered a purge, which wakes the shard without an event.
+    /// Whether a control thread has queued a new cache purge. This must be polled, since a purge
+    /// wakes the shard without an I/O event.
     #[inline]
     pub(crate) fn has_new_purge(&self) -> bool {
         self.home.purges.has_next()

@@ -16,7 +16,7 @@ const DEFAULT_CACHE_BYTES: usize = 256 << 20;
 /// Number of groups (stripes) into which the response cache hashes URLs. Each has one owning shard
 /// and one invalidation counter.
 const STRIPES: usize = 1 << 14;
-/// Number of uncacheable keys that are remembered.
+/// Number of cache keys that can be marked as uncacheable at the same time.
 const MARKS: usize = 1 << 16;
 /// The bits of an uncacheable-key marker that hold its expiry, in seconds of the monotonic clock.
 /// The other bits hold the key's hash.
@@ -134,7 +134,8 @@ impl Tables {
         self.marked_seconds(hash, now) > 0
     }
 
-    /// Marks a key as uncacheable. A recent mark is not written again.
+    /// Marks a cache key as uncacheable for `seconds`. Skips the write to shared memory if an
+    /// existing mark lasts more than half that long.
     pub(super) fn mark_uncacheable(&self, hash: u64, seconds: u64, now: Nanos) {
         if self.marked_seconds(hash, now) <= seconds / 2 {
             let expiry = (now.0 / Nanos::SECOND.0 + seconds) & EXPIRY_BITS;

@@ -21,8 +21,8 @@ use crate::proxy::filter::Filtering;
 /// Number of cache fills (backend responses being written into the cache) per shard above which one
 /// is aborted as soon as no client reads it.
 const MAX_FILLS: usize = 256;
-/// Age of a request after which its response stops being fetched into the cache as soon as no
-/// client reads it.
+/// Age of a request after which the download of its response into the cache is aborted if no client
+/// is reading it.
 const MAX_UNREAD_AGE: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl HttpProxy {

@@ -37,11 +37,14 @@ pub(in crate::proxy) struct State {
     pub(super) grant: Option<Grant>,
     /// Number of times that the request has waited for the shard that owns its URL's cache entries.
     pub(super) waits: u8,
-    /// Whether a fetch that the request has waited for has failed.
+    /// Whether this request has waited for another request's backend fetch (request collapsing),
+    /// and that fetch failed.
     pub(super) has_seen_failure: bool,
-    /// When a request that refuses the stored response began to wait. It shares only later fetches.
+    /// When the request first missed the cache because it demands revalidation (`no-cache` or
+    /// `max-age=0`). It may only share the responses of backend fetches that began after that.
     pub(super) reloading_since: Option<Nanos>,
-    /// The hash under which the request is remembered if its response is uncacheable.
+    /// The hash under which the request's cache key is marked if the response turns out to be
+    /// uncacheable, so that later requests skip request collapsing.
     pub(super) uncacheable_key: u64,
 }
 
@@ -75,12 +78,14 @@ pub(super) struct Fetch {
     pub(super) is_unconditional: bool,
     /// Whether the client gets the stale response at once (`stale-while-revalidate`).
     pub(super) is_background: bool,
-    /// Whether the method is HEAD, whose response can only freshen or outdate the stored one.
+    /// Whether the request's method is HEAD. Its response cannot be cached, and can only refresh or
+    /// invalidate the cached one.
     pub(super) is_head: bool,
 }
 
 impl Fetch {
-    /// Whether the client has asked for a range that the backend does not get.
+    /// Whether the cache has removed the client's `Range` header from the backend request, to fetch
+    /// the whole body.
     pub(super) fn lacks_range(&self, request: &CacheRequest) -> bool {
         self.is_unconditional && !self.is_head && request.headers().has(b"range")
     }

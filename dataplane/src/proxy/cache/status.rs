@@ -24,7 +24,7 @@ impl CacheOutcome {
     pub const ALL: [Self; 6] =
         [Self::Hit, Self::Stale, Self::Revalidated, Self::Collapsed, Self::Miss, Self::Bypass];
 
-    /// The name in metrics and in the access log.
+    /// The cache outcome's label in metrics and in the access log.
     pub fn label(self) -> &'static str {
         ["hit", "stale", "revalidated", "collapsed", "miss", "bypass"][self as usize]
     }
@@ -54,7 +54,8 @@ pub(super) struct CacheStatus {
 }
 
 impl CacheStatus {
-    /// Appends the header line. `ttl` is the remaining lifetime of a response from the cache.
+    /// Appends the `Cache-Status` header line. `ttl` is the remaining freshness lifetime of a
+    /// cached response, in seconds.
     pub(super) fn write(&self, out: &mut Vec<u8>, ttl: Option<i64>) {
         out.extend_from_slice(b"Cache-Status: corelane; ");
         out.extend_from_slice(match self.forward {

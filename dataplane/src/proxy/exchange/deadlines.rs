@@ -11,7 +11,8 @@ pub(in crate::proxy) const FOREVER: Nanos = Nanos(u64::MAX / 4);
 pub(in crate::proxy) struct RuleTimeouts {
     request: Nanos,
     attempt: Nanos,
-    /// How long a backend may be silent: `responseTimeout`, or a longer timeout of the rule.
+    /// The idle timeout for the backend's response: the `responseTimeout` setting, or the rule's
+    /// own timeout if that is longer.
     idle: Nanos,
 }
 

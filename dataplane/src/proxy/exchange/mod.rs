@@ -57,7 +57,8 @@ pub(super) enum Downstream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Upstream {
     Http1(ConnKey),
-    /// The request has no stream yet. The connection may still await the backend's SETTINGS.
+    /// An HTTP/2 backend connection on which the request has no stream yet, for example because the
+    /// backend's SETTINGS have not arrived.
     Http2Pending(ConnKey),
     Http2(ConnKey, StreamId),
 }
@@ -184,7 +185,7 @@ pub(super) struct Attempt {
     pub(super) target: Option<Target>,
     /// When the attempt began.
     pub(super) started: Nanos,
-    /// When the last new connection of the request was established.
+    /// When the most recent new backend connection for this request was established.
     pub(super) connected: Nanos,
     /// Number of attempts so far, including failed connection attempts.
     pub(super) count: u8,
@@ -192,7 +193,8 @@ pub(super) struct Attempt {
     pub(super) retries: u32,
     /// How often an HTTP/2 backend refused the request without processing it.
     pub(super) rejections: u8,
-    /// Whether the response is passed on even if a retry policy names its status.
+    /// Whether no further retry is possible, so that the response is forwarded even if the retry
+    /// policy lists its status.
     pub(super) is_final: bool,
     /// Whether the circuit breaker counts the attempt as a failure. `None` if the backend is not to
     /// blame.
@@ -217,7 +219,7 @@ pub(super) struct Response {
     pub(super) interim_count: u16,
     /// Whether the backend has sent `100 Continue`.
     pub(super) has_continued: bool,
-    /// Header lines from rate limits, CORS and redirects.
+    /// Additional response header lines, added by rate limits, CORS and redirects.
     pub(super) extra_headers: Vec<u8>,
     /// The headers that `Connection` names, which must not be forwarded as trailers either.
     pub(super) hop_headers: Vec<u8>,

@@ -120,7 +120,8 @@ impl Exchanges {
         self.wheel.next_deadline()
     }
 
-    /// Takes one timer that has fired. Returns `Some(None)` if it needs no action.
+    /// Pops one expired timer, and returns the exchange whose timeouts must be checked. Returns
+    /// `Some(None)` if the timer was stale or has been postponed, and `None` if no timer is due.
     pub(in crate::proxy) fn pop_due(&mut self, now: Nanos) -> Option<Option<ExchangeId>> {
         self.wheel.next_deadline().filter(|next| *next <= now.0)?;
         let mut fired = None;

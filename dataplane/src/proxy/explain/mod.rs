@@ -34,7 +34,7 @@ pub struct ExplainedRequest<'a> {
     pub read_bucket: &'a dyn Fn(&[u8]) -> Option<Outcome>,
 }
 
-/// The decisions about a request.
+/// The result of `corelane explain request`: how the proxy would handle a request, step by step.
 #[derive(Debug, Default)]
 pub struct Explanation {
     /// The name of each phase that the request reaches, with a decision and its reason.
@@ -58,8 +58,8 @@ pub enum ExplainError {
     Incomplete,
 }
 
-/// The state of a request that is being explained, phase by phase. A phase's error is the response
-/// that the proxy would send.
+/// The state of a request that `corelane explain request` simulates step by step. An error from a
+/// step is the error response that the proxy would send.
 struct Walk<'a> {
     served: &'a ActiveConfig,
     request: &'a ExplainedRequest<'a>,

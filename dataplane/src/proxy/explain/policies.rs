@@ -135,7 +135,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether the request passes an AccessPolicy with this interpretation of its path, and why.
+    /// Whether an AccessPolicy would allow the request with `path` as its path, and a text that
+    /// explains why.
     fn decide_access(&self, access: &Access, path: &[u8]) -> (bool, String) {
         let mut consumers = access.rules.iter().flat_map(|rule| &rule.consumers);
         if self.is_consumer_unknown && consumers.any(|name| name != "*") {

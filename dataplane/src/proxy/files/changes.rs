@@ -1,6 +1,8 @@
-//! Tells `touch` from a write, which `stat` cannot: both change only the times of a file.
+//! Uses inotify to distinguish a `touch` of a file from a write to it, which `stat` cannot do if
+//! only the timestamps have changed.
 //!
-//! One inotify instance serves the process. Only file threads use it; a shard merely drops a [`Watch`].
+//! One inotify instance serves the process. Only file threads use it; a shard merely drops a
+//! [`Watch`].
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -10,7 +12,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-/// Number of watches above which the unused ones are first removed.
+/// Minimum number of inotify watches at which those of closed files are removed.
 const MIN_SWEEP_LEN: usize = 64;
 
 static WATCHER: LazyLock<Option<Mutex<Watcher>>> = LazyLock::new(|| {
@@ -51,8 +53,8 @@ impl Watch {
         Some(Self { id: id.clone(), at_start: *counts })
     }
 
-    /// Whether the file's attributes have been set, and no write has been seen. Writes through a
-    /// mapping or from another machine cause no event of either kind.
+    /// Whether inotify has reported an attribute change of the file (as by `touch`), but no write.
+    /// Writes through `mmap` or from another machine cause neither event.
     pub(super) fn is_only_touched(&self) -> bool {
         let Some(Ok(mut watcher)) = WATCHER.as_ref().map(Mutex::lock) else { return false };
         watcher.read_events();
@@ -79,7 +81,8 @@ impl Watcher {
         }
     }
 
-    /// Removes the watches of closed files, each time that their number has doubled.
+    /// Removes the inotify watches of closed files, if the number of watches has doubled since the
+    /// last sweep.
     fn sweep(&mut self) {
         if self.files.len() >= self.sweep_len {
             for (id, _) in self.files.extract_if(|_, (id, _)| Arc::strong_count(id) == 1) {

@@ -34,7 +34,8 @@ const MAX_ENTRIES: usize = 4_096;
 const MAX_CACHED_BYTES: usize = 32 << 20;
 /// Maximum number of lookups queued for the file threads. Further requests get 503.
 const MAX_QUEUED_JOBS: usize = 16_384;
-/// A shard may keep one large file open per this many file descriptors of the node's limit.
+/// Divisor of the node's file descriptor limit that gives the maximum number of large static files
+/// that a shard keeps open.
 const DESCRIPTORS_PER_FILE: u64 = 16;
 
 /// The result of looking up a path below a StaticFiles root.
@@ -231,7 +232,8 @@ impl Files {
         }
     }
 
-    /// Whether [`Self::sweep`] has anything to release, now or later.
+    /// Whether the file cache has entries or open files, so that [`Self::sweep`] must still be
+    /// called periodically.
     pub(super) fn holds_resources(&self) -> bool {
         !self.cache.is_empty() || !self.open.is_empty()
     }

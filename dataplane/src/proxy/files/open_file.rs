@@ -29,7 +29,7 @@ pub(in crate::proxy) struct OpenFile {
     is_in_memory: bool,
 }
 
-/// Identifies the content of a file.
+/// Identifies one version of a file by its inode, size and timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Version {
     inode: (u64, u64),

@@ -23,7 +23,7 @@ pub(in crate::proxy) struct Request<'a> {
     pub(in crate::proxy) fields: &'a Fields,
     /// The normalized path.
     pub(in crate::proxy) path: &'a [u8],
-    /// The scheme and port that the client has used, as a trusted proxy reports them.
+    /// The scheme of the client's original request, as reported by a trusted proxy if there is one.
     pub(in crate::proxy) scheme: Scheme,
     pub(in crate::proxy) port: Option<u16>,
     pub(in crate::proxy) client_address: &'a [u8],
@@ -79,7 +79,8 @@ pub(in crate::proxy) struct ResponseContext<'a> {
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct FilterState {
     pub(in crate::proxy) request: RequestEdits,
-    /// The changes to a backend's headers, or the headers of a local response.
+    /// The filters' changes to the headers of a backend's response, or all headers of a response
+    /// that a filter generates.
     pub(in crate::proxy) response: HeaderEdits,
     /// The backend that gets a copy of the request, and the request's hash key for it.
     pub(in crate::proxy) mirror: Option<(BackendId, u64)>,

@@ -19,9 +19,9 @@ const OWN_HEADERS: [&str; 6] = [
 #[derive(Debug)]
 pub(in crate::proxy) struct Cors {
     config: config::Cors,
-    /// The constant header lines of preflight responses.
+    /// The precomputed CORS header lines for responses to preflight requests.
     preflight: Vec<u8>,
-    /// The constant header lines of all other responses.
+    /// The precomputed CORS header lines for responses to non-preflight requests.
     actual: Vec<u8>,
 }
 

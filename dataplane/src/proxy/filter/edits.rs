@@ -52,7 +52,8 @@ impl HeaderEdits {
         push_line(&mut self.added, name, value);
     }
 
-    /// Adds a header of a local response, unless a filter has set or removed that header.
+    /// Adds a header to a proxy-generated response, unless a filter has already set or removed that
+    /// header.
     pub(in crate::proxy) fn add_default(&mut self, name: &str, value: &[u8]) {
         if !self.removes(name.as_bytes()) {
             self.add(name, value);
@@ -84,7 +85,7 @@ impl HeaderEdits {
         self.removed.push(b':');
     }
 
-    /// Applies the changes of a later filter.
+    /// Merges the header changes of a later filter into these. The later ones take precedence.
     pub(super) fn extend(&mut self, later: &Self) {
         remove_lines(&mut self.added, 0, 0, |name| later.removes(name));
         self.removed.extend_from_slice(&later.removed);
@@ -154,7 +155,7 @@ fn remove_lines(
 }
 
 impl RequestEdits {
-    /// The path and the query after the rewrites so far.
+    /// Returns the request's path and query, with the rewrites of earlier filters applied.
     pub(super) fn path_and_query<'a>(
         &'a self,
         request: &Request<'a>,

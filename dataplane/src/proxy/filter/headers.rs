@@ -84,7 +84,7 @@ pub(super) fn drop_underscores(cx: &mut RequestContext<'_>) -> Verdict {
     Verdict::Continue
 }
 
-/// Sets a header, or removes it if its value turns out empty.
+/// Sets a header to its rendered template, or removes the header if the result is empty.
 fn set(
     edits: &mut HeaderEdits,
     (name, template): &(String, Template),

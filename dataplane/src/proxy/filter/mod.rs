@@ -85,7 +85,7 @@ pub(super) enum Verdict {
     Respond(u16, Option<Source>),
     /// Responds with an error of the proxy.
     Fail(ProxyError),
-    /// Responds with an injected fault.
+    /// Aborts the request with this HTTP status (fault injection).
     Abort(u16),
     /// Calls the filter again after this time.
     Delay(Nanos),
@@ -153,7 +153,8 @@ impl Filter {
         }
     }
 
-    /// Changes the request, or decides that it reaches no backend.
+    /// Runs the filter's request hook, which may modify the request, respond to it, or make it
+    /// wait.
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
         match self {
             Self::Invalid(error) => Verdict::Fail(*error),
@@ -217,7 +218,7 @@ impl BodyFilter {
         }
     }
 
-    /// Returns the filter's memory to the shard, whether the body is complete or not.
+    /// Returns the body filter's encoder to the shard's pool, whether or not the body is complete.
     pub(super) fn release(self, services: &mut Services) {
         match self {
             Self::Compress(encoder) => services.encoders.put(encoder),

@@ -34,8 +34,8 @@ pub(crate) struct FilterPlan {
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
     filters: Vec<Filter>,
-    /// The rule's backends that have a nonzero weight. Empty if the backend need not be chosen
-    /// before the filters run.
+    /// The filters of each of the rule's backends with a nonzero weight. Empty if the backend need
+    /// not be chosen before the filters run.
     backends: Vec<BackendPlan>,
 }
 
@@ -57,7 +57,7 @@ pub(in crate::proxy) struct PlanInputs<'a> {
     pub(in crate::proxy) paths: &'a Arc<PathPolicy>,
     /// The secret that signs session cookies. Empty if the node has none.
     pub(in crate::proxy) session_key: &'a SessionKey,
-    /// Receives a message for each file that cannot be used.
+    /// Collects an error message for each file or directory that a filter names but cannot use.
     pub(in crate::proxy) path_errors: &'a mut Vec<String>,
 }
 
@@ -132,7 +132,8 @@ impl FilterPlan {
         !self.backends.is_empty()
     }
 
-    /// The filters of the rule, followed by those of the backend at this position.
+    /// Iterates over the rule's filters, followed by those of the rule's backend with the index
+    /// `backend`.
     pub(in crate::proxy) fn chain(&self, backend: Option<usize>) -> impl Iterator<Item = &Filter> {
         let own = backend.and_then(|position| self.backends.get(position));
         self.filters.iter().chain(own.map_or(&[][..], |backend| &backend.filters))

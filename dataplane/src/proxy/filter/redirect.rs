@@ -38,7 +38,8 @@ impl Redirect {
     }
 }
 
-/// `path` with exactly one leading slash. With two, a `Location` would name another host.
+/// Collapses the leading slashes of `path` into one, since a `Location` that starts with `//` would
+/// redirect to another host.
 pub(super) fn local_path(path: &[u8]) -> &[u8] {
     let slashes = path.iter().take_while(|byte| **byte == b'/').count();
     &path[slashes.saturating_sub(1)..]

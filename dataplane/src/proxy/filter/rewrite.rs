@@ -1,4 +1,4 @@
-//! The URLRewrite and RegexRewrite filters. A rewritten request keeps its rule.
+//! The URLRewrite and RegexRewrite filters. A rewritten request is not routed again.
 
 use routing::config::{extension_filters, filters};
 use routing::route::rewrite::CapturePattern;

@@ -7,7 +7,8 @@ use routing::route::query;
 use super::Request;
 use crate::http::write::{Scheme, decimal};
 
-/// The kind of text that a template produces.
+/// The part of a message into which a template is rendered. Determines which bytes of its variables
+/// are percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
     HeaderValue,
@@ -16,8 +17,8 @@ pub(super) enum Syntax {
     Query,
 }
 
-/// Appends a template with the values of a request. `group` returns the text of a capture group,
-/// which is a part of the path.
+/// Renders a template into `out`, taking its variables from the request. `group` returns the text
+/// of a regex capture group in the path.
 pub(super) fn render<'g>(
     template: &Template,
     (request, syntax): (&Request<'_>, Syntax),

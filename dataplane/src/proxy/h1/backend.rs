@@ -47,7 +47,8 @@ pub(in crate::proxy) struct BackendConn {
     pub(super) is_reset: bool,
     /// Whether the backend of a tunnel has sent EOF.
     pub(super) has_ended: bool,
-    /// Whether to forward a tunnel's EOF once the output has been sent.
+    /// Whether the client of an upgraded connection has sent EOF, which is to be forwarded to the
+    /// backend once the buffered output has been sent.
     pub(super) shutdown_pending: bool,
 }
 

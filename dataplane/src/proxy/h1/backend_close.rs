@@ -47,8 +47,8 @@ impl HttpProxy {
         }
     }
 
-    /// Handles a failed connection attempt. No request byte has been sent, so the output can move
-    /// to another connection.
+    /// Fails over to another endpoint after an HTTP/1 connection attempt has failed. No request
+    /// byte has been sent, so the buffered output moves to the new connection.
     fn h1_connect_failed<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -164,7 +164,8 @@ impl HttpProxy {
         }
     }
 
-    /// Releases a backend connection after an attempt. If `is_clean`, it may return to the pool.
+    /// Returns an HTTP/1 backend connection to the pool after an attempt, or closes it. It is
+    /// reused only if `is_clean` says that the request and the response ended normally.
     pub(in crate::proxy) fn release_h1_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -12,7 +12,8 @@ use crate::proxy::input::{BodyData, Input};
 use crate::proxy::response::Rejection;
 use crate::shard::Context;
 
-/// Minimum body length for bulk mode, which receives into one large buffer at a time.
+/// Minimum length of a response body that is received from the backend in a few large reads, one
+/// buffer at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
 /// Minimum response length at which the backend's socket is checked for unexpected extra bytes
 /// before the connection is reused. Such a response may end exactly at the end of a read or splice,

@@ -89,9 +89,10 @@ pub(super) struct CloseState {
     /// truncated.
     pub(super) needs_reset: bool,
     pub(super) was_tunnel: bool,
-    /// Whether to forward a tunnel's EOF once the output has been sent.
+    /// Whether the backend of an upgraded connection has sent EOF, which is to be forwarded to the
+    /// client once the buffered output has been sent.
     pub(super) shutdown_pending: bool,
-    /// Whether the client has sent more since the linger timer was set.
+    /// Whether the client has sent more data since the timer of the lingering close was last set.
     pub(super) has_sent_more: bool,
 }
 
@@ -170,7 +171,7 @@ impl ClientConn {
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 
-    /// Continues the client's request in another exchange.
+    /// Reassigns this client connection's current request to the exchange `id`.
     pub(in crate::proxy) fn move_to(&mut self, id: ExchangeId) {
         self.stage = Stage::Exchange(id);
     }
@@ -221,8 +222,8 @@ impl ClientConn {
         self.await_reading(io, now);
     }
 
-    /// Arms the timer that checks whether a client that only has output left to receive is still
-    /// reading it.
+    /// Arms the timer that checks whether the client is still reading the connection's remaining
+    /// output.
     pub(super) fn await_reading(&mut self, io: &mut Io, now: Nanos) {
         let timeout =
             if self.input.has_ended { HALF_CLOSED_SEND_TIMEOUT } else { MAX_CHECK_INTERVAL };

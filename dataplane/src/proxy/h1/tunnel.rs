@@ -15,7 +15,7 @@ use crate::proxy::state::Io;
 use crate::proxy::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
 use crate::shard::Context;
 
-/// The parts of a tunnel, borrowed together.
+/// Mutable borrows of an upgraded (`101 Switching Protocols`) exchange and of its two connections.
 struct Tunnel<'a> {
     exchange: &'a mut Exchange,
     client: &'a mut ClientConn,
@@ -109,7 +109,8 @@ impl HttpProxy {
         }
     }
 
-    /// Schedules a check of whether both peers acknowledge the data sent to them.
+    /// Schedules a dead-peer check for an upgraded connection, to verify that the client and the
+    /// backend acknowledge the TCP data sent to them.
     fn watch_tunnel(&mut self, id: ExchangeId) {
         let at = dead_peers::next_check(self.exchanges.timer(id), self.now.mono);
         self.exchanges.set_timer(id, at);

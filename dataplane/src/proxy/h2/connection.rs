@@ -132,7 +132,8 @@ impl HttpProxy {
         conn.out.send.enlist(key, &mut self.io.dirty);
     }
 
-    /// Sends queued data, and resumes the senders of the streams whose queues are empty now.
+    /// Moves queued DATA frames into an HTTP/2 connection's output buffer, and resumes the senders
+    /// of the streams whose queues are now empty.
     #[inline]
     fn pump<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(conn) = self.h2.table.get(key).filter(|conn| conn.codec.queued() > 0) else {

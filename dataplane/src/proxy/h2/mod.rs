@@ -25,7 +25,8 @@ const LOG_TARGET: &str = "dataplane::proxy::http2";
 
 /// Buffered bytes per stream above which the sender's flow-control window is not replenished.
 pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
-/// An upper bound of the frame headers around the bytes of one write.
+/// Bytes reserved in the output buffer for HTTP/2 frame headers, in addition to the payload of one
+/// write.
 const FRAMING_BYTES: usize = 128;
 
 type Codec = h2::Connection<ExchangeId>;
@@ -37,7 +38,7 @@ pub(super) struct Connections {
     pool: pool::Pool,
     /// Exchanges of HTTP/2 clients whose request bodies are ready to be forwarded again.
     pub(super) resumed: Vec<ExchangeId>,
-    /// Scratch space for the exchanges whose queues have been emptied.
+    /// Scratch buffer for the exchanges whose queued HTTP/2 DATA has just been fully written.
     drained: Vec<ExchangeId>,
 }
 

@@ -59,7 +59,8 @@ pub(super) struct BackendSide {
     pub(super) is_retired: bool,
     /// Exchanges that wait for the backend's SETTINGS.
     pub(super) waiting: Vec<ExchangeId>,
-    /// Send time of the first request since the backend last sent anything.
+    /// When the oldest request that was sent after the backend's last received bytes went out. Used
+    /// to detect a backend that has gone silent.
     pub(super) unanswered_since: Option<Nanos>,
     resets: u32,
     resets_since: Nanos,

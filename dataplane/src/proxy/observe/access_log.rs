@@ -181,7 +181,8 @@ pub(crate) struct ResponseFields<'a> {
     pub(crate) cause: &'a str,
 }
 
-/// Appends an optional field. `opening` is the comma, the name and the opening quote.
+/// Appends a JSON string field to an access log line. `opening` holds the leading comma, the
+/// field's name and the value's opening quote.
 #[inline]
 pub(crate) fn text_field<const N: usize>(line: &mut Vec<u8>, opening: &[u8; N], value: &[u8]) {
     put(line, opening);
@@ -281,7 +282,8 @@ fn finish_with(line: &mut Vec<u8>, endpoint: &[u8], cause: &str) {
     put(line, b"\"}\n");
 }
 
-/// Appends a constant. With a known length, the copy compiles to a few moves.
+/// Appends a fixed-size byte string to a log line. With a known length, the copy compiles to a few
+/// moves.
 #[inline(always)]
 fn put<const N: usize>(line: &mut Vec<u8>, bytes: &[u8; N]) {
     line.extend_from_slice(bytes);
@@ -339,7 +341,8 @@ pub(crate) fn text(line: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// Whether eight bytes all are visible ASCII or spaces, and neither quotes nor backslashes.
+/// Whether none of the eight bytes in `word` needs JSON escaping: all are printable ASCII, and none
+/// is a quote or a backslash.
 #[inline]
 fn is_plain(word: u64) -> bool {
     // Nothing borrows where no byte is below a space, so that none is marked.

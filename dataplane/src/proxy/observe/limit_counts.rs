@@ -1,4 +1,5 @@
-//! Counts the decisions of each rate limit on HTTP requests and on descriptors of `--rls`.
+//! Counts each rate limit's decisions, both on proxied HTTP requests and on calls to the Envoy rate
+//! limit service API (`--rls`).
 
 use routing::config::LimitId;
 use shards::ids::ShardId;

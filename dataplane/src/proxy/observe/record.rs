@@ -33,15 +33,17 @@ pub(in crate::proxy) struct Record {
     /// The unfinished trace span. Empty unless the request is sampled.
     span: Vec<u8>,
     span_id: u64,
-    /// The request line. Empty unless a tap was active when the request began.
+    /// The request's method, host, path and query, saved for `corelane tap` (live request
+    /// inspection). Empty unless a tap was active when the request began.
     pub(super) tapped: Vec<u8>,
     has_route: bool,
-    /// The cause of a rejection that is no error of the proxy, such as an injected abort.
+    /// The `cause` to log for a rejection that is not a `ProxyError`, such as a fault injection
+    /// abort.
     pub(in crate::proxy) cause: Option<&'static str>,
     /// How the response cache handled the request, if its rule has a Cache filter.
     pub(in crate::proxy) cache: Option<CacheOutcome>,
     pub(in crate::proxy) denied_by: Option<PolicyRef>,
-    /// The first policy with `dryRun` that would have denied the request.
+    /// The first AccessPolicy in `dryRun` mode that would have denied the request.
     pub(in crate::proxy) dry_run_denied_by: Option<PolicyRef>,
 }
 

@@ -140,7 +140,8 @@ impl ShardCounts {
 }
 
 impl ActiveConfig {
-    /// The backend of a request's last attempt, or else the one that a sidecar meant to use.
+    /// The backend to which a request is attributed in metrics: that of its last attempt, or else
+    /// the one that it would have reached had a sidecar not responded itself.
     #[inline]
     pub(super) fn backend_of(&self, exchange: &Exchange) -> Option<BackendId> {
         let own = self.config.generation();

@@ -44,7 +44,8 @@ fn hex(bits: u32) -> u64 {
     digits + 0x3030_3030_3030_3030 + letters * u64::from(b'a' - b'0' - 10)
 }
 
-/// Whether a client's request ID is acceptable.
+/// Whether a client's `X-Request-Id` is valid, and so is kept instead of replaced: 1 to 128
+/// letters, digits, `-`, `_` or `.`.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"-_.".contains(b);
     (1..=MAX_LEN).contains(&name.len()) && name.iter().all(plain)

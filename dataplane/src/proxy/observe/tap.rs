@@ -1,4 +1,5 @@
-//! Reports finished requests to `corelane tap`, without their headers and query values.
+//! Reports finished requests to `corelane tap` (live request inspection), without their headers and
+//! query values.
 
 use routing::config::CompiledConfig;
 use shards::tap::{MAX_TEXT_BYTES, TapEvent, TapFilter, Taps, printable};
@@ -9,7 +10,7 @@ use crate::proxy::exchange::{Exchange, ExchangeId};
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::{ActiveConfig, HttpProxy, ProxyError};
 
-/// A finished request, with the names that filters compare.
+/// A finished request with its method, URL and duration, as `corelane tap` filters and reports it.
 struct FinishedRequest<'a> {
     exchange: &'a Exchange,
     method: &'a [u8],
@@ -20,12 +21,14 @@ struct FinishedRequest<'a> {
 }
 
 impl HttpProxy {
-    /// The taps that report this shard's requests.
+    /// The active `corelane tap` sessions, which stream this shard's finished requests to an
+    /// operator.
     pub(crate) fn taps(&mut self) -> &mut Taps {
         &mut self.observers.taps
     }
 
-    /// Keeps the request line for [`report`], as `METHOD HOST PATH[ QUERY]`.
+    /// Saves the request line as `METHOD HOST PATH[ QUERY]`, so that [`report`] can send it to
+    /// `corelane tap` when the request ends.
     pub(super) fn begin_tap(&mut self, id: ExchangeId, bytes: &[u8], head: &RequestHead) {
         self.observers.taps.expire(self.now.mono);
         let Some(exchange) = self.exchanges.get(id) else { return };
@@ -40,7 +43,8 @@ impl HttpProxy {
     }
 }
 
-/// Reports a request that began while a tap was active.
+/// Sends a finished request to the matching `corelane tap` sessions, if one was active when the
+/// request began.
 pub(super) fn report(taps: &mut Taps, served: &ActiveConfig, exchange: &Exchange, now: Now) {
     let duration = now.mono.since(exchange.deadlines.started);
     let matches = |filter: &TapFilter| {
@@ -57,7 +61,8 @@ pub(super) fn report(taps: &mut Taps, served: &ActiveConfig, exchange: &Exchange
     taps.report(now.mono, matches, || FinishedRequest::new(exchange, duration).event(served, now));
 }
 
-/// Whether a filter's name, if any, equals `namespace/name`. The namespace `default` is optional.
+/// Whether the `namespace/name` that `name` returns matches the `corelane tap` filter `wanted`.
+/// `None` matches everything, and the namespace `default` may be omitted.
 fn has_name<'a>(wanted: &Option<String>, name: impl FnOnce() -> Option<&'a str>) -> bool {
     wanted.as_deref().is_none_or(|wanted| {
         name().is_some_and(|name| name == wanted || name.strip_prefix("default/") == Some(wanted))
@@ -118,7 +123,8 @@ impl<'a> FinishedRequest<'a> {
         }
     }
 
-    /// The microseconds of each phase that the request has reached. They add up to its duration.
+    /// The duration in microseconds of each phase that the request reached: `proxy`, `connect`,
+    /// `backend` and `transfer`. They add up to the request's duration.
     fn phases(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let Exchange { attempt, response, deadlines, .. } = self.exchange;
         let attempted = attempt.target.as_ref().map(|_| attempt.started);
@@ -139,7 +145,8 @@ impl<'a> FinishedRequest<'a> {
     }
 }
 
-/// Appends a query with all values replaced. A parameter without `=` may itself be a token.
+/// Appends a query string with all values redacted. A parameter without `=` is redacted entirely,
+/// since it may itself be a secret.
 fn push_query_names(out: &mut Vec<u8>, query: &[u8]) {
     for (n, parameter) in query.split(|byte| *byte == b'&').enumerate() {
         out.push(if n == 0 { b'?' } else { b'&' });

@@ -261,7 +261,8 @@ mod tests {
         }
     }
 
-    /// Returns the begun span and the header line for the backend.
+    /// Starts tracing a test request at a sampling rate of `percent`. Returns the unfinished span
+    /// and the `traceparent` header line for the backend.
     fn started(percent: u64, received: Option<&str>) -> (Vec<u8>, String) {
         let traces = Traces { spans: AccessLog::default(), share: percent * (1 << 32) / 100 };
         let request = SpanStart {

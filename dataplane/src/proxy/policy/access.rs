@@ -18,7 +18,8 @@ use crate::proxy::{ActiveConfig, HttpProxy};
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 
-/// Which policies of a rule a path must pass.
+/// Selects which of a rule's AccessPolicies are checked for a path: all, or only those that name
+/// the path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,

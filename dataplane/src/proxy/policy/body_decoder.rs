@@ -1,4 +1,5 @@
-//! Decompresses a response for `chargeAfter`, if its backend has ignored `Accept-Encoding: identity`.
+//! Decompresses a response so that a `chargeAfter` rate limit can read its cost from the body, in
+//! case the backend has ignored `Accept-Encoding: identity`.
 
 #![forbid(unsafe_code)]
 
@@ -6,15 +7,17 @@ use zlib_rs::{Inflate, InflateFlush, Status};
 
 /// zlib's `windowBits`: 15 for a 32 KiB window, plus 32 to detect the gzip or the zlib format.
 const WINDOW_BITS: u8 = 15 + 32;
-/// Maximum decoded bytes for each encoded one, which bounds the work of a shard for one piece.
+/// Maximum decompression ratio (decoded bytes per compressed byte). Bounds the work that a
+/// decompression bomb can cause.
 const MAX_RATIO: u64 = 256;
-/// Decoded bytes that any body may have, whatever its ratio.
+/// Number of decompressed bytes that every body is allowed in addition to the `MAX_RATIO` limit.
 const FREE_BYTES: u64 = 8 << 20;
 
 /// A streaming decoder of gzip and deflate.
 pub(super) struct BodyDecoder {
     inflate: Inflate,
-    /// The decoded bytes that the input so far still allows.
+    /// How many more bytes may be decompressed before the body counts as a decompression bomb.
+    /// Grows with each compressed byte received.
     allowance: u64,
 }
 

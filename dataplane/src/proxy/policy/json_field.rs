@@ -34,9 +34,10 @@ struct Document {
     /// The number of open objects and arrays.
     depth: usize,
     depth_on_path: usize,
-    /// Whether a string here is the name of a member, if the innermost container is an object.
+    /// Whether the next JSON string is an object key, not a value. Meaningful only directly inside
+    /// an object.
     expects_name: bool,
-    /// Whether the last member name matches the next segment of the path.
+    /// Whether the most recent JSON object key matches the next segment of the wanted field's path.
     is_name_on_path: bool,
     token: Token,
 }
@@ -45,14 +46,15 @@ struct Document {
 enum Token {
     #[default]
     None,
-    /// Inside a string. `matched` counts the bytes of a member name that match the path's segment,
-    /// and is `None` for any other string.
+    /// Inside a JSON string. In an object key, `matched` counts the bytes that match the wanted
+    /// field's path segment so far; it is `None` for any other string.
     Text { matched: Option<usize>, is_escaped: bool },
     /// Inside the number that is the value of the wanted JSON field. Holds its text so far.
     Number { text: [u8; MAX_NUMBER_BYTES], len: usize, is_quoted: bool },
 }
 
-/// Parses a count of tokens. Fractions are rounded up, and large numbers saturate.
+/// Parses a response's reported cost as a number of rate limit tokens. Fractions are rounded up,
+/// and large numbers saturate.
 pub(super) fn parse_tokens(text: &[u8]) -> Option<u32> {
     let text = str::from_utf8(text).ok()?.trim().trim_matches('"');
     let number: f64 =

@@ -1,6 +1,7 @@
-//! Charges limits with the cost that a response reports (`chargeAfter`).
+//! Charges rate limits with the cost that a response reports in a header, a trailer or its body
+//! (`chargeAfter`).
 //!
-//! A charge is submitted as soon as its number is final, or when the exchange ends in any way.
+//! A charge is submitted as soon as the cost is final, or when the exchange ends in any way.
 
 #![forbid(unsafe_code)]
 
@@ -41,8 +42,8 @@ impl Exchange {
         pending.any(PendingCharge::reads_body)
     }
 
-    /// Whether a limit needs to see the response's body, and cannot decode it. Forwarding such a
-    /// response would make it free.
+    /// Whether a `chargeAfter` rate limit reads its cost from the response body, but the body's
+    /// `Content-Encoding` is unsupported. If forwarded, such a response would never be charged.
     #[inline]
     pub(in crate::proxy) fn cannot_read_response_body(
         &self,

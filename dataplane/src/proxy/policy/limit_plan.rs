@@ -13,7 +13,8 @@ use routing::route::query;
 use super::limits::KeySource;
 use crate::http::Fields;
 
-/// The conditions and costs of one limit.
+/// The conditions (`when`) under which one rate limit applies to a request, and how the request's
+/// cost is determined.
 #[derive(Debug)]
 pub(crate) struct LimitPlan {
     conditions: Vec<Condition>,
@@ -30,7 +31,8 @@ impl From<Plan> for LimitPlan {
 }
 
 impl LimitPlan {
-    /// The first condition that a request does not meet. `None` if the limit applies.
+    /// The first `when` condition of the rate limit that a request does not meet. `None` if the
+    /// limit applies.
     pub(in crate::proxy) fn unmet_condition(
         &self,
         request: &KeySource<'_>,
@@ -52,14 +54,15 @@ impl LimitPlan {
         own.map(|(_, cost)| *cost)
     }
 
-    /// Whether a condition depends on the consumer's name.
+    /// Whether one of the rate limit's `when` conditions lists specific consumers (authenticated
+    /// clients) by name.
     pub(in crate::proxy) fn names_consumers(&self) -> bool {
         self.conditions
             .iter()
             .any(|it| matches!(it, Condition::OneOf(Key::Consumer, names) if names != &["*"]))
     }
 
-    /// Whether a condition depends on the normalized path.
+    /// Whether one of the rate limit's `when` conditions depends on the normalized request path.
     pub(in crate::proxy) fn uses_path(&self) -> bool {
         self.conditions.iter().any(|condition| matches!(condition, Condition::OneOf(Key::Path, _)))
     }

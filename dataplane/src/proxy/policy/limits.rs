@@ -382,7 +382,8 @@ impl<'a> KeySource<'a> {
     }
 }
 
-/// Hashes one key value of a request. The result is the same on every node.
+/// Hashes one attribute of a request, such as a header or the client's IP address. The result is
+/// the same on every node.
 pub(crate) fn key_hash(
     scratch: &mut Vec<u8>,
     part: KeyPart<'_>,
@@ -396,7 +397,7 @@ pub(crate) fn key_hash(
     hash
 }
 
-/// Appends one key value to a bucket name.
+/// Appends the request's value for one component of a rate limit key to the bucket's name.
 fn value(out: &mut Vec<u8>, part: KeyPart<'_>, about: &KeySource<'_>, fields: &Fields) {
     out.push(b':');
     match part {

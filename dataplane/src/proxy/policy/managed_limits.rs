@@ -1,5 +1,5 @@
-//! Handles the limit service's decisions on requests, and returns the tokens that requests have
-//! reserved.
+//! Handles the decisions that the node's rate limit thread makes on HTTP requests, and returns the
+//! tokens that requests have reserved.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,8 @@ type Release = (Vec<u8>, Operation);
 pub(in crate::proxy) struct Releases(Rc<RefCell<Vec<Release>>>);
 
 impl Releases {
-    /// Queues a limit operation whose result no request waits for.
+    /// Queues an operation on a rate limit bucket, such as returning tokens, for the node's rate
+    /// limit thread. No request waits for its result.
     pub(super) fn push(&self, bucket: Vec<u8>, operation: Operation) {
         self.0.borrow_mut().push((bucket, operation));
     }
@@ -81,7 +82,7 @@ impl ExchangeId {
 }
 
 impl HttpProxy {
-    /// Handles the limit service's decision on a request, which may have ended meanwhile.
+    /// Handles the rate limit thread's decision on an HTTP request, which may have ended meanwhile.
     pub(crate) fn limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
         let (Waiter::Http(number), Operation::Take { cost, .. }) =
             (caller.waiter, caller.operation)

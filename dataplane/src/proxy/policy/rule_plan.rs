@@ -22,7 +22,8 @@ use crate::proxy::filter::FilterPlan;
 pub(crate) enum Shortcut {
     /// All requests go to this endpoint, regardless of its load and health.
     Endpoint(Target),
-    /// All requests go to this backend, whose balancer needs no request key.
+    /// All of the rule's requests go to this backend, whose load balancer needs no per-request hash
+    /// key.
     Backend(BackendId),
 }
 
@@ -65,7 +66,7 @@ impl ActiveConfig {
         Some(&plan.auth).filter(|auth| !auth.policies.is_empty())
     }
 
-    /// The RequestOptions of a rule that has filters.
+    /// A route rule's RequestOptions settings. `None` if the rule has no filters or policies.
     #[inline]
     pub(in crate::proxy) fn options(&self, rule: RuleId) -> Option<&RequestOptions> {
         self.rule_plans[rule.0 as usize].filters.as_ref().map(|filters| &filters.options)

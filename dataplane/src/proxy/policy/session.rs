@@ -57,7 +57,7 @@ struct SessionEndpoint {
     place: u32,
 }
 
-/// The session of one request.
+/// The session persistence (sticky session) state of one request.
 #[derive(Debug, Default)]
 pub(in crate::proxy) struct Session {
     /// The request's valid session persistence token, and the endpoint that it names.
@@ -101,8 +101,8 @@ impl SessionPlan {
         plan
     }
 
-    /// Reads the request's token. If it names a healthy endpoint of `rule`, also returns the
-    /// position of that endpoint's backend.
+    /// Reads the request's session persistence token. If it names a healthy endpoint of `rule`,
+    /// also returns the index of that endpoint's backend in the rule.
     pub(in crate::proxy) fn resume(
         &self,
         request: &Request<'_>,

@@ -28,7 +28,8 @@ pub(in crate::proxy) struct RlsCall {
 
 enum Check {
     Decided(LimitReply),
-    /// Another shard or the limit service will reply.
+    /// The descriptor's decision will arrive later, from another shard or from the node's rate
+    /// limit thread.
     Pending,
     /// The descriptor names no limit, or its values do not match that limit's key.
     Unknown,

@@ -19,7 +19,8 @@ pub(super) struct RateLimitRequest {
 pub(super) struct Descriptor {
     #[prost(message, repeated, tag = "1")]
     pub(super) entries: Vec<Entry>,
-    /// Replaces the request's `hits_addend`.
+    /// The number of hits for this descriptor. If set, it overrides the `hits_addend` of the whole
+    /// `RateLimitRequest`.
     #[prost(message, optional, tag = "3")]
     pub(super) hits_addend: Option<u64>,
     /// Whether the hits are a refund.
@@ -108,8 +109,8 @@ pub(super) fn from_body<M: Message + Default>(body: &[u8]) -> Option<M> {
 }
 
 impl RateLimit {
-    /// Creates a limit of `rate` per `period`, converted to the next longer time unit that Envoy
-    /// knows.
+    /// Builds Envoy's `RateLimit` message for `rate` requests per `period`, scaled to the shortest
+    /// Envoy time unit that is at least as long as `period`.
     pub(super) fn new(name: &str, rate: u64, period: Nanos) -> Self {
         const DAY: u64 = 86_400 * Nanos::SECOND.0;
         let (month, year) = ((5, period.0.clamp(28 * DAY, 31 * DAY)), (6, 365 * DAY));

@@ -19,7 +19,8 @@ use crate::driver::Driver;
 use crate::http::{Method, RequestHead};
 use crate::shard::Context;
 
-/// The listener number of `--rls`, chosen above the range that configurations use.
+/// The internal ID of the listener for Envoy's rate limit service API (`--rls`). It is above the
+/// IDs that configured listeners use.
 pub(super) const RLS_LISTENER: u16 = 60_000;
 
 const SHOULD_RATE_LIMIT: &[u8] = b"/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";

@@ -176,7 +176,7 @@ impl TcpProxy {
         self.close(cx, relay, cause);
     }
 
-    /// Ends a relay.
+    /// Closes both connections of a TCP relay, and records `cause` as the reason.
     pub(super) fn close<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

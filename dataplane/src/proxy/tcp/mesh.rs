@@ -53,8 +53,8 @@ impl TcpProxy {
         }
     }
 
-    /// Logs the client's identity, and applies the rule's policies. A connection has no method and
-    /// no path, so rules that name one do not match.
+    /// Logs a TCP client's certificate identity, and checks the AccessPolicies of its route rule. A
+    /// TCP connection has no HTTP method or path, so policy rules that require one do not match.
     pub(super) fn check_access(
         &self,
         relay: &mut Relay,

@@ -51,7 +51,7 @@ pub(crate) struct Setup {
     pub(crate) logs: bool,
     /// Number of file descriptors that the node may use for connections of all kinds.
     pub(crate) descriptors: u64,
-    /// Seed of connection IDs and of the balancer.
+    /// Seed of the random number generator for connection IDs and load balancing.
     pub(crate) seed: u64,
 }
 

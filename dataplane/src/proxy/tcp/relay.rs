@@ -67,7 +67,7 @@ pub(super) struct Relay {
 /// An accepted TCP client whose endpoint has not been selected yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AcceptedClient {
-    /// The listener's number.
+    /// The ID of the listener that accepted the client.
     pub(super) listener: u16,
     pub(super) client: SocketAddr,
     /// The local address that the client connected to, if known.

@@ -1,4 +1,4 @@
-//! Tests of order, retries and memory in a round.
+//! Tests of request ordering, retries and memory limits in a proxy client's batch of commands.
 
 use shards::ids::SlotId;
 
@@ -7,7 +7,8 @@ use super::*;
 const MOVED: &[u8] = b"-MOVED 1 host:1\r\n";
 const OK: &[u8] = b"+OK\r\n";
 
-/// A round with one command per entry: its slot, and whether it is a read.
+/// Builds a batch with one command per entry of `commands`, which gives its hash slot and whether
+/// it is a read.
 fn round_of(commands: &[(u16, bool)]) -> Round {
     let mut round = Round::default();
     for (slot, is_repeatable) in commands.iter().copied() {
@@ -18,7 +19,8 @@ fn round_of(commands: &[(u16, bool)]) -> Round {
     round
 }
 
-/// Runs one wave. Returns the indexes of the sent requests, and the replies for the client.
+/// Dispatches the next group of requests in `round`, and completes each with the result of
+/// `outcome`. Returns the indexes of the sent requests, and the replies for the client.
 fn wave<'a>(
     round: &mut Round,
     now: Nanos,

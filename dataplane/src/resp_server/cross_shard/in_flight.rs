@@ -38,7 +38,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) home: Participant,
     /// Single-shard commands that wait for hash slot locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
-    /// Reads that wait on a replica.
+    /// On a replica, the reads that wait for a read lease, for a write to be committed, or for the
+    /// primary's reply.
     pub(in crate::resp_server) reads: ReadQueues,
     /// The multi-shard operations that this shard coordinates. They are boxed, since the map moves
     /// its values.
@@ -88,7 +89,8 @@ pub(in crate::resp_server) struct CrossShard {
     /// Connections that wait to forward commands because too many command batches to another shard
     /// are in flight.
     pub(in crate::resp_server) needs_credit: Vec<ConnKey>,
-    /// When a single-shard node next checks whether it can drop this state.
+    /// When a single-shard node next checks whether it can free its locking state (`CrossShard`),
+    /// because nothing uses it.
     pub(in crate::resp_server) next_unused_check: Nanos,
 }
 

@@ -81,7 +81,8 @@ impl RespServer {
         Ok(())
     }
 
-    /// Executes one request of the remote batch at index `place`.
+    /// Executes one request that another shard has forwarded. `place` is the index of its command
+    /// batch in `remote_batches`.
     pub(in crate::resp_server) fn execute_remote<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

@@ -336,8 +336,9 @@ impl<D: Driver> RequestContext<'_, D> {
         }
     }
 
-    /// Executes, forwards or queues a read on a replica. A read for the primary is ordered like a
-    /// write, since it may see any key.
+    /// Executes, forwards or queues a read on a replica. A read that must be relayed to the primary
+    /// is ordered like a write among the client's requests, since it may access the keys of any
+    /// shard.
     fn read_on_replica(
         &mut self,
         target: ReadTarget,

@@ -117,7 +117,8 @@ pub(in crate::resp_server) struct RequestOrigin {
 /// cheaper than a lookup.
 #[derive(Default)]
 pub(in crate::resp_server) struct LastCommand {
-    /// The name's bytes (at most eight) and its length, which is 0 before the first lookup.
+    /// The most recently looked-up command name, packed into a word (at most eight bytes), and its
+    /// length, which is 0 before the first lookup.
     name: (u64, usize),
     spec: Option<&'static CommandSpec>,
 }

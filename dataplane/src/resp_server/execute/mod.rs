@@ -376,7 +376,8 @@ impl RespServer {
         }
     }
 
-    /// Applies the last command's effects on other clients.
+    /// Applies the last command's side effects on other clients, such as delivering Pub/Sub
+    /// messages and invalidations.
     #[inline]
     pub(super) fn apply_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.collect_effects() {

@@ -1,4 +1,4 @@
-//! CL.THROTTLE commands that wait for the limit service.
+//! CL.THROTTLE commands that wait for a decision from the node's rate limit thread.
 
 #![forbid(unsafe_code)]
 

@@ -9,7 +9,8 @@ use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BatchEntry, Source};
 
 impl RequestParser<'_> {
-    /// Parses `bytes` from `conn.consumed` on. A value is buffered until it is complete.
+    /// Parses memcached requests from `bytes` into the batch, starting at `conn.consumed`. A
+    /// request with a value is buffered until the value is complete.
     pub(super) fn parse_memcached(
         &mut self,
         conn: &mut Conn,

@@ -240,7 +240,8 @@ impl RequestParser<'_> {
     }
 }
 
-/// Whether a command may write to the journal. Rate limits are not journaled.
+/// Whether a command may change keys, and so write to the write-ahead log. Rate limit commands do
+/// not count, since their state is not logged.
 fn changes_keys(spec: &CommandSpec) -> bool {
     let is_script =
         spec.request_policy == RequestPolicy::Script && !spec.flags.has(Flags::READONLY);

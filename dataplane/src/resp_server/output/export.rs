@@ -62,7 +62,8 @@ fn post<D: Driver>(cx: &mut Context<'_, D>, to: ShardId, message: Message) {
 }
 
 impl RespServer {
-    /// Begins an RDB export (SYNC or CL.EXPORT), or continues one with its next reply.
+    /// Handles SYNC or CL.EXPORT: begins an RDB export, or schedules the next part of the one that
+    /// is running on this connection.
     pub(in crate::resp_server) fn export<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,

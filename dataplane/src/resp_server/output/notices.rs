@@ -18,9 +18,11 @@ use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 
 impl RespServer {
-    /// Picks up MONITOR and tracking changes from other shards, and closes all clients if loaded
-    /// users have changed the default user's login. A replica also closes the clients that the
-    /// primary's changes of users affect. Runs before any command does.
+    /// Applies changes made elsewhere, before any command runs: MONITOR and client-tracking
+    /// registrations, stored settings and ACL users.
+    ///
+    /// Closes all clients if newly loaded users change how the default user logs in. A replica also
+    /// closes the clients whose access the primary's ACL changes have revoked.
     #[inline]
     pub(in crate::resp_server) fn refresh_hooks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let version = cx.node[0].observers_version.load(Ordering::Acquire);

@@ -1,8 +1,10 @@
-//! A shard's link for the reads that its replica relays. All clients of the shard share it.
+//! The connection over which a replica's shard forwards reads to the primary. All clients of the
+//! shard share it.
 //!
-//! To the primary it is a relayed client. An in-sync replica has checked its clients' permissions,
-//! so the primary does not. Any other replica may have outdated users, and an older primary does not
-//! know such links: then the reads also need the permissions of the default user.
+//! The primary treats it as a relayed client. An in-sync replica has already checked its clients'
+//! ACL permissions, so the primary does not. Other replicas may have outdated ACL users, and a
+//! primary of an older release does not support this exemption: in those cases the reads also need
+//! the permissions of the default user.
 
 #![forbid(unsafe_code)]
 
@@ -26,11 +28,12 @@ use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::{Context, Owner};
 
 const REDIAL_INTERVAL: Nanos = millis(50);
-/// Timeouts of a link that is being opened, and of one that owes a reply.
+/// Timeout for a replica to open the connection over which it forwards reads to the primary.
 const OPEN_TIMEOUT: Nanos = millis(2_000);
 const REPLY_TIMEOUT: Nanos = millis(30_000);
 
-/// The primary with its epoch, and whether this replica is in sync.
+/// What a replica's connection for forwarded reads was opened for: the primary's node ID, its epoch
+/// (failover term), and whether this replica is in sync.
 type LinkTarget = (MemberId, Epoch, bool);
 
 fn target(shard: &Shard) -> Option<LinkTarget> {
@@ -39,10 +42,11 @@ fn target(shard: &Shard) -> Option<LinkTarget> {
     Some((primary, epoch, replica.gate.is_in_sync.load(Ordering::Acquire)))
 }
 
-/// The destination of an outstanding reply.
+/// The recipient of a reply that a replica expects from the primary.
 enum ReplyReceiver {
     Client(RemoteConn),
-    /// The request changes the link's database or protocol. If it fails, later replies would be wrong.
+    /// The reply is to an internal request that switches the connection's database or RESP version.
+    /// An error closes the connection, since later replies would be wrong.
     Link,
     Nobody,
 }
@@ -51,7 +55,8 @@ pub(in crate::resp_server) struct PrimaryLink {
     pub(in crate::resp_server) key: ConnKey,
     target: LinkTarget,
     is_accepted: bool,
-    /// When the primary must have sent more, if it owes anything.
+    /// The time by which the primary must send more data, while the connection is opening or
+    /// replies are outstanding.
     deadline: Nanos,
     output: Reply,
     is_sending: bool,
@@ -97,7 +102,8 @@ impl PrimaryLink {
         self.receivers.push_back(receiver);
     }
 
-    /// Adds received bytes, and returns the complete replies. `None` if the link must be closed.
+    /// Handles bytes received from the primary, and returns the complete replies, each with its
+    /// client. Returns `None` if the connection must be closed.
     fn receive(&mut self, mut bytes: &[u8], password: &[u8]) -> Option<Vec<(RemoteConn, Reply)>> {
         if !self.is_accepted {
             bytes = bytes.strip_prefix(&[ACCEPTED])?;
@@ -146,7 +152,8 @@ impl RespServer {
         }));
     }
 
-    /// Closes the link if it leads to a former primary, or has timed out.
+    /// Closes the replica's connection for forwarded reads if the primary has changed, or if the
+    /// connection has timed out.
     pub(super) fn check_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_usable = |link: &PrimaryLink| {
             let is_idle = link.is_accepted && link.receivers.is_empty();
@@ -170,13 +177,15 @@ impl RespServer {
         }
     }
 
-    /// Whether `key` is the link to the primary, and not a client.
+    /// Whether `key` is the connection over which this replica forwards reads to the primary,
+    /// rather than a client connection.
     #[inline]
     pub(in crate::resp_server) fn is_primary_link(&self, key: Option<ConnKey>) -> bool {
         self.primary_link.as_ref().is_some_and(|link| Some(link.key) == key)
     }
 
-    /// Handles a driver event of the link to the primary.
+    /// Handles an I/O event of the connection over which this replica forwards reads to the
+    /// primary.
     #[cold]
     pub(in crate::resp_server) fn primary_link_event<D: Driver>(
         &mut self,

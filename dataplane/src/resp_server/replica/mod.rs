@@ -21,8 +21,9 @@ use crate::driver::Driver;
 use crate::shard::Context;
 
 impl RespServer {
-    /// Fast path: executes one local client's leading reads of clean keys on this shard. Returns
-    /// their number.
+    /// Fast path on a replica: executes one local client's leading reads, as long as this shard
+    /// owns their keys and can serve them without waiting for replication. Returns how many it
+    /// executed.
     #[inline]
     pub(super) fn execute_clean_reads<D: Driver>(
         &mut self,

@@ -1,4 +1,5 @@
-//! The reads that a replica's shard cannot answer at once. Those of one client keep their order.
+//! Queues the reads that a replica cannot serve immediately, because they wait for replication or
+//! must go to the primary. Each client's reads keep their order.
 
 #![forbid(unsafe_code)]
 
@@ -21,14 +22,15 @@ use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::Context;
 use crate::shard::message::ReplyTo;
 
-/// How long a read waits for a lease or a link to the primary.
+/// How long a read on a replica may wait for a read lease (the primary's permission to serve it
+/// locally), or for a connection to the primary.
 const READ_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 const NO_PRIMARY: &[u8] = b"CLUSTERDOWN The cache has no primary; `corelane status` shows why";
 const PROMOTED: &[u8] = b"TRYAGAIN The node's role has changed";
 
 enum State {
-    /// The replica serves the read if its lease allows.
+    /// The replica will serve the read itself, if its read lease from the primary allows that.
     Local(PendingRead<Reply>),
     /// Only the primary can serve the read.
     Remote,
@@ -46,7 +48,7 @@ pub(in crate::resp_server) struct QueuedRead {
     no_touch: bool,
     deadline: Nanos,
     state: State,
-    /// Whether the read is on the link to the primary.
+    /// Whether the read has been forwarded to the primary, and awaits its reply.
     is_relayed: bool,
 }
 
@@ -76,7 +78,8 @@ impl QueuedRead {
         }
     }
 
-    /// Advances the read. Behind a relayed read of its client it can only be relayed too, or wait.
+    /// Tries to serve a queued read on the replica. `is_first` is `false` if an earlier read of the
+    /// client was forwarded to the primary; this one can then only be forwarded too, or wait.
     fn poll(
         &mut self,
         shard: &mut Shard,
@@ -111,7 +114,8 @@ impl QueuedRead {
     }
 }
 
-/// The waiting reads of each client. Relayed reads are at the front of their queue.
+/// On a replica, each client's queue of reads that could not be served immediately. Reads that were
+/// forwarded to the primary are at the front.
 #[derive(Default)]
 pub(in crate::resp_server) struct ReadQueues(HashMap<RemoteConn, VecDeque<QueuedRead>>);
 
@@ -129,7 +133,8 @@ impl ReadQueues {
         self.0.entry(client).or_default().push_back(read);
     }
 
-    /// Removes a client's first read, which the primary has answered.
+    /// Removes a client's oldest queued read once the primary has replied to it, and returns where
+    /// to deliver that reply.
     pub(super) fn pop_relayed(&mut self, client: RemoteConn, now: Nanos) -> Option<ReplyTo> {
         let queue = self.0.get_mut(&client)?;
         // The later reads have waited for this one, not for a primary.
@@ -137,14 +142,16 @@ impl ReadQueues {
         queue.pop_front().map(|read| read.reply_to)
     }
 
-    /// Makes the reads of a closed link wait again. Unlike writes, they can be repeated.
+    /// Called when the connection to the primary closes. Marks the forwarded reads as unsent, so
+    /// that they are retried, which is safe for reads.
     pub(super) fn link_closed(&mut self) {
         self.0.values_mut().flatten().for_each(|read| read.is_relayed = false);
     }
 }
 
 impl RespServer {
-    /// Advances the waiting reads, and sends those that the primary must serve.
+    /// Serves the replica's queued reads that have become ready, and forwards those that only the
+    /// primary can serve.
     #[inline]
     pub(in crate::resp_server) fn serve_reads<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.primary_link.is_some() {

@@ -1,4 +1,4 @@
-//! The scaler against modelled workloads.
+//! Tests the scaler, which chooses the number of active shards, against modelled workloads.
 
 use super::*;
 

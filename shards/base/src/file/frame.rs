@@ -19,7 +19,7 @@ pub const MAX_FRAME_BYTES: usize = 1 << 20;
 pub struct Salt(u32);
 
 impl Salt {
-    /// Derives the initial value from the salt in a file header.
+    /// Derives the initial CRC-32C value of a file's checksums from the random salt in its header.
     pub fn new(salt: u64) -> Self {
         Self(crc32c::crc32c(&salt.to_le_bytes()))
     }
@@ -61,7 +61,7 @@ impl Salt {
 pub struct FrameHead {
     /// Length of the payload.
     pub len: u32,
-    /// The frame's number, counted from 1 over all segments.
+    /// The frame's sequence number, counted from 1 across all segments of the log.
     pub sequence: u64,
     /// Sequence number of the last frame known to be durable when this frame was written.
     pub synced: u64,

@@ -13,12 +13,12 @@
 
 use super::{BLOCK_BYTES, FRAME_HEAD_BYTES, FrameHead, Salt};
 
-/// The reason why a scan found no further frame.
+/// The reason why a scan of a log segment found no further frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanEnd {
     /// No durable data follows the last frame.
     End {
-        /// Offset of the first unused byte.
+        /// Offset of the first byte after the segment's last valid frame.
         at: usize,
         /// Whether partly written frames follow.
         torn: bool,

@@ -6,7 +6,7 @@
 
 /// Table size, a prime. With 100 endpoints, shares differ by less than 2 %.
 const TABLE_SIZE: usize = 65_537;
-/// Maximum slots probed for a healthy endpoint.
+/// Maximum number of Maglev table entries that a lookup tries in search of a healthy endpoint.
 const TRIES: usize = 64;
 
 /// A Maglev lookup table that maps key hashes to endpoint indices.
@@ -44,8 +44,9 @@ impl Maglev {
         Self(table)
     }
 
-    /// The endpoint that owns `key`, or the next one in probe order that `fits`. Falls back to the
-    /// owner.
+    /// Returns the endpoint that the Maglev table assigns to the hash `key`. If the predicate
+    /// `fits` rejects it, returns the next accepted one in probe order, or the assigned endpoint if
+    /// none is found.
     pub(super) fn find(&self, key: u64, fits: impl Fn(usize) -> bool) -> usize {
         let at = |n: usize| usize::from(self.0[(key as usize % TABLE_SIZE + n) % TABLE_SIZE]);
         (0..TRIES).map(at).find(|n| fits(*n)).unwrap_or_else(|| at(0))

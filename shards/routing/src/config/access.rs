@@ -39,15 +39,17 @@ pub struct AccessRule {
     pub allows: bool,
     /// The client networks that the rule matches.
     pub addresses: Vec<Network>,
-    /// Names in the client's certificate, in which `*` is a wildcard.
+    /// The subject alternative names of the client's certificate that the rule matches, with `*` as
+    /// a wildcard.
     pub identities: Vec<String>,
     /// The HTTP methods that the rule matches, case-sensitive.
     pub methods: Vec<String>,
     /// The normalized path prefixes that the rule matches.
     pub paths: Vec<String>,
-    /// Names of authenticated consumers. `*` stands for any authenticated request.
+    /// The authenticated callers that the rule matches, by consumer name: a token's subject, an API
+    /// key's name or a user name. `*` matches any authenticated request.
     pub consumers: Vec<String>,
-    /// Claims that the token must all have, each with its accepted values.
+    /// The JWT claims that the request's token must all have, each with its accepted values.
     pub claims: Vec<(String, Vec<String>)>,
 }
 
@@ -61,9 +63,11 @@ pub struct Caller<'a> {
     pub identity: &'a Identity,
     /// The request method.
     pub method: &'a [u8],
-    /// The normalized request path, or an alternative interpretation of it that a backend may use.
+    /// The path to check: the normalized request path, or what a backend might resolve it to, such
+    /// as `/admin/x` for `//admin/x`.
     pub path: &'a [u8],
-    /// The path in normal form, as the backend gets it.
+    /// The normalized request path that is forwarded to the backend, even while `path` holds an
+    /// alternative interpretation of it.
     pub original_path: &'a [u8],
 }
 

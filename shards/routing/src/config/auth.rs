@@ -39,7 +39,7 @@ pub struct Jwt {
     pub logged_claims: Option<Vec<String>>,
 }
 
-/// An issuer of tokens.
+/// An issuer of JSON Web Tokens, and the location of its signing keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Issuer {
     /// The value of `iss`.
@@ -51,9 +51,9 @@ pub struct Issuer {
 /// Authentication by API keys.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct ApiKey {
-    /// `namespace/name` of each Secret with keys.
+    /// The `namespace/name` of each Kubernetes Secret that holds API keys.
     pub secrets: Vec<String>,
-    /// The request header with the key.
+    /// The name of the request header that carries the API key.
     pub header: String,
 }
 
@@ -69,23 +69,27 @@ pub struct Basic {
 /// Authentication by a subrequest to an external service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forward {
-    /// The service's URL without a path, which is also the name of its backend.
+    /// The URL of the external authentication service, without a path. It also serves as the name
+    /// of that service's backend.
     pub origin: String,
     /// The subrequest's `Host`.
     pub host: String,
     /// The subrequest's path and query.
     pub target: String,
-    /// Headers that are copied from the service's response to the request.
+    /// The headers that are copied from the authentication service's response to the original
+    /// request.
     pub response_headers: Vec<String>,
-    /// The header of the service's response that names the consumer.
+    /// The header of the authentication service's response that holds the name of the authenticated
+    /// caller.
     pub consumer_header: Option<String>,
     /// Timeout of the subrequest in nanoseconds.
     pub timeout_ns: u64,
     /// Whether the subrequest is an empty POST instead of a GET.
     pub is_post: bool,
-    /// The URL to which a client is redirected if the service responds with 401.
+    /// The URL to which a client is redirected if the authentication service responds with 401.
     pub sign_in: Option<Vec<UrlPart>>,
-    /// Whether the client gets the cookies that the service sets when it accepts a request.
+    /// Whether the client gets the cookies that the authentication service sets when it accepts a
+    /// request.
     pub passes_cookies: bool,
 }
 

@@ -27,8 +27,8 @@ use base::time::Nanos;
 use match_order::OrderedMatches;
 use texts::Texts;
 
-/// Maximum number of matches, counted once per hostname and listener of their route. Compiling this
-/// many takes 600 MiB and two seconds.
+/// Maximum number of route matches in a configuration, where each counts once per hostname and
+/// listener of its route. Compiling this many takes 600 MiB and two seconds.
 pub const MAX_CANDIDATES: usize = 1_000_000;
 
 /// Why a [`ConfigInput`] cannot be compiled.
@@ -93,7 +93,7 @@ impl ConfigInput {
     }
 }
 
-/// The tables under construction.
+/// The tables of a compiled configuration while they are being built.
 #[derive(Default)]
 struct Builder {
     config: Config,

@@ -42,8 +42,9 @@ pub struct Cache {
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
     pub ignored_query: IgnoredQuery,
-    /// A description of the route rule's matches, so that a changed rule does not inherit cached
-    /// responses. Set when the configuration is compiled.
+    /// A text form of the route rule's match conditions, which ties cached responses to them, so
+    /// that a changed rule does not serve the old rule's responses. Set when the configuration is
+    /// compiled.
     pub rule_matches: String,
 }
 
@@ -127,9 +128,9 @@ pub enum PageSource {
 /// Sets headers to values that depend on the request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderTemplate {
-    /// Names and values of request headers.
+    /// The names and value templates of the request headers to set.
     pub request: Vec<(String, Template)>,
-    /// Names and values of response headers.
+    /// The names and value templates of the response headers to set.
     pub response: Vec<(String, Template)>,
     /// Names and values of response headers that are added to those of the backend.
     pub added_response: Vec<(String, Template)>,
@@ -140,7 +141,8 @@ pub struct HeaderTemplate {
 pub struct RegexRewrite {
     /// The regular expression to search the path for, in RE2 syntax.
     pub pattern: String,
-    /// The replacement for the matched part of the path. With `redirect`, it may be a URL.
+    /// The replacement for the matched part of the path. If `redirect` is set, it may be an
+    /// absolute URL.
     pub replacement: Template,
     /// The part of the replacement after its `?`, which becomes the query string.
     pub query: Option<Template>,
@@ -153,7 +155,8 @@ pub struct RegexRewrite {
     pub redirect: Option<u16>,
 }
 
-/// Settings of a rule that apply before its other filters.
+/// Request handling options of a route rule, such as the body size limit. They apply before the
+/// rule's other filters.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestOptions {
     /// Replaces `maxBodySize` of the ProxySettings. `u64::MAX` means no limit.
@@ -171,7 +174,8 @@ pub struct RequestOptions {
 pub struct StaticFiles {
     /// The directory whose files are served.
     pub root: String,
-    /// A normalized path prefix that is not part of file names, without a trailing slash.
+    /// The prefix that is removed from the request path before the file is looked up. It is
+    /// normalized and has no trailing slash.
     pub strip_prefix: String,
     /// The index file names to try when a directory is requested, in order of preference.
     pub index: Vec<String>,

@@ -17,7 +17,8 @@ use super::extension_filters::{
 /// The filters and policies of one rule.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters {
-    /// The filters for all requests of the rule, in the order of the document.
+    /// The filters that apply to all requests of the route rule, in the order in which the manifest
+    /// lists them.
     pub list: Vec<Filter>,
     /// The filters of each backend with a nonzero weight. Empty if no backend has any.
     pub backends: Vec<Vec<Filter>>,
@@ -29,7 +30,7 @@ pub struct Filters {
     pub faults: Vec<(u32, Fault)>,
     /// The rule's `retry`, which takes precedence over that of a TrafficPolicy.
     pub retry: Option<RuleRetry>,
-    /// The rule's `sessionPersistence`.
+    /// The route rule's sticky session settings (Gateway API's `sessionPersistence`), if any.
     pub session: Option<SessionPersistence>,
 }
 
@@ -62,7 +63,8 @@ pub enum Filter {
     HeaderTemplate(HeaderTemplate),
     /// Rewrites the path with a regular expression.
     RegexRewrite(RegexRewrite),
-    /// Settings of a rule that apply before its other filters.
+    /// Request handling options of a route rule, such as the body size limit. They apply before the
+    /// rule's other filters.
     RequestOptions(RequestOptions),
     /// Serves the files of a directory.
     StaticFiles(StaticFiles),
@@ -125,7 +127,7 @@ pub struct RuleRetry {
 pub struct SessionPersistence {
     /// The name of the cookie or header. By default it is derived from the rule.
     pub name: Option<String>,
-    /// Whether a header carries the session instead of a cookie.
+    /// Whether the session token is carried in a header instead of a cookie.
     pub is_header: bool,
     /// Whether the cookie has a `Max-Age`, and so outlives the browser's session.
     pub is_permanent: bool,
@@ -145,7 +147,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// Whether a request with this random number belongs to the share.
+    /// Whether a request is selected by this fraction, given a random number drawn for it.
     pub fn includes(self, random: u64) -> bool {
         ((random >> 32) * u64::from(self.denominator)) >> 32 < u64::from(self.numerator)
     }
@@ -176,7 +178,7 @@ pub enum HeaderChange {
 pub enum PathChange {
     /// Replaces the whole path.
     Full(String),
-    /// Replaces the normalized prefix (first) with a new one (second).
+    /// Replaces a path prefix. Holds the normalized prefix to match, and then its replacement.
     Prefix(String, String),
 }
 

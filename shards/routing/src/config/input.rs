@@ -50,7 +50,7 @@ pub struct Route {
     pub created_us: Option<i64>,
     /// Indices of the listeners that the route is attached to.
     pub listeners: Vec<usize>,
-    /// Hostname patterns as in [`Listener::hostname`]; empty for all names.
+    /// The route's hostnames, such as `example.com` or `*.example.com`; empty to match all hosts.
     pub hostnames: Vec<String>,
     /// The rules, in order of precedence.
     pub rules: Vec<Rule>,
@@ -71,7 +71,8 @@ impl Route {
 pub struct Rule {
     /// Display name. Defaults to the rule's index in its route.
     pub name: Option<String>,
-    /// Alternative matches. An empty list means the prefix `/`.
+    /// The rule's match conditions, any one of which suffices. An empty list matches the path
+    /// prefix `/`.
     pub matches: Vec<Match>,
     /// Weight and index of each backend. The index is `None` for an unresolved reference.
     pub backends: Vec<(u32, Option<usize>)>,
@@ -142,7 +143,8 @@ pub struct Backend {
     pub max_requests: Option<u32>,
     /// The queue for requests above `max_requests`, if any.
     pub queue: Option<RequestQueue>,
-    /// The retry policy, in addition to the built-in retries.
+    /// The backend's configured retry policy, if any. The proxy's built-in retries apply in
+    /// addition to it.
     pub retry: Option<Retry>,
     /// The version of the PROXY protocol header that TCP routes send to this backend, if any.
     pub announces: Option<Announcement>,
@@ -170,7 +172,7 @@ pub struct Retry {
     pub attempts: u32,
     /// Response statuses that cause a retry.
     pub statuses: Vec<u16>,
-    /// Retries allowed per 100 requests.
+    /// The retry budget: the number of retries allowed per 100 requests.
     pub budget_percent: u32,
 }
 
@@ -202,10 +204,10 @@ pub struct Limit {
     pub period: Nanos,
     /// Capacity of a bucket.
     pub burst: u32,
-    /// Tokens a request takes.
+    /// The number of tokens that one request takes from the bucket.
     pub cost: u32,
     /// The request attributes that select a bucket. Empty for a single bucket.
     pub keys: Vec<Key>,
-    /// Algorithm, scope and overrides.
+    /// The rate limit's further options, such as its algorithm, scope and per-bucket overrides.
     pub options: super::limits::LimitOptions,
 }

@@ -25,10 +25,11 @@ pub enum Key {
     Method,
     /// The value of a query parameter.
     Query(String),
-    /// The first name in the client's certificate.
+    /// The first subject alternative name in the client's TLS certificate.
     ClientIdentity,
-    /// The name of the authenticated consumer.
+    /// The name of the authenticated caller: the token's subject, the API key's name or the user
+    /// name.
     Consumer,
-    /// A claim of the request's token.
+    /// The value of the claim with this name in the request's JWT.
     Claim(String),
 }

@@ -32,7 +32,8 @@ pub enum Scope {
     /// Each node counts separately (`scope: node`).
     #[default]
     Node,
-    /// One node decides for each bucket (`scope: cluster` with `consistency: strict`).
+    /// The limit is cluster-wide, and one node decides all requests for each bucket
+    /// (`scope: cluster` with `consistency: strict`).
     Strict,
     /// Nodes decide locally and exchange their usage (`scope: cluster` with `consistency:
     /// eventual`).
@@ -48,10 +49,11 @@ pub struct Calendar {
     pub is_monthly: bool,
 }
 
-/// A different quota for one bucket.
+/// A quota that replaces a rate limit's default for one bucket.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Override {
-    /// One value for each part of the limit's key.
+    /// The values that identify the overridden bucket, one for each request attribute in the rate
+    /// limit's key.
     pub values: Vec<String>,
     /// Rate and burst; `None` exempts the bucket.
     pub quota: Option<(u32, u32)>,
@@ -90,7 +92,8 @@ pub struct Plan {
     pub late_charge: Option<LateCharge>,
 }
 
-/// One entry of a limit's `when`.
+/// A condition that a request must meet for a rate limit to apply: one entry of `when` in the
+/// manifest.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// The client's address is in one of these networks.

@@ -25,7 +25,8 @@ pub enum RoutePathError {
     /// The path has a `.` or `..` segment, possibly encoded. Holds the resolved path, if there is
     /// one.
     DotSegment(Option<String>),
-    /// The path has a `.` or `..` segment that only some servers would recognize.
+    /// The path has a disguised `.` or `..` segment that only some servers would resolve, such as
+    /// `..;x` or `..%2F`.
     HiddenDots,
     /// The path contains a percent-encoded NUL.
     Nul,

@@ -87,11 +87,12 @@ pub enum KeyPart<'a> {
     Method,
     /// The value of the query parameter with this name.
     Query(&'a [u8]),
-    /// The first name in the client's certificate.
+    /// The first subject alternative name in the client's TLS certificate.
     ClientIdentity,
-    /// The name of the authenticated consumer.
+    /// The name of the authenticated caller: the token's subject, the API key's name or the user
+    /// name.
     Consumer,
-    /// The value of the claim with this name.
+    /// The value of the claim with this name in the request's JWT.
     Claim(&'a [u8]),
 }
 
@@ -341,7 +342,7 @@ impl<'a> BackendView<'a> {
         }
     }
 
-    /// The key for [`Balance::ConsistentHash`].
+    /// The request attribute that is hashed to pick an endpoint under [`Balance::ConsistentHash`].
     #[must_use]
     pub fn hash_key(self) -> Option<KeyPart<'a>> {
         let key = self.config.keys.get(self.row.hash_key.to_native() as usize)?;
@@ -414,7 +415,7 @@ impl<'a> BackendView<'a> {
         })
     }
 
-    /// Retries allowed per 100 requests.
+    /// The backend's retry budget: the number of retries allowed per 100 requests.
     #[must_use]
     pub fn retry_budget_percent(self) -> u32 {
         self.row.retry_budget_percent.to_native()
@@ -469,13 +470,14 @@ impl<'a> LimitView<'a> {
         self.row.burst.to_native()
     }
 
-    /// Tokens a request takes.
+    /// The number of tokens that one request takes from the bucket.
     #[must_use]
     pub fn cost(self) -> u32 {
         self.row.cost.to_native()
     }
 
-    /// Algorithm, scope and overrides. This allocates.
+    /// Returns the rate limit's further options, such as its algorithm, scope and per-bucket
+    /// overrides. This allocates.
     #[must_use]
     pub fn options(self) -> super::limits::LimitOptions {
         rkyv::deserialize::<_, rkyv::rancor::Error>(&self.row.options).unwrap_or_default()

@@ -100,7 +100,8 @@ impl ArchivedConfig {
         [fields(&one.headers), patterns.collect(), fields(&one.params)]
     }
 
-    /// Sort key in match order. Hostnames that cannot overlap are sorted alphabetically.
+    /// The sort key that lists routing table entries in the order in which requests are matched
+    /// against them. Hostnames that cannot overlap are sorted alphabetically.
     fn precedence<'a>(&'a self, path: &'a ArchivedPathEntry) -> impl Ord + use<'a> {
         let host = &self.hosts[path.host.to_native() as usize];
         let (kind, length) = match host.kind {

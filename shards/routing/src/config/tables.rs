@@ -70,11 +70,13 @@ pub enum Protocol {
     /// HTTP/1.1 and HTTP/2.
     #[default]
     Http,
-    /// Opaque TCP. Such a port has a single route, stored as the path prefix `/` of all hosts.
+    /// Opaque TCP proxying. Such a port has a single route, which is stored as if it matched the
+    /// path prefix `/` on all hosts.
     Tcp,
 }
 
-/// A socket, with its listeners from the most specific hostname to the least.
+/// A listening port and its Gateway listeners, ordered from the most specific hostname to the
+/// least.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Port {
     /// The port number; 0 is the node's default HTTP port.
@@ -110,7 +112,8 @@ pub(crate) struct Host {
     pub(crate) listener: u32,
     pub(crate) pattern: Range,
     pub(crate) kind: HostKind,
-    /// Whether the host has any exact path.
+    /// Whether any route of this host matches an exact path, rather than a prefix or regular
+    /// expression.
     pub(crate) has_exact: bool,
     /// Bitmask of the host's path prefix depths: bit `n` is set if it has a prefix with `n`
     /// segments.
@@ -149,7 +152,7 @@ pub(crate) struct PathEntry {
     pub(crate) pattern: u32,
     /// Whether the regular expression is tried after all prefixes except `/`.
     pub(crate) is_fallback: bool,
-    /// The matches at this path, most specific first.
+    /// The route matches for this path, most specific first, as a range of the match table.
     pub(crate) matches: Range,
 }
 
@@ -208,14 +211,15 @@ pub(crate) struct WeightedBackend {
 #[rkyv(derive(Clone, Copy, Debug))]
 #[repr(u8)]
 pub enum Balance {
-    /// The less busy of two random endpoints.
+    /// Picks the one with fewer requests in flight out of two random endpoints.
     #[default]
     LeastRequest,
-    /// Each endpoint in turn.
+    /// Picks the endpoints in round-robin order.
     RoundRobin,
     /// The endpoint with the lower estimated latency, out of two random ones.
     PeakEwma,
-    /// The endpoint that owns the hash of a request key.
+    /// Picks the endpoint by consistent hashing of a request attribute, such as the client's
+    /// address.
     ConsistentHash,
 }
 

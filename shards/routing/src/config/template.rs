@@ -32,9 +32,10 @@ pub enum Part {
 pub enum Variable {
     /// The client's IP address.
     ClientAddress,
-    /// The first name in the client's certificate.
+    /// The first subject alternative name in the client's TLS certificate.
     ClientIdentity,
-    /// The name of the authenticated consumer.
+    /// The name of the authenticated caller: the token's subject, the API key's name or the user
+    /// name.
     Consumer,
     /// A claim of the request's token. The elements of a list are joined by commas.
     Claim(String),

@@ -169,7 +169,8 @@ fn compilation_is_deterministic() {
     assert!(one.as_bytes() != changed.as_bytes());
 }
 
-/// Among equal matches the first gets all requests, whatever the order of their headers.
+/// Of several equal route matches, the first gets all requests and the others are reported as
+/// unreachable, even if they list their headers in another order.
 #[test]
 fn shadowed_matches_are_reported() {
     let one = |path: &str, method: Option<&str>, headers: &[&str]| Match {

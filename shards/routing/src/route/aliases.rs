@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-/// How a backend interprets a path.
+/// A way in which a backend may resolve a request path differently from the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alias {
     /// The backend decodes percent-encoded delimiters and merges repeated slashes, like nginx.

@@ -53,7 +53,7 @@ pub trait Headers {
     fn get(&self, name: &[u8]) -> Option<&[u8]>;
 }
 
-/// No headers.
+/// An empty set of request headers.
 impl Headers for () {
     fn get(&self, _: &[u8]) -> Option<&[u8]> {
         None
@@ -178,7 +178,8 @@ pub(crate) fn host_hash(listener: u32, exact: bool, pattern: &[u8]) -> u64 {
     hash_any_case(u64::from(listener) << 1 | u64::from(exact), pattern)
 }
 
-/// The hash table key of an exact path, or the seed for hashing a prefix segment by segment.
+/// The key of a path in the route lookup's hash table. For an exact path it is the final hash; for
+/// a prefix it is the seed, which is then extended segment by segment.
 pub(crate) fn path_hash(host: u32, kind: PathKind, path: &[u8]) -> u64 {
     hash_exact(u64::from(host) << 1 | u64::from(kind == PathKind::Exact), path)
 }

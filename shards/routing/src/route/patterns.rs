@@ -45,7 +45,7 @@ impl Patterns {
         config.patterns().map(compile).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether expression `number` matches all of `text`.
+    /// Whether the regular expression at index `number` matches all of `text`.
     pub(super) fn matches(&self, number: u32, text: &[u8]) -> bool {
         let Some(dfa) = self.0.get(number as usize) else { return false };
         let input = Input::new(text).anchored(Anchored::Yes);
@@ -61,8 +61,8 @@ pub fn check_pattern(text: &str) -> Result<(), PatternError> {
     compile(text).map(drop)
 }
 
-/// Whether a regular expression compiles only after translation from RE2 syntax, so that older
-/// releases reject it.
+/// Whether a valid regular expression compiles only after translation from RE2 syntax. Older
+/// Corelane releases lack that translation and reject such an expression.
 pub fn needs_re2_syntax(text: &str) -> bool {
     build(text).is_err()
 }

@@ -30,12 +30,13 @@ impl Translator<'_> {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
-    /// Copies `prefix` if the input starts with it.
+    /// If the input starts with `prefix`, consumes it and appends it to the output.
     fn copy(&mut self, prefix: &str) -> bool {
         self.skip(prefix).then(|| self.out.push_str(prefix)).is_some()
     }
 
-    /// Copies the input up to and including `end`, if it has one.
+    /// Copies the input to the output up to and including the first occurrence of `end`, if there
+    /// is one.
     fn copy_through(&mut self, end: &str) -> bool {
         let rest = self.rest;
         rest.find(end).is_some_and(|at| self.copy(&rest[..at + end.len()]))

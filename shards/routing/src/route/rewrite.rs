@@ -16,7 +16,8 @@ use super::re2;
 
 /// Maximum number of capture groups in an expression, including the whole match.
 const MAX_GROUPS: usize = 16;
-/// Size limit of the automaton. A search may visit all of its states for each byte.
+/// Size limit of a compiled regular expression's NFA. It bounds the search time, since a search may
+/// visit every state for each input byte.
 const MAX_BYTES: usize = 64 << 10;
 
 /// A compiled expression that may match any part of its input.

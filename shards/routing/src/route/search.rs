@@ -64,7 +64,8 @@ fn suffix(host: &[u8], len: usize) -> Option<&[u8]> {
     (start >= 2 && host[start - 1] == b'.').then(|| &host[start..])
 }
 
-/// The most specific host entry that matches `name`.
+/// The listener's most specific hostname pattern in the routing table that matches the request's
+/// host `name`.
 fn host<'a>(
     config: &'a ArchivedConfig,
     row: u32,
@@ -89,7 +90,8 @@ fn host<'a>(
     config.host(n).map(|host| (n, host))
 }
 
-/// Finds the rule within one host. Never fails with [`NoRoute::Host`].
+/// Finds the rule that matches the request among the routes of one hostname pattern. Never fails
+/// with [`NoRoute::Host`].
 fn at_host<H: Headers + ?Sized>(
     config: &ArchivedConfig,
     patterns: &Patterns,

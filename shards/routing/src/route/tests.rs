@@ -9,7 +9,7 @@ mod precedence;
 mod random;
 mod shares;
 
-/// An input with one catch-all listener and these routes.
+/// Builds a configuration input with one catch-all listener and these routes.
 fn draft(routes: Vec<Route>) -> ConfigInput {
     let listeners = vec![Listener { name: "default/http".into(), ..Listener::default() }];
     ConfigInput { listeners, routes, ..ConfigInput::default() }

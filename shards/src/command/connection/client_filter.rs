@@ -19,7 +19,8 @@ const FLAGS: &[u8] = b"ABEIMNOPRSTUbcdeirtux";
 /// Valid letters of the `capa` field in CLIENT LIST.
 const CAPABILITIES: &[u8] = b"r";
 
-/// Values of the TYPE filter. No client has the type `Replication` here.
+/// The client types of the TYPE filter in CLIENT LIST and CLIENT KILL. No Corelane client has the
+/// type `Replication`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Normal,
@@ -108,7 +109,8 @@ impl Condition<'_> {
 pub(crate) struct ClientFilter<'a> {
     ids: Vec<u64>,
     not_ids: Vec<u64>,
-    /// Each condition with its expected result: `false` for NOT- filters.
+    /// Each client filter condition with the result that it must have: `false` for negated filters
+    /// such as NOT-ID.
     conditions: Vec<(bool, Condition<'a>)>,
     /// The value of SKIPME, if given.
     pub(crate) skip_me: Option<bool>,

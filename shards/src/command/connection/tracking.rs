@@ -12,10 +12,11 @@ use crate::tracking::{Tracker, TrackingMode};
 
 type Done = Result<(), CommandError>;
 
-/// The error for a CLIENT TRACKING REDIRECT target that no shard has.
+/// The error for a CLIENT TRACKING REDIRECT to a client ID that does not exist on any shard.
 pub(crate) const NO_REDIRECT_TARGET: CommandError =
     CommandError::Text("ERR The client ID you want redirect to does not exist");
-/// Maximum prefixes per client. Each changed key is compared with all of them.
+/// Maximum number of CLIENT TRACKING prefixes per client. It is limited because each changed key is
+/// compared with all of them.
 const MAX_PREFIXES: usize = 1_024;
 /// Maximum total length of one client's tracking prefixes, which do not count towards `maxmemory`.
 const MAX_PREFIX_BYTES: usize = 64 << 10;

@@ -71,7 +71,8 @@ fn unwatch_all(shard: &mut Shard, session: &mut Session) {
     request_unwatch(shard, session.id, slots);
 }
 
-/// Removes a client's watches, here and on the shards that own `slots`.
+/// Removes a client's WATCHes on this shard, and queues their removal on the other shards that own
+/// `slots`.
 pub(crate) fn request_unwatch(
     shard: &mut Shard,
     client: ClientId,

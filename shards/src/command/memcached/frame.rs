@@ -1,4 +1,5 @@
-//! Finds the requests in the bytes of a memcached client, and the commands that execute them.
+//! Splits a memcached client's input into requests, and maps each to the internal command that
+//! executes it.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -68,8 +69,8 @@ pub(super) enum Continuation {
     None,
     /// More keys of a retrieval command follow, and the whole line has arrived.
     Keys { has_cas: bool, exptime: Option<i32> },
-    /// The first half of a `stats` request has made the shards update their gauges. The command
-    /// that replies comes next.
+    /// A `stats` request whose first internal command, which makes the shards update their gauges,
+    /// has been issued. The second, which replies, comes next.
     Stats,
 }
 
@@ -264,8 +265,8 @@ impl Framer {
         }
     }
 
-    /// Frames a request with a value of `len` bytes at `at`. If the value is too large, the command
-    /// is framed without it.
+    /// Frames a memcached storage request whose value of `len` bytes starts at offset `at`. A value
+    /// that is too large is skipped, and the command gets an empty one.
     fn with_value(
         &mut self,
         input: &[u8],

@@ -1,5 +1,5 @@
-//! The operations on items that the text, meta and binary commands share, and the two Redis commands
-//! that copy an item's metadata.
+//! The operations on memcached items that the text, meta and binary commands share, and the Redis
+//! commands CL.GETMETA and CL.SETMETA, which read and set an item's metadata.
 
 use super::parse;
 use crate::command::{Availability, CommandError, Context};
@@ -17,7 +17,8 @@ pub(super) enum Failure {
     NotFound,
     /// The item's CAS token does not match the request's.
     Exists,
-    /// The condition of the storage mode does not hold.
+    /// The item's presence or absence rules out the storage command, as with `add` for an existing
+    /// key or `replace` for a missing one.
     NotStored,
     NotNumeric,
     TooLarge,
@@ -117,7 +118,7 @@ impl Context<'_> {
         }
     }
 
-    /// Looks an item up without counting it as a use.
+    /// Looks up a memcached item without updating the access statistics used for eviction.
     pub(super) fn peek_item(&mut self, key: Key<'_>) -> Option<Item<'_>> {
         self.shard.store.item(self.session.db, key, self.now, false)
     }

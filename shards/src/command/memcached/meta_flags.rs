@@ -14,11 +14,12 @@ pub(super) struct MetaFlags<'a> {
     line: &'a [u8],
     /// Number of words in the request line before the flags.
     skipped: usize,
-    /// One bit for each ASCII letter that is present.
+    /// A bitmask of the meta command's flags, with one bit for each ASCII letter that the request
+    /// contains.
     present: u128,
 }
 
-/// The values that a response can return about an item.
+/// The attributes of a memcached item that a meta command's response can return as flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ItemInfo {
     pub(super) cas: u64,
@@ -43,7 +44,7 @@ impl From<Item<'_>> for ItemInfo {
 }
 
 impl ItemInfo {
-    /// The remaining seconds of the item; `None` if it never expires.
+    /// The item's remaining time to live in seconds; `None` if it never expires.
     pub(super) fn ttl(&self, now: Now) -> Option<u64> {
         self.expires.map(|at| at.0.saturating_sub(now.unix_ms().0).div_ceil(1_000))
     }
@@ -89,7 +90,7 @@ impl<'a> MetaFlags<'a> {
         self.token(letter).and_then(parse)
     }
 
-    /// The letter after the `M` flag.
+    /// The mode letter that follows the `M` flag of a memcached meta command, if given.
     pub(super) fn mode(self) -> Option<u8> {
         self.token(b'M').map(|mode| mode[0])
     }

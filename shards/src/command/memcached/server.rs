@@ -15,7 +15,8 @@ fn binary_request<'a>(c: &Context<'a>) -> Option<Request<'a>> {
     (c.reply.protocol == Protocol::MemcachedBinary).then(|| Request(c.args.at(0)))
 }
 
-/// Sends a response that the framer has encoded, after the responses to all earlier requests.
+/// Replies with a memcached response that was already encoded while parsing the request, such as an
+/// error. It runs as a command so that it follows the responses to all earlier requests.
 pub(crate) fn respond(c: &mut Context<'_>) -> Done {
     c.reply.raw(c.args.at(0));
     Ok(())

@@ -63,8 +63,9 @@ pub(crate) fn save(c: &mut Context<'_>) -> Result<(), CommandError> {
 }
 
 impl Shard {
-    /// Stores configured users, and returns the names of the users that were removed. With
-    /// `replaces_all`, no earlier change of ACL SETUSER remains.
+    /// Stores the ACL users from a Redis configuration or ACL file, and returns the names of the
+    /// users that this removed. If `replaces_all` is set, all earlier changes by ACL SETUSER are
+    /// discarded.
     pub(in crate::command) fn apply_configured_users(
         &mut self,
         users: &ConfiguredUsers,

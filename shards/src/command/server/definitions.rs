@@ -19,30 +19,35 @@ use crate::script::{Script, from_hex, hex};
 use crate::session::Session;
 use crate::store::Section;
 
-/// Prefixes of the names in [`Section::Setting`] that hold scripts and stamps.
+/// Prefix of the names under which scripts from SCRIPT LOAD are stored in [`Section::Setting`].
 const SCRIPT: &[u8] = b"script ";
 const STAMP: &[u8] = b"stamp ";
 
-/// Number and total size of the cached scripts above which SCRIPT LOAD stores no further one.
+/// Number of cached scripts above which SCRIPT LOAD no longer stores new ones for replication.
 const MAX_SCRIPTS: usize = 10_000;
 const MAX_SCRIPT_BYTES: usize = 16 << 20;
 /// Number of removed scripts that keep their stamps. A script that returns from a primary which
 /// missed its removal is harmless, unlike a user or a library.
 pub(in crate::command) const MAX_REMOVED_SCRIPTS: usize =
     if cfg!(test) { 8 } else { 2 * MAX_SCRIPTS };
-/// Size of a request above which further definitions wait for the next one.
+/// Size at which a CL.DEFINE request, which shares ACL users, function libraries and scripts
+/// between primaries, is full. The remaining ones go into the next request.
 const REQUEST_BYTES: usize = 1 << 20;
 
-/// The section and name of a definition.
+/// Identifies an ACL user, function library or script that the primaries share, by its kind and
+/// name.
 type DefinitionId = (Section, Vec<u8>);
 
-/// The stamps of definitions, by section and name.
+/// The version of each ACL user, function library and script that the primaries share, by kind and
+/// name.
 pub type DefinitionVersions = BTreeMap<DefinitionId, Stamp>;
 
-/// Identifies and orders the versions of a definition.
+/// The version of an ACL user, function library or script that the primaries share: a timestamp and
+/// a digest of its content. The latest version wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Stamp {
-    /// Microseconds since the Unix epoch, and above the time of the version that this one replaces.
+    /// The version's timestamp in microseconds since the Unix epoch. Always later than that of the
+    /// version that it replaces.
     time: u64,
     digest: u64,
 }
@@ -65,7 +70,8 @@ fn script_name(script: &Script) -> Vec<u8> {
     [SCRIPT, &hex(&script.sha)].concat()
 }
 
-/// One version of a definition in a request. An empty body is a removal.
+/// One version of an ACL user, function library or script in a CL.DEFINE request. An empty body
+/// means that it was removed.
 struct DefinitionEntry<'a> {
     section: Section,
     name: &'a [u8],
@@ -97,17 +103,20 @@ impl<'a> DefinitionEntry<'a> {
     }
 }
 
-/// A view of a shard's shared definitions, which builds the requests for CL.DEFINE.
+/// A view of a shard's ACL users, function libraries and scripts, which builds the CL.DEFINE
+/// requests that share them with the other primaries.
 #[derive(Clone, Copy)]
 pub struct SharedDefinitions<'a>(&'a Shard);
 
 impl<'a> SharedDefinitions<'a> {
-    /// The shared definitions in a shard's catalog.
+    /// Creates a view of the ACL users, function libraries and scripts that `shard` stores.
     pub fn of(shard: &'a Shard) -> Self {
         Self(shard)
     }
 
-    /// The encoded request that stamps the local changes, if there are any.
+    /// Builds the `CL.DEFINE STAMP` request that assigns new versions to the locally changed ACL
+    /// users, function libraries and scripts. Returns it with those versions, or `None` if nothing
+    /// has changed.
     pub fn stamp_request(self, wall_us: u64) -> Option<(Vec<u8>, DefinitionVersions)> {
         let ids = self.ids();
         let changed = ids.iter().filter(|(section, name)| self.has_local_change(*section, name));
@@ -119,8 +128,9 @@ impl<'a> SharedDefinitions<'a> {
         request(b"STAMP", entries)
     }
 
-    /// The encoded request with the stamped versions that a primary has not confirmed, and those
-    /// versions. `None` if it has confirmed all.
+    /// Builds the `CL.DEFINE MERGE` request that sends another primary the ACL users, function
+    /// libraries and scripts whose current versions are not in `confirmed`. Returns it with those
+    /// versions, or `None` if there are none.
     pub fn merge_request(
         self,
         confirmed: &DefinitionVersions,
@@ -153,7 +163,8 @@ impl<'a> SharedDefinitions<'a> {
         removed.iter().rev().skip(MAX_REMOVED_SCRIPTS).map(|(_, name)| name.to_vec()).collect()
     }
 
-    /// The names that have a definition or a stamp.
+    /// The IDs of all ACL users, function libraries and scripts to share with other primaries,
+    /// including removed ones that still have a version record.
     fn ids(self) -> BTreeSet<DefinitionId> {
         let catalog = &self.0.store.catalog;
         let names = |section| catalog.iter(section).map(move |(name, _)| (section, name.to_vec()));
@@ -272,12 +283,14 @@ fn adopt(c: &mut Context<'_>, DefinitionEntry { section, name, body, .. }: &Defi
 }
 
 impl Shard {
-    /// Whether this shard belongs to a primary that can exchange definitions with the others now.
+    /// Whether this shard belongs to a primary of a sharded cache that can currently exchange ACL
+    /// users, function libraries and scripts with the other primaries.
     pub fn shares_definitions(&self) -> bool {
         self.is_sharded() && self.stores_scripts() && !self.store.catalog.has_changes()
     }
 
-    /// Whether this node is a primary that may journal scripts and stamps.
+    /// Whether this node is a primary that may currently write loaded scripts, and the version
+    /// records of shared users, libraries and scripts, to its journal.
     fn stores_scripts(&self) -> bool {
         self.replication.as_ref().is_some_and(|it| it.topology.incompatible_node.is_none())
             && self.availability == Availability::Open
@@ -300,7 +313,8 @@ impl Shard {
         }
     }
 
-    /// Removes the stored scripts, unless this node cannot journal that.
+    /// Removes the scripts that SCRIPT LOAD has stored for replication. Does nothing while this
+    /// node cannot write such changes to its journal.
     pub(in crate::command) fn remove_stored_scripts(&mut self) {
         let names = self.store.catalog.iter(Section::Setting).map(|(name, _)| name);
         let names: Vec<_> = names.filter(|name| name.starts_with(SCRIPT)).map(Vec::from).collect();
@@ -309,7 +323,8 @@ impl Shard {
         }
     }
 
-    /// Updates the script cache after a name in [`Section::Setting`] has changed.
+    /// Loads a script into the script cache, or unloads it, after its stored entry `name` in
+    /// [`Section::Setting`] has changed. Ignores entries that are not scripts.
     pub(in crate::command) fn follow_stored_script(
         &mut self,
         name: &[u8],

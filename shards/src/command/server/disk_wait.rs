@@ -15,8 +15,9 @@ use super::replication::{ReplicaWait, deadline_at};
 pub(super) struct DiskWait {
     needs_local: bool,
     replicas: usize,
-    /// The shard's count of journal progress updates when WAITAOF ran. The journal position in the
-    /// next update includes the client's writes.
+    /// The number of journal progress reports that the shard had received when WAITAOF ran. The
+    /// next report has a journal position that includes the client's writes, and WAITAOF waits for
+    /// that position.
     samples: u64,
     position: Option<Position>,
 }
@@ -39,8 +40,8 @@ impl DiskWait {
     }
 }
 
-/// Whether this node's disk has the batches up to `position`, and the number of replicas' disks
-/// that have them.
+/// Returns whether this node has synced the journal to disk up to `position`, and how many replicas
+/// have.
 fn count_disks(shard: &Shard, position: Position) -> (bool, usize) {
     if shard.settings.durability == Durability::None {
         return (false, 0);

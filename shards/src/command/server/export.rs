@@ -12,7 +12,8 @@ type Done = Result<(), CommandError>;
 /// How an RDB file is sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportFraming {
-    /// SYNC: the whole file between two copies of a random mark, as in diskless replication.
+    /// SYNC: the whole RDB file between two copies of a random delimiter, as in Redis's diskless
+    /// replication.
     Stream,
     /// CL.EXPORT: one bulk string for each call, and a null after the last one.
     Chunks,

@@ -1,7 +1,8 @@
-//! FAILOVER and CLUSTER FAILOVER, which ask the replication thread for a handover.
+//! FAILOVER and CLUSTER FAILOVER, which ask the replication thread to hand the primary role over to
+//! a replica.
 //!
-//! As in Redis, the reply only says that the handover begins. The replicas must be in sync, so FORCE
-//! and TAKEOVER change nothing: a failed primary is replaced without a command.
+//! As in Redis, the reply only says that the failover has begun. Only an in-sync replica can take
+//! over, so FORCE and TAKEOVER have no effect; a failed primary is replaced automatically.
 
 #![forbid(unsafe_code)]
 

@@ -18,10 +18,11 @@
 
 use crate::latency::SpikesOfEvent;
 
-/// Number of columns after which the chart wraps.
+/// Number of columns after which the LATENCY GRAPH chart wraps.
 const COLUMNS: usize = 80;
 const ROWS: u64 = 4;
-/// The top character of a column that fills one, two or three thirds of its last row.
+/// The characters that top a column of the LATENCY GRAPH chart, for a top row that is one, two or
+/// three thirds full.
 const TOPS: [char; 3] = ['_', 'o', '#'];
 
 struct Column {
@@ -30,7 +31,8 @@ struct Column {
     age: String,
 }
 
-/// Draws an event's spikes. `now` is in seconds since the Unix epoch.
+/// Draws the ASCII chart of LATENCY GRAPH for an event's latency spikes. `now` is in seconds since
+/// the Unix epoch.
 pub(crate) fn draw(event: &str, spikes: &SpikesOfEvent, now: u64) -> String {
     let times = || spikes.latest.iter().map(|(_, ms)| *ms);
     let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
@@ -62,7 +64,7 @@ fn draw_part(columns: &[Column]) -> String {
     text
 }
 
-/// The character in `row` of a column with this height. Row 0 is the lowest.
+/// The character in `row` of a LATENCY GRAPH column with this height. Row 0 is the lowest.
 fn letter(height: u64, row: u64) -> char {
     match height.checked_sub(row * TOPS.len() as u64) {
         None => ' ',

@@ -29,14 +29,16 @@ fn connected(topology: &Topology) -> impl Iterator<Item = &ReplicaInfo> {
     topology.replicas.iter().filter(|replica| replica.state.is_connected)
 }
 
-/// The primary of a replica or spare, as ROLE and INFO report it.
+/// The primary that this node follows as a replica or as a spare (a node without a copy of the
+/// keys), as ROLE and INFO report it.
 pub(crate) struct FollowedPrimary<'a> {
     host: &'a str,
     port: u16,
     is_connected: bool,
 }
 
-/// The primary that this node follows, if it is a replica or spare with clients of its own.
+/// The primary that ROLE and INFO report for this node. `None` unless the node serves clients
+/// itself while it is not a primary.
 pub(crate) fn followed_primary(shard: &Shard) -> Option<FollowedPrimary<'_>> {
     if let Some(replica) = shard.replica.as_ref().filter(|_| !shard.is_sharded()) {
         let (primary, is_connected) =
@@ -52,7 +54,8 @@ pub(crate) fn followed_primary(shard: &Shard) -> Option<FollowedPrimary<'_>> {
     Some(FollowedPrimary { host, port, is_connected: node.is_connected })
 }
 
-/// The last batch that this node has, as a replica or as the primary.
+/// This node's replication offset: the number of the last batch of writes that it has, as a replica
+/// or as the primary.
 fn own_offset(shard: &Shard) -> u64 {
     let as_replica = shard.replica.as_ref().and_then(|replica| replica.upstream.progress.offset);
     as_replica.or(topology(shard).map(Topology::offset)).unwrap_or(0)
@@ -305,8 +308,8 @@ fn describe_replica(reply: &mut Reply, topology: &Topology, replica: &ReplicaInf
     describe(reply, None, &replica.endpoint, flags, &details);
 }
 
-/// Encodes one instance in the format of SENTINEL replies. Without `name`, the address serves as
-/// the name.
+/// Encodes one primary, replica or sentinel in the format of SENTINEL replies. Without `name`, its
+/// address serves as the name.
 fn describe(
     reply: &mut Reply,
     name: Option<&str>,

@@ -55,7 +55,8 @@ impl Shard {
     }
 
     /// Fails while some node of the replicated cache runs an older release that cannot read the
-    /// journal records for stored settings, JSON, memcached items and idempotent stream producers.
+    /// newer journal record types: those for CONFIG REWRITE settings, JSON, memcached items and
+    /// idempotent XADD.
     pub(in crate::command) fn check_new_formats(&self) -> Result<(), CommandError> {
         let Some(replication) = &self.replication else { return Ok(()) };
         if let Some(node) = replication.topology.incompatible_node {

@@ -1,4 +1,4 @@
-//! Table entries of the JSON commands. The versions are RedisJSON's.
+//! Command table entries of the JSON commands. Their `since` versions refer to RedisJSON.
 #![forbid(unsafe_code)]
 
 use super::{SECOND_KEY, command};

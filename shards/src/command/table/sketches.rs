@@ -1,4 +1,5 @@
-//! Table entries of the Bloom filter and Count-Min sketch commands. The versions are RedisBloom's.
+//! Command table entries of the Bloom filter and Count-Min sketch commands. Their `since` versions
+//! refer to RedisBloom.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Tests of the definitions that the primaries of a sharded cache share.
+//! Tests of sharing ACL users, function libraries and scripts between the primaries of a sharded
+//! cache.
 
 use super::*;
 use crate::acl::BACKUP_USER;
@@ -13,7 +14,8 @@ fn primary() -> Client {
     client
 }
 
-/// Runs an encoded CL.DEFINE as a node.
+/// Runs an encoded CL.DEFINE request with the privileges of a cluster node, since ordinary clients
+/// may not send it.
 fn define(client: &mut Client, request: Option<(Vec<u8>, DefinitionVersions)>) {
     let Some((request, _)) = request else { return };
     let lines: Vec<_> = request.splitn(7, |byte| *byte == b'\n').collect();

@@ -80,7 +80,8 @@ impl Context<'_> {
         until(self.args.at(timeout_at(self.spec, self.args)), self.now)
     }
 
-    /// Blocks the command until the deadline or, within EXEC, replies with `null`.
+    /// Blocks the command until the deadline `until`. Within EXEC, where commands cannot block,
+    /// writes a null reply with `null` instead.
     pub(crate) fn wait_or(&mut self, until: Option<Nanos>, null: fn(&mut Reply)) {
         if self.in_exec {
             return null(self.reply);

@@ -103,8 +103,8 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// The weighted sum of Count-Min sketches for CMS.MERGE, encoded as a sketch's bytes from
-/// [`COUNT_OFFSET`] on; `None` if a counter overflows.
+/// The weighted sum of Count-Min sketches for CMS.MERGE, encoded as the total count followed by the
+/// counters, like a stored sketch from [`COUNT_OFFSET`] on. `None` if a counter overflows.
 fn weighted_sum(sources: &[(Counters<'_>, i64)], cells: usize) -> Option<Vec<u8>> {
     let sum = |value: &dyn Fn(&Counters<'_>) -> u64| {
         let mut terms =

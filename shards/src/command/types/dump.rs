@@ -16,8 +16,8 @@ use super::options::{is, require};
 
 type Done = Result<(), CommandError>;
 
-/// Lower bound of the memory that a RESTORE payload may expand to. The limit is normally twice
-/// `maxmemory`.
+/// Lower bound of the limit on the memory that a RESTORE payload may take once decoded. The limit
+/// is normally twice `maxmemory`.
 const MIN_EXPANDED_BYTES: usize = 64 << 20;
 const MAX_EXPANDED_BYTES: usize = 4 << 30;
 

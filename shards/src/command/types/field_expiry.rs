@@ -19,8 +19,8 @@ const WRONG_COUNT: CommandError = CommandError::Text(
     "ERR numfields should be greater than 0 and match the provided number of fields",
 );
 
-/// Parses `FIELDS numfields ...` at index `at` and returns the indexes of the remaining arguments.
-/// Each field takes `step` of them.
+/// Parses `FIELDS numfields ...` at argument index `at`, and returns the indexes of the arguments
+/// after `numfields`. `step` is the number of arguments per hash field.
 fn fields(
     c: &Context<'_>,
     at: usize,
@@ -35,8 +35,8 @@ fn fields(
     Ok(at + 2..c.args.len())
 }
 
-/// Parses the options before `FIELDS` and returns its index. At least `least` arguments must follow
-/// the options.
+/// Parses a hash command's options up to the `FIELDS` keyword, and returns the keyword's argument
+/// index. At least `least` arguments must follow the options.
 fn fields_word(
     c: &Context<'_>,
     from: usize,

@@ -32,7 +32,8 @@ impl<'a> Context<'a> {
         Ok(pattern)
     }
 
-    /// Runs the first step of an incremental command, or all of it within EXEC.
+    /// Starts a command that runs in steps, such as KEYS: runs its first step and leaves the rest
+    /// pending. Within EXEC, runs it to completion.
     pub(crate) fn go_on(&mut self, mut op: IncrementalOp) {
         let budget = if self.in_exec { usize::MAX } else { incremental::STEP_ENTRIES };
         if !op.step(self.shard, self.now, budget, self.reply) {

@@ -7,7 +7,8 @@ use crate::store::Key;
 
 /// Number of keys that are prefetched together, so that their CPU cache misses overlap.
 const CHUNK: usize = 32;
-/// Minimum number of keys for prefetching to pay off. The server prefetches the first key.
+/// Minimum number of keys in a command for prefetching their entries to pay off. The first key has
+/// already been prefetched before the command runs.
 const MIN_KEYS: usize = 3;
 
 impl<'a> Context<'a> {

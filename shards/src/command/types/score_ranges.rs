@@ -14,7 +14,7 @@ use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
-/// The kind of a range's bounds.
+/// Whether the bounds of a sorted set range are ranks, scores or member names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     Rank,
@@ -22,7 +22,7 @@ enum By {
     Name,
 }
 
-/// The parsed bounds of a range.
+/// The parsed bounds of a sorted set range.
 enum ScoreRangeRequest<'a> {
     Ranks(i64, i64),
     Edges(Edge<'a>, Edge<'a>),
@@ -89,7 +89,7 @@ struct Words {
     scores: bool,
 }
 
-/// A range with its REV, WITHSCORES and LIMIT options.
+/// A sorted set range with its REV, WITHSCORES and LIMIT options.
 struct Query<'a> {
     range: ScoreRangeRequest<'a>,
     reversed: bool,

@@ -150,7 +150,8 @@ enum Combine {
 }
 
 impl Combine {
-    /// The members of the result, up to a limit. A missing key is an empty set.
+    /// Computes the members of the intersection, union or difference of `sets`, up to `max` of
+    /// them. A missing key counts as an empty set.
     fn members<'a>(self, sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]> {
         let mut members = Vec::new();
         let has =

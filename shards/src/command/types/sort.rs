@@ -20,8 +20,8 @@ use super::options::{is, require};
 /// large value for each element.
 const MAX_FETCHED_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// One step of a SORT across shards. The step's name is sent in place of the command name, so no
-/// client can request it.
+/// One step of a SORT whose patterns read keys of other shards. Each step is sent to a shard as an
+/// internal command, under a name that clients cannot call.
 #[derive(Clone, Copy)]
 pub(crate) enum Phase {
     /// The step that reads the key being sorted, given the client's arguments. Returns all elements
@@ -94,7 +94,7 @@ impl<'a> Options<'a> {
         Ok(options)
     }
 
-    /// The BY pattern, if it names a key for each element.
+    /// SORT's BY pattern, if it selects a key from which each element's sort weight is read.
     pub(crate) fn weights(&self) -> Option<&'a [u8]> {
         self.by.filter(|by| by.contains(&b'*'))
     }
@@ -148,7 +148,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// Whether all keys that a pattern can name are in the slot of `key`.
+/// Whether all keys that a SORT BY or GET pattern can expand to are in the same hash slot as `key`.
 fn stays_in_slot(pattern: &[u8], key: &[u8]) -> bool {
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return true };
     let prefix = &pattern[..star];
@@ -171,8 +171,8 @@ pub(crate) fn reads_any_slot(spec: &CommandSpec, args: &Args<'_>) -> bool {
     found
 }
 
-/// Rejects a pattern whose keys could belong to another cluster node, or to a shard that takes no
-/// part in the command.
+/// Rejects a SORT BY or GET pattern whose keys could belong to another cluster node, or to a shard
+/// that takes no part in the command.
 fn check_pattern(c: &Context<'_>, option: &str, pattern: &[u8]) -> Result<(), CommandError> {
     let is_cluster = c.shard.is_cluster_for(c.session);
     let has_all_keys =
@@ -216,7 +216,8 @@ fn elements(
     Ok(all)
 }
 
-/// Counts the memory of fetched values against [`MAX_FETCHED_BYTES`].
+/// Counts the memory of the values that SORT's BY and GET patterns fetch, against the limit
+/// [`MAX_FETCHED_BYTES`].
 #[derive(Debug, Default)]
 pub(crate) struct FetchBudget {
     bytes: usize,
@@ -234,7 +235,8 @@ impl FetchBudget {
     }
 }
 
-/// The key that a pattern names for an element, and the hash field after `->`, if any.
+/// Expands a SORT BY or GET pattern for one element. Returns the key to read, and the hash field
+/// after `->`, if any.
 pub(crate) fn expand<'a>(pattern: &'a [u8], element: &[u8]) -> Option<(Vec<u8>, Option<&'a [u8]>)> {
     let star = pattern.iter().position(|byte| *byte == b'*')?;
     let rest = &pattern[star + 1..];
@@ -243,7 +245,8 @@ pub(crate) fn expand<'a>(pattern: &'a [u8], element: &[u8]) -> Option<(Vec<u8>, 
     Some((key, arrow.map(|at| &rest[at + 2..])))
 }
 
-/// The string or hash field that a pattern names for an element. `#` names the element itself.
+/// Reads the string or hash field that a SORT BY or GET pattern selects for an element. The pattern
+/// `#` returns the element itself.
 fn look_up<'a>(c: &'a mut Context<'_>, pattern: &[u8], element: &'a [u8]) -> Option<&'a [u8]> {
     if pattern == b"#" {
         return Some(element);
@@ -271,7 +274,7 @@ fn page(c: &mut Context<'_>, options: &Options<'_>) -> Result<Vec<Vec<u8>>, Comm
     options.sorted_page(elements, weights.transpose()?)
 }
 
-/// Encodes one value of the result.
+/// Encodes one value of SORT's reply, or null if it is missing.
 pub(crate) fn reply_value(reply: &mut Reply, value: Option<&[u8]>) {
     match value {
         Some(value) => reply.bulk(value),

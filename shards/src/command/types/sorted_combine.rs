@@ -49,7 +49,7 @@ impl Aggregate {
     }
 }
 
-/// The value of one input key.
+/// The set or sorted set stored at one input key of ZUNION, ZINTER or ZDIFF.
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Nothing,

@@ -27,7 +27,7 @@ struct AddOptions {
     only_up: bool,
     /// LT: only lower scores.
     only_down: bool,
-    /// CH: counts changed members, too.
+    /// CH: the reply counts members whose score changed, as well as added ones.
     changed: bool,
     /// INCR: adds to the score.
     add: bool,

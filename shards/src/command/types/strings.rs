@@ -268,8 +268,8 @@ pub(crate) fn getex(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn mget(c: &mut Context<'_>) -> Done {
-    /// Expected bytes per value in a reply with many values. Reserving this much avoids
-    /// reallocating the reply buffer.
+    /// Expected size of one value in a reply with many values, such as MGET's. Reserving this much
+    /// per value avoids reallocating the reply buffer.
     const TYPICAL_BYTES: usize = 80;
     c.reply.bytes.reserve(TYPICAL_BYTES * (c.args.len() - 1).min(1024));
     c.reply.array(c.args.len() - 1);

@@ -24,13 +24,14 @@ const TOO_LONG: CommandError = CommandError::Text("ERR String too long for LCS")
 /// The LCS length table, stored as one bit per cell.
 struct Lengths {
     words: usize,
-    /// Bit `i` of row `j` is 0 if byte `i` of `a` lengthens the LCS with the first `j` bytes of
-    /// `b`.
+    /// The rows of the LCS table for the strings `a` and `b`, as bit vectors. Bit `i` of row `j` is
+    /// 0 if byte `i` of `a` lengthens the LCS with the first `j` bytes of `b`.
     rows: Vec<u64>,
 }
 
 impl Lengths {
-    /// Computes the table. Unless `all` is set, only the last row is kept.
+    /// Computes the table of longest common subsequence lengths for `a` and `b`. Unless `all` is
+    /// set, only the last row is kept.
     fn of(a: &[u8], b: &[u8], all: bool) -> Self {
         let words = a.len().div_ceil(64).max(1);
         let mut equal = vec![0u64; 256 * words];
@@ -74,7 +75,7 @@ impl Lengths {
     }
 }
 
-/// A run of equal bytes, with its position in both strings.
+/// A contiguous part of the longest common subsequence, with its position in both strings.
 struct Match {
     a: RangeInclusive<usize>,
     b: RangeInclusive<usize>,
@@ -86,7 +87,8 @@ impl Match {
     }
 }
 
-/// The longest common subsequence and its matches, last match first.
+/// Computes the longest common subsequence of `a` and `b`, and its contiguous matching ranges from
+/// last to first.
 fn trace(a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let lengths = Lengths::of(b, a, true);
     let (mut i, mut j) = (a.len(), b.len());
@@ -195,7 +197,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// The textbook dynamic programming table.
+    /// Computes the LCS length table by textbook dynamic programming, as a reference for tests.
     fn table(a: &[u8], b: &[u8]) -> Vec<Vec<usize>> {
         let mut table = vec![vec![0; b.len() + 1]; a.len() + 1];
         for i in 1..=a.len() {
@@ -210,7 +212,8 @@ mod tests {
         table
     }
 
-    /// Backtracks through the table as Valkey does.
+    /// Recovers the longest common subsequence by backtracking through the length table, as Valkey
+    /// does.
     fn traced(table: &[Vec<usize>], a: &[u8], b: &[u8]) -> Vec<u8> {
         let (mut i, mut j, mut common) = (a.len(), b.len(), Vec::new());
         while i > 0 && j > 0 {

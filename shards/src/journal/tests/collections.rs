@@ -1,4 +1,5 @@
-//! Collections are restored from their records, both incremental and whole.
+//! Tests that collections are restored from their journal records, both from incremental changes
+//! and from whole values.
 
 use std::sync::Arc;
 

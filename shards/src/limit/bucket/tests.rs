@@ -8,8 +8,8 @@ fn rate(tokens: u64, period: u64, burst: u32) -> Rate {
     Rate::new(tokens, Nanos(period), Tokens(burst)).unwrap()
 }
 
-/// Sends one-token hits at the given milliseconds. In `expect`, `A` is admitted and `r` is
-/// rejected.
+/// Asserts a token bucket's decisions on one-token requests at the times `at_ms`. In `expect`, `A`
+/// means admitted and `r` rejected.
 #[track_caller]
 fn check(tokens: u64, burst: u32, at_ms: &[u64], expect: &str) {
     let rate = rate(tokens, Nanos::SECOND.0, burst);

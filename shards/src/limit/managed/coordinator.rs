@@ -1,8 +1,8 @@
 //! One node's side of the rate limit protocol: decides operations, or forwards them to their
 //! bucket's home, the cluster member that owns the bucket.
 //!
-//! Every submitted operation gets an outcome. If a home fails, its operations go to the next
-//! member in the bucket's order, and finally to this node.
+//! Every submitted operation gets an outcome. If a home fails, its operations go to the next member
+//! in the bucket's rendezvous hash order, and finally to this node.
 
 mod slots;
 mod transitions;
@@ -40,8 +40,8 @@ pub enum Output<T> {
     Send(MemberId, Message),
     /// A submitted operation on the named bucket is complete.
     Done(T, Box<[u8]>, Outcome),
-    /// The old process of an upgrade, while draining, has admitted this many tokens from its own
-    /// copy of the named bucket. They must be charged to the new process.
+    /// Reports that this process, while draining after a hot upgrade, has admitted this many tokens
+    /// from the named bucket. The caller must charge them to the new process's copy of the bucket.
     Admitted(Box<[u8]>, u32),
     /// Writes these buckets to disk.
     Save(Vec<SavedBucket>),
@@ -73,8 +73,9 @@ pub struct Coordinator<T> {
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
-    /// The bucket and cost of each concurrency slot request that was rerouted away from an
-    /// unresponsive member, by request ID, in case that member grants it late.
+    /// Requests for a slot of a concurrency limit that were resent elsewhere because their member
+    /// stopped responding: bucket name and cost by request ID. Kept so that a late grant can be
+    /// released.
     abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
     /// Tokens of eventually consistent limits that this node has admitted since its last report to
@@ -290,8 +291,8 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Resubmits operations whose owning member is down, and restarts the copying of durable
-    /// buckets.
+    /// Resubmits the rate limit operations that were forwarded to a member that is now down, and
+    /// restarts the replication of all durable buckets.
     fn reroute(&mut self, now: Now) {
         self.resync = Some(Box::default());
         for (id, waiting) in std::mem::take(&mut self.forwarded) {

@@ -11,7 +11,8 @@ use crate::time::{Nanos, Now};
 
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);
 const SHARDS: usize = 4;
-/// A pause between requests that keeps all shards busy.
+/// A pause between test requests that is short enough for every shard to count as busy and take
+/// quota tokens in advance.
 const BUSY: Nanos = Nanos(10_000);
 
 struct Node {
@@ -49,7 +50,8 @@ impl Node {
         Now { mono: self.now, wall_us: self.now.0 / 1_000 }
     }
 
-    /// Applies a shard's queued operations, and returns the verdict for the one that has a waiter.
+    /// Applies a shard's queued rate limit operations to the bucket store, and returns the verdict
+    /// of the one that a request is waiting for.
     fn serve(&mut self, shard: usize) -> Option<Verdict> {
         let mut verdict = None;
         for (name, caller) in self.shards[shard].take_unsent()?.iter() {

@@ -1,9 +1,9 @@
-//! Lets a busy shard decide quotas itself, from grants: tokens that it has taken from a bucket in
-//! advance.
+//! Lets a busy shard decide fixed-window quotas itself, from grants: tokens that it has taken from
+//! a bucket in advance.
 //!
-//! Ordinary token leases expire within a tenth of a second, so they only help a hot bucket. A fixed
-//! window does not refill, so its tokens can be kept until the window ends, and returned if they
-//! are not needed. That also serves many buckets with few requests each.
+//! Unlike token leases, which expire after 100 ms and so help only hot buckets, a grant can be kept
+//! until the window ends and returned if unused. So grants also help when there are many buckets
+//! with few requests each.
 //!
 //! Granted tokens count as used, so a quota is never exceeded. A shard with little load holds no
 //! grants, which keeps its counts exact.
@@ -21,21 +21,23 @@ const QUOTA_DIVISOR: u32 = 1_024;
 /// A shard takes at most a bucket's remaining tokens divided by this number in advance, so that
 /// such grants shrink to nothing as a quota runs out.
 pub(super) const REMAINDER_DIVISOR: u32 = 64;
-/// Minimum number of requests for which a shard takes tokens in advance.
+/// Lower bound on the tokens that a shard takes from a quota in advance, expressed as the number of
+/// requests they cover.
 const MIN_REQUESTS: u32 = 4;
-/// Number of requests for which a shard takes tokens in advance the first time that it does so for
-/// a bucket.
+/// Size of the first batch of tokens that a shard takes from a bucket in advance, expressed as the
+/// number of requests it covers.
 const FIRST_REQUESTS: u32 = 64;
-/// Maximum number of requests for which a shard takes tokens in advance at once.
+/// Upper bound on the tokens that a shard takes from a quota in advance at once, expressed as the
+/// number of requests they cover.
 const MAX_REQUESTS: u32 = 65_536;
 /// How long a shard keeps unused tokens that it has taken in advance before it returns them.
 const UNUSED_KEPT: Nanos = Nanos(60 * Nanos::SECOND.0);
-/// Number of grants from which a shard keeps them through a pause of its load, and the length of that
-/// pause. With many buckets, returning and retaking the grants would cost more than they save.
+/// A shard that holds prefetched quota tokens of at least this many buckets keeps them for up to
+/// `MAX_PAUSE` after its load drops, because returning and retaking them all would be too costly.
 const MANY_GRANTS: usize = 1_024;
 const MAX_PAUSE: Nanos = Nanos(20 * Nanos::SECOND.0);
-/// How long before the end of their fixed window the tokens taken in advance expire. The margin
-/// covers the time that they took to arrive.
+/// Quota tokens that a shard has taken in advance expire this long before their fixed window ends,
+/// to allow for the time that they spent in transit.
 const WINDOW_MARGIN: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 const SETS: usize = 1 << 16;
@@ -72,7 +74,8 @@ struct Grant {
     low_water: u32,
     /// The tokens that remained in the shared bucket when the shard took these tokens from it.
     remaining: u32,
-    /// The size and the time of the last request for tokens.
+    /// The number of tokens that the shard last asked to take in advance from this bucket, and when
+    /// it asked.
     asked: (u32, Nanos),
     is_pending: bool,
     /// The quota and period under which the tokens were granted.
@@ -117,13 +120,15 @@ struct Set {
     grants: [Option<Box<Grant>>; WAYS],
 }
 
-/// The number of quota decisions in the current second, and whether that makes the shard busy.
+/// A shard's number of quota decisions in the current second, and whether that is high enough to
+/// take tokens in advance.
 #[derive(Debug, Default)]
 struct Load {
     second_ends: Nanos,
     decisions: u32,
     is_busy: bool,
-    /// The time of the latest decision that the shard has made while it was busy.
+    /// When the shard last made a quota decision while its load was high enough to take tokens in
+    /// advance.
     last_busy: Nanos,
     /// The time of the shard's latest quota decision, or of its latest scan for unused tokens.
     latest: Nanos,
@@ -144,7 +149,8 @@ impl Load {
     }
 }
 
-/// The result of [`Grants::take`].
+/// The result of trying to admit a request from the tokens that the shard has taken in advance
+/// ([`Grants::take`]).
 #[derive(Debug, Default)]
 pub(super) struct Taken {
     /// The outcome that admits the request; `None` if the shard does not hold enough tokens.

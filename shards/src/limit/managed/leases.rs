@@ -60,8 +60,8 @@ impl Demand {
     }
 }
 
-/// A cached rejection: requests of at least this cost are rejected without asking the limit
-/// service.
+/// A cached rate limit rejection: the shard rejects requests of at least the same cost locally,
+/// without asking the node's limit service.
 #[derive(Clone, Copy, Debug)]
 struct Rejection {
     cost: u32,
@@ -73,13 +73,14 @@ struct Rejection {
 struct Slot {
     name: Vec<u8>,
     demand: Demand,
-    /// The current lease and the prefetched one.
+    /// The two batches of tokens that the shard has leased from the bucket: the one in use, and the
+    /// prefetched next one.
     leases: [Lease; 2],
     /// Number of remaining leased tokens at which the next lease is prefetched.
     low_water: u32,
     is_lease_pending: bool,
     rejection: Option<Rejection>,
-    /// The latest outcome, with the time of its arrival.
+    /// The limit service's latest outcome for this bucket, and when it arrived.
     latest: Option<(Outcome, Nanos)>,
 }
 
@@ -98,7 +99,8 @@ impl Slot {
     }
 }
 
-/// The result of [`LeaseCache::decide`].
+/// The result of trying to decide a request from a shard's leased tokens and cached rejections
+/// ([`LeaseCache::decide`]).
 #[derive(Debug, Default)]
 pub(super) struct LocalDecision {
     /// The local decision; `None` if the request has to be submitted to the limit service.
@@ -185,8 +187,8 @@ impl LeaseCache {
         size
     }
 
-    /// Caches the leased tokens or the rejection with which the limit service has answered a `Take`
-    /// of this cost and lease size.
+    /// Caches the limit service's response to a request for tokens: the extra tokens that it leased
+    /// to this shard, or its rejection.
     pub(super) fn complete(
         &mut self,
         rule: Option<&LimitRule>,

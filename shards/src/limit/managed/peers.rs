@@ -12,11 +12,14 @@ pub(super) const PING_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 const SILENCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// How long requests wait for the first link to a member, which may be far away.
 pub(super) const CONNECT_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
-/// How long a recovered member receives bucket copies before it receives requests.
+/// How long a cluster member that has become reachable again is only sent copies of rate limit
+/// buckets, before requests are forwarded to it.
 const RETURN_DELAY: Nanos = Nanos(300 * Nanos::MILLISECOND.0);
-/// How long a leaving member still owns its buckets, while it copies them to their next owners.
+/// How long a cluster member that is shutting down still owns its rate limit buckets, while it
+/// copies them to their next owners.
 const HANDOVER_TIME: Nanos = Nanos(2 * Nanos::SECOND.0);
-/// Maximum plausible round trip. Longer ones are the result of an outage, not of distance.
+/// Maximum plausible round-trip time between cluster members. A longer measurement indicates an
+/// outage, not network latency.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
 
 /// The placeholder member ID of the old process during an upgrade, whose real ID has passed to the
@@ -31,13 +34,13 @@ enum Health {
     Returning { until: Nanos },
 }
 
-/// The progress of a member that is about to exit.
+/// The progress of an exiting cluster member in handing over its rate limit buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Departure {
     /// The member copies its buckets to their next owners, and still owns them until this time.
     HandingOver { until: Nanos },
-    /// The member has handed over its buckets, and owns buckets only while no staying member is
-    /// usable.
+    /// The exiting member has handed over its buckets. It is chosen as an owner only if no other
+    /// member is usable.
     Retired,
 }
 
@@ -70,8 +73,8 @@ impl Peer {
 }
 
 impl Peers {
-    /// Sets the members, and returns whether they have changed. With `are_joining`, new members do
-    /// not know the buckets' usage yet, so they are sent copies before they own any bucket.
+    /// Sets the cluster members, and returns whether they have changed. If `are_joining` is set,
+    /// new members are sent copies of the rate limit buckets before they may own any.
     pub(super) fn set_members(
         &mut self,
         me: MemberId,
@@ -118,8 +121,8 @@ impl Peers {
         self.leaving.contains_key(&self.me)
     }
 
-    /// Gives up this node's buckets to the new process of an upgrade. That process counts as
-    /// another member, which is initially down.
+    /// Hands this node's rate limit buckets over to the new process of a hot upgrade. From then on
+    /// that process is treated as another cluster member, initially marked as down.
     pub(super) fn become_guest(&mut self, now: Nanos) {
         if !self.others.is_empty() {
             for peer in self.others.values_mut().filter(|peer| peer.health != Health::Down) {
@@ -166,7 +169,8 @@ impl Peers {
         self.others.values().filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
-    /// The member that decides for `bucket`: the first usable one in its rendezvous hash order.
+    /// The cluster member that owns `bucket` and decides its requests: the first usable one in
+    /// rendezvous hash order.
     pub(super) fn home(&self, bucket: &[u8]) -> MemberId {
         let hash = rapidhash::v3::rapidhash_v3(bucket);
         let is_usable = |peer: &Peer| matches!(peer.health, Health::Connecting | Health::Up);

@@ -35,7 +35,7 @@ pub enum Operation {
     Reset,
 }
 
-/// The result of an [`Operation`], and the bucket after it.
+/// The result of a rate limit [`Operation`], and the bucket's state afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Whether the request may pass.

@@ -20,17 +20,17 @@ pub enum Waiter {
     Api(u64),
 }
 
-/// An operation that a shard submits to the limit service, with its waiter. It is sent back with
-/// the outcome.
+/// A rate limit operation that a shard submits to the node's limit service, and who waits for its
+/// outcome. The service returns this value along with the outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// The waiter that gets the outcome.
+    /// The request, command or API call that waits for the operation's outcome.
     pub waiter: Waiter,
     /// The operation to apply.
     pub operation: Operation,
 }
 
-/// Items with a bucket name each, stored without an allocation per item.
+/// A list of (bucket name, `T`) pairs, stored without an allocation per pair.
 #[derive(Debug)]
 pub struct Batch<T> {
     names: Vec<u8>,
@@ -195,8 +195,8 @@ impl Limiter {
         self.return_grants(|grants, submit| grants.close(submit));
     }
 
-    /// Returns unused tokens that the shard took in advance. `select` chooses them and passes an
-    /// operation for each bucket to its callback, which queues it for the limit service.
+    /// Queues the return of quota tokens that the shard took in advance and has not used. `select`
+    /// picks the buckets, and calls its callback with the release operation of each.
     fn return_grants(
         &mut self,
         select: impl FnOnce(&mut Grants, &mut dyn FnMut(&[u8], Operation)),

@@ -1,6 +1,7 @@
-//! Seeded simulation of a cluster's limiters and coordinators, checked against the stated bounds.
+//! Seeded simulation of rate limiting across a cluster, which checks that the admitted requests
+//! stay within the documented bounds.
 //!
-//! Each node has its own clocks. Messages pass through their encoding, with a delay and in order.
+//! Each node has its own clocks. Messages are encoded, delayed and delivered in order.
 
 mod transitions;
 
@@ -41,7 +42,7 @@ struct World {
     leaving: Vec<u64>,
     delay_ms: u64,
     time_ms: u64,
-    /// Admitted requests in each millisecond.
+    /// Number of requests admitted in each millisecond of the simulation.
     admitted: Vec<u64>,
     decisions: u64,
     messages: u64,

@@ -179,7 +179,8 @@ impl Store {
         saved
     }
 
-    /// Makes the next [`Store::take_unsaved`] return every bucket that `is_durable` accepts.
+    /// Marks every bucket whose name matches `is_durable` as changed, so that the next
+    /// [`Store::take_unsaved`] returns it.
     pub(super) fn mark_unsaved(&mut self, is_durable: impl Fn(&[u8]) -> bool) {
         self.unsaved.extend(self.buckets.keys().filter(|name| is_durable(name)).cloned());
     }

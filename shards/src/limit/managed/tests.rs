@@ -1,4 +1,5 @@
-//! Each algorithm against a model that keeps every admitted request, and the store's budget.
+//! Tests each rate limit algorithm against a model that remembers every admitted request, and tests
+//! the bucket store's memory budget.
 
 use super::store::Store;
 use super::{Coordinator, Message, Operation, Outcome, Output};

@@ -8,7 +8,7 @@ use super::checks::{self, Check, Look};
 use super::seat::{ClientNo, LONG_ARGUMENT};
 use super::tree::Tree;
 
-/// An isolation violation.
+/// A kind of isolation violation that the simulated clients can detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wrong {
     /// The sum of all accounts changed, although transfers run in MULTI/EXEC.
@@ -17,16 +17,16 @@ pub(super) enum Wrong {
     Pair,
     /// Of two keys that are always set together, the one that was read later had an older value.
     Order,
-    /// A key that is renamed had two names, or none (RENAME, EXISTS).
+    /// A key that is renamed back and forth was seen under both of its names, or under neither.
     Names,
-    /// The number of keys changed (RENAME, DBSIZE).
+    /// DBSIZE changed during a RENAME, which must keep the number of keys constant.
     Count,
     /// Two clients wrote a counter after reading the same value (WATCH), or the counter and its
     /// copy differ.
     Update,
     /// EXEC succeeded although a watched key had changed.
     Watch,
-    /// Two clients held the same lock (MSETNX, DEL).
+    /// Two clients held the same lock, which they take with MSETNX and release with DEL.
     Lock,
     /// One read saw values from both of the databases that SWAPDB keeps swapping.
     Swap,
@@ -46,32 +46,36 @@ pub(super) const ALL_WRONGS: [Wrong; 9] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Transfers an amount between two accounts.
+    /// The simulated client transfers an amount between two account keys in a transaction.
     Transfers,
     /// The client debits an account in a transaction that is rejected, so that the debit must not
     /// take effect.
     Spoils,
-    /// Sets two keys to the same number, which increases with each round.
+    /// The simulated client sets two keys to the same number, which increases with each round.
     Pairs,
-    /// Checks the invariants with atomic multi-key reads.
+    /// The simulated client checks the cross-shard invariants with atomic multi-key reads.
     Looks,
-    /// Reads keys that are set together, one after the other.
+    /// The simulated client reads, with separate commands, two keys that another client always sets
+    /// together.
     Follows,
-    /// Renames a key back and forth.
+    /// The simulated client renames a key back and forth.
     Renames,
-    /// Increments a counter and, if the flag is `true`, its copy on another shard.
+    /// The simulated client increments a counter and, if the flag is `true`, its copy on another
+    /// shard.
     Counts(bool),
-    /// Takes two locks at once, or none.
+    /// The simulated client takes two locks at once with MSETNX, or neither.
     Locks,
     /// The client keeps swapping two databases that have the same keys but different values.
     Swaps,
-    /// Reads one of the two swapped databases.
+    /// The simulated client reads one of two databases that another client keeps swapping with
+    /// SWAPDB.
     LooksAtSwapped,
-    /// Pushes the same element to two lists.
+    /// The simulated client pushes the same element to two lists.
     Pushes,
-    /// Intersects two large sets, which temporarily moves one to the other's shard.
+    /// The simulated client intersects two large sets, which temporarily moves one to the other's
+    /// shard.
     Intersects,
-    /// Moves elements back and forth between two lists.
+    /// The simulated client moves elements back and forth between two lists.
     Moves,
 }
 
@@ -104,8 +108,8 @@ pub(super) const FOLLOWERS: [Role; 4] = [Role::Pairs, Role::Follows, Role::Follo
 
 pub(super) const ACCOUNTS: usize = 4;
 pub(super) const TOTAL: i64 = 4_000;
-/// Number of keys: the accounts, a pair, one renamed key, a counter with its copy and one without,
-/// two lists, two sets and two queues.
+/// Number of keys in the isolation test's database, which DBSIZE must always report: the account
+/// keys and 12 others.
 pub(super) const KEYS: i64 = ACCOUNTS as i64 + 12;
 /// Number of members that makes a set large enough to be stored in its own allocation, outside its
 /// key's entry.
@@ -122,7 +126,7 @@ fn key(stem: &str, part: u32) -> String {
 pub(super) struct Names {
     pub(super) accounts: [String; ACCOUNTS],
     pub(super) pair: [String; 2],
-    /// Two keys that never exist, each on the same shard as the corresponding key of `pair`.
+    /// Two key names that are never set, one on the shard of each key in `pair`.
     pub(super) near: [String; 2],
     pub(super) ball: [String; 2],
     pub(super) counter: [String; 2],
@@ -176,17 +180,19 @@ impl Names {
 pub(super) struct Actor {
     pub(super) client: ClientNo,
     pub(super) role: Role,
-    /// Remaining rounds.
+    /// Number of times that the simulated client has yet to repeat its role's commands.
     pub(super) left: usize,
-    /// The step within the current round.
+    /// The simulated client's step within the current repetition of its role's commands.
     stage: usize,
-    /// The value chosen or read in this round.
+    /// A value that the simulated client has chosen or read, and needs in a later step of the same
+    /// round.
     memo: i64,
     /// Unsent commands of the current batch. `received` has the replies so far.
     pub(super) lines: VecDeque<String>,
     pub(super) received: Vec<Tree>,
     pub(super) waits: bool,
-    /// The check to apply once all replies have arrived.
+    /// The consistency check to run on the replies to the client's current commands, once all have
+    /// arrived.
     check: Option<Check>,
     /// Number of the actor's successful counter updates.
     pub(super) updates: i64,
@@ -262,8 +268,8 @@ impl Actor {
         self.received.last().expect("something was said")
     }
 
-    /// Returns `lines` at the first step of a round and nothing afterwards, for a round that is a
-    /// single batch of commands with unchecked replies.
+    /// Returns the commands `lines` at the first step of a simulated client's round, and none
+    /// afterwards. For roles that send one batch of commands per round and ignore the replies.
     fn once(&self, lines: &[String]) -> Vec<String> {
         if self.stage == 0 { lines.to_vec() } else { Vec::new() }
     }

@@ -34,14 +34,16 @@ const ROUNDS_OF_FEW: usize = 24;
 /// Average number of commands that one simulated client sends in a row before another is picked.
 const EAGER_TURNS: usize = 8;
 
-/// Runs all roles concurrently on a new node, and returns the violations.
+/// Runs a simulated client for each of `roles` concurrently on a new node, and returns the
+/// isolation violations.
 fn play(shards: u16, seed: u64, roles: &[Role], locks: bool) -> Vec<(Wrong, String)> {
     let mut node = Node::new(shards, seed);
     node.holds = locks;
     play_on(&mut node, roles)
 }
 
-/// Runs all roles concurrently on `node`, and returns the violations.
+/// Runs a simulated client for each of `roles` concurrently on `node`, and returns the isolation
+/// violations.
 pub(super) fn play_on(node: &mut Node, roles: &[Role]) -> Vec<(Wrong, String)> {
     let names = Names::new();
     let rounds = if roles.len() < ROLES.len() { ROUNDS_OF_FEW } else { ROUNDS };
@@ -129,5 +131,6 @@ fn without_locks_each_check_fails() {
     }
 }
 
-/// Number of seeds to try without locks: far more than are needed to hit each kind of violation.
+/// Number of random seeds that the test with locking disabled tries: far more than are needed to
+/// provoke each kind of isolation violation.
 const SEEDS_WITHOUT_HOLDS: u64 = 64;

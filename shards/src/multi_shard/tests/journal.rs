@@ -28,7 +28,7 @@ pub(super) struct Journal {
     begins: usize,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
-    /// How often the snapshot found a slot locked.
+    /// Number of times that the snapshot found a hash slot locked by a multi-shard operation.
     held: usize,
 }
 
@@ -42,7 +42,8 @@ impl Journal {
         Self { begins, ..Self::default() }
     }
 
-    /// Assigns journal positions to all pending changes, before any message is delivered.
+    /// Appends all shards' pending changes to the simulated journal. Must run before any message
+    /// between shards is delivered.
     pub(super) fn end_turn(&mut self, seats: &mut [Seat]) {
         let mut lent = Vec::new();
         for seat in &mut *seats {
@@ -108,7 +109,8 @@ fn content<'a>(stores: impl Iterator<Item = &'a Store>) -> Content {
     content
 }
 
-/// A string, the elements of a list, or the sorted members of a set.
+/// Flattens a stored value to bytes for comparison: a string, the elements of a list, or the sorted
+/// members of a set.
 fn value(entry: &StoredEntry<'_>) -> Vec<u8> {
     let mut items: Vec<Vec<u8>> = Vec::new();
     let mut add = |item: &[u8]| {

@@ -361,7 +361,7 @@ fn number_of(line: &str) -> usize {
     LINES.iter().position(|other| *other == line).expect("a line")
 }
 
-/// MULTI and EXEC with a few commands between.
+/// Generates a transaction: MULTI, a few random commands and EXEC.
 fn transaction(client: usize) -> impl Strategy<Value = Vec<Say>> {
     let fixed = move |line| command(client, Just(number_of(line)));
     let body = prop::collection::vec(command(client, 0..LINES.len()), 0..6);
@@ -372,7 +372,7 @@ fn transaction(client: usize) -> impl Strategy<Value = Vec<Say>> {
     })
 }
 
-/// A transaction with watched keys, and the other client's interleaved commands.
+/// Generates a transaction with WATCH, interleaved with commands of a second client.
 fn watched() -> impl Strategy<Value = Vec<Say>> {
     let meanwhile =
         prop_oneof![command(1, any_line()).prop_map(|command| vec![command]), transaction(1)];

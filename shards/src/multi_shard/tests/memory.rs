@@ -35,7 +35,7 @@ struct Seen {
     expires: Vec<u8>,
 }
 
-/// The state of a move's target shard.
+/// The memory state of the destination shard in a test of a cross-shard key move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Target {
     /// The target shard has not allocated any memory yet, so storing the entry needs an allocation

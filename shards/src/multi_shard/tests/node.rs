@@ -97,7 +97,7 @@ impl Node {
         self.clients[client.0].reply.take()
     }
 
-    /// Sends one command. Its reply arrives after some steps.
+    /// Sends one command from a simulated client. The reply arrives after some simulation steps.
     pub(super) fn ask(&mut self, client: ClientNo, words: &[Vec<u8>]) {
         let Client { seat, session, .. } = &self.clients[client.0];
         let (own, db, caller) = (*seat, session.db, ClientInfo::of(session));

@@ -135,7 +135,7 @@ fn each_request_of_a_refused_run_is_answered() {
     assert_eq!(reply.bytes, format!("-{BUSY}\r\n").repeat(3).into_bytes());
 }
 
-/// Counts how often a reader saw a pipeline's later write and then missed an earlier one.
+/// Counts how often a simulated reader saw a later write of a pipeline but not an earlier one.
 fn overtaken(shards: u16, seed: u64, locks: bool) -> usize {
     const KEYS: usize = 8;
     let mut node = Node::new(shards, seed);

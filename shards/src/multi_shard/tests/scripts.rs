@@ -56,7 +56,8 @@ impl Server for Node {
     }
 }
 
-/// Normalizes one client's replies, so that they are comparable between nodes.
+/// Normalizes one client's replies, so that those of nodes with different shard counts can be
+/// compared.
 #[derive(Debug, Default)]
 struct Talk {
     /// Names of the commands queued since MULTI.
@@ -129,7 +130,8 @@ fn common(items: Vec<Tree>, queued: &[&'static CommandSpec]) -> Vec<u8> {
 
 /// Continues a SCAN to its end, and checks that each key appears once.
 fn walk(server: &mut dyn Server, client: usize, words: &[Vec<u8>], first: &[u8]) -> Vec<u8> {
-    /// Maximum number of SCAN pages. An empty slot may be a page of its own.
+    /// Maximum number of SCAN calls that a test makes for one full iteration. It is high because a
+    /// call may cover only one empty hash slot.
     const MAX_PAGES: usize = 20_000;
     let (mut page, mut keys) = (Tree::of(first), Vec::new());
     for n in 0.. {
@@ -197,7 +199,8 @@ fn words(line: &str) -> Words {
     line.split(' ').map(Vec::from).collect()
 }
 
-/// Checks literal command lines. Those of the second client start with `other: `.
+/// Runs the commands in `lines` and checks that multi-shard nodes reply like a single shard. Lines
+/// that start with `other: ` are sent by a second client.
 #[track_caller]
 fn check_lines(lines: &str) {
     let lines: Vec<(usize, Words)> = lines

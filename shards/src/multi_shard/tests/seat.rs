@@ -48,7 +48,7 @@ pub(super) fn arguments(blobs: &BlobSource, words: &[Vec<u8>]) -> OwnedArgs {
     args
 }
 
-/// The bytes that a client receives.
+/// Flattens a reply into the bytes that a client receives.
 pub(super) fn flat(reply: &Reply) -> Vec<u8> {
     let (mut uninterrupted, mut from) = (Vec::new(), 0);
     for (at, blob) in &reply.blobs {
@@ -106,7 +106,7 @@ pub(super) enum Message {
     Back(ExportId),
 }
 
-/// A shard, with the state that its thread would own.
+/// A simulated shard, with the state that its thread would own in a real node.
 pub(super) struct Seat {
     pub(super) shard: Shard,
     pub(super) home: Participant,

@@ -44,15 +44,15 @@ pub struct SlotPlan {
     pub held: StripeSet,
     /// Slots whose keys are removed.
     pub discarded: StripeSet,
-    /// Whether the shards report the plan as applied only once the batches written before it are on
-    /// disk.
+    /// Whether the shards must wait until all earlier changes are on disk before they report this
+    /// hash slot assignment as applied.
     pub needs_sync: bool,
-    /// The ID of the slot migration that the plan belongs to, so that otherwise equal plans of two
-    /// attempts compare as different.
+    /// The ID of the slot migration that this hash slot assignment belongs to. It distinguishes
+    /// otherwise equal assignments of two attempts.
     pub move_id: u64,
 }
 
-/// Why a slot move cannot begin.
+/// Why a hash slot migration between two primaries cannot begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveObstacle {
     /// The target has `free` bytes of memory, and the keys need about `needed`.
@@ -80,8 +80,8 @@ pub struct MoveProgress {
 struct Overflow {
     transfer: Transfer,
     needed: u64,
-    /// The source's memory use when the target ran out of memory. The estimate `needed` is lowered
-    /// as the source's memory use falls.
+    /// The source node's memory use in bytes when the target ran out of memory. The estimate of the
+    /// memory that the migration needs is scaled by how that use has changed since.
     used: u64,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Mover {
     source: Option<Source>,
     target: Option<Target>,
     next_proposal: Nanos,
-    /// When the replica map is next checked for a slot move to begin.
+    /// When the primary next checks whether it should begin a hash slot migration.
     next_search: Nanos,
     blocked: Option<MoveProgress>,
     overflow: Option<Overflow>,
@@ -132,8 +132,8 @@ impl Mover {
         }
     }
 
-    /// Stops taking part in a slot migration that the replica map no longer lists, and starts
-    /// acting as the source or the target of a new one.
+    /// Brings this primary in line with the slot migration that Raft has committed: leaves one that
+    /// has ended, and becomes the source or the target of a new one.
     fn follow_map(&mut self, cx: &mut Context, primary: &Primary) {
         let moving = cx.view.map.moving();
         if let Some(mut source) = self.source.take_if(|source| Some(source.moving) != moving) {
@@ -159,8 +159,8 @@ impl Mover {
         }
     }
 
-    /// The next change of the replica map that this replica set should propose to match
-    /// `spec.primaries`.
+    /// The next change that this primary should propose to Raft, so that the cluster converges on
+    /// the configured number of primaries (`spec.primaries`).
     fn next_change(&mut self, cx: &Context, primary: &Primary) -> Option<MapChange> {
         let (map, from) = (&cx.view.map, cx.view.index);
         let slots = map.slots.as_ref().filter(|slots| slots.moving.is_none())?;
@@ -234,7 +234,8 @@ impl Mover {
         self.target.iter_mut().for_each(|target| target.observe(block));
     }
 
-    /// Consumes a chunk that belongs to the slot move's scan. Any other chunk is returned.
+    /// Consumes a chunk of keys if it comes from the current slot migration's key scan. Returns any
+    /// other chunk to the caller.
     pub(super) fn add_chunk(&mut self, chunk: ResyncChunk) -> Option<ResyncChunk> {
         let Some(source) = self.source.as_mut().filter(|it| it.walk_id() == chunk.resync) else {
             return Some(chunk);
@@ -293,8 +294,9 @@ fn changes_database(record: &Record<'_>) -> bool {
     Mutant::IgnoresFlushDuringMove.replace(changes, false)
 }
 
-/// Whether the replicas have all changes that were made before the shards had switched to the
-/// current assignment of hash slots. `barrier` stores the replication offset of that moment.
+/// Whether the shards have applied the current hash slot assignment (`is_reached`), and the
+/// replicas have all changes made before that. `barrier` remembers the replication offset at which
+/// `is_reached` was first true.
 fn is_replicated(
     cx: &Context,
     primary: &Primary,

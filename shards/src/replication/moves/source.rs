@@ -27,10 +27,11 @@ const MOVE_WINDOW_BYTES: u64 = WINDOW_BYTES / 4;
 const MAX_QUEUED_BYTES: u64 = WINDOW_BYTES;
 /// Time without progress after which a move is cancelled.
 const PROGRESS_TIMEOUT: Nanos = millis(30_000);
-/// Time after which writers are slowed down, if a slot move's target has all keys but not the
-/// latest changes.
+/// How long a slot migration's target may lag behind the latest changes after it has all keys,
+/// before clients that write are throttled.
 const CATCH_UP_TIME: Nanos = millis(1_000);
-/// Maximum time that a slot move delays commands, unless its outcome depends on Raft.
+/// Time for which a hash slot migration may pause client commands before it is aborted. If its
+/// completion has already been proposed to Raft, the pause lasts until Raft decides.
 const HOLD_TIMEOUT: Nanos = millis(2_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,18 +39,18 @@ enum Phase {
     /// The source waits until the target has emptied the slots.
     Starting,
     Copying,
-    /// All keys have been scanned, and the target is storing the copy.
+    /// The source has scanned all migrating keys, and waits for the target to store them.
     CatchingUp,
     /// New commands on the migrating slots wait, while earlier ones finish.
     Holding,
     /// The source's shards are hiding the migrating keys from commands, expiry and eviction, so
     /// that the keys no longer change.
     Sealing,
-    /// All records of the move are queued for the target, and the read leases of the slots are
-    /// being revoked.
+    /// All data of the migrating slots is queued for the target, and the source is revoking its
+    /// replicas' permission to serve reads of those slots.
     Sealed,
-    /// The source has proposed to Raft that the target owns the slots (`FinishMove`). Only a change
-    /// of the replica map can end this phase.
+    /// The source has proposed to Raft that the target owns the slots (`FinishMove`). It cannot
+    /// abort on its own now, and waits for Raft's decision.
     Finishing {
         wants_cancel: bool,
     },
@@ -226,8 +227,8 @@ impl Source {
         MoveProgress { to: self.peer, slots, state: Ok(self.percent()) }
     }
 
-    /// Advances the slot migration. Returns the change of the replica map, if any, that the caller
-    /// must keep proposing until the map no longer lists the migration.
+    /// Advances the source's side of a slot migration. Returns a change, if any, that the caller
+    /// must keep proposing to Raft until the migration has ended there.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

@@ -48,8 +48,8 @@ impl Target {
         }
     }
 
-    /// Adds the incoming hash slots to `plan`. Imported keys are kept, even after an abort, until
-    /// the replica map shows whether the migration has succeeded.
+    /// Adds the incoming hash slots to `plan`, the shards' slot assignment. Imported keys are kept,
+    /// even after an abort, until Raft has decided whether the migration succeeded.
     pub(super) fn adjust(&self, plan: &mut SlotPlan) {
         plan.move_id = self.moving.id;
         let Some(stage) = self.stage else { return };
@@ -60,8 +60,9 @@ impl Target {
         }
     }
 
-    /// Records that imported records could not be applied. A failure before the target has emptied
-    /// the slots belongs to an earlier attempt of the move.
+    /// Records that the shards could not store migrating keys; `is_full` if they lacked memory.
+    /// Ignored until the target has emptied the slots, because the failure then stems from an
+    /// earlier attempt.
     pub(super) fn import_failed(&mut self, is_full: bool) {
         if self.stage.is_some() {
             self.ack.is_full |= is_full;
@@ -93,8 +94,8 @@ impl Target {
         }
     }
 
-    /// Advances the slot migration. Returns the change of the replica map, if any, that the caller
-    /// must keep proposing until the map no longer lists the migration.
+    /// Advances the target's side of a slot migration. Returns a change, if any, that the caller
+    /// must keep proposing to Raft until the migration has ended there.
     pub(super) fn tick(
         &mut self,
         cx: &mut Context,

@@ -26,7 +26,8 @@ pub(super) enum Violation {
     NoRecovery,
 }
 
-/// A simulated client reply, which contains the whole list after the command.
+/// A reply to a simulated client. Clients only append to lists and read them, so it holds the whole
+/// list after the command.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) key: u8,
@@ -44,7 +45,8 @@ pub(super) struct Checker {
     pub(super) replies: u64,
     pub(super) replica_reads: u64,
     acknowledged: BTreeMap<u8, Vec<u8>>,
-    /// The newest epoch that has replied, for each replica set.
+    /// For each replica set, the newest epoch (term of a primary) in which a client has received a
+    /// reply.
     epochs: BTreeMap<u32, Epoch>,
 }
 

@@ -43,7 +43,7 @@ pub(super) struct Process {
     id: MemberId,
     pub(super) replicator: Replicator,
     pub(super) health: Health,
-    /// The handover that the operator has asked this node for.
+    /// The next primary that the simulated operator has requested through this node, if any.
     pub(super) successor: Option<Successor>,
     pub(super) reads: Reads,
     store: Store,
@@ -51,8 +51,8 @@ pub(super) struct Process {
     /// The ID of the running resync, and the key scans of its remaining slot ranges in reverse
     /// order.
     walk: Option<(u64, Vec<Walk>)>,
-    /// The slot plan that the shards follow, with the journal's length when they had switched to
-    /// it.
+    /// The hash slot assignment that the node's shards have applied, with the journal's length at
+    /// the time they switched to it.
     slots: Option<(SlotPlan, usize)>,
     /// The epoch in which the node's current clients connected.
     clients_of: Option<Epoch>,
@@ -121,7 +121,7 @@ impl Process {
         self.reads.read(key, |key| list_in(store, key), checker, now.mono)
     }
 
-    /// The encoded elements of a list.
+    /// The encoded elements of the list that this simulated node stores under `key`.
     pub(super) fn list(&mut self, key: u8) -> Vec<u8> {
         list_in(&mut self.store, key)
     }
@@ -139,7 +139,8 @@ impl Process {
         plan.is_none_or(|plan| plan.executed.contains(slot_of(&[key])))
     }
 
-    /// Whether the shards follow the slot plan that the replicator wants.
+    /// Whether the simulated node's shards have applied the hash slot assignment that its
+    /// replicator asks for.
     pub(super) fn has_settled_slots(&self) -> bool {
         self.slots.map(|(plan, _)| plan) == self.replicator.wanted_slots()
     }
@@ -171,8 +172,8 @@ impl Process {
         self.write(disk, records)
     }
 
-    /// Switches the shards to the replicator's slot plan, and removes the keys of the slots that it
-    /// discards.
+    /// Applies the hash slot assignment that the replicator asks for to the simulated shards, and
+    /// removes the keys of the slots that the node gives up.
     fn follow_slots(&mut self, disk: &mut Disk) -> Result<(), Violation> {
         let Some(plan) = self.replicator.wanted_slots().filter(|_| !self.has_settled_slots())
         else {

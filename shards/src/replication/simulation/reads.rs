@@ -41,8 +41,8 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Starts a read of `key`, and advances the waiting ones. Relayed reads are left out: they are
-    /// ordinary reads of the primary.
+    /// Starts a read of `key` on the simulated replica, polls the waiting reads, and checks their
+    /// replies. A read that the replica would relay to the primary is dropped.
     pub(super) fn read(
         &mut self,
         key: u8,

@@ -66,7 +66,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Pushes the value that begins with this token.
+    /// Parses the JSON value that begins with the token `first`, and pushes it onto the Lua stack.
     fn value(&mut self, stack: &mut Builder, first: Placed) -> Result<(), Failed> {
         match first.0 {
             Token::String => stack.push_string(&self.string),

@@ -56,7 +56,8 @@ impl Writer {
         }
     }
 
-    /// The highest index of a table that is written as an array; otherwise 0.
+    /// The length of a Lua table that is to be encoded as a JSON array, which is its highest index;
+    /// 0 if it is to be encoded as an object.
     fn array_len(&self, table: TableRef<'_>) -> Result<u64, Failed> {
         let (mut max, mut items) = (0, 0_u64);
         table.for_each(|key, _| {

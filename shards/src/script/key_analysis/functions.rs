@@ -14,7 +14,7 @@ use super::{Meaning, Reach, Reader, UNANALYZABLE_GLOBALS};
 /// analyzed, which bounds the time of FUNCTION LOAD.
 const MAX_WORK: usize = 4 << 20;
 
-/// A function that is passed to `register_function` and used nowhere else.
+/// A Lua function that a library passes to `register_function` and uses nowhere else.
 struct Callback<'a> {
     name: &'a [u8],
     /// The tokens between the opening parenthesis of the parameters and the closing `end`.
@@ -83,7 +83,8 @@ impl<'a> Reader<'a> {
         name.zip(callback)
     }
 
-    /// The code of the expression at `at`: a function literal, or a local function with no other use.
+    /// The token range of the function that the Lua expression at `at` denotes, if it is a function
+    /// literal or a local function with no other use.
     fn callback_code(&self, at: usize) -> Option<Range<usize>> {
         let literal = |at: usize| {
             let end = self.function_end(at).filter(|_| self.is(at, "function"))?;

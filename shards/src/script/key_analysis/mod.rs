@@ -36,17 +36,17 @@ impl Reach {
     }
 }
 
-/// The kind of value that a variable holds throughout the script.
+/// What a Lua variable is known to hold throughout the script, for the static key analysis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
-    /// The variable always holds a declared key.
+    /// The variable always holds one of the script's declared keys (`KEYS[...]`).
     Key,
     /// The variable always holds `redis.call` or `redis.pcall`.
     Call,
     Other,
 }
 
-/// An argument of a call.
+/// An argument of `redis.call` or `redis.pcall`, as the static key analysis sees it.
 struct Argument<'a> {
     is_key: bool,
     /// The argument's value, if it is a literal.
@@ -334,8 +334,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the first token of the target `a.b[c].d` that ends at `last`, or the bracket of
-    /// `[a]`.
+    /// Returns the index of the first token of the Lua assignment target, such as `a.b[c].d`, that
+    /// ends at token `last`. For a table constructor's key `[a]`, that is its opening bracket.
     fn place_start(&self, last: usize) -> Option<usize> {
         let mut at = last;
         loop {

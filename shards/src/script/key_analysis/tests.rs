@@ -79,7 +79,8 @@ fn unrecognized_code_may_access_any_key() {
     );
 }
 
-/// Checks the function `f` of each library.
+/// Asserts that in each of `libraries`, the key analysis finds that the function `f` can access
+/// exactly `reach`.
 #[track_caller]
 fn check_function(reach: Reach, libraries: &[&str]) {
     for library in libraries {

@@ -78,7 +78,7 @@ fn number(text: &[u8]) -> usize {
     len
 }
 
-/// The length of a string with its quotes.
+/// The length of the quoted Lua string at the start of `text`, including its quotes.
 fn quoted(text: &[u8]) -> Option<usize> {
     let mut at = 1;
     loop {
@@ -97,7 +97,7 @@ fn long_bracket(text: &[u8]) -> Option<usize> {
     (text.get(level + 1) == Some(&b'[')).then_some(level)
 }
 
-/// The length of a string between long brackets.
+/// The length of the Lua long string (`[[...]]`) at the start of `text`, including its brackets.
 fn long(text: &[u8]) -> Option<usize> {
     let level = long_bracket(text)?;
     let end = [b"]".as_slice(), &vec![b'='; level], b"]"].concat();

@@ -1,11 +1,11 @@
-//! Incremental background work: active expiry and releasing memory.
+//! Incremental background work: active expiry, and returning freed memory to the system.
 //!
-//! Expiry is exact on access, so active expiry only reclaims memory. A slot is scanned when its
-//! timer fires ([`ExpiryIndex`]), but rate-limited to about 2 % of a core: small databases expire
-//! to the millisecond, large ones within seconds.
+//! Expiry is exact on access, so active expiry only reclaims memory. A hash slot is scanned for
+//! expired keys when its timer fires ([`ExpiryIndex`]), using at most about 2 % of a core: small
+//! databases expire to the millisecond, large ones within seconds.
 //!
-//! Each tick releases one step of freed memory, plus as much as was newly allocated. The process
-//! therefore does not grow while memory is pending release.
+//! Each tick returns a fixed amount of freed memory, plus as much as was newly allocated. The
+//! process therefore does not grow while freed memory is waiting to be returned.
 
 #![forbid(unsafe_code)]
 
@@ -25,7 +25,8 @@ const PAUSE_NS_PER_KEY: u64 = 1_000;
 
 /// Active expiry state of all databases of a store.
 pub(in crate::store) struct ActiveExpiry {
-    /// One index for each database that has ever had a key with an expiry.
+    /// The expiry timers of each database; `None` for a database that has never had a key with an
+    /// expiry.
     indexes: Vec<Option<Box<ExpiryIndex>>>,
     /// The database to scan first at the next tick, for round-robin fairness.
     first: usize,
@@ -54,7 +55,7 @@ impl ActiveExpiry {
         &mut self.indexes[usize::from(db.0)]
     }
 
-    /// Schedules a scan of `slot` for a key that expires at `at`.
+    /// Schedules an expiry scan of the hash slot `slot`, for a key that expires at `at`.
     pub(in crate::store) fn expect(&mut self, db: DbId, slot: SlotId, at: UnixMs) {
         self.of(db).get_or_insert_with(|| Box::new(ExpiryIndex::new())).expect(slot, at);
         self.quiet = self.quiet.filter(|quiet| matches!(quiet, NextTick::At(next) if *next <= at));
@@ -90,7 +91,7 @@ impl ActiveExpiry {
         self.quiet = None;
     }
 
-    /// Removes the index of a flushed database, for the caller to free.
+    /// Detaches the expiry timers of a flushed database, and returns them for the caller to free.
     pub(in crate::store) fn forget(&mut self, db: DbId) -> Option<Box<ExpiryIndex>> {
         self.of(db).take()
     }
@@ -159,7 +160,8 @@ impl Store {
         all_started && !expiry_index.is_walking()
     }
 
-    /// Continues scanning a slot within the budget. Also returns whether it reached the end.
+    /// Continues scanning a hash slot for expired keys, visiting up to about `left` keys. Returns
+    /// the scan's state, and whether it has reached the end of the slot.
     fn continue_walk(
         &mut self,
         db: DbId,
@@ -222,8 +224,8 @@ impl Store {
     /// Returns freed memory to the system, in steps of about 20 us: `bytes`, plus as much as was
     /// allocated since the last call. Returns `true` while more is pending.
     ///
-    /// Releasing memory is seven times faster than filling it, so this adds at most about 0.3 ms to
-    /// an event loop iteration, which receives at most 4 MiB.
+    /// An event loop iteration receives at most 4 MiB, and unmapping is seven times faster than
+    /// filling memory, so this adds at most about 0.3 ms to it.
     pub(in crate::store) fn release(&mut self, bytes: usize) -> bool {
         let mut left = self.memory.taken() + bytes;
         if self.memory.waiting() == 0 && self.freeing.is_empty() {
@@ -239,7 +241,8 @@ impl Store {
         self.memory.waiting() > 0 || !self.freeing.is_empty()
     }
 
-    /// Releases one step of memory. Returns the bytes released, or 0 if nothing is pending.
+    /// Returns a bounded amount of freed memory to the system. Returns the number of bytes, or 0 if
+    /// nothing is pending.
     fn release_step(&mut self) -> usize {
         let released = self.memory.release_step();
         if released > 0 {

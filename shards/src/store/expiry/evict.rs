@@ -18,8 +18,8 @@ use crate::store::{KeyHash, Store};
 /// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
 /// are rarer, writes continue above the memory limit until one is found.
 const MAX_VOLATILE_SEARCH: usize = 1_024;
-/// Number of random cache lines of the key index that eviction samples for keys with an expiry,
-/// before it falls back to the slots that have an expiry timer.
+/// Number of random samples of the key index (one cache line each) in which eviction looks for keys
+/// with an expiry, before it searches only the hash slots known to have such keys.
 const VOLATILE_DRAWS: usize = 8;
 /// Size of the pool of eviction candidates.
 const KEPT: usize = 16;
@@ -53,7 +53,8 @@ impl EvictionPolicy {
         matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
     }
 
-    /// Whether a candidate with `score` is nearly as good a victim as one with the score `best`.
+    /// Whether an eviction candidate with `score` is nearly as suitable for eviction as the best
+    /// one, whose score is `best`.
     pub(crate) fn is_nearly_as_cold(self, score: u64, best: u64, now: Now) -> bool {
         match self {
             _ if score == 0 || best == u64::MAX => false,
@@ -88,7 +89,7 @@ struct EvictionCandidate {
     ptr: SlabPtr,
     last_use: LastUse,
     uses: u8,
-    /// The candidate with the highest score is evicted first.
+    /// The key's eviction priority. The candidate with the highest score is evicted first.
     score: u64,
 }
 
@@ -145,8 +146,8 @@ impl Store {
         if policy.is_volatile() { self.expires(db) } else { self.len(db) }
     }
 
-    /// Samples keys and returns the score of the best candidate, which is above 0. A higher score is a
-    /// better victim.
+    /// Samples keys for eviction and returns the score of the best candidate, which is above 0.
+    /// Keys with higher scores are evicted first.
     pub(crate) fn find_candidate(
         &mut self,
         policy: EvictionPolicy,
@@ -268,8 +269,9 @@ impl Store {
         }
     }
 
-    /// Offers the entries in one cache line of the key index as eviction candidates. `takes`
-    /// filters them by whether they have an expiry. Returns the cursor of the next cache line.
+    /// Adds the keys in one cache line of the key index to the pool of eviction candidates, if they
+    /// rank high enough. `takes` filters them by whether they have an expiry. Returns the cursor of
+    /// the next cache line.
     fn offer_line(
         &mut self,
         number: DbId,
@@ -305,7 +307,8 @@ impl Store {
         })
     }
 
-    /// Picks a random cache line of a database's index. Slots are weighted by their number of keys.
+    /// Picks a random cache line of a database's key hash tables, for sampling keys. Hash slots are
+    /// weighted by their number of keys.
     pub(in crate::store) fn random_line(&mut self, number: DbId) -> Option<(SlotId, TagBound)> {
         let rank = (self.random() as usize).checked_rem(self.len(number))?;
         let slot = self.database(number).slot_at_rank(rank)?;

@@ -27,8 +27,8 @@ struct SlotExpiry {
     /// The earliest time at which the slot may be scanned for expired keys again.
     not_before: u64,
     timer: Option<TimerId>,
-    /// The slot's index in `ExpiryIndex::expecting` plus one, or 0 if no key of the slot has an
-    /// expiry.
+    /// This hash slot's position in `ExpiryIndex::expecting` (the list of slots with expiring keys)
+    /// plus one, or 0 if it is not listed.
     place: u16,
     walking: bool,
 }
@@ -38,11 +38,12 @@ struct SlotExpiry {
 pub(in crate::store) struct SlotWalk {
     pub(in crate::store) slot: SlotId,
     pub(in crate::store) from: TagBound,
-    /// The earliest future expiry seen so far.
+    /// The earliest future expiry time among the keys that this scan has visited so far.
     pub(in crate::store) earliest: Option<UnixMs>,
 }
 
-/// The expiry timers and running scans of one database's slots.
+/// The active expiry schedule of one database: a timer for each hash slot that has expiring keys,
+/// and the running scans for expired keys.
 pub(in crate::store) struct ExpiryIndex {
     wheel: TimerWheel<SlotId>,
     slots: Box<[SlotExpiry]>,
@@ -62,7 +63,7 @@ impl ExpiryIndex {
         }
     }
 
-    /// Schedules a scan of `slot` for a key that expires at `at`.
+    /// Schedules an expiry scan of the hash slot `slot`, for a key that expires at `at`.
     pub(in crate::store) fn expect(&mut self, slot: SlotId, at: UnixMs) {
         let expected = &mut self.slots[usize::from(slot.get())];
         if expected.earliest != 0 && expected.earliest <= at.0 {
@@ -82,8 +83,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Starts up to `budget` due scans, and blocks rescans of those slots until `not_before`.
-    /// Returns `true` if all due scans have started.
+    /// Starts the expiry scans of up to `budget` hash slots whose timers have fired. Those slots
+    /// are not scanned again before `not_before`. Returns `true` if all due scans have started.
     pub(in crate::store) fn start_walks(
         &mut self,
         now: UnixMs,
@@ -104,17 +105,18 @@ impl ExpiryIndex {
         })
     }
 
-    /// Takes the next scan to continue.
+    /// Takes the next unfinished scan of a hash slot for expired keys.
     pub(in crate::store) fn next_walk(&mut self) -> Option<SlotWalk> {
         self.walks.pop_front()
     }
 
-    /// Puts an unfinished scan back at the front of the queue.
+    /// Puts an unfinished scan for expired keys back at the front of the queue.
     pub(in crate::store) fn requeue(&mut self, walk: SlotWalk) {
         self.walks.push_front(walk);
     }
 
-    /// Completes a scan, and rearms the slot's timer if expiries remain.
+    /// Completes a hash slot's scan for expired keys, and rearms the slot's timer if keys with an
+    /// expiry remain.
     pub(in crate::store) fn walked(&mut self, walk: SlotWalk) {
         let expected = &mut self.slots[usize::from(walk.slot.get())];
         expected.walking = false;
@@ -144,8 +146,8 @@ impl ExpiryIndex {
         }
     }
 
-    /// Cancels the timers and scans of `slots`, and visits each slot with the time of its next
-    /// scan.
+    /// Cancels the expiry timers and scans of the hash slots `slots`, and visits each slot with the
+    /// time at which its next scan was due.
     pub(in crate::store) fn take(
         &mut self,
         slots: &SlotRange,
@@ -170,12 +172,12 @@ impl ExpiryIndex {
         Some(self.expecting[n])
     }
 
-    /// Whether any scan is in progress.
+    /// Whether any scan for expired keys is in progress.
     pub(in crate::store) fn is_walking(&self) -> bool {
         !self.walks.is_empty()
     }
 
-    /// The time at which the next scan may be due.
+    /// The earliest time at which a scan for expired keys may be due.
     pub(in crate::store) fn next(&self) -> Option<UnixMs> {
         self.wheel.next_deadline().map(UnixMs)
     }

@@ -18,8 +18,9 @@ use crate::time::UnixMs;
 pub struct PinnedSlots(HashMap<OpId, (LockRequest, UnixMs), rapidhash::fast::RandomState>);
 
 impl PinnedSlots {
-    /// Exempts `slots` from expiry and eviction until [`PinnedSlots::unpin`]. `time` is a lower
-    /// bound of the time that `op` sees.
+    /// Exempts the hash slots `slots` from expiry and eviction until [`PinnedSlots::unpin`]. Keys
+    /// that had already expired at `time`, the earliest clock value that the operation `op` can
+    /// see, may still be removed.
     pub fn pin(&mut self, op: OpId, slots: LockRequest, time: UnixMs) {
         self.0.insert(op, (slots, time));
     }

@@ -13,7 +13,8 @@ use crate::time::{Nanos, Now};
 
 use crate::store::entry::{Header, LastUse};
 
-/// Initial counter of a new key, so that it is not evicted before it can be used again.
+/// Initial LFU counter of a new key. It is above 0 so that the key is not evicted before it can be
+/// used again.
 pub(in crate::store) const NEW_KEY: u8 = 5;
 
 const MINUTE: u64 = 60;
@@ -50,13 +51,13 @@ impl UseCounter {
         self.how.set(how.unwrap_or(self.how.get()));
     }
 
-    /// Whether every use must update the key's counter.
+    /// Whether LFU counting is enabled, so that every use of a key must update its counter.
     #[inline]
     pub(in crate::store) fn is_on(&self) -> bool {
         self.on.get()
     }
 
-    /// A key's counter at `now`, after decay.
+    /// A key's LFU counter at `now`, after decay.
     pub(in crate::store) fn left(&self, header: Header, now: Now) -> u8 {
         let decay = u64::from(self.how.get().decay_minutes);
         if decay == 0 {

@@ -1,4 +1,5 @@
-//! Slots that move between stores keep their keys, timers, watches and leases, and take their memory along.
+//! Tests that hash slots which move between stores keep their keys, expiry timers, WATCHes and
+//! CL.FETCH leases, and that their memory is charged to the new store.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::store::{
 use crate::time::{Nanos, Now, UnixMs};
 
 const DB: DbId = DbId(1);
-/// A layout of two partitions. The key `b` falls into the first, and the key `a` into the second.
+/// Divides the hash slots into two halves. The key `b` falls into the first, and the key `a` into
+/// the second.
 const LAYOUT: Partition = Partition::new(2).unwrap();
 const LONG: usize = 2 << 20;
 
@@ -19,7 +21,7 @@ fn at_ms(ms: u64) -> Now {
     Now { mono: Nanos(ms * 1_000_000), wall_us: ms * 1_000 }
 }
 
-/// Two stores, the first of which owns both partitions.
+/// Creates two stores, the first of which owns all hash slots.
 fn stores() -> [Store; 2] {
     let [mut first, mut second] = [0, 1].map(|shard| {
         let mut store = Store::new(StoreConfig { databases: 2, seed: 7, stats: Arc::default() });

@@ -33,7 +33,7 @@ const SLAB_PTR_MASK: u64 = (1 << SLAB_PTR_BITS) - 1;
 const _: () = assert!(1 + TAG_BITS + SLAB_PTR_BITS == 64, "a word is full");
 const _: () = assert!(SLAB_PTR_BITS >= 32, "the tag is in the upper half");
 
-/// The part of a key's hash that the index keeps.
+/// The bits of a key's hash that the key index stores, to filter candidates before comparing keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct Tag(pub(in crate::store) u32);
 
@@ -66,7 +66,8 @@ impl IndexEntry {
     }
 }
 
-/// The position of an entry in a leaf of the key index: its cache line, and its place in that line.
+/// The position of an entry in one hash table of the key index: its cache line, and its offset
+/// within that line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct EntryPos {
     pub(in crate::store) line: usize,

@@ -29,8 +29,8 @@ use super::{KeyHash, OutOfMemory};
 use leaf::{EntryPos, IndexEntry, LINE_WORDS, MAX_LINES, TAG_BITS, Tag};
 use slot_counts::SlotCounts;
 
-/// Maximum depth of a slot's extendible hash directory. Its 2^16 small hash tables (leaves) hold 70
-/// million keys.
+/// Maximum global depth of the extendible hashing directory of one hash slot's keys. Its 2^16
+/// buckets, each a small hash table, hold 70 million keys.
 const MAX_DEPTH: u32 = 16;
 
 /// Location and size of an index leaf: the small hash table for one slot, or for part of a large
@@ -43,23 +43,26 @@ struct LeafHead {
     words: u16,
     /// Number of entries removed since this hash table was last rebuilt.
     removed: u16,
-    /// If the slot is split into several leaves, the index of its extendible hash table plus one;
-    /// otherwise 0.
+    /// If the hash slot has so many keys that it is split into several hash tables: the index of
+    /// its extendible hashing directory plus one. Otherwise 0.
     table: u16,
 }
 
 const _: () = assert!(size_of::<LeafHead>() == 16, "four heads share a cache line");
 
-/// One leaf of the extendible hash table of a slot with very many keys.
+/// One of the small hash tables into which extendible hashing splits a hash slot with very many
+/// keys.
 #[derive(Clone, Copy)]
 struct SubLeaf {
     head: LeafHead,
-    /// The local depth: the number of top hash bits that all entries of the leaf share.
+    /// The local depth in extendible hashing: the number of top hash bits that all keys in this
+    /// hash table share.
     depth: u32,
 }
 
 struct Table {
-    /// The global depth: the number of top hash bits that index the directory `numbers`.
+    /// The global depth in extendible hashing: the number of top hash bits that index the directory
+    /// `numbers`.
     depth: u32,
     numbers: Vec<u32>,
     leaves: Vec<SubLeaf>,
@@ -133,7 +136,7 @@ impl Index {
         self.slots.clone()
     }
 
-    /// Charges the index to `memory` from now on.
+    /// Counts the key index's memory against the counters `memory` from now on.
     pub(super) fn rebind(&mut self, memory: &Rc<Memory>) {
         std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
     }
@@ -277,8 +280,8 @@ impl Index {
         Ok(())
     }
 
-    /// Reserves room for `words` more keys in a slot. Best effort: without memory, or if the slot
-    /// is already split into several leaves, it grows on demand.
+    /// Reserves room in the key index for `words` more keys in a hash slot. Best effort: if memory
+    /// is short or the slot already has several hash tables, the index grows on demand instead.
     pub(super) fn expect(&mut self, slab: &mut Slab, slot: SlotId, words: usize) {
         let head = self.slot_head(slot);
         let after = usize::from(head.words) + words;
@@ -345,7 +348,8 @@ impl Index {
         }
     }
 
-    /// Splits a full index leaf in two, doubling the slot's extendible hash directory if needed.
+    /// Splits a full hash table of the key index in two, doubling the slot's extendible hashing
+    /// directory if needed.
     fn split(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
         let number = self.table_of(slot)?;
         let table = self.table_mut(number);
@@ -381,8 +385,8 @@ impl Index {
         Ok(())
     }
 
-    /// Returns the number of a slot's extendible hash table, creating it from the slot's single
-    /// leaf if needed.
+    /// Returns the number of a hash slot's extendible hashing directory, creating one if the slot
+    /// has had only a single hash table.
     fn table_of(&mut self, slot: SlotId) -> Result<u16, OutOfMemory> {
         let head = *self.slot_head(slot);
         if head.table != 0 {
@@ -413,7 +417,7 @@ impl Index {
         self.counts.slot_at_rank(rank, |slot| self.slot_len(slot))
     }
 
-    /// The first slot from `from` on that has keys, or the number of all slots.
+    /// The lowest hash slot at or after `from` that has keys, or 16384 if there is none.
     #[inline]
     pub(super) fn next_occupied(&self, from: u16) -> u16 {
         let has_keys = |slot: u16| {

@@ -1,7 +1,7 @@
-//! Key counts by group of slots, to draw a slot in proportion to its keys.
+//! Key counts per group of hash slots, for picking a random slot weighted by its number of keys.
 //!
-//! Counting only per group and per slot costs an insert one extra increment, where a Fenwick tree
-//! would need fourteen.
+//! With counts only per group and per slot, an insert costs one extra increment, where a Fenwick
+//! tree would need fourteen.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +24,7 @@ impl SlotCounts {
         *count = count.wrapping_add_signed(change);
     }
 
-    /// The first slot from `from` on that has keys, or [`SLOTS`].
+    /// The lowest hash slot at or after `from` that has keys, or [`SLOTS`] if there is none.
     #[inline]
     pub(in crate::store) fn next_occupied(
         &self,

@@ -159,8 +159,8 @@ impl Body {
         }
     }
 
-    /// The value, which this shard must own. Values borrowed from other shards are never stored
-    /// under a key.
+    /// The value's storage. Panics if the value is borrowed from another shard; such values are
+    /// never stored under a key.
     fn own(&self) -> &Own {
         match self {
             Self::Own(own) => own,
@@ -176,8 +176,8 @@ struct Own {
     /// Number of database entries that hold the value. Each is charged its full size.
     entry_refs: AtomicU32,
     creator: Arc<BlobAccount>,
-    /// If the value has moved to another shard and lost its last key there: that shard's memory
-    /// account, which is then charged in place of `creator`.
+    /// The memory account to charge, instead of `creator`'s, once the value has moved to another
+    /// shard and no key there refers to it any more.
     last_store: OnceLock<Arc<BlobAccount>>,
 }
 
@@ -263,7 +263,7 @@ impl Blob {
         }
     }
 
-    /// Charges the blob to `memory`, for one more database entry that holds it.
+    /// Records that one more key holds this large value, and charges its size to `memory`.
     pub(in crate::store) fn keep(&self, memory: &Memory) {
         let own = self.body.own();
         debug_assert_eq!(self.len(), own.storage.len(), "a slice cannot be stored");
@@ -378,7 +378,7 @@ impl BlobSource {
     }
 }
 
-/// A blob being written.
+/// A large value that is still being written; `freeze` turns it into a shareable `Blob`.
 pub struct BlobBuilder(Own);
 
 impl fmt::Debug for BlobBuilder {

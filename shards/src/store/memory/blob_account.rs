@@ -1,6 +1,8 @@
-//! The memory of blobs that no key holds: those being received, and removed ones still being sent.
+//! Memory accounting for large values (blobs) that no key holds: those being received, and deleted
+//! ones that are still being sent.
 //!
-//! A blob can outlive its key on a shard that no longer owns the key, so any thread may drop it.
+//! Such a value can outlive its key on a shard that no longer owns the key, so any thread may drop
+//! it.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +11,7 @@ use std::sync::{Arc, mpsc};
 
 use super::mmap::Mapping;
 
-/// Memory counters shared by a store and its blobs, for blobs that no key holds.
+/// Memory counters for the large values that no key holds, shared by a store and those values.
 #[derive(Debug)]
 pub(in crate::store) struct BlobAccount {
     living: AtomicUsize,
@@ -35,7 +37,8 @@ impl BlobAccount {
         self.taken.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Passes the mapping of a dropped blob to the store, or unmaps it if the store is gone.
+    /// Queues the memory mapping of a dropped large value for the store to unmap in steps, or
+    /// unmaps it at once if the store is gone.
     pub(super) fn unmap_later(&self, mapping: Mapping) {
         if self.dead.send(mapping).is_ok() {
             self.dead_count.fetch_add(1, Ordering::Release);
@@ -43,7 +46,8 @@ impl BlobAccount {
     }
 }
 
-/// The store's side of its [`BlobAccount`].
+/// The store's handle to its [`BlobAccount`], which tracks the memory of large values that no key
+/// holds.
 #[derive(Debug)]
 pub(super) struct LooseBlobs {
     pub(super) account: Arc<BlobAccount>,
@@ -73,7 +77,7 @@ impl LooseBlobs {
         }
     }
 
-    /// The mapping of a dropped blob, if any is queued.
+    /// Takes the next memory mapping of a dropped large value that is waiting to be unmapped.
     #[inline]
     pub(super) fn next_dead(&self) -> Option<Mapping> {
         if self.account.dead_count.load(Ordering::Acquire) == 0 {

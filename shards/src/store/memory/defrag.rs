@@ -1,4 +1,5 @@
-//! Returns fragmented memory to the system: compacts sparse slab segments, and reports freed heap.
+//! Active defragmentation: compacts sparse slab segments, and signals when the allocator should
+//! return free heap to the system.
 //!
 //! A few surviving keys can keep many pages of their size class mapped. A compaction pass closes
 //! the sparsest segments to new allocations, scans the key index in steps, and moves each entry and

@@ -27,7 +27,7 @@ impl HeldValue {
     }
 }
 
-/// Returns 1 if the object has fields with an expiry, and otherwise 0.
+/// Returns 1 if the collection is a hash that has fields with an expiry, and otherwise 0.
 fn expires(object: &Object) -> usize {
     usize::from(object.next_expiry().is_some())
 }
@@ -47,7 +47,7 @@ impl LargeValues {
         Self { values: Vec::new(), free: Vec::new(), bytes: 0, expiring: 0, memory }
     }
 
-    /// Charges the values to `memory` from now on.
+    /// Counts the large values' memory against the counters `memory` from now on.
     pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
         std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
     }
@@ -135,8 +135,8 @@ impl LargeValues {
         result
     }
 
-    /// Removes and returns the large value at index `number`, to which no key's entry may refer
-    /// yet.
+    /// Removes and returns the large value at index `number`. No key's entry may refer to that
+    /// index.
     pub(in crate::store) fn take(&mut self, number: u32) -> HeldValue {
         self.free.push(number);
         let value = self.values[number as usize].take().expect("the index is in use");
@@ -155,7 +155,8 @@ impl LargeValues {
         }
     }
 
-    /// Swaps the value at an index, so that its entry needs no update.
+    /// Replaces the large value at index `number` and returns the old one. The key's entry refers
+    /// to it by index, and so needs no update.
     pub(in crate::store) fn exchange(&mut self, number: u32, value: HeldValue) -> HeldValue {
         self.arrive(&value);
         let place = self.values[number as usize].as_mut().expect("an entry refers to this index");

@@ -206,8 +206,8 @@ impl Memory {
         }
     }
 
-    /// Allocates the ID of a new or flushed database's contents, by which stale prefetch hints are
-    /// detected.
+    /// Allocates a fresh ID for the contents of a new or flushed database, so that entry pointers
+    /// prefetched earlier are recognized as stale.
     pub(super) fn next_generation(&self) -> DbGeneration {
         let generation = self.last_generation.get();
         self.last_generation.set((generation + 1) % DbGeneration::NUMBERS);

@@ -39,8 +39,8 @@ pub struct BlobExports {
     free: Vec<u32>,
 }
 
-/// Proof that a value lent to another shard is no longer read. There is exactly one per loan and it
-/// cannot be cloned, which makes freeing the value safe.
+/// The token of one loan of a large value to another shard, which the borrower returns when it has
+/// finished reading. It cannot be cloned, so the owner can safely free the value on receiving it.
 #[derive(Debug)]
 #[must_use = "the value is kept until its exporter gets this back"]
 pub struct ExportId {
@@ -214,7 +214,8 @@ mod tests {
     use std::sync::mpsc;
     use std::thread;
 
-    /// One length for a heap blob, and one for a mapped blob.
+    /// Two test value lengths: one that is allocated on the heap, and one that gets its own memory
+    /// mapping.
     const LENGTHS: [usize; 2] = [20_000, (3 << 20) + 17];
 
     fn source() -> BlobSource {

@@ -140,7 +140,7 @@ impl Slab {
         self.mapped
     }
 
-    /// Charges the slab to `memory` from now on.
+    /// Counts the slab's memory against the counters `memory` from now on.
     pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
         let previous = std::mem::replace(&mut self.memory, memory.clone());
         previous.transfer(memory, self.allocated, self.waiting());
@@ -439,8 +439,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Allocations keep their contents while others come and go, and all memory is released in
-        /// the end.
+        /// Checks that slab allocations keep their contents while others are allocated and freed,
+        /// and that all memory is released in the end.
         #[test]
         fn pieces_do_not_overlap_and_memory_returns(
             steps in prop::collection::vec((any::<bool>(), 0..16_384usize, any::<usize>()), 1..400),

@@ -18,8 +18,9 @@ pub enum Section {
     User = 0,
     /// A library of functions.
     Library = 1,
-    /// A setting that CONFIG REWRITE has stored, a user as a configuration file defines it, a
-    /// loaded script, or the stamp of a definition that the primaries share.
+    /// A setting that CONFIG REWRITE has stored. This section also holds ACL users from a
+    /// configuration file, scripts from SCRIPT LOAD, and the version stamps with which primaries
+    /// synchronize such definitions.
     Setting = 2,
 }
 
@@ -71,7 +72,7 @@ impl Catalog {
         self.revision += 1;
     }
 
-    /// The number of changes so far.
+    /// The number of changes to ACL users, function libraries and stored settings so far.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -83,13 +84,15 @@ impl Catalog {
         }
     }
 
-    /// Whether a definition has changed since [`Catalog::take_changed`].
+    /// Whether an ACL user, function library or stored setting has changed since the last
+    /// [`Catalog::take_changed`].
     #[inline]
     pub fn has_changes(&self) -> bool {
         !self.changed.is_empty()
     }
 
-    /// The definitions that were stored or removed since the last call.
+    /// Takes the kinds and names of the ACL users, function libraries and settings that were stored
+    /// or removed since the last call.
     pub(crate) fn take_changed(&mut self) -> BTreeSet<DefinitionId> {
         std::mem::take(&mut self.changed)
     }

@@ -20,7 +20,7 @@ const MAX_DUMPS: usize = 4;
 const STEP_BYTES: usize = 64 << 10;
 /// Maximum keys and empty slots that a dump visits in one step.
 const STEP_VISITS: usize = 512;
-/// Number of keys of a large slot that a dump encodes together.
+/// Approximate number of keys that an RDB dump encodes at a time from a hash slot with many keys.
 const PART_KEYS: usize = 64;
 /// Memory that a dump may use, in addition to twice the store's memory at its start.
 const BASE_BYTES: usize = 64 << 20;
@@ -165,7 +165,8 @@ impl Store {
         !self.dumps.is_empty()
     }
 
-    /// Adds the function libraries to the dump of `client`. Only one shard of a node does so.
+    /// Adds the function libraries to the RDB dump that `client` is reading. Call this on only one
+    /// shard, since all shards have the same libraries.
     pub fn add_libraries_to_dump(&mut self, client: ClientId) {
         if let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) {
             self.catalog.iter(Section::Library).for_each(|(_, code)| dump.out.add_library(code));

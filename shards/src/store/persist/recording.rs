@@ -1,8 +1,9 @@
 //! Turns changes of the store into journal records.
 //!
-//! Recording happens in the store, so no command or timer can forget it. Changes within collections
-//! are recorded where they are made ([`crate::store::types::collections`]). Keys of other shards are recorded
-//! only while a command has borrowed them. Without a recorder, this costs one branch.
+//! The store itself records them, so no command or timer can omit one. Changes within collections
+//! are recorded where they are made ([`crate::store::types::collections`]). Keys that other shards
+//! own are recorded only while they are temporarily here for a multi-key command. Without a journal
+//! or replicas, this costs one branch.
 
 #![forbid(unsafe_code)]
 
@@ -14,7 +15,8 @@ use crate::store::memory::slab::SlabPtr;
 use crate::store::{Key, KeyHash, Store, Value};
 
 impl Store {
-    /// Starts recording changes. `slots` are the slots that this shard owns.
+    /// Starts journaling the store's changes through `recorder`. `slots` are the hash slots that
+    /// this shard owns.
     pub fn record_changes(&mut self, recorder: Recorder, slots: SlotRange) {
         (self.recorder, self.own_slots) = (Some(Box::new(recorder)), slots);
     }
@@ -26,8 +28,8 @@ impl Store {
         self.recorder.as_deref_mut().filter(|recorder| own || recorder.is_admitted(slot))
     }
 
-    /// Records a key's new value and expiry. Passing a string and its expiry in `value` saves a
-    /// lookup.
+    /// Journals a key's new value and expiry. For a string, the caller can pass both in `value` to
+    /// save a lookup.
     #[inline]
     pub(in crate::store) fn note_set(
         &mut self,
@@ -101,8 +103,8 @@ impl Store {
         }
     }
 
-    /// Copies the key of the entry at `ptr`, if the journal, notifications or a dump need it for
-    /// its removal.
+    /// Copies the name of the key at `ptr` before it is removed; `None` if no journal, keyspace
+    /// notification or RDB dump needs the name.
     pub(in crate::store) fn name_at(
         &self,
         db: DbId,

@@ -41,7 +41,8 @@ pub(crate) struct Change<'a, T> {
     pub(in crate::store) now: UnixMs,
     /// Whether the collection has been modified.
     pub(in crate::store) changed: bool,
-    /// Encoder of the change records, if the store has a recorder.
+    /// Encodes the journal records of the collection's changes; `None` if the store's changes are
+    /// not journaled.
     pub(in crate::store) log: Option<PartLog<'a>>,
 }
 

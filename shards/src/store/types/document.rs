@@ -24,7 +24,7 @@ pub struct Document {
 
 static MISSING: Document = Document { root: None, content_bytes: 0 };
 
-/// A change of the value at one location.
+/// A change to the value at one location in a JSON document.
 #[derive(Debug)]
 pub(crate) enum Edit<'a> {
     Set(Json),
@@ -45,7 +45,8 @@ fn put_head(out: &mut Vec<u8>, tag: u8, location: &[u32]) {
 }
 
 impl<'a> Edit<'a> {
-    /// Appends the journal item; see docs/internals/storage-format.md.
+    /// Appends this JSON edit at `location` to a journal record; see
+    /// docs/internals/storage-format.md.
     fn encode(&self, location: &[u32], out: &mut Vec<u8>) {
         match self {
             Self::Set(value) => {
@@ -185,7 +186,7 @@ impl Document {
         self.root.as_ref().unwrap_or(&Json::Null)
     }
 
-    /// Appends the journal item that creates the document.
+    /// Appends the encoded edit that recreates the whole JSON document to a journal record.
     pub(crate) fn export(&self, out: &mut Vec<u8>) {
         put_head(out, 1, &[]);
         cbor::encode(self.root(), out);
@@ -271,7 +272,8 @@ impl<'a> View<'a, Document> {
 }
 
 impl Change<'_, Document> {
-    /// Applies and journals an edit; `None` if it does not fit the value at `location`.
+    /// Applies and journals an edit of a JSON document; `None` if the value at `location` does not
+    /// exist or has the wrong type for it.
     pub(crate) fn edit(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
         let start = self.log.as_ref().map(|log| log.out.len());
         self.note(Part::JsonEdited, |out| edit.encode(location, out));
@@ -283,7 +285,7 @@ impl Change<'_, Document> {
         applied
     }
 
-    /// Applies the items of a journal record; `None` if they are malformed.
+    /// Replays the JSON edits encoded in a journal record; `None` if they are malformed.
     pub(crate) fn replay(&mut self, mut items: Bytes<'_>) -> Option<()> {
         while !items.0.is_empty() {
             let (tag, depth) = (items.u8()?, items.u8()?);

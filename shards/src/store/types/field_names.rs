@@ -27,7 +27,8 @@ const MAX_BYTES: usize = 1 << 20;
 /// Minimum total size of a hash's field names for them to be interned. Shorter ones stay inline,
 /// since an ID takes two bytes.
 const MIN_NAMES_BYTES: usize = 10;
-/// Buckets of the lookup table, which is at most half full.
+/// Number of buckets in the hash table of interned field name lists, which keeps it at most half
+/// full.
 const PLACES: usize = 2 * MAX_LISTS;
 /// Size of the cache of recently seen hash field name lists. A list in it is interned once a second
 /// key uses it.
@@ -37,18 +38,20 @@ const NUMBER_BYTES: usize = 2;
 /// Number of interned field name lists that one write examines for an unused one to evict.
 const MAX_EVICTION_PROBES: usize = 32;
 
-/// One interned sequence of field names.
+/// One interned list of a Redis hash's field names, shared by all small hashes that have the same
+/// fields.
 struct List {
     /// The encoded names. Empty while the ID is free.
     names: Box<[u8]>,
     hash: u32,
-    /// Number of entries that refer to this list.
+    /// Reference count: the number of hashes that use this list of field names.
     users: u32,
 }
 
 /// Lookup tables for the interned field name lists, and for the candidates for interning.
 struct Tables {
-    /// Linear-probing hash table of 1 + list ID, or 0 for an empty bucket.
+    /// A linear-probing hash table of the interned field name lists. Each bucket holds a list's ID
+    /// plus one, or 0 if it is empty.
     places: [u16; PLACES],
     /// Candidates for interning: the hash of each recently seen field name list, and the hash of
     /// the key that used it.
@@ -58,14 +61,14 @@ struct Tables {
 /// The interned field name lists of one database.
 pub(crate) struct FieldNames {
     lists: Vec<List>,
-    /// IDs of removed lists, for reuse.
+    /// IDs of removed field name lists, for reuse.
     free: Vec<u16>,
     /// Position of the circular scan that looks for unused field name lists to evict.
     hand: usize,
     /// The lookup tables for name lists, allocated on first use.
     tables: Option<Box<Tables>>,
     bytes: usize,
-    /// Scratch buffer for the names of the hash being stored.
+    /// Scratch buffer for the field names of the Redis hash that is being stored.
     names: Vec<u8>,
     values: Vec<u8>,
     memory: Rc<Memory>,
@@ -91,7 +94,7 @@ impl FieldNames {
         Self { lists, free, hand: 0, tables: None, bytes: 0, names, values, memory }
     }
 
-    /// Charges the lists to `memory` from now on.
+    /// Counts the interned field name lists' memory against the counters `memory` from now on.
     pub(in crate::store) fn rebind(&mut self, memory: &Rc<Memory>) {
         std::mem::replace(&mut self.memory, memory.clone()).transfer(memory, self.bytes, 0);
     }
@@ -210,7 +213,8 @@ impl FieldNames {
         self.has_room(bytes)
     }
 
-    /// Interns new names. The caller has checked that they fit.
+    /// Interns a new list of field names, and returns its ID. The caller has checked that there is
+    /// room.
     fn add(&mut self, hash: u32, names: &[u8]) -> u16 {
         let list = List { names: names.into(), hash, users: 0 };
         let number = match self.free.pop() {
@@ -234,7 +238,7 @@ impl FieldNames {
         number
     }
 
-    /// Removes an unused list, if it exists, and frees its ID.
+    /// Removes the unused field name list with the ID `number`, if it exists, and frees the ID.
     fn remove(&mut self, number: usize) {
         let names = std::mem::take(&mut self.lists[number].names);
         let Some(tables) = self.tables.as_mut().filter(|_| !names.is_empty()) else { return };
@@ -261,7 +265,8 @@ impl FieldNames {
         self.memory.shrink(bytes);
     }
 
-    /// Updates the reference counts when an entry changes from list `before` to list `after`.
+    /// Updates the reference counts of interned field name lists when a key stops using the list
+    /// `before` and starts using `after`.
     #[inline]
     pub(in crate::store) fn recount(&mut self, before: Option<u16>, after: Option<u16>) {
         if let Some(number) = after {

@@ -16,8 +16,8 @@ use crate::store::Hasher;
 
 const HASH_BYTES: usize = 4;
 
-/// The layout of hash fields or set members in a tree leaf: sorted by their hash, with or without
-/// values.
+/// The layout of a large Redis hash's fields or set's members in a B+ tree leaf: sorted by their
+/// hash codes, with values if `VALUES` is set.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct ByHash<const VALUES: bool>;
 
@@ -46,7 +46,7 @@ impl<const VALUES: bool> Items for ByHash<VALUES> {
 }
 
 impl<const VALUES: bool> ByHash<VALUES> {
-    /// Splits an encoded item into its field and value.
+    /// Splits one encoded entry of a large Redis hash into its field name and value.
     #[inline]
     fn pair(item: &[u8]) -> (&[u8], &[u8]) {
         let (field, value) = string(item, HASH_BYTES);

@@ -1,8 +1,9 @@
 //! The hash type: fields with values and optional expiries.
 //!
-//! A small hash is stored inline in insertion order and searched linearly; `field_names` may intern
-//! its names. A large hash looks fields up by their hash (`fields`). Field expiries require the
-//! large form, and are kept in a sorted set scored by Unix milliseconds.
+//! A small hash is stored inside its key's entry in insertion order and searched linearly; the
+//! `field_names` module may intern its names. A large hash looks fields up by their hash codes (the
+//! `fields` module). Field expiries require the large form, and are kept in a sorted set scored by
+//! Unix milliseconds.
 
 #![forbid(unsafe_code)]
 
@@ -20,7 +21,7 @@ use crate::store::{Change, Expiry, Hasher, Packing, View};
 /// Maximum expired fields removed in one step.
 const MAX_EXPIRED: usize = 256;
 
-/// Inline layout of a small hash: alternating fields and values.
+/// The layout of a small hash that is stored inside its key's entry: alternating fields and values.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Pairs;
 
@@ -36,7 +37,7 @@ impl Items for Pairs {
     }
 }
 
-/// Splits an encoded item into its field and value.
+/// Splits one encoded entry of a small Redis hash into its field name and value.
 #[inline]
 fn pair(item: &[u8]) -> (&[u8], &[u8]) {
     let (field, value) = string(item, 0);
@@ -69,8 +70,8 @@ pub(crate) struct HashRef<'a>(FormRef<'a>);
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
     Small(SequenceRef<'a, Pairs>),
-    /// A hash that is packed into its entry with interned field names, as a bit in the entry's
-    /// header indicates.
+    /// A small hash stored inside its key's entry as values only, whose field names are interned
+    /// and shared with other hashes.
     Named(NamedValues<'a>),
     Large(&'a Large),
 }

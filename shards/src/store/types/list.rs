@@ -18,7 +18,8 @@ use crate::store::{Change, View};
 /// hashes, because every change rewrites the whole list, and lists change more often.
 const PACKED_BYTES: usize = 1 << 10;
 
-/// The layout of list elements in a tree leaf, which can be traversed in both directions.
+/// The layout of a Redis list's elements in a B+ tree leaf, which can be traversed in both
+/// directions.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Elements;
 
@@ -237,8 +238,9 @@ impl Change<'_, List> {
         }
     }
 
-    /// Updates the list's storage form and the encoding that OBJECT ENCODING reports, as if the
-    /// list had `more` further elements and `more_bytes` further bytes.
+    /// Re-evaluates the list's size limits, as if it had `more` further elements and `more_bytes`
+    /// further bytes. Updates the encoding that OBJECT ENCODING reports, and converts a list that
+    /// has outgrown its key's entry to a tree.
     fn weigh(&mut self, more: usize, more_bytes: usize) {
         if self.value.elements.packed_bytes() > Some(PACKED_BYTES) {
             self.value.elements.spread();

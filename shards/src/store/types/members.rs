@@ -18,9 +18,9 @@ const PAGE: u32 = 16;
 /// Number of pages per chunk of a sorted set's member arena. Pages are listed in chunks so that
 /// growth never copies a long list.
 const CHUNK: usize = 256;
-/// Memory overhead of every page.
+/// Fixed memory overhead of each page of a sorted set's member arena, in bytes.
 const PAGE_COST: usize = size_of::<Vec<u8>>();
-/// Allocator overhead of a non-empty page.
+/// Allocator overhead of each non-empty page of a sorted set's member arena, in bytes.
 const ALLOCATION_COST: usize = 16;
 /// An arena of sorted set members with their scores.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl Members {
         &self.chunks[page / CHUNK][page % CHUNK]
     }
 
-    /// A member's byte offset in its page.
+    /// The byte offset of the sorted set member with ID `number` within its arena page.
     #[inline]
     fn start(page: &[u8], number: u32) -> usize {
         (0..number % PAGE).fold(0, |at, _| string_end(page, at))
@@ -81,7 +81,8 @@ impl Members {
         decode(string(page, Self::start(page, number)).0)
     }
 
-    /// Changes the page of a member and accounts for its memory.
+    /// Applies `change` to the arena page that holds the sorted set member with ID `number`, and
+    /// updates the memory accounting.
     fn edit(&mut self, number: u32, change: impl FnOnce(&mut Vec<u8>)) {
         let page = (number / PAGE) as usize;
         let page = &mut self.chunks[page / CHUNK][page % CHUNK];
@@ -99,7 +100,8 @@ impl Members {
         splice(page, start..end, &[length.bytes(), parts[0], parts[1]]);
     }
 
-    /// Bitmask of the used IDs in the page of `number`.
+    /// Bitmask of the member IDs that are in use in the arena page to which the ID `number`
+    /// belongs.
     fn used_places(&self, number: u32) -> u16 {
         let (page, mut at, mut place, mut used) = (self.page(number), 0, 0, 0);
         while at < page.len() {
@@ -156,8 +158,8 @@ impl Members {
         });
     }
 
-    /// Visits the members of about `count` IDs from `cursor`, and returns the next cursor; 0 is
-    /// both start and end.
+    /// Visits the sorted set's members in ID order, covering about `count` IDs from `cursor`.
+    /// Returns the next cursor; 0 is both start and end.
     pub(in crate::store) fn scan<'a>(
         &'a self,
         cursor: u64,

@@ -91,7 +91,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongKind;
 
-/// A collection too large for an entry.
+/// A collection that is stored in its own allocation, rather than inside its key's entry.
 #[derive(Clone, Debug)]
 pub enum Object {
     /// A large list.
@@ -162,8 +162,8 @@ impl Object {
     }
 }
 
-/// A collection type. The same type represents a large collection, and a small one while it is
-/// unpacked for a change.
+/// A Redis collection type, such as a list or a hash. An implementing type represents a large
+/// collection, and also a small one that has been unpacked from its key's entry for modification.
 pub(crate) trait Collection: Sized + 'static {
     const KIND: Kind;
     /// A borrowed view of a collection, whether it is packed into its entry or stored separately.

@@ -12,8 +12,8 @@
 
 use std::ops::Range;
 
-/// The marker byte for a length that is encoded in 32 bits instead of one byte. The length follows
-/// the marker in a length prefix, and precedes it in a length suffix.
+/// The marker byte for a string length of 255 or more, which is encoded in 32 bits instead of one
+/// byte. The length follows the marker in a length prefix, and precedes it in a length suffix.
 const LONG: u8 = u8::MAX;
 /// Encoded size of a length of 255 or more.
 const LONG_BYTES: usize = 5;
@@ -52,7 +52,7 @@ pub(in crate::store) fn string_end(bytes: &[u8], at: usize) -> usize {
     start + len
 }
 
-/// An encoded length, for assembling a string from parts.
+/// An encoded string length, to be written before or after the string's bytes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct Length {
     bytes: [u8; LONG_BYTES],

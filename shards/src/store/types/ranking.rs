@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 use super::packed::{Length, frame_end, frame_start, framed};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 
-/// Inline layout of a small sorted set.
+/// The layout of a small sorted set that is stored inside its key's entry.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Small;
 
@@ -107,12 +107,13 @@ pub(crate) enum Edge<'a> {
     Last,
     /// The position before the first member with this score, or after the last if `behind`.
     Score { score: f64, behind: bool },
-    /// The position before this member, or after it if `behind`. All members must have the same
-    /// score.
+    /// A lexicographic range bound: the position before this member, or after it if `behind`.
+    /// Meaningful only if all members have the same score, as for ZRANGEBYLEX.
     Member { name: &'a [u8], behind: bool },
 }
 
-/// Finds the position of a range bound. `read` decodes an item's score and name.
+/// Finds the position of a range bound in a sorted set's B+ tree. `read` decodes an item's score
+/// and member name.
 pub(in crate::store) fn seek<'a, I: Items<Low = f64>>(
     order: SequenceRef<'a, I>,
     read: impl Fn(&'a [u8]) -> (f64, &'a [u8]),

@@ -22,16 +22,15 @@ use std::cmp::Ordering;
 use std::hint::select_unpredictable;
 use std::marker::PhantomData;
 
-/// Maximum height of the B+ tree, in levels of inner nodes. This is ample, since a node that splits
-/// leaves 32 children in each half.
+/// Maximum height of the B+ tree, in levels of inner nodes. Never reached in practice, since a
+/// split leaves each node with 32 children.
 const MAX_HEIGHT: usize = 8;
 
 /// The encoding and order of the items in the leaves of a B+ tree.
 pub(in crate::store) trait Items {
     /// The sort key, or a prefix of it, that inner nodes store for each subtree.
     type Low: Copy + Default + PartialEq;
-    /// Size in bytes above which a B+ tree leaf splits. The allocator adds a header of one word to
-    /// it.
+    /// Size in bytes above which a B+ tree leaf splits, excluding the allocator's one-word header.
     const LEAF_BYTES: usize;
     /// Whether a leaf can be traversed backwards ([`Items::start`]) as fast as forwards
     /// ([`Items::end`]).
@@ -87,7 +86,7 @@ struct Node<L>(Vec<Branch<L>>);
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Sequence<I: Items> {
     root: Below<I::Low>,
-    /// Total size of the items.
+    /// Total size in bytes of the items in the B+ tree.
     content: usize,
     /// Memory of the leaves, including allocator and node overhead.
     bytes: usize,
@@ -131,7 +130,7 @@ impl<L> Below<L> {
     }
 }
 
-/// A position in a sequence's B+ tree. Any change of the tree invalidates it.
+/// A position in a B+ tree of items (`Sequence`). Any change of the tree invalidates it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::store) struct Place {
     /// The index of the child taken at each level of the B+ tree.

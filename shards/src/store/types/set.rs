@@ -1,7 +1,7 @@
 //! The set type.
 //!
-//! A small set is stored inline in insertion order and searched linearly. A large set looks members
-//! up by their hash (`fields`, without values).
+//! A small set is stored inside its key's entry in insertion order, and searched linearly. A large
+//! set looks members up by their hash codes, using the `fields` module without values.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use super::packed::{Length, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::store::{Change, Packing, View};
 
-/// Inline layout of a small set.
+/// The layout of a small set that is stored inside its key's entry.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Strings;
 

@@ -14,7 +14,8 @@ pub const MAX_SKETCH_BYTES: usize = 128 << 20;
 /// Size of the blocks in which a whole Bloom filter or Count-Min sketch is written to the journal.
 const BLOCK_BYTES: usize = 250;
 
-/// The buffer of a Bloom filter or Count-Min sketch. `PART` is the kind of its journal records.
+/// The buffer of a Bloom filter or Count-Min sketch. `PART` is the type code of the journal records
+/// that describe writes to it.
 #[derive(Clone, Debug)]
 pub struct Sketch<const PART: u8>(pub(crate) Vec<u8>);
 
@@ -78,7 +79,8 @@ fn put_item(out: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     put_string(out, bytes);
 }
 
-/// Callback that is given a function which encodes one item of a journal record.
+/// Callback that is called once for each item of a journal record, with a closure that appends the
+/// item's encoding to a buffer.
 type ItemVisitor<'a> = dyn FnMut(&dyn Fn(&mut Vec<u8>)) + 'a;
 
 /// Visits the journal record items that recreate the next `blocks` blocks of a Bloom filter's or
@@ -130,7 +132,8 @@ where
         });
     }
 
-    /// Applies the items of a journal record; `None` if they are malformed.
+    /// Replays the byte writes encoded in a journal record into the filter or sketch; `None` if
+    /// they are malformed.
     pub(crate) fn replay(&mut self, mut items: Bytes<'_>) -> Option<()> {
         while !items.0.is_empty() {
             let (offset, bytes) = (items.u32()? as usize, take_string(&mut items)?);

@@ -62,7 +62,8 @@ pub(super) struct State<'a> {
     pub(super) definitions: Vec<&'a Directive>,
     /// The action accumulated from the directives evaluated so far.
     pub(super) action: Action,
-    /// The response headers that are set before the handler runs, in lower case. A backend adds to them.
+    /// Lowercase names of the response headers that Caddy sets before the handler runs. A backend's
+    /// values for them are appended instead of replacing them.
     pub(super) early_headers: Vec<String>,
     pub(super) root: String,
     /// The last file named by `try_files`, which is served if none of the earlier ones exists.

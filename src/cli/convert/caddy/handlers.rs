@@ -66,7 +66,8 @@ impl State<'_> {
         }
     }
 
-    /// Changes a response header. A deferred change also applies to the headers of a backend.
+    /// Applies one line of Caddy's `header` directive. With `is_deferred`, the change also applies
+    /// to the headers that a backend sends.
     fn response_header(&mut self, words: &[&str], is_deferred: bool) -> Result<(), Unsupported> {
         let change = self.header(words)?;
         if let HeaderChange::Set(name, _) = &change {

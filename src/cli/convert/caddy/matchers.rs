@@ -40,10 +40,12 @@ fn wildcards(value: &str) -> String {
     value.split('*').map(escape).collect::<Vec<_>>().join(".*")
 }
 
-/// The characters of one segment. Caddy matches the decoded path, in which `%2F` ends a segment.
+/// A regex for the characters within one URL path segment. Caddy matches the decoded path, in which
+/// `%2F` also ends a segment.
 const WITHIN_SEGMENT: &str = "(?:[^/%]|%[^2]|%2[^F])*";
 
-/// A regular expression for the argument of `path`. A wildcard in the middle stays within a segment.
+/// Converts an argument of Caddy's `path` matcher into a regex. A `*` in the middle matches within
+/// one path segment.
 fn path_regex(path: &str) -> String {
     let (path, end) = path.strip_suffix('*').map_or((path, ""), |rest| (rest, ".*"));
     let (start, path) = path.strip_prefix('*').map_or(("", path), |rest| (".*", rest));
@@ -181,7 +183,7 @@ impl State<'_> {
         }
     }
 
-    /// Replaces the placeholders of an argument.
+    /// Converts a Caddyfile argument into a template, in which its placeholders become variables.
     pub(super) fn text(&self, argument: &str) -> Result<Text, Unsupported> {
         let argument = argument.replace("?{query}", "{?query}");
         let (mut pieces, mut rest) = (Vec::new(), argument.as_str());

@@ -82,7 +82,8 @@ fn quoted(text: &str, quote: char) -> Option<(usize, String)> {
     }
 }
 
-/// The length and the value of the heredoc at the start of `text`, without the indentation of its end.
+/// Parses the heredoc at the start of `text`. Returns its length in `text`, and its value with the
+/// closing marker's indentation removed from each line.
 fn heredoc(text: &str) -> Option<(usize, String)> {
     let mut lines = text.split('\n');
     let opening = lines.next()?;

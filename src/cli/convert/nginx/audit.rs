@@ -37,7 +37,7 @@ const PLACED: [(&str, &str); 5] = [
     ("if", "return rewrite set break *_pass"),
 ];
 
-/// Whether `name` matches one of the words of a list.
+/// Whether the directive `name` matches one of the whitespace-separated patterns in `list`.
 fn is_in(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| match word.split_once('*') {
         Some((start, end)) => name.starts_with(start) && name.ends_with(end),

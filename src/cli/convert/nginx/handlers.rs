@@ -91,8 +91,8 @@ impl Converter<'_> {
         self.report.check(cause, rules).unwrap_or_else(|| within.reject(501))
     }
 
-    /// Returns the directory of `root` or `alias`, and the path below it. `None` if neither
-    /// directive applies.
+    /// Returns the directory of nginx's `root` or `alias`, and the rewrite from the request path to
+    /// the file path below it. `None` if neither directive applies.
     fn root(
         &self,
         scope: &Scope<'_>,
@@ -110,7 +110,7 @@ impl Converter<'_> {
         Ok(Some((absolute(self.dir, &root), path)))
     }
 
-    /// The file that a location serves for a constant path.
+    /// The file that an nginx location serves if `path` rewrites all requests to one fixed path.
     pub(super) fn file_of(
         &self,
         scope: &Scope<'_>,
@@ -289,7 +289,8 @@ fn is_guarded(scope: &Scope<'_>) -> bool {
         .any(|it| audit::is_guard(it, false) && applies(it))
 }
 
-/// The root and the path of the files of a location with `alias`.
+/// Converts an nginx `alias` into a root directory, and the rewrite from the request path to the
+/// file path below it.
 fn alias(
     scope: &Scope<'_>,
     alias: &Directive,

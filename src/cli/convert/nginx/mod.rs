@@ -22,7 +22,7 @@ use scope::Scope;
 /// State of one nginx configuration conversion.
 struct Converter<'a> {
     report: &'a Report,
-    /// The directory that relative paths refer to.
+    /// The directory against which relative paths in the nginx configuration are resolved.
     dir: &'a Path,
     output: RefCell<Conversion>,
     /// Number of evaluation steps spent on the current site. It is limited, because each condition

@@ -15,7 +15,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Directive>, SyntaxErr
 }
 
 struct Includer<'a> {
-    /// The directory of the main file.
+    /// The directory of the main nginx configuration file.
     dir: &'a Path,
     directives: usize,
 }

@@ -60,7 +60,7 @@ impl<'a> Scope<'a> {
             .find_map(|level| level.block.iter().find(|it| is_wanted(&it.name)))
     }
 
-    /// Replaces the variables of an argument.
+    /// Converts an nginx argument into a template, resolving its `$variables` in this scope.
     pub(super) fn text(&self, argument: &str) -> Result<Text, Unsupported> {
         // `$args` alone cannot be converted, but in these forms it is the whole query.
         let argument = [

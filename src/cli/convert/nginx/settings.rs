@@ -138,8 +138,8 @@ impl Converter<'_> {
         Ok(Limit { name: name.into(), rate, period, burst, key })
     }
 
-    /// Converts an `error_page` directive. Returns `None` if the page is converted elsewhere or not
-    /// needed.
+    /// Converts an nginx `error_page`. Returns `None` for a 404 fallback, which the file server's
+    /// rules handle, and for status 497, which is ignored.
     fn error_page(
         &self,
         scope: &Scope<'_>,

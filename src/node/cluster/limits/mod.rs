@@ -1,4 +1,5 @@
-//! Serves the admin API's calls on rate limits from the shards and the limit service.
+//! Handles the admin API's rate limit requests by querying the shards and the node's rate limit
+//! service.
 
 mod explain;
 mod guarantee;
@@ -23,7 +24,8 @@ use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
 
-/// Timeout of an admin API call. Longer than the limit service's own timeout for another node.
+/// Timeout of an admin API request about rate limits. Longer than the rate limit service's own
+/// timeout for a call to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct NodeLimits {

@@ -18,7 +18,7 @@ pub(super) struct Files {
     clients: Option<PathBuf>,
 }
 
-/// The contents of [`Files`].
+/// The bytes read from a certificate's [`Files`]: the certificate, its key and any client CAs.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct FileContents {
     certificate: Vec<u8>,

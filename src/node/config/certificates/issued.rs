@@ -15,7 +15,7 @@ use crate::node::config::listeners::Listeners;
 use crate::node::options::ServeOptions;
 use crate::node::startup::data_dir;
 
-/// The ACME state, parsed for TLS.
+/// The ACME certificates and challenge certificates, parsed for use in TLS handshakes.
 pub(super) struct IssuedCertificates {
     settings: AcmeSettings,
     state: Arc<AcmeState>,
@@ -115,12 +115,12 @@ impl IssuedCertificates {
 }
 
 impl CertificateStore {
-    /// The names that need a certificate, which [`Self::plan_acme`] keeps up to date.
+    /// The hostnames that need an ACME certificate, which [`Self::plan_acme`] keeps up to date.
     pub(crate) fn acme_names(&self) -> AcmeNames {
         self.issued.as_ref().map(|issued| issued.names.clone()).unwrap_or_default()
     }
 
-    /// Whether a certificate of `--acme` will become valid later.
+    /// Whether an ACME certificate has been issued but is not valid yet.
     pub(crate) fn awaits_validity(&self) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.is_waiting)
     }
@@ -136,8 +136,8 @@ impl CertificateStore {
         self.publish()
     }
 
-    /// Finds the names of `config` that need a certificate, and returns the challenges and redirects
-    /// for plain HTTP. `None` without `--acme`.
+    /// Updates the hostnames in `config` that need an ACME certificate. Returns the challenge
+    /// responses and HTTPS redirects to serve over plain HTTP, or `None` without `--acme`.
     pub(crate) fn plan_acme(
         &self,
         config: &CompiledConfig,

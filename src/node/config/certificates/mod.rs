@@ -51,7 +51,8 @@ pub(crate) struct CertificateStore {
     uses_tls: Vec<Option<u16>>,
     /// When the next Gateway certificate that is not yet valid becomes valid, in Unix seconds.
     next_valid: Option<u64>,
-    /// Error messages for the certificates that are not offered. See [`Self::faults`].
+    /// An error message for each certificate that cannot be served to clients. See
+    /// [`Self::faults`].
     faults: Vec<String>,
     /// The admin port's TLS configuration. A mutex is acceptable because the admin thread may
     /// block.
@@ -61,7 +62,8 @@ pub(crate) struct CertificateStore {
 /// The TLS settings of one Gateway port.
 struct GatewayPort {
     within: InnerProtocol,
-    /// The certificates, each for one host name or as the fallback.
+    /// The port's certificates, each either for one hostname or as the default when SNI matches
+    /// none.
     identities: Vec<OfferedIdentity>,
     /// The client CAs in PEM, if clients must present a certificate.
     clients: Option<String>,
@@ -187,7 +189,8 @@ impl CertificateStore {
         faults(&new.iter().filter(blocks).cloned().collect::<Vec<_>>())
     }
 
-    /// The name of each configured certificate with its expiry in Unix seconds; 0 if it is not offered.
+    /// The name of each configured certificate with its expiry in Unix seconds; 0 if it cannot be
+    /// served.
     pub(crate) fn expiries(&self) -> BTreeMap<String, u64> {
         let flags = self.files.iter().enumerate().filter_map(|(place, watched)| {
             Some((watched.files.path().display().to_string(), self.node.as_ref()?.expiry(place)))
@@ -201,7 +204,7 @@ impl CertificateStore {
         expiries
     }
 
-    /// Returns an error message for each certificate that is not offered.
+    /// Returns an error message for each certificate that cannot be served to clients.
     pub(crate) fn faults(&self) -> Vec<String> {
         self.faults
             .iter()

@@ -13,8 +13,8 @@ use crate::node::config::flag_file::WatchedFiles;
 /// Maximum errors logged per file.
 const MAX_DISPLAYED: usize = 3;
 
-/// Identity, size and timestamps of a file. The file may be large, so it is reread only if they
-/// change.
+/// Identity, size and timestamps of a watched file. The file may be large, so it is reread only
+/// when these change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FileStamp {
     place: (u64, u64),

@@ -123,8 +123,9 @@ impl Proxy for NodeProxy {
     }
 }
 
-/// Adds endpoints to `inputs`, except for the node's own listeners, where requests would loop. That
-/// check takes system calls, so it is skipped for endpoints that are unchanged from `checked`.
+/// Adds backend endpoints to `inputs`, except addresses of the node's own listeners, where requests
+/// would loop. That check needs system calls, so it is skipped for endpoints that are unchanged
+/// from `checked`.
 fn add_endpoints(
     inputs: &mut ActiveInputs,
     all: Groups,

@@ -65,7 +65,7 @@ impl History {
         eventually("writes are acknowledged", SOON, || self.shared.longest() >= before + 10);
     }
 
-    /// Stops the clients and retains their records.
+    /// Stops the writing clients, and keeps the record of their acknowledged writes.
     pub(super) fn without_clients(mut self) -> Self {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         self.clients.drain(..).for_each(|client| client.join().expect("a client"));

@@ -35,7 +35,8 @@ fn keyspace(cluster: &str) -> String {
     )
 }
 
-/// Applies `spec.cluster` until the outcome is the expected one. A busy node can miss a deadline.
+/// Retries applying `cluster` as the Keyspace document's `spec.cluster` until `is_expected` accepts
+/// the outcome, since a request can time out on a busy node.
 #[track_caller]
 fn apply_until(node: &Node, cluster: &str, is_expected: impl Fn(&Message) -> bool) {
     eventually(&format!("`{cluster}` has its outcome"), SOON, || {
@@ -116,7 +117,8 @@ impl Cluster {
         self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.as_ref()?)))
     }
 
-    /// Applies `spec.cluster` and waits until all three nodes are in sync.
+    /// Enables replication by applying `cluster` as the Keyspace document's `spec.cluster`, and
+    /// waits until all three nodes are in sync.
     fn replicate(&self, cluster: &str) {
         apply_until(self.node(0), cluster, |output| output.good);
         self.wait_until_in_sync();
@@ -147,8 +149,8 @@ impl Cluster {
         primary.expect("a primary")
     }
 
-    /// Runs a check against the current primary, and repeats it if clients were disconnected
-    /// meanwhile.
+    /// Runs `check` with the index of the current primary. Retries if it panics and a failover or
+    /// loss of sync has happened meanwhile.
     fn undisturbed<T>(&self, check: impl Fn(usize) -> T) -> T {
         // A node logs each change of its primary, and when it leaves the in-sync set.
         let changes = |node: &Node| {

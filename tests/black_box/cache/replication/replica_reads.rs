@@ -1,4 +1,5 @@
-//! The direct port and the Sentinel port: reads on replicas, true roles, and requested failovers.
+//! Tests of the `--resp-direct` and Sentinel ports: reads on replicas, the reported replication
+//! roles, and manual failovers.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -127,7 +128,8 @@ fn follow_counter(address: SocketAddr, command: &str, newest: &AtomicI64, is_don
     }
 }
 
-/// Repeats a request for a failover until another node is the primary, and is the `wanted` one.
+/// Repeats `request(primary, target)` until another node has become the primary. With
+/// `is_targeted`, that must be the target node.
 fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targeted: bool) {
     eventually("the requested failover is done", 3 * SOON, || {
         let primary = cluster.wait_until_in_sync();
@@ -151,7 +153,7 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 #[test]
 #[ignore = "takes up to a minute: ./test soak"]
 fn replicas_serve_current_reads_through_requested_failovers() {
-    /// Ends the threads also when the test fails.
+    /// A guard that sets the stop flag on drop, so that the test's threads also end if it panics.
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
         fn drop(&mut self) {

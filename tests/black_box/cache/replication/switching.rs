@@ -1,4 +1,5 @@
-//! Stored settings, memcached items, JSON documents and idempotent producers survive a failover.
+//! Stored settings, memcached items, JSON documents and the deduplication state of stream producers
+//! survive a failover.
 
 use super::*;
 use crate::cache::memcached::ask;

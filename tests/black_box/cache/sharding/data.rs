@@ -6,8 +6,9 @@ use support::Value;
 use support::cluster_client::ClusterClient;
 use support::resp::render;
 
-/// The groups of hash slots (slot number modulo 256, which migrate together) that hold the sample
-/// keys. When a third primary is added, one group of each original primary moves and one stays.
+/// The groups of hash slots that hold the sample keys. A group is all slots with the same number
+/// modulo 256, and migrates as a unit. When a third primary is added, one of these groups leaves
+/// each original primary and one stays.
 const STRIPES: [u16; 4] = [10, 120, 140, 250];
 /// An expiry time in the year 2100, in Unix milliseconds.
 const LATER: &str = "4102444800000";

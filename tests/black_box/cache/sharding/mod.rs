@@ -49,7 +49,8 @@ fn keyspace(spec: &str) -> String {
     )
 }
 
-/// Returns a `spec.cluster` without replicas, which never fails over.
+/// Returns a Keyspace document's `spec.cluster` with `primaries` primaries and no replicas, so that
+/// no failover can occur.
 fn unreplicated(primaries: usize) -> String {
     format!("cluster: {{primaries: {primaries}, replicas: 0, acknowledge: primary}}")
 }
@@ -112,7 +113,8 @@ impl Cluster {
         ClusterClient::new(self.seeds())
     }
 
-    /// Runs `apply` until its outcome is the expected one. A busy node can miss a deadline.
+    /// Retries `corelane apply` until `is_expected` accepts its outcome, since a request can time
+    /// out on a busy node.
     #[track_caller]
     fn apply_until(&self, flags: &[&str], spec: &str, is_expected: impl Fn(&Message) -> bool) {
         eventually(&format!("`{spec}` has its outcome"), SOON, || {

@@ -1,4 +1,4 @@
-//! Plain clients on the proxy port (`--resp-proxy`).
+//! Tests of clients without Redis Cluster support on the proxy port (`--resp-proxy`).
 
 use std::collections::BTreeSet;
 use std::io::Write;

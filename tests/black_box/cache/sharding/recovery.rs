@@ -1,4 +1,4 @@
-//! Backups of everything, and the recovery of a sharded cache.
+//! Tests of `cluster backup --all`, and of the recovery of a sharded cache.
 
 use std::fs;
 
@@ -19,7 +19,8 @@ fn run(node: &Node, words: &str) -> Message {
     run_with(node.admin, &words.split(' ').collect::<Vec<_>>(), "")
 }
 
-/// The nodes of the first and the second replica set, and the spare.
+/// The indexes of three nodes: the primaries of the first and the second replica set, and the node
+/// that owns no slots.
 fn by_role(cluster: &Cluster) -> [usize; 3] {
     let owner = |command| (0..3).find(|n| try_call(cluster.node(*n).resp, command).is_some());
     let [first, second] = ["GET d", "GET b"].map(|command| owner(command).expect("an owner"));

@@ -17,7 +17,7 @@ const HOUR: SignedDuration = SignedDuration::from_hours(1);
 type Runs = BTreeMap<Timestamp, Vec<u64>>;
 
 impl Cluster {
-    /// Adds the default job, `JOB`.
+    /// Adds the test's default scheduled job, `JOB`, and waits for its first run.
     pub(super) fn schedule_job(&self) {
         self.schedule(JOB, "");
     }
@@ -60,8 +60,8 @@ impl Cluster {
         scheduler.expect("one schedules")
     }
 
-    /// Sets the clock of the node that runs the job scheduler back by an hour, and then that of the
-    /// next such node forward. Checks that another node takes over each time.
+    /// Sets the clock of the node that runs the job scheduler back by an hour, and then its
+    /// successor's clock forward by an hour. Checks that another node takes over each time.
     pub(super) fn set_clock_of_scheduler(&self) {
         for step in ["-3600\n", "+3600\n"] {
             let skewed = self.scheduler();
@@ -75,7 +75,8 @@ impl Cluster {
         }
     }
 
-    /// Checks that all runs that were due so far have happened.
+    /// Checks that every scheduled job run that was due so far has happened, and that at most
+    /// `faults` runs were repeated.
     pub(super) fn check_runs(&self, faults: usize) {
         self.check_runs_of(JOB, faults);
         self.check_light_runs(faults);

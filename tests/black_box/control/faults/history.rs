@@ -31,7 +31,7 @@ pub(super) type Seen = BTreeMap<u64, Option<String>>;
 pub(super) struct History {
     /// Tells the writers to stop.
     pub(super) is_written: AtomicBool,
-    /// The revision after which the watchers stop.
+    /// The configuration revision after which the test's watchers stop.
     pub(super) last_revision: OnceLock<u64>,
     written: Mutex<Vec<Written>>,
     /// API client of each machine's node, or `None` while that node is down.

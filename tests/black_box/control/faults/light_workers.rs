@@ -33,7 +33,8 @@ impl Cluster {
         light.map(|worker| worker["node"].as_u64()).collect()
     }
 
-    /// Kills one standalone worker and partitions the other, until the scheduler has expired both.
+    /// Kills one `corelane worker` process and cuts the other off the network, and waits until the
+    /// job scheduler has expired both.
     pub(super) fn lose_light_workers(&mut self, history: &History) {
         let killed = self.light_workers.remove(0);
         killed.signal(Signal::KILL);

@@ -113,7 +113,8 @@ impl Site {
         serial(&self.get(path, first)) == serial(&self.get(path, second))
     }
 
-    /// Sends requests on `count` connections, and waits until the node has seen them.
+    /// Sends requests on `count` connections without reading the responses, and waits until the
+    /// node has received them.
     fn begin(&self, count: u64, path: &str, headers: &str) -> Vec<HttpClient> {
         let seen = || counter(&self.node, "corelane_http_requests_total", &[]);
         let (before, headers) = (seen(), headers.replace('\n', "\r\n"));

@@ -1,4 +1,4 @@
-//! Purges, the memory limit, metrics, reloads and upgrades.
+//! Tests of the HTTP response cache's purges, memory limit, metrics, reloads and upgrades.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! Seeded runs of the response cache on one to four shards. `model` has the rules.
+//! Seeded simulations of the HTTP response cache on one to four shards. The module `model` defines
+//! the expected behaviour.
 
 mod model;
 mod peers;
@@ -188,8 +189,8 @@ impl World {
     }
 }
 
-/// Runs the simulation for one seed, and returns the number of responses that were served from
-/// another client's backend request.
+/// Runs the simulation for one seed, and returns the number of responses that were served from the
+/// cache after another client had fetched them.
 fn run(seed: u64, _: &mut Trace) -> Result<u64, String> {
     let mut world = World::new(seed);
     while world.model.requests.len() < REQUESTS || world.clients.iter().any(|it| it.open.is_some())

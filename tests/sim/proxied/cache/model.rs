@@ -1,6 +1,7 @@
-//! The rules of the response cache, in terms of what clients and the backend can see.
+//! The expected behaviour of the HTTP response cache, as clients and the backend can observe it.
 //!
-//! Events are ordered by steps. Time only passes while the node is idle, so ages are exact.
+//! Events are ordered by simulation step. Time passes only while the node is idle, so response ages
+//! are exact.
 
 use shards::time::Nanos;
 use support::http::header;
@@ -50,7 +51,7 @@ pub(super) struct Model {
     pub(super) requests: Vec<Request>,
     pub(super) fetches: Vec<Fetch>,
     pub(super) removals: Vec<Removal>,
-    /// Number of responses that were served from another client's backend request.
+    /// Number of responses that were served from the cache after another client had fetched them.
     pub(super) shared: u64,
 }
 

@@ -48,7 +48,7 @@ impl Peer {
         Self { link, ..Self::default() }
     }
 
-    /// Lets a client read. Returns whether its connection is still open.
+    /// Makes a simulated client read its response. Returns whether its connection is still open.
     pub(super) fn read_response(
         &mut self,
         net: &mut Net,
@@ -72,8 +72,8 @@ impl Peer {
         is_open
     }
 
-    /// Lets a backend read a request, or send more of its response. Returns whether its connection
-    /// is still open.
+    /// Makes the simulated backend read a request, or send more of its response. Returns whether
+    /// its connection is still open.
     pub(super) fn serve(
         &mut self,
         net: &mut Net,

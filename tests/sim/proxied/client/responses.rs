@@ -9,7 +9,8 @@ use super::super::server::tunnelled;
 use super::Client;
 
 impl Client {
-    /// Handles the next response. Returns `false` if it is not complete yet.
+    /// Parses and validates the next response that the simulated client has received. Returns
+    /// `false` if it is not complete yet.
     pub(super) fn process_input(
         &mut self,
         log: &mut RequestLog,
@@ -56,7 +57,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Handles a complete final response.
+    /// Validates a complete final (non-1xx) response, and records the request's outcome.
     fn answered(
         &mut self,
         log: &mut RequestLog,
@@ -129,7 +130,7 @@ impl Client {
         log.own_answer(n, &cause, now)
     }
 
-    /// Handles the end of the connection, by EOF or reset.
+    /// Validates an EOF or reset that the simulated client has received from the proxy.
     pub(super) fn ended(
         &mut self,
         net: &mut Net,

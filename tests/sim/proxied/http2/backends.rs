@@ -5,7 +5,8 @@ use dataplane::http::h2::frame::{GOAWAY, setting};
 use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
 use super::{Scene, accept, scene};
 
-/// A client and a backend with one gRPC call between them.
+/// Sets up a simulated node with an open gRPC call from a raw HTTP/2 client to a raw backend, and
+/// returns all three.
 fn call(metadata: &str) -> (Scene, RawPeer, RawPeer) {
     let mut scene = scene("grpc", WINDOW, 1);
     let client = RawPeer::client(&mut scene, &[]);

@@ -126,7 +126,8 @@ pub(super) fn end_body(
     }
 }
 
-/// Echoes the header `x-echo`, the body and the trailers. Sends GOAWAY after `max_requests`.
+/// An HTTP/2 backend that echoes the header `x-echo`, the body and the trailers. Sends GOAWAY after
+/// `max_requests`.
 pub(super) async fn h2_backend(
     pipe: Pipe,
     builder: h2::server::Builder,

@@ -8,7 +8,7 @@ use super::super::response::{Action, Dice};
 use super::{Conn, tunnelled};
 
 impl Conn {
-    /// Handles a close by the proxy.
+    /// Handles the proxy closing its connection to the simulated backend.
     pub(super) fn proxy_left(&mut self, net: &mut Net, log: &mut RequestLog, state: Read) {
         let tunnel = self.tunnel.is_some() && state == Read::Ended;
         if tunnel && (self.unwritten() || !self.finished) {

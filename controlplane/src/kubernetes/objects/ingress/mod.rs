@@ -38,7 +38,7 @@ pub(in crate::kubernetes) struct Ingress {
     pub(in crate::kubernetes) canary: Option<Canary>,
     /// The path to which requests for `/` are redirected.
     pub(in crate::kubernetes) app_root: Option<String>,
-    /// The problems that become Events.
+    /// The problems of the Ingress, which are reported as Kubernetes Events.
     pub(in crate::kubernetes) warnings: Vec<Problem>,
 }
 
@@ -58,7 +58,8 @@ pub(in crate::kubernetes) struct IngressPath {
     pub(in crate::kubernetes) path: Path,
     /// The name and port of the Service; `None` for another kind of backend.
     pub(in crate::kubernetes) service: Option<(String, TargetPort)>,
-    /// Filters and timeouts; `None` if an annotation is invalid.
+    /// The HTTPRoute rule (filters and timeouts) built from the Ingress's annotations; `None` if an
+    /// annotation is invalid.
     pub(in crate::kubernetes) rule: Option<RouteRule>,
     pub(in crate::kubernetes) access: Option<Access>,
     pub(in crate::kubernetes) auth: Vec<Auth>,

@@ -22,8 +22,9 @@ const CORS_HEADERS: [&str; 9] = [
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 
-/// Builds the HTTPRoute rule for an Ingress path that begins with a match of the regex `start`.
-/// `start` is `None` for the default backend, which is not rewritten.
+/// Builds the HTTPRoute rule for an Ingress path from the annotations. `start` is the path as a
+/// prefix regex, for `rewrite-target`; it is `None` for the default backend, which is not
+/// rewritten.
 pub(super) fn route_rule(
     annotations: &Annotations<'_>,
     start: Option<&str>,
@@ -145,7 +146,7 @@ fn duration(seconds: u32) -> String {
     format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600)
 }
 
-/// Parses a size of nginx into bytes.
+/// Parses a size in nginx syntax, such as `8m`, into bytes.
 fn size(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(char::is_alphabetic);
     let shift = match &*text[digits.len()..].to_ascii_lowercase() {

@@ -54,7 +54,8 @@ fn folded(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends all forwarded headers except those whose bits are in `skip`.
+/// Appends the end-to-end headers in `fields` to `out`, except for the known headers whose bits are
+/// set in `skip`.
 #[inline]
 fn end_to_end(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, skip: u64) {
     for one in fields.iter() {
@@ -65,7 +66,8 @@ fn end_to_end(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, skip: u64) {
     }
 }
 
-/// Appends `name` and the existing `values` of a list header, ready for one more member.
+/// Appends `name: ` and the existing `values` of a comma-separated header, each followed by a
+/// comma, so that the caller can append one more value.
 fn list(out: &mut Vec<u8>, name: &[u8], bytes: &[u8], values: impl Iterator<Item = Span>) {
     out.extend_from_slice(name);
     out.extend_from_slice(b": ");

@@ -25,7 +25,8 @@ impl Scheme {
     }
 }
 
-/// How a request is forwarded.
+/// The changes and additional headers that the proxy applies to a request head when it forwards the
+/// request to a backend.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestRewrite<'a> {
     /// The normalized ([`crate::path::routable`]) or rewritten path. `*` for the asterisk

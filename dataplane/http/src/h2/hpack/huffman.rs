@@ -24,7 +24,8 @@ const CODE_LENGTHS: [u8; 257] = [
     30,
 ];
 const MAX_CODE_BITS: usize = 30;
-/// Codes up to this length, which cover almost all printable ASCII, take one table lookup.
+/// Maximum length in bits of the Huffman codes that are decoded with a single table lookup. They
+/// cover almost all printable ASCII.
 const SHORT_CODE_BITS: usize = 10;
 
 struct Tables {

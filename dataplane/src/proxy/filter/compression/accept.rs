@@ -29,7 +29,8 @@ impl AcceptEncoding {
         Self(weights.map(|weight| if weight < identity { 0 } else { weight }))
     }
 
-    /// The offered encoding with the highest weight. Of equal ones, the first wins.
+    /// Returns the encoding in `offered` with the highest q-value in `Accept-Encoding`. On a tie,
+    /// the first wins.
     pub(in crate::proxy::filter) fn best(
         self,
         offered: impl Iterator<Item = Encoding>,

@@ -101,7 +101,8 @@ impl Compression {
         encoding.filter(|_| !is_range)
     }
 
-    /// Starts encoding the response. Returns `None` if the shard has no encoder to spare.
+    /// Takes an encoder from the shard's pool, and adjusts the response headers for compression.
+    /// Returns `None` if no encoder is available.
     pub(in crate::proxy) fn encode(
         cx: &mut ResponseContext<'_>,
         encoding: Encoding,

@@ -181,7 +181,8 @@ fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
     !cx.state.file_path.is_empty()
 }
 
-/// Redirects to the path without repeated slashes, which may belong to another rule.
+/// Responds with a 301 redirect to the path with its repeated slashes merged, since that path may
+/// match another route rule.
 fn merge_slashes(cx: &mut RequestContext<'_>) -> Verdict {
     let target = &mut cx.services.scratch[0];
     target.clear();

@@ -57,7 +57,7 @@ struct Candidate {
     position: [u32; 3],
     /// Rank of the route by creation time, oldest first, if it has one.
     seniority: Option<u32>,
-    /// Index into [`OrderedMatches::rows`].
+    /// Index of the match's method, header and query conditions in [`OrderedMatches::rows`].
     row: u32,
 }
 

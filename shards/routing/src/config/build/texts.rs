@@ -22,7 +22,8 @@ pub(super) struct Texts {
 }
 
 impl Texts {
-    /// Reserves capacity for a name and a hostname per route.
+    /// Creates an empty string interner with capacity for the names and hostnames of `routes`
+    /// routes.
     pub(super) fn for_routes(routes: usize) -> Self {
         const BYTES: usize = 48;
         let slots = vec![Slot::default(); (4 * routes + 64).next_power_of_two()];

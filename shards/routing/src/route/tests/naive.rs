@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use super::*;
 
-/// A request in owned parts.
+/// A test request that owns its host, path and other attributes.
 #[derive(Clone, Debug)]
 pub(super) struct OwnedRequest {
     pub(super) host: String,

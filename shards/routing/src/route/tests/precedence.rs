@@ -91,7 +91,8 @@ fn exact_before_longest_prefix_and_back() {
     );
 }
 
-/// An exact path comes first, then expressions, the longest first, and then prefixes.
+/// In route precedence, an exact path comes first, then regular expressions from the longest to the
+/// shortest, and then path prefixes.
 #[test]
 fn regular_expressions_stand_between_exact_paths_and_prefixes() {
     let pattern = |text: &str| Rule {

@@ -17,7 +17,7 @@ enum Join {
     Fields,
     /// The field is the sum of the named field, formatted for humans, such as `1.50M`.
     Human(&'static str),
-    /// Sum of decimal numbers.
+    /// The shards' values are numbers with a fractional part, which are summed.
     SumOfDecimals,
     /// The sum of the first named field as a percentage of the sum of the second.
     Percent(&'static str, &'static str),

@@ -90,7 +90,8 @@ impl Point {
         }
     }
 
-    /// The standard geohash, whose latitudes reach the poles. Its last character is always 0.
+    /// Encodes the position as the standard 11-character geohash string of GEOHASH, which, unlike
+    /// the stored score, covers latitudes up to the poles. The last character is always `0`.
     pub(super) fn geohash(self) -> [u8; 11] {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let hash = Cell::of(self, 90.0, MAX_STEP).hash() as usize;

@@ -30,7 +30,8 @@ impl Polygon {
         1 + 2 * self.0.len()
     }
 
-    /// The mean of the vertices on the sphere, from which distances are measured.
+    /// The mean of the polygon's vertices on the sphere. A BYPOLYGON search measures its distances
+    /// from this point.
     pub(super) fn centroid(&self) -> Point {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0_f64);
         for vertex in &self.0 {
@@ -57,7 +58,7 @@ impl Polygon {
         crossed.count() % 2 == 1
     }
 
-    /// The ranges of scores that cover the polygon's bounding box.
+    /// The ranges of geohash scores that cover the polygon's bounding box.
     pub(super) fn score_ranges(&self) -> Vec<Range<f64>> {
         let middle_and_meters = |degrees: fn(&Point) -> f64| {
             let min = self.0.iter().map(degrees).fold(f64::INFINITY, f64::min);

@@ -36,7 +36,7 @@ struct Query<'a> {
     center: Option<Center<'a>>,
     /// The search area, and the length of its unit in meters.
     shape: Option<(Shape, f64)>,
-    /// The search area of BYPOLYGON, which excludes `center` and `shape`.
+    /// The search area of BYPOLYGON, if given. It cannot be combined with `center` or `shape`.
     polygon: Option<Polygon>,
     columns: Columns,
     is_descending: Option<bool>,

@@ -120,8 +120,8 @@ impl<'a> Hll<'a> {
     }
 }
 
-/// Encodes the registers that are not 0, which are sorted by index. The result is sparse if that
-/// takes at most `max_sparse_bytes`.
+/// Encodes a HyperLogLog from its non-zero registers, given as index and value and sorted by index.
+/// Uses the sparse representation if that takes at most `max_sparse_bytes`.
 pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<u8> {
     let mut out = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80".to_vec();
     if registers.iter().all(|(_, value)| *value <= MAX_SPARSE_VALUE) {

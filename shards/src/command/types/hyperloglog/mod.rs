@@ -23,7 +23,8 @@ fn read<'a>(c: &'a mut Context<'_>, n: usize) -> Result<Option<Hll<'a>>, Command
     Ok(c.string_bytes(c.key(n))?.map(Hll::new).transpose()?)
 }
 
-/// Encodes the registers that are not 0, sparsely if `hll-sparse-max-bytes` allows it.
+/// Encodes a HyperLogLog from its non-zero registers, in the sparse representation if
+/// `hll-sparse-max-bytes` allows it.
 fn encode(c: &Context<'_>, registers: &[(usize, u8)]) -> Vec<u8> {
     format::encode(registers, c.shard.settings.packing.hll_sparse_bytes as usize)
 }

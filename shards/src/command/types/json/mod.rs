@@ -41,7 +41,8 @@ impl Document {
     }
 }
 
-/// The edits of one command for one document. All are checked before the first is applied.
+/// The edits that one JSON command will make to one document. All are validated before the first is
+/// applied.
 struct Plan<'a> {
     edits: Vec<(Location, Edit<'a>)>,
     /// An upper bound of the document's memory after the edits.

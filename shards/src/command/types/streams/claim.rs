@@ -1,4 +1,5 @@
-//! The CLAIM option of XREADGROUP, which takes over entries that have been pending for long.
+//! The CLAIM option of XREADGROUP, which takes over entries that have been pending for at least a
+//! given time.
 
 use crate::reply::Reply;
 use crate::store::Stream;

@@ -8,7 +8,8 @@ use crate::store::types::stream::{GroupOp, StreamId, StreamOp};
 
 use super::{Done, StreamChange, parse_id};
 
-/// What a deletion does with the groups' references to an entry.
+/// How deleting a stream entry treats the consumer groups that have not acknowledged it: the
+/// KEEPREF, DELREF and ACKED options.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum References {
     /// KEEPREF: the entry stays pending in the groups.

@@ -19,14 +19,14 @@ enum Threshold {
 #[derive(Clone, Copy)]
 struct Trim {
     threshold: Threshold,
-    /// Maximum entries to remove when trimming is approximate (`~`), which removes only whole
-    /// blocks.
+    /// Maximum number of entries to remove when trimming is approximate (`~`), which removes only
+    /// whole storage blocks of the stream. `None` for exact trimming.
     approximate_limit: Option<usize>,
     references: References,
 }
 
 impl Trim {
-    /// The ID of the last entry to remove, if any.
+    /// The ID of the last stream entry that this trim removes, if it removes any.
     fn last_removed(self, entries: &Entries) -> Option<StreamId> {
         let is_excess = |removed: usize, id: StreamId| match self.threshold {
             Threshold::MaxLen(max) => entries.len() - removed >= max,
@@ -127,7 +127,7 @@ struct Options {
     creates: bool,
     id: NewId,
     producer: Option<Producer>,
-    /// Index of XADD's first field.
+    /// The argument index of the first field of XADD's new entry.
     fields: usize,
 }
 

@@ -8,7 +8,8 @@ use crate::store::types::stream::{MessageKey, Retention, StreamOp};
 
 use super::{Done, StreamChange};
 
-/// The IDMP or IDMPAUTO option.
+/// The IDMP or IDMPAUTO option of XADD, which identifies a producer and its message so that a
+/// retried XADD adds no duplicate.
 #[derive(Clone, Copy)]
 pub(super) struct Producer {
     name: u128,

@@ -8,7 +8,8 @@ use crate::store::types::stream::{ConsumerGroup, Delivery, StreamId};
 
 use super::{Done, no_group, reply_entries, reply_entry, reply_id, subcommand_syntax};
 
-/// Entries and pending entries that `XINFO STREAM FULL` lists without COUNT.
+/// Number of stream entries, and of pending entries, that `XINFO STREAM FULL` lists when COUNT is
+/// not given.
 const DEFAULT_COUNT: usize = 10;
 
 /// Encodes the key of a map entry, and returns the reply for its value.

@@ -37,13 +37,13 @@ fn parse_bound(text: &[u8], default_seq: u64) -> Result<StreamId, CommandError> 
     }
 }
 
-/// Parses the start of a range, which `(` excludes.
+/// Parses the start ID of a stream range. A leading `(` makes it exclusive.
 fn parse_start(text: &[u8]) -> Result<StreamId, CommandError> {
     let Some(id) = text.strip_prefix(b"(") else { return parse_bound(text, 0) };
     parse_id(id)?.next().ok_or(CommandError::Text("ERR invalid start ID for the interval"))
 }
 
-/// Parses the end of a range, which `(` excludes.
+/// Parses the end ID of a stream range. A leading `(` makes it exclusive.
 fn parse_end(text: &[u8]) -> Result<StreamId, CommandError> {
     let Some(id) = text.strip_prefix(b"(") else { return parse_bound(text, u64::MAX) };
     let id = StreamId::parse(id, u64::MAX).ok_or(INVALID_ID)?;

@@ -204,7 +204,8 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Runs `work` on the stream, after creating the consumer if necessary.
+    /// Runs the claim logic `work` of XCLAIM or XAUTOCLAIM on the stream, after creating the
+    /// claiming consumer if necessary.
     fn run(
         &self,
         c: &mut Context<'_>,

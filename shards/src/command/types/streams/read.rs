@@ -35,7 +35,7 @@ struct Request<'a> {
     keys: Range<usize>,
 }
 
-/// Where the reading of one stream starts.
+/// The position at which XREAD or XREADGROUP starts reading one stream.
 #[derive(Clone, Copy)]
 enum Start {
     After(StreamId),
@@ -113,7 +113,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Checks the key at index `n` and resolves its ID.
+    /// Checks the stream key at argument index `n`, and resolves its ID argument into the position
+    /// at which reading starts.
     fn start(&self, c: &mut Context<'_>, n: usize) -> Result<Start, CommandError> {
         let (key, id) = (c.key(n), c.args.at(n + self.keys.len()));
         let stream = c.stream(key)?.0;
@@ -149,7 +150,8 @@ impl<'a> Request<'a> {
         Ok(Start::After(after.unwrap_or(StreamId::MIN)))
     }
 
-    /// Encodes the key at index `n` with its entries; `false` if it has nothing to return.
+    /// Appends the stream key at argument index `n` and its entries to the reply of XREAD or
+    /// XREADGROUP. Returns `false` if that stream has nothing to return.
     fn read(&self, c: &mut Context<'_>, n: usize, start: Start) -> Result<bool, CommandError> {
         let (key, mark) = (c.key(n), c.reply.mark());
         if c.reply.protocol == Protocol::Resp2 {
@@ -191,8 +193,8 @@ impl<'a> Request<'a> {
         Ok(found)
     }
 
-    /// Delivers the entries that CLAIM takes over, and then those that the group has not read yet;
-    /// `false` if there are none.
+    /// Replies to XREADGROUP with the pending entries that its CLAIM option takes over, followed by
+    /// entries that the group has not read yet. Returns `false` if there are none.
     fn deliver(
         &self,
         change: &mut StreamChange<'_>,
@@ -314,20 +316,23 @@ pub(crate) fn xread(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// A copy of the arguments in which `ids` replace all from index `first_id` on.
+/// Copies the arguments of an XREAD, with the stream IDs from argument index `first_id` on replaced
+/// by `ids`.
 fn with_ids(args: &Args<'_>, first_id: usize, ids: impl Iterator<Item: AsRef<[u8]>>) -> OwnedArgs {
     let mut copy = args.pick(&(0..first_id).collect::<Vec<_>>());
     ids.for_each(|id| copy.push(id.as_ref()));
     copy
 }
 
-/// The deadline of a valid call with BLOCK; `None` for a call that never waits.
+/// The deadline of a valid XREAD or XREADGROUP with BLOCK; `Some(None)` waits forever. `None` if
+/// the call does not block.
 pub(crate) fn deadline(spec: &CommandSpec, args: &Args<'_>, now: Now) -> Option<Option<Nanos>> {
     Request::parse(spec, args, now).ok()?.block
 }
 
-/// The arguments for the first attempt of a command that waits on several shards, if they differ
-/// from the client's. Its reply must go through [`resolve_first_attempt`].
+/// For an XREAD on several shards, returns the arguments of an initial non-blocking attempt that
+/// also resolves the ID `$`; `None` for other commands. The attempt's reply must be passed to
+/// [`resolve_first_attempt`].
 pub fn first_attempt(spec: &CommandSpec, args: &Args<'_>) -> Option<OwnedArgs> {
     (spec.name == "xread").then(|| {
         let mut copy = OwnedArgs::of(&[FIRST_ATTEMPT]);

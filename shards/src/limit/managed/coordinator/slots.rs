@@ -1,8 +1,8 @@
-//! Releases the slots of strict concurrency limits whose home (the member that decides for the
-//! bucket) has changed since they were taken.
+//! Releases the slots of cluster-wide concurrency limits after their bucket has moved to another
+//! cluster member.
 //!
-//! Only the member that has granted a slot holds it. Other members ignore its ticket, so a release
-//! can go to all of them, any number of times.
+//! Only the member that granted a slot holds it. Other members ignore the slot's ID (ticket), so a
+//! release can go to all of them, any number of times.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,8 @@ impl PendingReleases {
         self.by_id.remove(&(id, member));
     }
 
-    /// Whether a member that `is_selected` accepts has yet to acknowledge a release.
+    /// Whether any member that matches `is_selected` has yet to acknowledge the release of a
+    /// concurrency slot.
     pub(super) fn awaits(&self, is_selected: impl Fn(MemberId) -> bool) -> bool {
         self.by_id.keys().any(|(_, member)| is_selected(*member))
     }

@@ -11,7 +11,8 @@ use crate::limit::{Algorithm, LimitRule, Policies, Scope};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
-/// How long a restarted member waits to learn the other members before it decides on quotas alone.
+/// How long a restarted node waits to discover the other cluster members before it decides
+/// cluster-wide rate limits from its own counts alone.
 const STARTUP_TIMEOUT: Nanos = Nanos(4 * Nanos::SECOND.0);
 /// How long a member waits for the other members to send their bucket copies.
 const CATCH_UP_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
@@ -24,17 +25,17 @@ pub(super) struct Transitions {
     /// After a restart, the time until which operations on strictly consistent quotas wait for
     /// other members' bucket copies.
     startup_until: Nanos,
-    /// Whether the wait for other members after a restart (`startup_until`) begins anew at the
-    /// first request. Loading the keys can take so long that the wait would otherwise be over by
-    /// then.
+    /// Whether the next request restarts the post-restart wait for other cluster members
+    /// (`startup_until`). Otherwise that wait could expire while the node is still loading its
+    /// keys.
     is_starting: bool,
     /// The time until which operations on cluster-wide quotas wait for bucket copies, after this
     /// node has first learned of the other members.
     join_until: Nanos,
-    /// Whether this node already shares limits as a cluster member, so that any member that appears
-    /// later is new to the cluster.
+    /// Whether this node has already joined the cluster's shared rate limits. If so, a member that
+    /// appears later is treated as newly joined.
     is_member: bool,
-    /// The durable limits whose scope has changed recently.
+    /// The names of the durable rate limits whose `scope` setting has changed recently.
     rescoped: BTreeSet<String>,
     /// When a limit's scope last changed. A change resets it to `None`, and the next call that
     /// knows the time fills it in.
@@ -124,10 +125,10 @@ impl<T> Coordinator<T> {
         self.transitions.is_starting = true;
     }
 
-    /// Hands this node's cluster membership over to the new process of an upgrade.
+    /// Hands this node's cluster membership over to the new process of a hot upgrade.
     ///
     /// From now on this coordinator owns no bucket. It forwards operations on cluster-wide limits
-    /// to the members, which pass them to [`Self::respond`].
+    /// to the members, which handle them in [`Self::respond`].
     pub fn become_guest(&mut self, now: Now) {
         self.peers.become_guest(now.mono);
         self.reroute(now);

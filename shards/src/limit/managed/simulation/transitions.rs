@@ -27,7 +27,8 @@ impl World {
         }
     }
 
-    /// Replaces a node with a stopped process that has read its disk. Returns the old process.
+    /// Replaces the simulated node at `index` with a new, not yet running process that has loaded
+    /// the node's saved buckets. Returns the old process.
     fn replace(&mut self, index: usize) -> Node {
         let now = self.now(index);
         self.nodes[index].coordinator.save(now);

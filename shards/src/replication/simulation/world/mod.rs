@@ -29,14 +29,16 @@ struct Machine {
     /// Speed of the monotonic clock, in percent.
     clock_rate: usize,
     wall_offset_ms: usize,
-    /// Index of the version of the replica map that the node knows.
+    /// The version of the cluster's replica set configuration that this node has learned from the
+    /// simulated Raft, as an index into all versions.
     knows: usize,
     down_until: usize,
     paused_until: usize,
     /// Until this time the node hears nothing from Raft, and its proposals do not commit.
     raft_cut_until: usize,
     unhealthy_until: usize,
-    /// The node's last acknowledgement, in a world without read leases.
+    /// The last acknowledgement that the node sent, used to drop duplicates when the simulation
+    /// runs without read leases.
     last_ack: Option<Message>,
 }
 
@@ -55,7 +57,8 @@ pub(super) struct World {
     /// The index of the replica set that random faults aim at.
     focus: usize,
     always: bool,
-    /// Whether the nodes ask for read leases and handovers, which older releases do not.
+    /// Whether the simulated followers request read leases and planned primary handovers. False
+    /// simulates older releases, which do neither.
     pub(super) has_read_leases: bool,
     machines: Vec<Machine>,
     channels: BTreeMap<(usize, usize), Channel>,

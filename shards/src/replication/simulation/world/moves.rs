@@ -10,7 +10,8 @@ use crate::replication::simulation::checker::Violation;
 use crate::replication::simulation::node::KEYS;
 use crate::slot::slot_of;
 
-/// A fault during a slot move. The index is the side: 0 for the source, 1 for the target.
+/// A fault injected during a hash slot migration. A variant's number selects the side: 0 for the
+/// source, 1 for the target.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::replication::simulation) enum MoveFault {
     Crash(usize),
@@ -22,7 +23,8 @@ pub(in crate::replication::simulation) enum MoveFault {
     LinkReset,
     /// The target's replicas receive no changes, and the target crashes once it owns the slots.
     StallThenCrash,
-    /// The source's replicas hear nothing, so they keep their read leases.
+    /// The replicas of the migration's source receive no messages, so they miss the revocation of
+    /// their read leases.
     DeafReplicas,
 }
 
@@ -46,7 +48,7 @@ pub(super) struct Sharding {
 }
 
 impl World {
-    /// Creates nodes for three primaries, starting with one primary.
+    /// Creates a simulated cluster that has enough nodes for three primaries, but starts with one.
     pub(in crate::replication::simulation) fn sharded(
         seed: u64,
         planned: Option<(&'static str, MoveFault)>,

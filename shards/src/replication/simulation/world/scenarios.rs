@@ -112,7 +112,8 @@ fn any_node_can_ask_for_a_handover_to_a_replica() {
     }
 }
 
-/// Injects `fault` into a new world for up to `rounds` times. Returns whether a reply was wrong.
+/// Injects `fault` into a new simulated cluster up to `rounds` times. Returns whether any client
+/// reply was inconsistent.
 fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World)) -> bool {
     (0..rounds).any(|round| {
         MUTANT.set(None);

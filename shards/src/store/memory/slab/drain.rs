@@ -52,7 +52,7 @@ impl Slab {
     }
 
     /// Ends a compaction pass: segments that it has not managed to empty serve allocations again.
-    /// Returns `true` if there were none.
+    /// Returns `true` if it has emptied all of them.
     pub(in crate::store) fn end_draining(&mut self) -> bool {
         let mut all_emptied = true;
         for segment in 0..self.segments.len() {

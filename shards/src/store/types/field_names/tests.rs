@@ -53,7 +53,8 @@ fn names_get_a_list_once_two_keys_have_them() {
     assert_eq!(memory.living(), 0);
 }
 
-/// Uses names derived from `n` with two keys, so that they are interned if there is room.
+/// Stores the `n`th test list of field names under two keys, which interns it if there is room.
+/// Returns its ID.
 fn share(names: &mut FieldNames, hasher: &Hasher, n: usize) -> Option<u16> {
     let pairs = packed(&[(&format!("field:{n}"), "v"), ("another field", "w")]);
     names.shorten(hasher, hasher.key(b"a"), &pairs);
@@ -174,7 +175,7 @@ fn apply(store: &mut Store, number: u8, op: Op, time: &mut u64) {
     }
 }
 
-/// Counts the references to each list by scanning the entries.
+/// Counts the references to each interned field name list by scanning all keys.
 fn users(store: &Store) -> Vec<u32> {
     let db = store.dbs[0].part(crate::ids::SlotId::FIRST);
     let mut users = vec![0; db.names.lists.len()];

@@ -15,13 +15,13 @@ const LEAF_COST: usize = 64;
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
 
-/// A replacement of a byte range within one leaf.
+/// An edit of one B+ tree leaf: a byte range to remove, and the item to insert in its place.
 struct Splice<'a> {
     /// The byte range to remove.
     gone: Range<usize>,
     /// Number of items in the removed byte range.
     removed: usize,
-    /// The parts of the item to insert. Empty to insert nothing.
+    /// The item to insert, as slices to be concatenated. Empty to insert nothing.
     item: &'a [&'a [u8]],
 }
 
@@ -39,7 +39,8 @@ impl<I: Items> Sequence<I> {
         Self { content: leaf.len(), bytes: cost(&leaf), root: Below::Leaf(leaf) }
     }
 
-    /// Returns the bytes of the single leaf, or `self` if [`Sequence::spread`] has made it a tree.
+    /// Returns the buffer of a small collection whose items are still packed into one; `Err(self)`
+    /// if [`Sequence::spread`] has made it a B+ tree.
     pub(in crate::store) fn into_packed(self) -> Result<Vec<u8>, Self> {
         match self.root {
             Below::Leaf(leaf) => Ok(leaf),
@@ -47,7 +48,8 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Size of the single leaf; `None` if [`Sequence::spread`] has made the sequence a tree.
+    /// Size in bytes of a small collection whose items are still packed into one buffer; `None` if
+    /// [`Sequence::spread`] has made it a B+ tree.
     pub(in crate::store) fn packed_bytes(&self) -> Option<usize> {
         if let Below::Leaf(leaf) = &self.root { Some(leaf.len()) } else { None }
     }
@@ -67,7 +69,7 @@ impl<I: Items> Sequence<I> {
         SequenceRef { root: self.root.by_ref(), kind: PhantomData }
     }
 
-    /// Converts a single packed leaf into a tree that splits as it grows.
+    /// Converts a small collection's single buffer of items into a B+ tree that splits as it grows.
     pub(in crate::store) fn spread(&mut self) {
         if let Below::Leaf(leaf) = &mut self.root {
             let mut leaf = std::mem::take(leaf);
@@ -88,7 +90,7 @@ impl<I: Items> Sequence<I> {
         }
     }
 
-    /// Inserts an item, given in parts, before the item at `at`.
+    /// Inserts the concatenation of the slices in `item` as a new item, before the item at `at`.
     pub(in crate::store) fn insert(&mut self, at: Place, item: &[&[u8]]) {
         self.splice(at, Splice { gone: at.offset..at.offset, removed: 0, item });
     }
@@ -188,7 +190,7 @@ fn cost(leaf: &Vec<u8>) -> usize {
 }
 
 impl<L: Copy> Branch<L> {
-    /// Creates a node from one or more branches.
+    /// Creates an inner B+ tree node with `branches`, at least one, as its children.
     fn over(branches: Vec<Self>) -> Self {
         let count = branches.iter().map(|branch| branch.count).sum();
         Self { low: branches[0].low, count, below: Below::Node(Box::new(Node(branches))) }

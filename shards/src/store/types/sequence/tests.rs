@@ -114,8 +114,8 @@ fn apply(op: Op, number: u8, sequence: &mut Sequence<Tiny>, model: &mut Vec<Vec<
 }
 
 proptest! {
-    /// Under random changes, order, ranks and traversal in both directions match the model, and all
-    /// memory is freed in the end.
+    /// Applies random changes to a B+ tree, and checks its order, ranks and traversal in both
+    /// directions against a `Vec`, and that all memory is freed in the end.
     #[test]
     fn behaves_like_a_vector(
         spread_first: bool,

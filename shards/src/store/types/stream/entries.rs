@@ -48,8 +48,8 @@ struct Block {
     /// ID of the last entry that the block still has.
     last: StreamId,
     len: usize,
-    /// Number of entries ever appended to the block. Deleted entries still count towards the
-    /// block's limit, as in Valkey.
+    /// Number of stream entries ever appended to the block. As in Valkey, deleted entries still
+    /// count towards `stream-node-max-entries`.
     appended: u64,
     names_end: usize,
     data: Vec<u8>,

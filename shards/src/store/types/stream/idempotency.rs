@@ -29,8 +29,8 @@ impl Default for Retention {
     }
 }
 
-/// The idempotent messages that one stream remembers. A message's age comes from the timestamp in
-/// its entry ID.
+/// The recent messages of idempotent producers (XADD IDMP) that one stream remembers, to detect
+/// duplicates. A message's age comes from the timestamp in its entry ID.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Idempotency {
     pub(crate) retention: Retention,
@@ -86,7 +86,8 @@ impl Idempotency {
         }
     }
 
-    /// Emits the changes that rebuild the remembered messages.
+    /// Emits the stream operations that recreate the remembered messages of idempotent producers,
+    /// for a snapshot.
     pub(super) fn export(&self, emit: &mut dyn FnMut(StreamOp<'_>)) {
         emit(StreamOp::SetRetention(self.retention));
         self.by_age.iter().for_each(|(id, key)| emit(StreamOp::Remember(*id, *key)));

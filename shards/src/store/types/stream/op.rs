@@ -11,8 +11,8 @@ use super::{
 /// The encoded value of a number that is unknown or unset.
 const NONE: u64 = u64::MAX;
 
-/// One change of a stream. Each describes the resulting state rather than a delta, so applying it
-/// twice, as a snapshot may, is harmless.
+/// One change of a stream. Each describes the resulting state rather than a delta, so it is
+/// harmless to replay one that a snapshot already includes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StreamOp<'a> {
     Append(StreamEntry<'a>),
@@ -20,9 +20,11 @@ pub(crate) enum StreamOp<'a> {
     /// Removes all entries up to and including this ID.
     Trim(StreamId),
     SetCounters(Counters),
-    /// Remembers the entry that a message of an idempotent producer has added.
+    /// Remembers the ID of the stream entry that an idempotent producer's message has added, so
+    /// that a duplicate XADD can be detected.
     Remember(StreamId, MessageKey),
-    /// Sets the retention of idempotent messages. A new value forgets all remembered messages.
+    /// Sets how long, and how many, messages of idempotent producers the stream remembers
+    /// (XCFGSET). Changing the value forgets all of them.
     SetRetention(Retention),
     /// A change of the consumer group with this name.
     Group(&'a [u8], GroupOp<'a>),
@@ -94,7 +96,8 @@ impl<'a> StreamOp<'a> {
         }
     }
 
-    /// Takes the next change off the items of a record; `None` if it is malformed or missing.
+    /// Decodes the next stream change from the front of a journal record's `items`; `None` if it is
+    /// malformed or missing.
     pub(crate) fn decode(items: &mut Bytes<'a>) -> Option<Self> {
         let optional = |number: u64| (number != NONE).then_some(number);
         let op = match items.u8()? {
