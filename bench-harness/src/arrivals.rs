@@ -66,12 +66,12 @@ impl Step {
 
 /// One of several equal shares of a sequence: every `count`-th element, starting at `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lane {
+pub(crate) struct SequenceShare {
     pub(crate) index: usize,
     pub(crate) count: usize,
 }
 
-impl Lane {
+impl SequenceShare {
     /// The lane that holds the whole sequence.
     pub(crate) const WHOLE: Self = Self { index: 0, count: 1 };
 
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn divided_lanes_cover_each_element_once() {
-        let agents = [0, 1].map(|index| Lane::WHOLE.divide(index, 2));
+        let agents = [0, 1].map(|index| SequenceShare::WHOLE.divide(index, 2));
         let lanes = [agents[0], agents[1].divide(0, 2), agents[1].divide(1, 2)];
         let mut all: Vec<_> = lanes.iter().flat_map(|l| (l.index..11).step_by(l.count)).collect();
         all.sort_unstable();

@@ -9,7 +9,7 @@ use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
-use crate::arrivals::{Lane, Spread};
+use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
 
 /// The load. A scenario file uses the same names: `rate: 20k`.
@@ -242,7 +242,7 @@ pub(crate) enum Role {
     /// The process leaves the load to agents, and need not reach the server itself.
     Coordinator,
     /// The process sends the given share of the load.
-    Agent(Lane),
+    Agent(SequenceShare),
 }
 
 /// The set of defaults and conventions that a run follows.

@@ -9,7 +9,7 @@ use core_affinity::CoreId;
 use dataplane::driver::{DriverChoice, select};
 use shards::time::Nanos;
 
-use crate::arrivals::{Arrivals, Lane};
+use crate::arrivals::{Arrivals, SequenceShare};
 use crate::clients::{self, Weighted, memcached, redis};
 use crate::interrupt::Interrupt;
 use crate::options::{Dialect, Driver, LoadOptions, Role};
@@ -52,7 +52,7 @@ pub(crate) struct Plan {
     pub(crate) shape: Option<Shape>,
     /// The subset of the scheduled requests that this process sends when several agents share the
     /// load.
-    pub(crate) lane: Lane,
+    pub(crate) lane: SequenceShare,
     pub(crate) connections: usize,
     /// Maximum in-flight requests per connection. `None` means unlimited.
     pub(crate) depth: Option<usize>,
@@ -129,7 +129,7 @@ impl Plan {
         let (listed, skipped) =
             replay.map_or((listed, None), |replay| (replay.entries, Some(replay.skipped)));
         let (work, names, servers) = workload(options, &target, &url, listed)?;
-        let lane = if let Role::Agent(lane) = options.role { lane } else { Lane::WHOLE };
+        let lane = if let Role::Agent(lane) = options.role { lane } else { SequenceShare::WHOLE };
         let connections = count("--connections", &options.connections, 50, 1..=MAX_CONNECTIONS)?;
         let connections = lane.share_of(connections).max(1);
         let threads = count("--threads", &options.threads, 1, 1..=1024)?.min(connections) as usize;

@@ -15,7 +15,7 @@ use shards::time::Nanos;
 
 use super::channel::{Channel, ChannelError, Side};
 use super::{AgentResult, DEFAULT_PORT, Job, Reply, Request, TokenOptions, check_remote};
-use crate::arrivals::Lane;
+use crate::arrivals::SequenceShare;
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use crate::plan::Plan;
@@ -138,14 +138,16 @@ impl Coordinator {
     ) -> Result<Outcome, String> {
         let files = load.files.contents().into_iter();
         let files = files.map(|(path, content)| (path, BASE64_STANDARD.encode(content))).collect();
-        let job = Job { options: load.clone(), dialect: load.dialect, lane: Lane::WHOLE, files };
+        let job =
+            Job { options: load.clone(), dialect: load.dialect, lane: SequenceShare::WHOLE, files };
         let mut states: Vec<_> = self.addresses.iter().map(|_| AgentState::Preparing).collect();
         let (mut progress, mut began) = (Progress::new(plan.measured(), quiet), SystemTime::now());
         let mut snapshots = vec![Snapshot::default(); states.len()];
         std::thread::scope(|scope| {
             let (sender, updates) = channel();
             for index in 0..states.len() {
-                let job = Job { lane: Lane::WHOLE.divide(index, states.len()), ..job.clone() };
+                let job =
+                    Job { lane: SequenceShare::WHOLE.divide(index, states.len()), ..job.clone() };
                 let sender = sender.clone();
                 scope.spawn(move || {
                     sender.send((index, AgentState::Ended(self.run_agent(job, &sender)))).is_ok()

@@ -19,7 +19,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::arrivals::Lane;
+use crate::arrivals::SequenceShare;
 use crate::options::{Dialect, LoadOptions, decode};
 use crate::progress::Snapshot;
 use crate::record::Record;
@@ -99,7 +99,7 @@ enum Reply {
 struct Job {
     options: LoadOptions,
     dialect: Dialect,
-    lane: Lane,
+    lane: SequenceShare,
     /// The contents of the files that `options` name, in Base64.
     files: BTreeMap<PathBuf, String>,
 }

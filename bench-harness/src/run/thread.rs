@@ -10,7 +10,7 @@ use dataplane::driver::{Driver, DriverKind, Tls, clock};
 use shards::time::Nanos;
 
 use super::{Message, Shared, ThreadResult};
-use crate::arrivals::Lane;
+use crate::arrivals::SequenceShare;
 use crate::clients::Client;
 use crate::clients::http::h2::Http2;
 use crate::clients::http::{Http, Picker, Scripted};
@@ -47,7 +47,7 @@ impl LoadThread<'_> {
 
     /// This thread's share of the scheduled requests, among the load threads of all machines in the
     /// run.
-    fn lane(&self) -> Lane {
+    fn lane(&self) -> SequenceShare {
         self.shared.plan.lane.divide(self.number, self.shared.plan.cores.len())
     }
 

@@ -83,7 +83,7 @@ impl Session {
         for number in 1..=threads as u64 {
             let interpreter = Interpreter::load(script, target, seed ^ (number << 32))?;
             let thread = ScriptThread {
-                control: Arc::new(thread::Control::new(target.address)),
+                control: Arc::new(thread::ThreadSettings::new(target.address)),
                 interpreter: Arc::new(Mutex::new(interpreter)),
             };
             thread.lock().wrk().set("thread", ThreadHandle::for_own_script(&thread))?;

@@ -25,12 +25,12 @@ impl UserData for Address {
 
 /// The settings of a load thread that its script can change.
 #[derive(Debug)]
-pub(super) struct Control {
+pub(super) struct ThreadSettings {
     address: Mutex<SocketAddr>,
     is_stopped: AtomicBool,
 }
 
-impl Control {
+impl ThreadSettings {
     pub(super) fn new(address: SocketAddr) -> Self {
         Self { address: Mutex::new(address), is_stopped: AtomicBool::new(false) }
     }
@@ -40,7 +40,7 @@ impl Control {
 /// script can change.
 #[derive(Clone, Debug)]
 pub(crate) struct ScriptThread {
-    pub(super) control: Arc<Control>,
+    pub(super) control: Arc<ThreadSettings>,
     pub(super) interpreter: Arc<Mutex<Interpreter>>,
 }
 
@@ -67,7 +67,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The Lua `thread` object of wrk's scripting API.
 pub(super) struct ThreadHandle {
-    control: Arc<Control>,
+    control: Arc<ThreadSettings>,
     /// The load thread's Lua interpreter; `None` if this handle is stored inside that interpreter.
     interpreter: Option<Arc<Mutex<Interpreter>>>,
 }

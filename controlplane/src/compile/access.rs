@@ -6,7 +6,7 @@ use routing::config::access::Access;
 
 use super::limits::{resolve, routes_by_id};
 use crate::resources::model::{HttpRoute, Id, Model, RouteKind, RouteRule};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// An AccessPolicy's target within a route: the route kind, the rule name (`None` for all rules),
 /// and the policy.
@@ -25,7 +25,7 @@ impl<'m> AccessRules<'m> {
     pub(super) fn of(
         model: &'m Model,
         partial: &Model,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
         let mut all = Self::default();

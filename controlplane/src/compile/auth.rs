@@ -12,7 +12,7 @@ use super::limits::{resolve, routes_by_id};
 use super::{BackendTls, url_backends};
 use crate::resources::backend_url::BackendUrl;
 use crate::resources::model::{AuthPolicy, HttpRoute, Id, Model, RouteKind, RouteRule};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// Maximum number of errors that are reported for one Secret.
 const MAX_ENTRY_ERRORS: usize = 5;
@@ -40,7 +40,7 @@ impl<'m> AuthRules<'m> {
     pub(super) fn of(
         model: &'m Model,
         partial: &Model,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
         let mut targets: HashMap<_, Vec<_>> = HashMap::new();
@@ -88,7 +88,12 @@ pub(crate) fn entry_errors(credentials: &Credentials, is_for_users: bool) -> &[E
     if is_for_users { &credentials.user_errors } else { &credentials.key_errors }
 }
 
-fn check_secrets(policy: &AuthPolicy, model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+fn check_secrets(
+    policy: &AuthPolicy,
+    model: &Model,
+    known: &DocumentIndex,
+    faults: &mut Vec<Diagnostic>,
+) {
     for reference in &policy.secrets {
         let id = Id { namespace: policy.id.namespace.clone(), name: reference.name.value.clone() };
         let mut report = |problem: String| {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::url_backends;
 use crate::resources::model::{BackendTlsPolicy, Id, Model, Service};
-use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
 /// TLS settings for connecting to one Service port.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub struct BackendTls {
 /// TLS settings of all backends that use TLS.
 pub(crate) fn backend_tls(
     model: &Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Vec<BackendTls> {
     let mut policies: HashMap<(&Id, u16), &BackendTlsPolicy> = HashMap::new();
@@ -92,7 +92,7 @@ fn authorities(policy: &BackendTlsPolicy, model: &Model) -> Option<(String, Sour
 fn check_authorities(
     policy: &BackendTlsPolicy,
     model: &Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) {
     let Some(name) = &policy.authorities else { return };

@@ -10,12 +10,17 @@ use super::url_backends;
 use crate::resources::model::{
     BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,
 };
-use crate::resources::{Diagnostic, Known, Spanned};
+use crate::resources::{Diagnostic, DocumentIndex, Spanned};
 use crate::suggest::hint;
 
 /// Reports Services that have a selector but no EndpointSlice, since Corelane does not discover
 /// pods outside Kubernetes.
-fn check_selectors(model: &Model, partial: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+fn check_selectors(
+    model: &Model,
+    partial: &Model,
+    known: &DocumentIndex,
+    faults: &mut Vec<Diagnostic>,
+) {
     if model.services.iter().all(|service| service.selector.is_none()) {
         return;
     }
@@ -72,7 +77,7 @@ impl<'m> Backends<'m> {
     pub(super) fn of(
         model: &'m Model,
         partial: &'m Model,
-        known: &Known,
+        known: &DocumentIndex,
         policies: &HashMap<Id, &TrafficPolicy>,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
@@ -108,7 +113,7 @@ impl<'m> Backends<'m> {
     }
 
     /// Adds the endpoints of a slice to the ports of its Service.
-    fn fill(&mut self, slice: &EndpointSlice, known: &Known, faults: &mut Vec<Diagnostic>) {
+    fn fill(&mut self, slice: &EndpointSlice, known: &DocumentIndex, faults: &mut Vec<Diagnostic>) {
         let label = &slice.service;
         let id = Id { namespace: slice.id.namespace.clone(), name: label.value.clone() };
         let Some(&(service, first)) = self.services.get(&id) else {
@@ -154,7 +159,7 @@ impl<'m> Backends<'m> {
         &self,
         (kind, namespace): (&str, &str),
         reference: &BackendRef,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Option<usize> {
         if let Some(url) = &reference.url {

@@ -12,7 +12,7 @@ use routing::config::Protocol;
 use crate::resources::model::{
     CertificateFiles, Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret,
 };
-use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
 /// Server certificate and client CAs of a TLS listener.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ impl fmt::Debug for ListenerCertificate {
 /// Certificates of all listeners, in file order.
 pub(crate) fn certificates(
     model: &Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Vec<ListenerCertificate> {
     let mut all = Vec::new();
@@ -156,7 +156,7 @@ fn clients(
     gateway: &Gateway,
     listener: &GatewayListener,
     model: &Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Result<Option<(String, SourceLocation)>, ()> {
     let Some(name) = &listener.clients else { return Ok(None) };

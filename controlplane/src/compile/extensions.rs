@@ -6,7 +6,7 @@ use routing::config::filters::Filter;
 use routing::config::input::Rule;
 
 use crate::resources::model::{HttpRoute, Id, Model, RouteRule};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// Replaces each ExtensionRef for whose name `find` returns a filter. An unresolved reference makes
 /// the rule's requests fail.
@@ -40,7 +40,7 @@ impl<'m> Extensions<'m> {
     pub(super) fn check(
         &self,
         (route, rule): (&HttpRoute, &RouteRule),
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) {
         for reference in &rule.extensions {

@@ -13,7 +13,7 @@ use routing::config::input::{Route, Rule};
 
 use super::listeners::Listeners;
 use crate::resources::model::{GatewayRef, Id, Model};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// The policies of one listener.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -78,7 +78,7 @@ impl<'p> GatewayPolicies<'p> {
     pub(super) fn of(
         model: &'p Model,
         listeners: &Listeners,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
         let mut all = Self::default();

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::resources::model::{Id, JobReference, Model, ScheduledJob};
-use crate::resources::{Diagnostic, Known, job_name};
+use crate::resources::{Diagnostic, DocumentIndex, job_name};
 use crate::schedule::{Dag, DagError, JobSpec, Node};
 
 /// Returns the specs of all jobs, and reports invalid dependencies.
 pub(crate) fn resolve(
     model: &Model,
     partial: &Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Vec<Arc<JobSpec>> {
     let before = faults.len();

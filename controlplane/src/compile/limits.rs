@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use routing::config::input::Limit;
 
 use crate::resources::model::{HttpRoute, Id, Model, RateLimitPolicy, RouteKind, TargetRef};
-use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 use crate::suggest::hint;
 
 /// A rate limit's target within a route: the rule name (`None` for all rules) and the limit's
@@ -25,7 +25,7 @@ impl Limits {
     pub(super) fn of(
         model: &Model,
         partial: &Model,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
         let mut all = Self { inputs: Vec::new(), targets: HashMap::new() };
@@ -110,7 +110,7 @@ pub(super) fn resolve(
     policy: &Id,
     target: &TargetRef,
     routes: &HashMap<(RouteKind, &Id), &HttpRoute>,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Option<Id> {
     let path = &target.path;

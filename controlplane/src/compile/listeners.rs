@@ -6,7 +6,7 @@ use std::sync::Arc;
 use routing::config::input::{Listener, Protocol};
 
 use crate::resources::model::{Gateway, GatewayRef, HttpRoute, Id, Model, ParentRef, TcpRoute};
-use crate::resources::{Diagnostic, Known, SourceLocation, Spanned};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation, Spanned};
 use crate::suggest::hint;
 
 /// The Gateway that routes without a parent attach to.
@@ -82,7 +82,7 @@ impl Listeners {
     pub(super) fn of(
         model: &Model,
         partial: &Model,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Self {
         let targets = model.gateways.iter().chain(&partial.gateways).filter(|it| it.is_target);
@@ -154,7 +154,7 @@ impl Listeners {
     pub(super) fn for_route<'r>(
         &self,
         route: impl Into<Attaching<'r>>,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Vec<usize> {
         let route = &route.into();
@@ -187,7 +187,7 @@ impl Listeners {
         &self,
         policy: &Id,
         target: &GatewayRef,
-        known: &Known,
+        known: &DocumentIndex,
         faults: &mut Vec<Diagnostic>,
     ) -> Vec<usize> {
         let GatewayRef { path, name, section } = target;
@@ -270,7 +270,7 @@ impl Listeners {
         &self,
         route: &Attaching<'_>,
         parent: &ParentRef,
-        known: &Known,
+        known: &DocumentIndex,
         attached: &mut Vec<usize>,
         faults: &mut Vec<Diagnostic>,
     ) {
@@ -368,7 +368,7 @@ impl Listeners {
 
 /// Whether to add the implicit default Gateway: if there are no Gateways, or if there are HTTP
 /// routes while all Gateways are TCP-only and none is named `default`.
-fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
+fn has_default(model: &Model, partial: &Model, known: &DocumentIndex) -> bool {
     let all = known.all("Gateway");
     let has_routes = model.routes.iter().chain(&partial.routes).any(|route| !route.is_mesh_only());
     let speaks_tcp = |gateway: &&Arc<Gateway>| {
@@ -381,7 +381,7 @@ fn has_default(model: &Model, partial: &Model, known: &Known) -> bool {
 }
 
 /// Error message for a route's reference to a missing Gateway.
-fn unknown(route: &Attaching<'_>, path: &str, id: &Id, known: &Known) -> String {
+fn unknown(route: &Attaching<'_>, path: &str, id: &Id, known: &DocumentIndex) -> String {
     if route.is_default {
         let names: Vec<_> = known.all("Gateway").iter().map(ToString::to_string).collect();
         return format!("{path} is required: there is no Gateway {id}, but {}", names.join(", "));

@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 
 use crate::resources::model::{Id, Model, Service, ServiceRef};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
-pub(super) fn check(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+pub(super) fn check(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagnostic>) {
     let references = (model.routes.iter().flat_map(|it| &it.services))
         .chain(model.tcp_routes.iter().flat_map(|it| &it.services))
         .chain(model.access.iter().flat_map(|it| &it.services))
@@ -25,7 +25,7 @@ pub(super) fn check(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) 
 fn check_reference(
     reference: &ServiceRef,
     service: Option<&Service>,
-    known: &Known,
+    known: &DocumentIndex,
 ) -> Option<Diagnostic> {
     let (ServiceRef { path, name, .. }, id) = (reference, reference.id());
     let text = match service {
@@ -39,7 +39,7 @@ fn check_reference(
     Some(Diagnostic::new(&name.location, text))
 }
 
-fn check_remotes(model: &Model, known: &Known, faults: &mut Vec<Diagnostic>) {
+fn check_remotes(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagnostic>) {
     let mut domains = HashMap::new();
     for remote in &model.remote_clusters {
         let domain = &remote.trust_domain;

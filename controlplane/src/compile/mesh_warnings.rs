@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use crate::resources::model::{BackendRef, Id, LOCAL_WORKLOAD, Model};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// A route or policy that has no effect on another document.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub(crate) struct Ineffective {
 impl Ineffective {
     /// The warning about the ineffective route or policy, with the source location of one of the
     /// two documents involved. `None` if the document index `known` has neither.
-    pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
+    pub(super) fn warning(&self, known: &DocumentIndex) -> Option<Diagnostic> {
         let location = self.documents.iter().find_map(|(kind, id)| known.place(kind, id))?;
         Some(Diagnostic::new(location, self.text.clone()))
     }

@@ -50,7 +50,7 @@ use routing::config::{CompiledConfig, MAX_CANDIDATES};
 
 use crate::example::Example;
 use crate::resources::model::Model;
-use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
 /// Resolves references and compiles `model`.
 ///
@@ -62,7 +62,7 @@ use crate::resources::{Diagnostic, Known, SourceLocation};
 /// All errors between documents.
 pub(crate) fn compile(
     (model, partial): (&Model, &Model),
-    known: &Known,
+    known: &DocumentIndex,
     generation: u64,
     resolved: Option<&mut ResolvedRoutes>,
 ) -> Result<(CompiledConfig, Option<Example>, AuthSources), Vec<Diagnostic>> {

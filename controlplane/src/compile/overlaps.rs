@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use routing::config::{CompiledConfig, RouteRow, RuleView};
 
 use crate::resources::model::Id;
-use crate::resources::{Diagnostic, Known, PROXY_FLAG, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, PROXY_FLAG, SourceLocation};
 
 /// A rule that is shadowed by an earlier rule with the same match.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ impl Overlap {
 
     /// The warning about the shadowed rule, with the source location of one of the two routes.
     /// `None` if the document index `known` has neither.
-    pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
+    pub(crate) fn warning(&self, known: &DocumentIndex) -> Option<Diagnostic> {
         let [kind, first_kind] = self.kinds;
         let (own, first) = (known.place(kind, &self.route), known.place(first_kind, &self.first));
         let location = match own.or(first)? {

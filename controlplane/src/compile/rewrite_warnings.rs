@@ -8,7 +8,7 @@ use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
 use routing::config::{CompiledConfig, RuleId};
 
 use crate::resources::model::Id;
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// A rule whose rewritten requests reach a path that a policy protects.
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ fn reaches(change: &PathChange, protected: &str) -> bool {
 impl Bypass {
     /// Returns the warning that a URL rewrite reaches a protected path, with the source location of
     /// the route or the AccessPolicy. `None` if the document index `known` has neither.
-    pub(super) fn warning(&self, known: &Known) -> Option<Diagnostic> {
+    pub(super) fn warning(&self, known: &DocumentIndex) -> Option<Diagnostic> {
         let Self { route, rule, policy, path } = self;
         let place = |kind, name: &str| {
             let (namespace, name) = name.split_once('/')?;

@@ -11,11 +11,11 @@ use super::backends::Backends;
 use super::extensions::{Extensions, resolve_extensions};
 use super::listeners::Listeners;
 use crate::resources::model::{BackendRef, HttpRoute, RouteKind, RouteRule, TcpRoute};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 /// The lookup tables for resolving a route.
 pub(super) struct Context<'a> {
-    pub(super) known: &'a Known,
+    pub(super) known: &'a DocumentIndex,
     pub(super) listeners: &'a Listeners,
     pub(super) backends: &'a Backends<'a>,
     pub(super) access: &'a AccessRules<'a>,

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use crate::resources::model::{Id, Model, TrafficPolicy};
-use crate::resources::{Diagnostic, Known, SourceLocation};
+use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
 /// Maps each Service that has a TrafficPolicy to that policy.
 pub(super) fn by_service<'m>(
     model: &'m Model,
     partial: &'m Model,
-    known: &Known,
+    known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> HashMap<Id, &'m TrafficPolicy> {
     let mut policies = HashMap::new();

@@ -6,7 +6,7 @@ use super::mesh_warnings::{Ineffective, ineffective};
 use super::overlaps::{Overlap, overlaps};
 use super::rewrite_warnings::{Bypass, bypasses};
 use crate::resources::model::{Id, Model};
-use crate::resources::{Diagnostic, Known};
+use crate::resources::{Diagnostic, DocumentIndex};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Conflict {
@@ -44,7 +44,7 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
 impl Conflict {
     /// Returns the warning about this conflict, with the source location of one of the two
     /// documents involved. `None` if the document index `known` has neither.
-    pub(crate) fn warning(&self, known: &Known) -> Option<Diagnostic> {
+    pub(crate) fn warning(&self, known: &DocumentIndex) -> Option<Diagnostic> {
         match self {
             Self::Overlap(overlap) => overlap.warning(known),
             Self::Ineffective(ineffective) => ineffective.warning(known),

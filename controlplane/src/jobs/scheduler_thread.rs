@@ -77,7 +77,7 @@ pub(super) enum End {
 type PendingReply = Box<dyn FnOnce() + Send>;
 
 /// State of the scheduler thread.
-pub(super) struct Conductor<L> {
+pub(super) struct SchedulerThread<L> {
     pub(super) scheduler: Scheduler,
     log: L,
     shared: Arc<JobState>,
@@ -95,7 +95,7 @@ pub(super) struct Conductor<L> {
     next_blocked_search: Instant,
 }
 
-impl<L: Log> Conductor<L> {
+impl<L: Log> SchedulerThread<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         lock(&shared.results).restore(scheduler.state());

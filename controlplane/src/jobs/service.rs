@@ -24,7 +24,7 @@ use super::replication::log_file::LogFile;
 use super::replication::member::Member;
 use super::scheduler::standby::Standby;
 use super::scheduler::{Offer, Scheduler};
-use super::scheduler_thread::{Conductor, Input};
+use super::scheduler_thread::{Input, SchedulerThread};
 use super::state::State;
 use super::transport::NodeTransport;
 use super::worker::{
@@ -232,7 +232,7 @@ impl JobService {
         self.shared.set_scheduler(Some(inputs));
         let run = move || {
             let scheduler = Scheduler::new(state, jobs, revision, Timestamp::now());
-            Conductor::new(scheduler, log, shared.clone(), 0).run(&queue);
+            SchedulerThread::new(scheduler, log, shared.clone(), 0).run(&queue);
             shared.set_scheduler(None);
         };
         threads.scheduler = Some(thread(run)?);
@@ -371,7 +371,7 @@ fn take_over(
     if shared.documents().revision != revision {
         shared.notify(Input::Jobs); // the documents changed during the takeover
     }
-    Conductor::new(scheduler, log, shared.clone(), epoch).run(&queue);
+    SchedulerThread::new(scheduler, log, shared.clone(), epoch).run(&queue);
     shared.set_scheduler(None);
     Ok(())
 }

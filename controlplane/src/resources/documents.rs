@@ -52,7 +52,7 @@ pub(crate) struct Documents {
     /// Errors of individual documents.
     pub(crate) errors: Vec<Diagnostic>,
     /// Names and locations of all documents, including invalid ones.
-    pub(crate) known: Known,
+    pub(crate) known: DocumentIndex,
     /// Every document as it was written.
     pub(crate) listed: Vec<ListedDocument>,
     /// Whether `listed` stays empty, since nothing will display the documents.
@@ -81,7 +81,7 @@ type PlacesOfKind = HashMap<Arc<Id>, SourceLocation, rapidhash::fast::RandomStat
 
 /// Index of all documents, valid or not.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct DocumentIndex {
     /// Document locations by kind.
     places: HashMap<&'static str, PlacesOfKind>,
     /// The stored ScheduledJobs. Only those that have been parsed are also in `places`.
@@ -96,7 +96,7 @@ const MAX_HINTS: usize = 10;
 /// Maximum number of stored job names that one suggestion scans.
 const MAX_COMPARED: usize = 100_000;
 
-impl Known {
+impl DocumentIndex {
     /// Whether a document with this kind and name exists.
     pub(crate) fn has(&self, kind: &'static str, id: &Id) -> bool {
         self.place(kind, id).is_some()

@@ -3,7 +3,7 @@
 //! These are not errors, because deleting a pool or Secret must not make a million stored jobs invalid.
 
 use super::model::Id;
-use super::{Diagnostic, Document, JOB, Key, Known, job_name, read_spec, split_name};
+use super::{Diagnostic, Document, DocumentIndex, JOB, Key, job_name, read_spec, split_name};
 use crate::schedule::{Action, EnvSource, JobSpec, VolumeSource, WebhookUrl};
 
 /// The kinds and names of the documents that a job needs in its namespace.
@@ -39,7 +39,7 @@ fn references(spec: &JobSpec) -> Vec<(&'static str, &str)> {
 /// One warning for each reference of a document to a pool or Secret that does not exist.
 pub(crate) fn missing_references(
     document: &Document,
-    known: &Known,
+    known: &DocumentIndex,
     exists: impl Fn(&Key) -> bool,
 ) -> Vec<Diagnostic> {
     let Document { key, text, .. } = document;

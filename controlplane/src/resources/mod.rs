@@ -41,7 +41,7 @@ pub(crate) mod tree;
 mod yaml;
 
 pub use diagnostic::{Diagnostic, PROXY_FLAG, SourceLocation, Spanned};
-pub(crate) use documents::{Documents, Known};
+pub(crate) use documents::{DocumentIndex, Documents};
 pub use explain::{explain, kinds};
 pub use formats::{bytes, processors};
 pub(crate) use formats::{duration, is_server_name};
@@ -55,7 +55,7 @@ pub use set::document::{Document, Key, SourceText, Stored};
 pub use set::document_set::DocumentSet;
 pub use set::job_documents::JobDocuments;
 pub(crate) use set::job_documents::{JOB, JobDifference, job_key, job_name, split_name};
-pub use source_map::{Places, document_keys};
+pub use source_map::{SourceMap, document_keys};
 pub(crate) use stored::FileParts;
 pub use stored::ReadOnce;
 pub(crate) use stored_documents::StoredDocuments;

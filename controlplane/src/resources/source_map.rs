@@ -10,7 +10,7 @@ use crate::resources::{Key, SourceText};
 /// The source locations of documents and listeners, each with the phrase that names it in a node's
 /// error messages.
 #[derive(Debug, Default)]
-pub struct Places(Vec<(String, SourceLocation)>);
+pub struct SourceMap(Vec<(String, SourceLocation)>);
 
 /// The keys of all documents in `texts`, in reverse order, so that a document usually precedes
 /// those that it refers to.
@@ -24,7 +24,7 @@ pub fn document_keys(texts: &[SourceText]) -> Vec<Key> {
     keys.collect()
 }
 
-impl Places {
+impl SourceMap {
     /// Indexes the documents in these texts.
     #[must_use]
     pub fn of(texts: &[SourceText]) -> Self {
@@ -94,7 +94,7 @@ mod tests {
             ---\nkind: Gateway\napiVersion: gateway.networking.k8s.io/v1\nmetadata: {name: edge}\nspec:\n  \
             listeners:\n  - {name: a, port: 81, protocol: HTTP}\n";
         let texts = [SourceText { name: "a.yaml".into(), text: text.into() }];
-        let places = Places::of(&texts);
+        let places = SourceMap::of(&texts);
         for (message, expect) in [
             ("Service web:1:90: ports: no", "a.yaml:3:18: Service web: ports: no"),
             ("2 errors\nService web: no", "2 errors\na.yaml:3:18: Service web: no"),

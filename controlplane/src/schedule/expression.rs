@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 
 use super::cron_parser::Reader;
 use super::recurrence::{Interval, Schedule};
-use super::text::{ExpressionError, Fault, Piece, Tidy};
+use super::text::{ExpressionError, Fault, NormalizedText, Piece};
 use crate::suggest::nearest;
 
 /// The job properties that parsing a schedule depends on.
@@ -54,7 +54,7 @@ impl Expression {
     /// # Errors
     /// The first syntax error, with its position.
     pub fn parse(text: &str, job: Job<'_>) -> Result<Self, ExpressionError> {
-        let tidy = Tidy::new(text);
+        let tidy = NormalizedText::new(text);
         let mut reader = Reader { job: job.name, uses_name: false, warnings: Vec::new() };
         match read(tidy.whole(), job, &mut reader) {
             Ok(schedule) => {
@@ -95,7 +95,7 @@ fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Sched
     if !rest.text.is_empty() {
         return Err(rest.fault(format!("expected nothing after {}", first.text)));
     }
-    let fields = Tidy::new(fields);
+    let fields = NormalizedText::new(fields);
     cron(&fields.whole().words(), fields.whole(), reader)
 }
 

@@ -25,7 +25,7 @@ impl std::error::Error for ExpressionError {}
 
 /// An expression normalized to ASCII, with the original column of each byte.
 #[derive(Debug)]
-pub(crate) struct Tidy {
+pub(crate) struct NormalizedText {
     text: String,
     /// The original column of each byte of the normalized text, plus one entry for the end of the
     /// text.
@@ -47,7 +47,7 @@ pub(crate) struct Fault {
     text: String,
 }
 
-impl Tidy {
+impl NormalizedText {
     pub(crate) fn new(expression: &str) -> Self {
         let characters = expression.chars().count();
         let mut read: Vec<(usize, char)> = Vec::with_capacity(characters);

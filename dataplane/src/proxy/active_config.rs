@@ -37,7 +37,7 @@ use crate::net::endpoint::EndpointAddress;
 use crate::net::trusted::TrustedProxies;
 use crate::shard::{Listener, Service};
 use crate::tls::{TlsProfile, UpstreamTls};
-pub(super) use choice::Draw;
+pub(super) use choice::SelectionInput;
 pub use registry::EndpointRegistry;
 
 /// The placeholder in `ActiveConfig::places` for a node-wide endpoint ID that no endpoint of this

@@ -18,7 +18,7 @@ use super::exchange::{Downstream, ExchangeId, Wait};
 use super::peer::Peer;
 use super::policy::circuit_breaker::Rejection;
 use super::policy::limits::{self, Buckets, KeySource, LimitReply};
-use super::policy::rule_plan::Shortcut;
+use super::policy::rule_plan::PreselectedBackend;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
 /// Maximum number of Corelane proxies that a request may have passed, for loop detection (RFC 9110
@@ -254,13 +254,15 @@ impl HttpProxy {
             }
         }
         let target = match (served.rule_plans[rule.0 as usize].shortcut, resume) {
-            (Some(Shortcut::Endpoint(target)), _) => target,
+            (Some(PreselectedBackend::Endpoint(target)), _) => target,
             (_, Resume::Target(target))
                 if (target.rule, target.generation) == (rule, served.config.generation()) =>
             {
                 self.session_target(routed.incoming.id).unwrap_or(target)
             }
-            (Some(Shortcut::Backend(backend)), _) => self.choose_endpoint(rule, backend, 0)?,
+            (Some(PreselectedBackend::Backend(backend)), _) => {
+                self.choose_endpoint(rule, backend, 0)?
+            }
             (None, _) => {
                 let reply =
                     if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };

@@ -12,7 +12,7 @@ use shards::replication::{Capacity, Endpoint, Progress, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
-use super::roster::Roster;
+use super::roster::ReplicaSetView;
 use super::service::Service;
 use crate::driver::Waker;
 use crate::peer::{IncomingLink, PeerDirectory};
@@ -112,7 +112,7 @@ pub(super) struct Mailbox {
     pub(super) is_closing: bool,
     is_closed: bool,
     pub(super) status: Option<ReplicationStatus>,
-    pub(super) roster: Option<Arc<Roster>>,
+    pub(super) roster: Option<Arc<ReplicaSetView>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -216,7 +216,7 @@ impl Replication {
     }
 
     /// This node's view of its replica set; `None` unless the cache is replicated with one primary.
-    pub fn roster(&self) -> Option<Arc<Roster>> {
+    pub fn roster(&self) -> Option<Arc<ReplicaSetView>> {
         lock(&self.mailbox).roster.clone()
     }
 

@@ -27,7 +27,7 @@ mod stores;
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};
-pub use roster::{Roster, RosterNode};
+pub use roster::{ReplicaSetView, RosterNode};
 
 use rustix::time::{ClockId, clock_gettime};
 use shards::time::Nanos;

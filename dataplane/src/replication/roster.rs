@@ -18,7 +18,7 @@ const HANDOVER_TIME: Nanos = Nanos::SECOND;
 
 /// One node's view of the cache's replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct ReplicaSetView {
     /// The ID of the replica map (the placement of primaries and replicas on nodes). Epochs and
     /// offsets of different maps are unrelated.
     pub map_id: u64,
@@ -37,7 +37,7 @@ pub struct Roster {
     pub nodes: BTreeMap<MemberId, RosterNode>,
 }
 
-/// A node in a [`Roster`].
+/// A node in a [`ReplicaSetView`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterNode {
     /// The node's announced address.
@@ -91,7 +91,7 @@ impl KnownEndpoints {
     /// Builds this node's view of the replica set for Redis Sentinel clients. Returns `None` for a
     /// sharded cache, and until a primary has served, since before that the placement may be an old
     /// one that Raft is replaying.
-    pub(super) fn roster(&self, session: &Session, links: &Links) -> Option<Roster> {
+    pub(super) fn roster(&self, session: &Session, links: &Links) -> Option<ReplicaSetView> {
         let (cluster, replicator) = (&session.cluster, &session.replicator);
         let map = cluster.map.as_ref().filter(|map| !map.is_sharded())?;
         let (map_id, primary, epoch) = self.last_primary.filter(|(id, ..)| *id == map.id)?;
@@ -111,6 +111,6 @@ impl KnownEndpoints {
         let (me, is_serving) = (cluster.me, self.is_serving);
         let nodes = self.endpoints.iter().map(describe).collect();
         let is_takeover = !map.sets[0].is_handover && epoch_number(map.sets[0].epoch) == epoch;
-        Some(Roster { map_id, me, primary, epoch, is_serving, is_takeover, nodes })
+        Some(ReplicaSetView { map_id, me, primary, epoch, is_serving, is_takeover, nodes })
     }
 }

@@ -12,7 +12,7 @@ use super::lost_writes::WriteFence;
 use super::merge::Merge;
 use super::output::SendBuffer;
 use super::plan::Planner;
-use super::round::{Lane, RETRY_INTERVAL, Round, RoundError};
+use super::round::{LinkKind, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
 use crate::conn::{Keyed, LINGER};
@@ -59,7 +59,7 @@ pub(super) enum NextWake {
 /// The connections to primaries that a client has used, by node and kind of connection. Some may
 /// have closed since.
 #[derive(Default)]
-struct UsedLinks(Vec<(Node, Lane, ConnKey)>);
+struct UsedLinks(Vec<(Node, LinkKind, ConnKey)>);
 
 pub(super) struct Client {
     key: ConnKey,
@@ -233,12 +233,12 @@ impl Client {
         let Self { key: client, session, round, links: used, .. } = self;
         round.send_wave(|index, dispatch, commands| {
             let link = match dispatch.lane {
-                Lane::Watched(link) => Some(link),
+                LinkKind::Watched(link) => Some(link),
                 lane => routes
                     .resolve(dispatch.target)
                     .and_then(|node| used.get(cx, links, (node, lane), (*client, session))),
             };
-            if dispatch.lane == Lane::Private {
+            if dispatch.lane == LinkKind::Private {
                 session.last_private_link = link;
             }
             let requester = Requester::Client(*client, index);
@@ -250,7 +250,7 @@ impl Client {
     /// shared ones.
     pub(super) fn close_links(&mut self, driver: &mut impl Driver, links: &mut Links) {
         for (_, lane, key) in self.links.0.drain(..) {
-            if matches!(lane, Lane::Private | Lane::Subscriptions) {
+            if matches!(lane, LinkKind::Private | LinkKind::Subscriptions) {
                 links.close(driver, key);
             }
         }
@@ -305,7 +305,7 @@ impl UsedLinks {
         &mut self,
         cx: &mut Context<'_, D>,
         links: &mut Links,
-        (node, lane): (Node, Lane),
+        (node, lane): (Node, LinkKind),
         (client, session): (ConnKey, &Session),
     ) -> Option<ConnKey> {
         let known = self.0.iter().find(|it| (it.0, it.1) == (node, lane)).map(|it| it.2);
@@ -315,12 +315,12 @@ impl UsedLinks {
         self.0.retain(|(_, _, key)| links.table.has(*key));
         let identity = session.identity.clone();
         let key = match lane {
-            Lane::Shared => links.shared(cx, node, LinkRole::Commands(identity)),
-            Lane::Logins => links.shared(cx, node, LinkRole::Logins),
-            Lane::Private | Lane::Watched(_) => {
+            LinkKind::Shared => links.shared(cx, node, LinkRole::Commands(identity)),
+            LinkKind::Logins => links.shared(cx, node, LinkRole::Logins),
+            LinkKind::Private | LinkKind::Watched(_) => {
                 links.open(cx, node, LinkRole::Commands(identity), Some(client))
             }
-            Lane::Subscriptions => {
+            LinkKind::Subscriptions => {
                 links.open(cx, node, LinkRole::Subscriptions(identity.login), Some(client))
             }
         }?;

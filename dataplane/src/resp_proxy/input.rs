@@ -4,7 +4,7 @@ use shards::command::{Args, Span};
 use shards::settings::Settings;
 
 use super::output::recycle;
-use super::plan::{Planned, Planner};
+use super::plan::{PlanOutcome, Planner};
 use crate::resp::{Parser, ParserLimits, Step};
 
 #[derive(Default)]
@@ -71,21 +71,21 @@ impl RequestBuffer {
         };
         self.spans.clear();
         match planned {
-            Planned::Added => self.start = end,
-            Planned::Deferred => self.parser.skip_to(self.start),
+            PlanOutcome::Added => self.start = end,
+            PlanOutcome::Deferred => self.parser.skip_to(self.start),
         }
-        planned == Planned::Added
+        planned == PlanOutcome::Added
     }
 }
 
 #[inline]
-fn plan(planner: &mut Planner<'_>, bytes: &[u8], spans: &[Span]) -> Planned {
+fn plan(planner: &mut Planner<'_>, bytes: &[u8], spans: &[Span]) -> PlanOutcome {
     let args = Args::new(bytes, spans, &[]);
-    let Some(name) = args.get(0) else { return Planned::Added };
+    let Some(name) = args.get(0) else { return PlanOutcome::Added };
     // A web page could make a browser send commands in the body of an HTTP request.
     if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
         planner.session.is_closing = true;
-        return Planned::Added;
+        return PlanOutcome::Added;
     }
     planner.plan(&args)
 }

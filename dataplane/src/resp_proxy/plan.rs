@@ -8,7 +8,7 @@ use shards::reply::Reply;
 use shards::slot::slot_of;
 
 use super::merge::Merge;
-use super::round::{Dispatch, Lane, Round};
+use super::round::{Dispatch, LinkKind, Round};
 use super::routes::{Routes, Target};
 use super::scan::ScanCursor;
 use super::session::Session;
@@ -47,7 +47,7 @@ pub(super) enum CommandHandling {
     /// The command has no keys, and goes to one primary.
     Keyless(Target),
     /// The command goes to all primaries.
-    Broadcast(Merge, Lane),
+    Broadcast(Merge, LinkKind),
     Scan,
     Transaction,
     Subscription,
@@ -71,7 +71,7 @@ impl CommandHandling {
     }
 
     fn without_keys(spec: &CommandSpec) -> Self {
-        let broadcast = |merge| Self::Broadcast(merge, Lane::Shared);
+        let broadcast = |merge| Self::Broadcast(merge, LinkKind::Shared);
         match spec.name {
             "auth" | "hello" | "reset" | "quit" | "ping" | "echo" | "select" | "readonly"
             | "readwrite" | "client|id" | "client|setname" | "client|getname"
@@ -88,8 +88,8 @@ impl CommandHandling {
                 broadcast(Merge::First)
             }
             // A shared link would wait for the script that is to be killed.
-            "script|kill" | "function|kill" => Self::Broadcast(Merge::Any, Lane::Private),
-            "wait" => Self::Broadcast(Merge::Minimum, Lane::Private),
+            "script|kill" | "function|kill" => Self::Broadcast(Merge::Any, LinkKind::Private),
+            "wait" => Self::Broadcast(Merge::Minimum, LinkKind::Private),
             // Subscribers are on the first set, so these commands count them.
             "publish" | "pubsub|channels" | "pubsub|numsub" | "pubsub|numpat" => {
                 Self::Keyless(Target::Set(0))
@@ -120,7 +120,7 @@ pub(super) enum Concurrency {
 
 /// Whether a client's command was added to the batch that the Redis proxy is building.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Planned {
+pub(super) enum PlanOutcome {
     Added,
     /// The command must wait until the current batch of commands has completed.
     Deferred,
@@ -152,7 +152,7 @@ impl Planner<'_> {
     }
 
     #[inline]
-    pub(super) fn plan(&mut self, args: &Args<'_>) -> Planned {
+    pub(super) fn plan(&mut self, args: &Args<'_>) -> PlanOutcome {
         self.try_plan(args).unwrap_or_else(|rejection| {
             self.session.transaction.fail();
             self.reply(|out| out.error(rejection.to_string().as_bytes()))
@@ -160,7 +160,7 @@ impl Planner<'_> {
     }
 
     #[inline]
-    fn try_plan(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn try_plan(&mut self, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let spec = self.check(args)?;
         if self.session.transaction.is_open() && !spec.flags.has(Flags::IMMEDIATE) {
             return self.queue(spec, args);
@@ -215,9 +215,9 @@ impl Planner<'_> {
         *self.concurrency.get_or_insert(concurrency) == concurrency
     }
 
-    pub(super) fn reply(&mut self, encode: impl FnOnce(&mut Reply)) -> Planned {
+    pub(super) fn reply(&mut self, encode: impl FnOnce(&mut Reply)) -> PlanOutcome {
         self.round.add_reply(self.session.identity.protocol(), encode);
-        Planned::Added
+        PlanOutcome::Added
     }
 
     /// Adds a command that is forwarded as a single request, written by `encode`, to the current
@@ -229,13 +229,13 @@ impl Planner<'_> {
         dispatch: Dispatch,
         merge: Merge,
         encode: impl FnOnce(&mut Reply),
-    ) -> Planned {
+    ) -> PlanOutcome {
         if !self.join(concurrency) {
-            return Planned::Deferred;
+            return PlanOutcome::Deferred;
         }
         self.round.add_request(dispatch, encode);
         self.round.end_command(merge);
-        Planned::Added
+        PlanOutcome::Added
     }
 
     #[inline]
@@ -244,7 +244,7 @@ impl Planner<'_> {
         concurrency: Concurrency,
         dispatch: Dispatch,
         args: &Args<'_>,
-    ) -> Planned {
+    ) -> PlanOutcome {
         self.request(concurrency, dispatch, Merge::First, |out| put_args(out, args))
     }
 
@@ -266,7 +266,11 @@ impl Planner<'_> {
     }
 
     #[inline]
-    fn plan_keyed(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn plan_keyed(
+        &mut self,
+        spec: &CommandSpec,
+        args: &Args<'_>,
+    ) -> Result<PlanOutcome, Rejection> {
         let slot = match args.get(spec.keys.first as usize).filter(|_| spec.keys.is_single()) {
             Some(key) => Some(slot_of(key)),
             None => match self.common_slot(spec, args, None) {
@@ -281,7 +285,7 @@ impl Planner<'_> {
         Ok(match may_block(spec, args) {
             true => {
                 self.session.is_blocking = self.concurrency.is_none();
-                let dispatch = Dispatch { lane: Lane::Private, ..dispatch };
+                let dispatch = Dispatch { lane: LinkKind::Private, ..dispatch };
                 self.forward(Concurrency::Exclusive, dispatch, args)
             }
             false => self.forward(Concurrency::Keyed, dispatch, args),
@@ -289,7 +293,7 @@ impl Planner<'_> {
     }
 
     /// Sends a command with keys in several slots as one request per key.
-    fn split(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn split(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let merge = match spec.name {
             "mget" => Merge::Concatenate,
             "mset" if args.len().is_multiple_of(2) => return Err(Rejection::Arity(spec.name)),
@@ -298,7 +302,7 @@ impl Planner<'_> {
             _ => return Err(Rejection::CrossSlot),
         };
         if !self.join(Concurrency::Keyed) {
-            return Ok(Planned::Deferred);
+            return Ok(PlanOutcome::Deferred);
         }
         let (step, is_repeatable) = (spec.keys.step as usize, spec.flags.has(Flags::READONLY));
         for index in spec.keys.of(args) {
@@ -310,7 +314,7 @@ impl Planner<'_> {
             });
         }
         self.round.end_command(merge);
-        Ok(Planned::Added)
+        Ok(PlanOutcome::Added)
     }
 
     fn broadcast(
@@ -318,10 +322,10 @@ impl Planner<'_> {
         spec: &CommandSpec,
         args: &Args<'_>,
         merge: Merge,
-        lane: Lane,
-    ) -> Planned {
+        lane: LinkKind,
+    ) -> PlanOutcome {
         if !self.join(Concurrency::Exclusive) {
-            return Planned::Deferred;
+            return PlanOutcome::Deferred;
         }
         self.session.is_blocking = spec.name == "wait";
         // Clients send INFO when they connect, which must work while a set is down.
@@ -338,10 +342,10 @@ impl Planner<'_> {
             }
         }
         self.round.end_command(merge);
-        Planned::Added
+        PlanOutcome::Added
     }
 
-    fn scan(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn scan(&mut self, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let cursor = number::unsigned(args.at(1)).ok_or(Rejection::Other("ERR invalid cursor"))?;
         let cursor = ScanCursor::decode(cursor, self.routes);
         let dispatch = Dispatch { is_repeatable: true, ..Dispatch::to(Target::Set(cursor.set)) };

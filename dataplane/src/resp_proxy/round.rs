@@ -59,7 +59,7 @@ const OVERTAKEN: &[u8] =
 
 /// The kind of connection to a primary over which a proxied request must be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(super) enum LinkKind {
     Shared,
     /// A connection dedicated to the client, for commands that block or that leave state on the
     /// connection, such as WATCH.
@@ -76,7 +76,7 @@ pub(super) enum Lane {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dispatch {
     pub(super) target: Target,
-    pub(super) lane: Lane,
+    pub(super) lane: LinkKind,
     /// Number of replies that the primary sends to this request, which may consist of several
     /// commands. The request's result is the first error among them, or else the last reply.
     pub(super) replies: usize,
@@ -90,7 +90,7 @@ impl Dispatch {
     /// The default settings for a request to `target`: a single command, sent on a shared
     /// connection, that must not be executed twice.
     pub(super) fn to(target: Target) -> Self {
-        Self { target, lane: Lane::Shared, replies: 1, is_repeatable: false, is_script: false }
+        Self { target, lane: LinkKind::Shared, replies: 1, is_repeatable: false, is_script: false }
     }
 
     /// The request's ordering group, derived from its hash slot or replica set. Requests of one
@@ -387,7 +387,7 @@ impl Round {
                 continue;
             }
             let error = match dispatch.lane {
-                Lane::Watched(_) => Some(&b"*-1\r\n"[..]),
+                LinkKind::Watched(_) => Some(&b"*-1\r\n"[..]),
                 _ if *is_overtaken => Some(OVERTAKEN),
                 _ => (now.since(since) >= RETRY_TIMEOUT).then_some(NO_PRIMARY),
             };

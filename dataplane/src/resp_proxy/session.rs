@@ -13,8 +13,8 @@ use shards::reply::Reply;
 use super::frames::{is_error, put_request};
 use super::link::{LinkIdentity, is_logged_in};
 use super::merge::Merge;
-use super::plan::{Concurrency, Planned, Planner, Rejection};
-use super::round::{Dispatch, Lane, Replies};
+use super::plan::{Concurrency, PlanOutcome, Planner, Rejection};
+use super::round::{Dispatch, LinkKind, Replies};
 use super::routes::Target;
 use super::subscriptions::Subscriptions;
 use super::transaction::TransactionState;
@@ -174,8 +174,8 @@ impl Planner<'_> {
         }
     }
 
-    fn check_login(&mut self, identity: &LinkIdentity, effect: SessionEffect) -> Planned {
-        let (target, lane) = (Target::AnyPrimary, Lane::Logins);
+    fn check_login(&mut self, identity: &LinkIdentity, effect: SessionEffect) -> PlanOutcome {
+        let (target, lane) = (Target::AnyPrimary, LinkKind::Logins);
         let dispatch = Dispatch { target, lane, replies: 2, is_repeatable: true, is_script: false };
         self.request(Concurrency::Exclusive, dispatch, Merge::Session(effect.into()), |out| {
             put_request(out, &[b"RESET"]); // logs out the previous client
@@ -187,7 +187,7 @@ impl Planner<'_> {
         &mut self,
         spec: &CommandSpec,
         args: &Args<'_>,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<PlanOutcome, Rejection> {
         Ok(match spec.name {
             "auth" if args.len() > 3 => return Err(SYNTAX_ERROR),
             "auth" => {
@@ -196,7 +196,7 @@ impl Planner<'_> {
                 self.check_login(&identity, SessionEffect::Login(login))
             }
             "hello" => self.hello(args)?,
-            "reset" if !self.join(Concurrency::Exclusive) => Planned::Deferred,
+            "reset" if !self.join(Concurrency::Exclusive) => PlanOutcome::Deferred,
             "reset" => {
                 *self.session =
                     Session { has_outdated_links: true, ..Session::new(self.session.id) };
@@ -245,7 +245,7 @@ impl Planner<'_> {
         Ok(LinkIdentity::new(&words, is_resp3))
     }
 
-    fn hello(&mut self, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn hello(&mut self, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let is_resp3 = match args.get(1).map(number::integer) {
             None => self.session.identity.is_resp3,
             Some(Some(version @ 2..=3)) => version == 3,
@@ -273,10 +273,10 @@ impl Planner<'_> {
         match credentials {
             Some(identity) => Ok(self.check_login(&identity, SessionEffect::Login(login))),
             None if !self.session.is_authenticated() => Err(Rejection::Unauthenticated),
-            None if !self.join(Concurrency::Exclusive) => Ok(Planned::Deferred),
+            None if !self.join(Concurrency::Exclusive) => Ok(PlanOutcome::Deferred),
             None => {
                 self.round.end_command(Merge::Session(SessionEffect::Login(login).into()));
-                Ok(Planned::Added)
+                Ok(PlanOutcome::Added)
             }
         }
     }

@@ -13,8 +13,8 @@ use shards::slot::slot_of;
 
 use super::frames::{put_request, string};
 use super::merge::Merge;
-use super::plan::{Concurrency, Planned, Planner, Rejection};
-use super::round::{Dispatch, Lane};
+use super::plan::{Concurrency, PlanOutcome, Planner, Rejection};
+use super::round::{Dispatch, LinkKind};
 use super::routes::Target;
 use super::session::SessionEffect;
 use crate::resp::split_header;
@@ -112,7 +112,7 @@ impl Planner<'_> {
         &mut self,
         spec: &CommandSpec,
         args: &Args<'_>,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<PlanOutcome, Rejection> {
         let has_name = |commands: [&'static str; 3]| {
             Topic::ALL.into_iter().find(|topic| commands[*topic as usize] == spec.name)
         };
@@ -122,7 +122,7 @@ impl Planner<'_> {
             self.common_slot(spec, args, None)?;
         }
         if !self.join(Concurrency::Exclusive) {
-            return Ok(Planned::Deferred);
+            return Ok(PlanOutcome::Deferred);
         }
         let mut names: Vec<Box<[u8]>> = args.from(1).map(Box::from).collect();
         let effect = if subscribed.is_some() {
@@ -139,7 +139,7 @@ impl Planner<'_> {
             SessionEffect::Unsubscribe(topic, names)
         };
         self.round.end_command(Merge::Session(effect.into()));
-        Ok(Planned::Added)
+        Ok(PlanOutcome::Added)
     }
 
     /// Renews all subscriptions, if some may have been lost.
@@ -174,7 +174,7 @@ impl Planner<'_> {
         let target = sharded.map_or(Target::Set(0), |name| Target::Slot(slot_of(name)));
         let dispatch = Dispatch {
             target,
-            lane: Lane::Subscriptions,
+            lane: LinkKind::Subscriptions,
             replies: 1,
             is_repeatable: true,
             is_script: false,

@@ -9,8 +9,8 @@ use shards::reply::Reply;
 
 use super::frames::put_request;
 use super::merge::Merge;
-use super::plan::{CommandHandling, Concurrency, Planned, Planner, Rejection, put_args};
-use super::round::{Dispatch, Lane};
+use super::plan::{CommandHandling, Concurrency, PlanOutcome, Planner, Rejection, put_args};
+use super::round::{Dispatch, LinkKind};
 use super::routes::Target;
 use super::session::SessionEffect;
 use crate::driver::ConnKey;
@@ -74,7 +74,7 @@ impl Planner<'_> {
         &mut self,
         spec: &'static CommandSpec,
         args: &Args<'_>,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<PlanOutcome, Rejection> {
         let is_allowed = match CommandHandling::of(spec, args) {
             CommandHandling::Keyed | CommandHandling::Keyless(_) => {
                 !spec.flags.has(Flags::NO_MULTI)
@@ -101,12 +101,12 @@ impl Planner<'_> {
         &mut self,
         spec: &'static CommandSpec,
         args: &Args<'_>,
-    ) -> Result<Planned, Rejection> {
+    ) -> Result<PlanOutcome, Rejection> {
         let state = &mut self.session.transaction;
         match spec.name {
             "multi" if state.is_permitted => {
                 self.round.add_reply(self.session.identity.protocol(), |out| state.begin(out));
-                Ok(Planned::Added)
+                Ok(PlanOutcome::Added)
             }
             "multi" => {
                 let dispatch = Dispatch::to(Target::AnyPrimary);
@@ -127,12 +127,12 @@ impl Planner<'_> {
         }
     }
 
-    fn watch(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<Planned, Rejection> {
+    fn watch(&mut self, spec: &CommandSpec, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let earlier = self.session.transaction.watches.map(|watches| watches.slot);
         let slot = self.common_slot(spec, args, earlier)?.ok_or(Rejection::Arity("watch"))?;
         // UNWATCH and DISCARD leave the watches on the link, so the next first WATCH removes them.
         let replies = 1 + usize::from(earlier.is_none());
-        let (target, lane) = (Target::Slot(slot), Lane::Private);
+        let (target, lane) = (Target::Slot(slot), LinkKind::Private);
         let dispatch = Dispatch { target, lane, replies, is_repeatable: true, is_script: false };
         let merge = Merge::Session(SessionEffect::Watch(slot).into());
         Ok(self.request(Concurrency::Exclusive, dispatch, merge, |out| {
@@ -143,7 +143,7 @@ impl Planner<'_> {
         }))
     }
 
-    fn exec(&mut self) -> Result<Planned, Rejection> {
+    fn exec(&mut self) -> Result<PlanOutcome, Rejection> {
         let state = &self.session.transaction;
         let queue = state.queue.as_ref().ok_or(Rejection::Other("ERR EXEC without MULTI"))?;
         let concurrency = match (state.watches, queue.slot) {
@@ -152,7 +152,7 @@ impl Planner<'_> {
             (None, None) => Concurrency::Keyless,
         };
         if !self.join(concurrency) {
-            return Ok(Planned::Deferred);
+            return Ok(PlanOutcome::Deferred);
         }
         let state = &mut self.session.transaction;
         let (queue, watches) = (state.queue.take().unwrap_or_default(), state.watches.take());
@@ -161,8 +161,8 @@ impl Planner<'_> {
             return Err(Rejection::Other(text));
         }
         let lane = match watches.map(|watches| watches.link) {
-            None => Lane::Shared,
-            Some(Some(link)) => Lane::Watched(link),
+            None => LinkKind::Shared,
+            Some(Some(link)) => LinkKind::Watched(link),
             Some(None) => return Ok(self.reply(Reply::null_array)),
         };
         let target = queue.slot.map_or(Target::Set(0), Target::Slot);

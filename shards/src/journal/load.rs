@@ -12,8 +12,8 @@ use std::sync::Arc;
 use crate::ids::{DbId, SlotId};
 use crate::snapshot::Positions;
 use crate::store::{
-    Expiry, Key, Lift, MAX_VALUE_BYTES, MovedEntry, NewValue, OutOfMemory, Refused, ScanCursor,
-    Store,
+    Expiry, Key, MAX_VALUE_BYTES, MovedEntry, NewValue, OutOfMemory, Refused, ScanCursor, Store,
+    TransferMode,
 };
 use crate::time::Now;
 
@@ -353,7 +353,7 @@ fn change_key(
         Record::Renamed { from, .. } => {
             let from = store.hasher().key(from);
             let is_valid = from.at.slot == key.at.slot && from.bytes != key.bytes;
-            if !is_valid || !store.transfer((db, from), (db, key), Lift::Take, now)? {
+            if !is_valid || !store.transfer((db, from), (db, key), TransferMode::Take, now)? {
                 return Err(RecordError::Malformed { kind: RENAMED }.into());
             }
         }

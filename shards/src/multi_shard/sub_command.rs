@@ -11,7 +11,7 @@ use crate::ids::{ClientId, DbId, SlotId};
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
 use crate::session::{ServerMode, Session};
-use crate::store::{Copied, EntryCopy, Lift, MovedEntry, OutOfMemory};
+use crate::store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
 use crate::time::Now;
 
 /// The session state that another shard needs to run commands for a client.
@@ -213,9 +213,12 @@ impl SubCommand {
             Work::Gather { spec, args, remote_keys } => {
                 run_gathered((spec, &args), remote_keys, shard, session, node, now)
             }
-            Work::Take { key, hand_over: true } => {
-                SubReply::Taken(shard.store.lift(db, shard.hasher().key(&key), Lift::Take, now))
-            }
+            Work::Take { key, hand_over: true } => SubReply::Taken(shard.store.lift(
+                db,
+                shard.hasher().key(&key),
+                TransferMode::Take,
+                now,
+            )),
             Work::Take { key, hand_over: false } => {
                 match shard.store.copy_out(db, shard.hasher().key(&key), now) {
                     Ok(Copied::InSteps(copy)) => return Started::Copying(Box::new(copy)),

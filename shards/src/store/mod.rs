@@ -58,7 +58,7 @@ pub use types::sorted_set::SortedSet;
 pub(crate) use types::sorted_set::{Edge, sort_members};
 pub use types::stream::Stream;
 pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
-pub(crate) use value_transfer::{Copied, Lift};
+pub(crate) use value_transfer::{Copied, TransferMode};
 pub use value_transfer::{EntryCopy, MovedEntry, MovedItem, MovedValue};
 
 use crate::fetch_leases::Refreshes;

@@ -95,7 +95,7 @@ pub(crate) enum Copied {
 
 /// Whether a value is moved or copied out of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lift {
+pub(crate) enum TransferMode {
     /// Move the value out of its entry.
     Take,
     /// Copy the value and leave the original.
@@ -109,11 +109,11 @@ impl Store {
         &mut self,
         db: DbId,
         key: Key<'_>,
-        lift: Lift,
+        lift: TransferMode,
         now: Now,
     ) -> Result<Option<MovedEntry>, OutOfMemory> {
         self.expire_if_due(db, key, now);
-        if lift == Lift::Take {
+        if lift == TransferMode::Take {
             self.save_for_dumps(db, key);
         }
         let content = self.db_mut(db, key.at.slot);
@@ -130,11 +130,11 @@ impl Store {
             }
             Err(number) => match (content.large_values.get(number), lift) {
                 (HeldValue::Blob(blob), _) => MovedValue::Blob(blob.clone()),
-                (HeldValue::Object(object), Lift::Copy) => {
+                (HeldValue::Object(object), TransferMode::Copy) => {
                     content.memory.ask()?;
                     MovedValue::Object(object.clone())
                 }
-                (HeldValue::Object(_), Lift::Take) => match content.take_held(key) {
+                (HeldValue::Object(_), TransferMode::Take) => match content.take_held(key) {
                     Some(HeldValue::Object(object)) => MovedValue::Object(object),
                     _ => return Ok(None),
                 },
@@ -151,13 +151,13 @@ impl Store {
         &mut self,
         db: DbId,
         key: Key<'_>,
-        lift: Lift,
+        lift: TransferMode,
         now: Now,
     ) -> Result<Option<Box<MovedEntry>>, OutOfMemory> {
         let Some(mut lifted) = self.lift_here(db, key, lift, now)? else { return Ok(None) };
         if let MovedValue::Blob(blob) = lifted.value {
             // The entry and `blob` are two holders. Any more are other keys or pending replies.
-            let alone = blob.holders() == 2 && lift == Lift::Take;
+            let alone = blob.holders() == 2 && lift == TransferMode::Take;
             let taken = if alone { self.db_mut(db, key.at.slot).take_held(key) } else { None };
             lifted.value = MovedValue::Blob(match taken {
                 Some(_) => blob,
@@ -177,7 +177,7 @@ impl Store {
         key: Key<'_>,
         now: Now,
     ) -> Result<Copied, OutOfMemory> {
-        let Some(mut entry) = self.lift_here(db, key, Lift::Copy, now)? else {
+        let Some(mut entry) = self.lift_here(db, key, TransferMode::Copy, now)? else {
             return Ok(Copied::Whole(None));
         };
         match entry.value {
@@ -202,7 +202,7 @@ impl Store {
         now: Now,
     ) -> Option<Box<MovedEntry>> {
         // Taking allocates only to copy a shared large string.
-        let lifted = self.lift(db, key, Lift::Take, now).ok().flatten();
+        let lifted = self.lift(db, key, TransferMode::Take, now).ok().flatten();
         self.remove(db, key, now);
         lifted
     }
@@ -276,7 +276,7 @@ impl Store {
     }
 
     /// Moves or copies a value and its expiry to another key. Returns `false` if the source does
-    /// not exist. [`Lift::Take`] deletes the source.
+    /// not exist. [`TransferMode::Take`] deletes the source.
     ///
     /// # Errors
     /// Fails without a change if memory is exhausted.
@@ -284,18 +284,18 @@ impl Store {
         &mut self,
         (db, from): (DbId, Key<'_>),
         (to_db, to): (DbId, Key<'_>),
-        lift: Lift,
+        lift: TransferMode,
         now: Now,
     ) -> Result<bool, OutOfMemory> {
         let Some(lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
-        let is_rename = lift == Lift::Take && (db, from.at.slot) == (to_db, to.at.slot);
+        let is_rename = lift == TransferMode::Take && (db, from.at.slot) == (to_db, to.at.slot);
         let slot = to.at.slot;
         let by_name = is_rename
             && lifted.value.bytes() >= RENAME_RECORD_BYTES
             && self.recorder_of(slot).is_some_and(|recorder| recorder.accepts_renames());
         let suspended = self.recorder.take_if(|_| by_name);
         let outcome = self.put_lifted(to_db, to, lifted, now);
-        if outcome.is_ok() && lift == Lift::Take && self.remove(db, from, now) {
+        if outcome.is_ok() && lift == TransferMode::Take && self.remove(db, from, now) {
             self.note_moved(from.at.slot, slot);
         }
         if let Some(mut recorder) = suspended {
@@ -307,7 +307,7 @@ impl Store {
         match outcome {
             Ok(()) => Ok(true),
             Err(lifted) => {
-                if lift == Lift::Take {
+                if lift == TransferMode::Take {
                     self.put_back(db, from, *lifted);
                 }
                 Err(OutOfMemory)

@@ -23,7 +23,7 @@ use controlplane::api::{
     RollbackRequest, Status, Written,
 };
 use controlplane::jobs::JobList;
-use controlplane::resources::{Diagnostic, Key, Places, document_keys, find_kind, unknown_kind};
+use controlplane::resources::{Diagnostic, Key, SourceMap, document_keys, find_kind, unknown_kind};
 
 use crate::node::config::load::described;
 use crate::stdout::print_text;
@@ -184,7 +184,7 @@ fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String
     let request = ApplyRequest { files, dry_run };
     let written = server.client()?.post("/api/v1/apply", &request);
     // The node does not know the files. If it cannot serve a document, it only names the document.
-    let places = LazyCell::new(|| Places::of(&request.files));
+    let places = LazyCell::new(|| SourceMap::of(&request.files));
     let explain = |words: String| places.explain(&words);
     let written: Written = written.map_err(|error| match error {
         CallError::Refused(rejection) if rejection.errors.is_empty() => explain(rejection.message),

@@ -20,7 +20,7 @@ const FIELDS_AT_ONCE: usize = 10_000;
 const MAX_READS: usize = 5;
 
 /// A scan over the keys and values of one server.
-pub(super) struct Keys {
+pub(super) struct KeyScan {
     server: Server,
     /// Databases left to scan; the current one is last.
     databases: Vec<u32>,
@@ -35,7 +35,7 @@ pub(super) struct Keys {
     has_items: bool,
 }
 
-impl Keys {
+impl KeyScan {
     /// Starts a scan of the database `only`, or of all databases.
     pub(super) fn new(mut server: Server, only: Option<u32>) -> Result<Self, String> {
         if let Some(db) = only {

@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shards::rdb::{Entry, Reader, Value};
 
 use super::address::Address;
-use super::keys::Keys;
+use super::keys::KeyScan;
 use super::server::{Server, string};
 use super::{LeftOut, STDIO_PATH};
 
@@ -31,20 +31,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) type Sink<'a> = &'a mut dyn FnMut(&[Entry]) -> Result<(), String>;
 
 /// The keys of a server, or of all primaries of its cluster, read with SCAN.
-pub(super) struct Scan(Vec<Keys>);
+pub(super) struct Scan(Vec<KeyScan>);
 
 impl Scan {
     pub(super) fn begin(address: &Address) -> Result<Self, String> {
         let servers = Server::connect_all(address)?.into_iter();
-        Ok(Self(servers.map(|server| Keys::new(server, address.db)).collect::<Result<_, _>>()?))
+        Ok(Self(servers.map(|server| KeyScan::new(server, address.db)).collect::<Result<_, _>>()?))
     }
 
     pub(super) fn has_several_databases(&self) -> bool {
-        self.0.iter().any(Keys::has_several_databases)
+        self.0.iter().any(KeyScan::has_several_databases)
     }
 
     pub(super) fn read(self, left_out: &mut LeftOut, sink: Sink<'_>) -> Result<(), String> {
-        let progress = progress(self.0.iter().map(Keys::total).sum(), "keys");
+        let progress = progress(self.0.iter().map(KeyScan::total).sum(), "keys");
         for mut keys in self.0 {
             if left_out.libraries.is_empty() {
                 left_out.libraries = keys.libraries()?; // all primaries of a cluster have the same

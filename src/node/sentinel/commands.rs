@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dataplane::replication::Roster;
+use dataplane::replication::ReplicaSetView;
 use sha2::{Digest, Sha256};
 use shards::command::{Args, REDIS_VERSION};
 use shards::replication::Successor;
@@ -260,19 +260,19 @@ impl Client {
     fn sentinel(
         &mut self,
         sentinel: &Sentinel,
-        roster: Option<&Roster>,
+        roster: Option<&ReplicaSetView>,
         subcommand: &str,
         args: &[&[u8]],
     ) -> Done {
         let (service, reply) = (&*sentinel.name, &mut self.reply);
         let named = roster.filter(|_| args == [service.as_bytes()]);
         let known = || named.ok_or(SentinelError::UnknownService);
-        let list = |reply: &mut Reply, roster: Option<&Roster>, kind| {
+        let list = |reply: &mut Reply, roster: Option<&ReplicaSetView>, kind| {
             let instances = || roster.into_iter().flat_map(|roster| of_kind(roster, kind));
             reply.array(instances().count());
             instances().for_each(|instance| instance.describe(service, reply));
         };
-        let can_fail_over = |roster: &Roster| {
+        let can_fail_over = |roster: &ReplicaSetView| {
             of_kind(roster, Kind::Replica).any(|it| it.node.is_in_sync && !it.is_down())
         };
         match (subcommand, args.len()) {
@@ -313,7 +313,7 @@ impl Client {
 }
 
 /// The text of INFO with the `wanted` sections.
-fn info(sentinel: &Sentinel, roster: Option<&Roster>, wanted: &[&[u8]]) -> String {
+fn info(sentinel: &Sentinel, roster: Option<&ReplicaSetView>, wanted: &[&[u8]]) -> String {
     let mut server = vec![
         format!("redis_version:{REDIS_VERSION}"),
         "server_name:corelane".to_owned(),

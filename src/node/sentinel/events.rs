@@ -1,6 +1,6 @@
 //! Derives Redis Sentinel's Pub/Sub events from changes in this node's view of the replica set.
 
-use dataplane::replication::Roster;
+use dataplane::replication::ReplicaSetView;
 
 use super::instances::{Instance, Kind, of_kind, primary};
 
@@ -15,8 +15,8 @@ pub(super) struct SentinelEvent {
 /// Redis Sentinel emits them.
 pub(super) fn between(
     service: &str,
-    old: Option<&Roster>,
-    new: Option<&Roster>,
+    old: Option<&ReplicaSetView>,
+    new: Option<&ReplicaSetView>,
 ) -> Vec<SentinelEvent> {
     let mut events = Events { service, list: Vec::new() };
     match (old, new) {
@@ -62,7 +62,12 @@ impl Events<'_> {
         }
     }
 
-    fn primary_changed(&mut self, before: &Instance<'_>, after: &Instance<'_>, new: &Roster) {
+    fn primary_changed(
+        &mut self,
+        before: &Instance<'_>,
+        after: &Instance<'_>,
+        new: &ReplicaSetView,
+    ) {
         if has_same_address(before, after) {
             self.add_if(after.is_down() && !before.is_down(), "+sdown", after);
             self.add_if(after.has_failed() && !before.has_failed(), "+odown", after);
@@ -90,7 +95,7 @@ mod tests {
 
     use super::*;
 
-    fn roster(primary: u64, down: u64) -> Roster {
+    fn roster(primary: u64, down: u64) -> ReplicaSetView {
         let node = |id: u64| {
             let (direct_port, host) = (Some(id as u16), "h".into());
             let endpoint = Arc::new(Endpoint { host, direct_port, ..Endpoint::default() });
@@ -105,7 +110,7 @@ mod tests {
             (id, node)
         };
         let nodes = (1..=2).map(node).collect();
-        Roster {
+        ReplicaSetView {
             map_id: 1,
             me: 2,
             primary,

@@ -1,7 +1,7 @@
 //! Presents the nodes of the cache's replica set as Redis Sentinel does: as primary, replicas and
 //! other Sentinels.
 
-use dataplane::replication::{Roster, RosterNode};
+use dataplane::replication::{ReplicaSetView, RosterNode};
 use shards::link::MemberId;
 use shards::reply::Reply;
 
@@ -29,12 +29,12 @@ pub(super) struct Instance<'a> {
     pub(super) id: MemberId,
     pub(super) node: &'a RosterNode,
     pub(super) port: u16,
-    roster: &'a Roster,
+    roster: &'a ReplicaSetView,
 }
 
 /// Lists the replica set's primary, replicas or Sentinels, according to `kind`. A node without
 /// `--resp-direct` is listed with its ordinary Redis port.
-pub(super) fn of_kind(roster: &Roster, kind: Kind) -> impl Iterator<Item = Instance<'_>> {
+pub(super) fn of_kind(roster: &ReplicaSetView, kind: Kind) -> impl Iterator<Item = Instance<'_>> {
     roster.nodes.iter().filter_map(move |(&id, node)| {
         let port = match kind {
             Kind::Primary => (id == roster.primary).then(|| node.endpoint.direct_port()),
@@ -47,12 +47,12 @@ pub(super) fn of_kind(roster: &Roster, kind: Kind) -> impl Iterator<Item = Insta
     })
 }
 
-pub(super) fn primary(roster: &Roster) -> Option<Instance<'_>> {
+pub(super) fn primary(roster: &ReplicaSetView) -> Option<Instance<'_>> {
     of_kind(roster, Kind::Primary).next()
 }
 
 /// The ID of a node's Sentinel or Redis server: forty hexadecimal digits.
-pub(super) fn run_id(roster: &Roster, node: MemberId, kind: Kind) -> String {
+pub(super) fn run_id(roster: &ReplicaSetView, node: MemberId, kind: Kind) -> String {
     format!("{node:08x}{:08x}{:024x}", u8::from(kind == Kind::Sentinel), roster.map_id)
 }
 

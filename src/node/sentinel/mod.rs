@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
-use dataplane::replication::{Replication, Roster};
+use dataplane::replication::{ReplicaSetView, Replication};
 use dataplane::resp::{Parser, ParserLimits, Step};
 use dataplane::shard::ShardHandle;
 use dataplane::tls::TlsConfigs;
@@ -54,7 +54,7 @@ struct Sentinel {
     certificates: Option<Publisher<TlsConfigs>>,
     logins: LoginChecker,
     /// The state of the replica set as of the last published Sentinel events.
-    roster: watch::Sender<Option<Arc<Roster>>>,
+    roster: watch::Sender<Option<Arc<ReplicaSetView>>>,
     events: broadcast::Sender<SentinelEvent>,
 }
 

@@ -138,7 +138,7 @@ pub(crate) struct InFlight {
 
 /// A response that is being read.
 #[derive(Debug, Default)]
-pub(crate) struct Reading {
+pub(crate) struct PartialResponse {
     reader: Reader,
     fingerprint: u64,
     number: usize,
@@ -157,7 +157,7 @@ impl Http {
         InFlight { number, bodiless: request.bodiless }
     }
 
-    fn check(&self, reading: &mut Reading, head: Head) -> Completed {
+    fn check(&self, reading: &mut PartialResponse, head: Head) -> Completed {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
         let recorded = self.work.requests.get(reading.number).recorded_status;
         let expected = self.work.status.or(recorded.filter(|status| *status == head.status));
@@ -181,7 +181,7 @@ impl Http {
 
 impl Client for Http {
     type InFlight = InFlight;
-    type Reader = Reading;
+    type Reader = PartialResponse;
 
     const IS_HTTP1: bool = true;
 
@@ -191,7 +191,7 @@ impl Client for Http {
 
     fn ask(
         &mut self,
-        _: &mut Reading,
+        _: &mut PartialResponse,
         out: &mut Vec<u8>,
         in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
@@ -201,7 +201,7 @@ impl Client for Http {
 
     fn read(
         &mut self,
-        reading: &mut Reading,
+        reading: &mut PartialResponse,
         oldest: Option<InFlight>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
@@ -221,11 +221,11 @@ impl Client for Http {
         Some(asked.number)
     }
 
-    fn details(reading: &Reading) -> ReplyDetails<'_> {
+    fn details(reading: &PartialResponse) -> ReplyDetails<'_> {
         reading.reader.details()
     }
 
-    fn end(&self, reading: &mut Reading) -> Option<Completed> {
+    fn end(&self, reading: &mut PartialResponse) -> Option<Completed> {
         let head = reading.reader.end()?;
         Some(self.check(reading, head))
     }

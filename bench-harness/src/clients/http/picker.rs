@@ -1,6 +1,6 @@
 //! Chooses the next request of an HTTP workload.
 
-use crate::arrivals::Lane;
+use crate::arrivals::SequenceShare;
 use crate::clients::Weighted;
 
 /// Chooses the next HTTP request: at random by weight, or in recorded order when a log is replayed.
@@ -8,13 +8,13 @@ pub(crate) struct Picker {
     rng: fastrand::Rng,
     /// During a log replay, the index of this thread's next request and the stride to the one after
     /// it.
-    sequence: Option<Lane>,
+    sequence: Option<SequenceShare>,
     /// The index of a request that has to be sent again before any other.
     pub(super) retry: Option<usize>,
 }
 
 impl Picker {
-    pub(crate) fn new(seed: u64, sequence: Option<Lane>) -> Self {
+    pub(crate) fn new(seed: u64, sequence: Option<SequenceShare>) -> Self {
         Self { rng: fastrand::Rng::with_seed(seed), sequence, retry: None }
     }
 

@@ -10,7 +10,7 @@ fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
 /// Parses the responses in `bytes` and returns their verdicts, in the notation of [`check`].
 fn read(client: &mut Http, bytes: &[u8], piece: usize) -> Result<String, ProtocolError> {
     let in_flight = client.next_request(&mut Vec::new());
-    let (mut reading, mut found) = (Reading::default(), String::new());
+    let (mut reading, mut found) = (PartialResponse::default(), String::new());
     let mut note = |response: Completed| {
         found.push(if response.verdict == Verdict::Right { 'r' } else { 'w' });
         if response.closes {

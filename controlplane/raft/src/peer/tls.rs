@@ -46,7 +46,7 @@ impl std::fmt::Debug for Identity {
 /// certificate applies to new connections.
 #[derive(Debug, Default)]
 pub struct Endpoint {
-    sides: RwLock<Option<Arc<Sides>>>,
+    sides: RwLock<Option<Arc<PeerTlsConfigs>>>,
     /// The current address of each node. A long-lived [`super::Peer`] may hold an older one.
     addresses: RwLock<HashMap<NodeId, String>>,
     pub(super) link_handler: OnceLock<Arc<dyn LinkHandler>>,
@@ -56,7 +56,7 @@ pub struct Endpoint {
 }
 
 #[derive(Debug)]
-pub(super) struct Sides {
+pub(super) struct PeerTlsConfigs {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
 }
@@ -133,7 +133,7 @@ impl Endpoint {
         Some(LinkTls { client: sides.client.clone(), server: sides.server.clone() })
     }
 
-    pub(super) fn sides(&self) -> io::Result<Arc<Sides>> {
+    pub(super) fn sides(&self) -> io::Result<Arc<PeerTlsConfigs>> {
         let sides = self.sides.read().unwrap_or_else(PoisonError::into_inner).clone();
         sides.ok_or_else(|| io::Error::other("this node is in no cluster"))
     }
@@ -143,7 +143,7 @@ fn crypto() -> Arc<CryptoProvider> {
     Arc::new(provider::default_provider())
 }
 
-fn sides(identity: &Identity) -> Result<Sides, Error> {
+fn sides(identity: &Identity) -> Result<PeerTlsConfigs, Error> {
     let mut roots = RootCertStore::empty();
     for authority in &identity.authorities {
         roots.add(authority.clone().into())?;
@@ -167,7 +167,7 @@ fn sides(identity: &Identity) -> Result<Sides, Error> {
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key())?;
-    Ok(Sides { client: Arc::new(client), server: Arc::new(server) })
+    Ok(PeerTlsConfigs { client: Arc::new(client), server: Arc::new(server) })
 }
 
 /// A rustls verifier that accepts servers whose CA has the pinned fingerprint. Used by clients that

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::attempts::Attempt;
 use super::queue::Rank;
-use super::workers::{Demand, Need, Target};
+use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler};
 use crate::jobs::protocol::AttemptResult;
 use crate::jobs::run_result::RunResult;
@@ -261,7 +261,13 @@ impl Scheduler {
     }
 
     /// Tries to give a run to a worker, and returns whether the run leaves its queue.
-    fn dispatch(&mut self, run: RunId, need: &Need, priority: i32, now: Timestamp) -> bool {
+    fn dispatch(
+        &mut self,
+        run: RunId,
+        need: &RunRequirements,
+        priority: i32,
+        now: Timestamp,
+    ) -> bool {
         if let Some(worker) = self.workers.place(need, priority) {
             self.launch(run, (worker, need), now);
             return true;
@@ -294,7 +300,7 @@ impl Scheduler {
         self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))
     }
 
-    fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &Need), now: Timestamp) {
+    fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &RunRequirements), now: Timestamp) {
         if !self.may_start(id) || self.park_without_slot(id) {
             // The run now waits for another run to end.
             self.turns.remove(&id);

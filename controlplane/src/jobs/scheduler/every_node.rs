@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use super::returning::is_given_up;
-use super::workers::{Demand, Need, Target, kind};
+use super::workers::{Demand, RunRequirements, Target, kind};
 use crate::jobs::state::{Change, Ending, Part, Run, RunId, WorkerId};
 use crate::schedule::JobSpec;
 
@@ -38,7 +38,7 @@ impl Scheduler {
     pub(super) fn split_for_workers(&mut self, first: RunId) -> bool {
         let Some(run) = self.state.run(first) else { return false };
         let known = self.known(&run.job).filter(|known| known.spec.placement.every_node);
-        let need = known.map(|known| Need::of(&known.spec, run));
+        let need = known.map(|known| RunRequirements::of(&known.spec, run));
         let Some(need) = need.filter(|it| it.target == Target::Every) else { return false };
         if self.workers.is_incomplete || self.workers.suits_draining_node(&need.demand) {
             return false;
@@ -65,7 +65,7 @@ impl Scheduler {
     pub(super) fn end_if_stranded(
         &mut self,
         id: RunId,
-        (worker, need): (WorkerId, &Need),
+        (worker, need): (WorkerId, &RunRequirements),
         now: Timestamp,
     ) -> bool {
         let Some(run) = self.state.run(id) else { return false };

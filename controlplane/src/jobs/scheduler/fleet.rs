@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
 use super::ranking::Rankings;
-use super::workers::{Demand, Need, Offer, Reservation, Target, Worker};
+use super::workers::{Demand, Offer, Reservation, RunRequirements, Target, Worker};
 use crate::jobs::FastMap;
 use crate::jobs::state::{RunId, WorkerId};
 use crate::schedule::Strategy;
@@ -127,7 +127,7 @@ impl Fleet {
     }
 
     /// Chooses the worker for an attempt; `None` if no worker has capacity.
-    pub(super) fn place(&self, need: &Need, priority: i32) -> Option<WorkerId> {
+    pub(super) fn place(&self, need: &RunRequirements, priority: i32) -> Option<WorkerId> {
         let demand = &self.effective(need);
         let is_free = |id: &WorkerId| self.blocking(*id, demand, priority).is_none();
         let recency = |id: &WorkerId| need.avoided.iter().position(|avoided| avoided == id);
@@ -187,7 +187,7 @@ impl Fleet {
     /// The resource requirements to use for placing an attempt. CPU and memory are capped at those
     /// of the largest suitable worker, so that an oversized attempt still runs, alone on that
     /// worker.
-    fn effective(&self, need: &Need) -> Demand {
+    fn effective(&self, need: &RunRequirements) -> Demand {
         let mut demand = need.demand.clone();
         // Jobs of all other namespaces can share their rankings.
         demand.namespace.take_if(|it| self.namespaces.get(it).is_none_or(|count| *count == 0));
@@ -212,7 +212,7 @@ impl Fleet {
 
     /// Reserves a worker for a run that currently fits on none, so that smaller runs cannot starve
     /// it. Picks the least loaded worker whose total capacity is large enough.
-    pub(super) fn reserve(&mut self, need: &Need, priority: i32, run: RunId) {
+    pub(super) fn reserve(&mut self, need: &RunRequirements, priority: i32, run: RunId) {
         let demand = self.effective(need);
         if !demand.has_limits() || need.target == Target::Every {
             return;
@@ -233,7 +233,7 @@ impl Fleet {
     }
 
     /// Explains why no worker takes an attempt now.
-    pub(super) fn why_full(&self, need: &Need, priority: i32) -> Option<String> {
+    pub(super) fn why_full(&self, need: &RunRequirements, priority: i32) -> Option<String> {
         if self.place(need, priority).is_some() {
             return None;
         }
@@ -318,7 +318,7 @@ fn list(items: impl ExactSizeIterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    fn random_need(random: &mut fastrand::Rng) -> Need {
+    fn random_need(random: &mut fastrand::Rng) -> RunRequirements {
         let demand = Demand {
             kind: 0,
             cpu: random.u32(0..4) * 700,
@@ -331,7 +331,7 @@ mod tests {
         };
         let strategy = if random.bool() { Strategy::Fit } else { Strategy::Spread };
         let avoided = (0..random.u8(0..2)).map(|_| WorkerId(random.u64(0..60))).collect();
-        Need { demand, target: Target::Any, strategy, avoided }
+        RunRequirements { demand, target: Target::Any, strategy, avoided }
     }
 
     fn random_offer(random: &mut fastrand::Rng) -> Offer {
@@ -346,7 +346,7 @@ mod tests {
     }
 
     /// A reference implementation of worker placement that scans all workers.
-    fn scan(fleet: &Fleet, need: &Need) -> Option<WorkerId> {
+    fn scan(fleet: &Fleet, need: &RunRequirements) -> Option<WorkerId> {
         let suitable = || fleet.workers.iter().filter(|(_, worker)| worker.suits(&need.demand));
         let largest = suitable().map(|(_, worker)| worker.offer.cpu).max()?;
         let demand = Demand { cpu: need.demand.cpu.min(largest), ..need.demand.clone() };

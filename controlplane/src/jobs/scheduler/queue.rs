@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
 use jiff::Timestamp;
 
-use super::workers::Need;
+use super::workers::RunRequirements;
 use crate::jobs::state::RunId;
 
 /// The precedence of a waiting run. Lower ranks start first.
@@ -33,16 +33,22 @@ pub(super) struct Turn {
 
 /// The runs that wait for a worker, grouped by their requirements.
 #[derive(Debug, Default)]
-pub(super) struct Queue(HashMap<Need, BTreeSet<Place>>);
+pub(super) struct Queue(HashMap<RunRequirements, BTreeSet<Place>>);
 
 impl Queue {
-    pub(super) fn insert(&mut self, need: Need, rank: Rank, since: Timestamp, run: RunId) {
+    pub(super) fn insert(
+        &mut self,
+        need: RunRequirements,
+        rank: Rank,
+        since: Timestamp,
+        run: RunId,
+    ) {
         self.0.entry(need).or_default().insert((rank, since, run));
     }
 
-    /// Returns a heap of the first queued run for each set of worker requirements ([`Need`]). The
+    /// Returns a heap of the first queued run for each set of worker requirements ([`RunRequirements`]). The
     /// top of the heap is the next run to start.
-    pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, Need)>> {
+    pub(super) fn heads(&self) -> BinaryHeap<Reverse<(Place, RunRequirements)>> {
         self.0
             .iter()
             .filter_map(|(need, runs)| Some(Reverse((*runs.first()?, need.clone()))))
@@ -67,7 +73,7 @@ impl Queue {
     }
 
     /// Removes the first run queued for `need`, and returns the queue position of the next one.
-    pub(super) fn pop(&mut self, need: &Need) -> Option<Place> {
+    pub(super) fn pop(&mut self, need: &RunRequirements) -> Option<Place> {
         let runs = self.0.get_mut(need)?;
         runs.pop_first();
         let next = runs.first().copied();

@@ -73,7 +73,7 @@ pub(super) enum Target {
 
 /// A run's resource demand and placement constraints. Runs with equal needs share a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Need {
+pub(super) struct RunRequirements {
     pub(super) demand: Demand,
     pub(super) target: Target,
     pub(super) strategy: Strategy,
@@ -148,7 +148,7 @@ impl Demand {
     }
 }
 
-impl Need {
+impl RunRequirements {
     pub(super) fn of(spec: &JobSpec, run: &Run) -> Self {
         let target = match run.part.as_ref().map(|part| part.item.parse()) {
             _ if !spec.placement.every_node => Target::Any,

@@ -8,7 +8,7 @@
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::workers::{Demand, Need, Target};
+use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, Scheduler};
 use crate::jobs::state::{Change, Ending, Run, RunId, WorkerId};
 use crate::schedule::pipeline::is_allowed_path;
@@ -39,8 +39,8 @@ pub(super) fn can_use_workspace(spec: &JobSpec) -> bool {
 
 impl Scheduler {
     /// The worker requirements of a run, including those of its dependency graph.
-    pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> Need {
-        let (mut need, graph) = (Need::of(spec, run), self.graph_of(id));
+    pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> RunRequirements {
+        let (mut need, graph) = (RunRequirements::of(spec, run), self.graph_of(id));
         need.demand.needs_pipelines |=
             matches!(spec.action, Action::Command(_)) && graph.is_some_and(|it| it.uses_pipelines);
         match self.workspace_owner(id).map(|first| self.workspaces.get(&first)) {
@@ -174,10 +174,10 @@ impl Scheduler {
     pub(super) fn end_if_volumes_refused(
         &mut self,
         id: RunId,
-        need: &Need,
+        need: &RunRequirements,
         now: Timestamp,
     ) -> bool {
-        let Need { demand, target, .. } = need;
+        let RunRequirements { demand, target, .. } = need;
         let was_offered = |path: &String| is_allowed_path(path, &self.offered_volumes);
         if demand.host_paths.iter().all(was_offered) || self.workers.is_incomplete {
             return false;

@@ -46,13 +46,13 @@ fn failed(error: impl ToString) -> AuthorityError {
 
 /// The CA certificates and private keys stored in the mesh's Kubernetes Secret.
 #[derive(Clone)]
-pub(super) struct Keys {
+pub(super) struct AuthorityKeys {
     /// The CA that signs the control plane's own certificates. Sidecars pin its fingerprint.
     pub(super) anchor: Authority,
     pub(super) signers: Signers,
 }
 
-impl Keys {
+impl AuthorityKeys {
     /// Creates the key set. Without `signers` (before the first rotation), the trust anchor also
     /// signs pod certificates.
     fn new(anchor: Authority, signers: Option<Signers>) -> Self {
@@ -60,7 +60,7 @@ impl Keys {
     }
 }
 
-impl PartialEq for Keys {
+impl PartialEq for AuthorityKeys {
     fn eq(&self, other: &Self) -> bool {
         self.anchor.certificate() == other.anchor.certificate()
             && self.signers.certificates() == other.signers.certificates()
@@ -69,7 +69,7 @@ impl PartialEq for Keys {
 
 /// The mesh CAs, and the TLS configurations of the sidecar and webhook ports.
 pub(super) struct Certificates {
-    pub(super) keys: Keys,
+    pub(super) keys: AuthorityKeys,
     /// The certificates of the CAs that sign pod certificates, in PEM.
     pub(super) bundle: String,
     pub(super) for_sidecars: LightAcceptor,
@@ -78,7 +78,7 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    fn issue(keys: Keys, server: &MeshServer) -> Result<Self, AuthorityError> {
+    fn issue(keys: AuthorityKeys, server: &MeshServer) -> Result<Self, AuthorityError> {
         let authority = &keys.anchor;
         let key = NodeKey::create().map_err(failed)?;
         let host = format!("{}.{}.svc", server.service.name, server.service.namespace);
@@ -124,7 +124,7 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
         }
         // Certificates are renewed even while the API server is down.
         let keys = stored.map_err(|error| report("read the mesh's CA", error)).ok().or(known);
-        let is_current = |keys: &Keys| {
+        let is_current = |keys: &AuthorityKeys| {
             current
                 .as_ref()
                 .is_some_and(|it| it.keys == *keys && it.created.elapsed() < RENEWAL_AGE)
@@ -156,16 +156,16 @@ fn entry<T: DeserializeOwned>(
 /// no keys, stores `known` (which running sidecars trust) or newly generated keys.
 async fn load_or_store(
     server: &MeshServer,
-    known: Option<Keys>,
+    known: Option<AuthorityKeys>,
     is_step_over: bool,
-) -> Result<Keys, AuthorityError> {
+) -> Result<AuthorityKeys, AuthorityError> {
     let collection = format!("/api/v1/namespaces/{}/secrets", server.service.namespace);
     let path = format!("{collection}/{}", server.service.name);
     let secret = server.client.get(&path).await?.unwrap_or_default();
     let mut metadata = json!({"resourceVersion": secret["metadata"]["resourceVersion"]});
     let (keys, change) = match (entry(&secret, ANCHOR_KEY)?, known) {
         (Some(anchor), known) => {
-            let mut keys = Keys::new(anchor, entry(&secret, SIGNERS_KEY)?);
+            let mut keys = AuthorityKeys::new(anchor, entry(&secret, SIGNERS_KEY)?);
             let is_requested = secret["metadata"]["annotations"][ROTATE_ANNOTATION] == "true";
             match keys.signers.is_rotating() {
                 true if is_step_over && known.as_ref() == Some(&keys) => {}
@@ -177,13 +177,14 @@ async fn load_or_store(
             (keys, phase)
         }
         (None, Some(known)) => (known, "the mesh's CA is stored"),
-        (None, None) => {
-            (Keys::new(Authority::create().map_err(failed)?, None), "the mesh's CA is stored")
-        }
+        (None, None) => (
+            AuthorityKeys::new(Authority::create().map_err(failed)?, None),
+            "the mesh's CA is stored",
+        ),
     };
     let encode = |value: Value| STANDARD.encode(value.to_string());
-    let signers =
-        (keys != Keys::new(keys.anchor.clone(), None)).then(|| encode(json!(keys.signers)));
+    let signers = (keys != AuthorityKeys::new(keys.anchor.clone(), None))
+        .then(|| encode(json!(keys.signers)));
     let mut data = json!({ANCHOR_KEY: encode(json!(keys.anchor)), SIGNERS_KEY: signers});
     // If another replica is faster, both requests fail with a conflict.
     if secret.is_null() {

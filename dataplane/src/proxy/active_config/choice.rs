@@ -11,7 +11,7 @@ use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::backend::upstream_pool::UpstreamPool;
 
 /// Per-shard and per-request inputs of endpoint selection.
-pub(in crate::proxy) struct Draw<'a> {
+pub(in crate::proxy) struct SelectionInput<'a> {
     pub(in crate::proxy) pool: &'a UpstreamPool,
     /// Round-robin counter of each backend.
     pub(in crate::proxy) turns: &'a mut Vec<u64>,
@@ -29,9 +29,9 @@ impl ActiveConfig {
         &self,
         rule: RuleId,
         backend: BackendId,
-        draw: Draw<'_>,
+        draw: SelectionInput<'_>,
     ) -> Option<Target> {
-        let Draw { pool, turns, mut random, key, now, failed } = draw;
+        let SelectionInput { pool, turns, mut random, key, now, failed } = draw;
         let not = failed.latest;
         let members = self.members.of(backend);
         let index = backend.0 as usize;

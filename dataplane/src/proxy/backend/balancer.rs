@@ -6,7 +6,7 @@ use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use super::upstream_pool::UpstreamPool;
-use crate::proxy::active_config::{ActiveConfig, Draw};
+use crate::proxy::active_config::{ActiveConfig, SelectionInput};
 use crate::proxy::backend::target::{FailedEndpoints, Target};
 use crate::proxy::observe::request_id::Random;
 
@@ -34,7 +34,7 @@ impl Balancer<'_> {
         failed: FailedEndpoints,
     ) -> Option<Target> {
         let Self { served, pool, turns, random, now } = self;
-        let draw = Draw { pool, turns, random: random.next(), key, now, failed };
+        let draw = SelectionInput { pool, turns, random: random.next(), key, now, failed };
         served.choose(rule, backend, draw)
     }
 

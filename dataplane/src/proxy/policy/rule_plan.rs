@@ -19,7 +19,7 @@ use crate::proxy::filter::FilterPlan;
 
 /// A rule's precomputed backend or endpoint, which lets its requests skip backend selection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Shortcut {
+pub(crate) enum PreselectedBackend {
     /// All requests go to this endpoint, regardless of its load and health.
     Endpoint(Target),
     /// All of the rule's requests go to this backend, whose load balancer needs no per-request hash
@@ -32,7 +32,7 @@ pub(crate) enum Shortcut {
 pub(crate) struct RulePlan {
     /// The fast path to the rule's destination. `None` if limits, filters or policies must be
     /// evaluated.
-    pub(crate) shortcut: Option<Shortcut>,
+    pub(crate) shortcut: Option<PreselectedBackend>,
     /// The rule's endpoint if it has exactly one, used after limits, filters and policies have
     /// passed.
     pub(crate) only: Option<Target>,
@@ -81,8 +81,8 @@ impl ActiveConfig {
             let Some((shortcut, asks)) = shortcut else { continue };
             plan.shortcut = Some(shortcut).filter(|_| !asks);
             plan.only = match shortcut {
-                Shortcut::Endpoint(target) => Some(target),
-                Shortcut::Backend(_) => None,
+                PreselectedBackend::Endpoint(target) => Some(target),
+                PreselectedBackend::Backend(_) => None,
             };
         }
         self
@@ -90,7 +90,7 @@ impl ActiveConfig {
 
     /// The fixed destination of a rule, if any, and whether limits, filters or policies apply
     /// first.
-    fn shortcut(&self, rule: RuleId) -> Option<(Shortcut, bool)> {
+    fn shortcut(&self, rule: RuleId) -> Option<(PreselectedBackend, bool)> {
         let view = self.config.rule(rule);
         let has_filters = self.rule_plans[rule.0 as usize].filters.is_some();
         let mut backends = view.weights().filter(|(weight, _)| *weight > 0);
@@ -101,8 +101,8 @@ impl ActiveConfig {
             return None;
         }
         let shortcut = match self.only_member(backend) {
-            Some(place) => Shortcut::Endpoint(self.target(place, rule, backend)),
-            None => Shortcut::Backend(backend),
+            Some(place) => PreselectedBackend::Endpoint(self.target(place, rule, backend)),
+            None => PreselectedBackend::Backend(backend),
         };
         let asks = has_filters || view.limits().len() > 0 || self.breaker(backend).is_some();
         Some((shortcut, asks))

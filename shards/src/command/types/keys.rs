@@ -5,7 +5,7 @@
 use crate::ids::DbId;
 use crate::number;
 use crate::session::ServerMode;
-use crate::store::{EntryInfo, Hash, Key, Kind, Lift, List, Set, SortedSet, Value, View};
+use crate::store::{EntryInfo, Hash, Key, Kind, List, Set, SortedSet, TransferMode, Value, View};
 
 use crate::command::incremental::{self, IncrementalOp, ScanOptions};
 use crate::command::{Args, CommandError, Context, Flow};
@@ -100,7 +100,7 @@ fn rename_generic(c: &mut Context<'_>, only_if_free: bool) -> Done {
         return Ok(());
     }
     if from.bytes != to.bytes {
-        c.shard.store.transfer((db, from), (db, to), Lift::Take, now)?;
+        c.shard.store.transfer((db, from), (db, to), TransferMode::Take, now)?;
     }
     if only_if_free {
         c.reply.integer(1)
@@ -156,7 +156,7 @@ pub(crate) fn copy(c: &mut Context<'_>) -> Done {
     let there = c.shard.store.entry(c.session.db, from, c.now).is_some();
     let free = replace || c.shard.store.entry(db, to, c.now).is_none();
     if there && free {
-        c.shard.store.transfer((c.session.db, from), (db, to), Lift::Copy, c.now)?;
+        c.shard.store.transfer((c.session.db, from), (db, to), TransferMode::Copy, c.now)?;
     }
     c.reply.integer((there && free).into());
     Ok(())
@@ -171,7 +171,7 @@ pub(crate) fn move_key(c: &mut Context<'_>) -> Done {
     let there = c.shard.store.entry(c.session.db, key, c.now).is_some();
     let moves = there && c.shard.store.entry(db, key, c.now).is_none();
     if moves {
-        c.shard.store.transfer((c.session.db, key), (db, key), Lift::Take, c.now)?;
+        c.shard.store.transfer((c.session.db, key), (db, key), TransferMode::Take, c.now)?;
     }
     c.reply.integer(moves.into());
     Ok(())

@@ -17,7 +17,7 @@ use crate::store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
 use super::actors::{ACCOUNTS, Names, ROLES, TOTAL};
 use super::isolation::play_on;
 use super::node::Node;
-use super::seat::{NOW, Seat, shard};
+use super::seat::{NOW, SimulatedShard, shard};
 
 /// The journal and snapshot of a simulated node.
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl Journal {
 
     /// Appends all shards' pending changes to the simulated journal. Must run before any message
     /// between shards is delivered.
-    pub(super) fn end_turn(&mut self, seats: &mut [Seat]) {
+    pub(super) fn end_turn(&mut self, seats: &mut [SimulatedShard]) {
         let mut lent = Vec::new();
         for seat in &mut *seats {
             let Some(recorder) = &mut seat.shard.store.recorder else { continue };
@@ -72,9 +72,9 @@ impl Journal {
 
     /// Takes the next snapshot chunk from each shard that has not finished. Adds the IDs of the
     /// large values that the chunks reference to `lent`.
-    fn take_chunk(&mut self, seats: &mut [Seat], lent: &mut Vec<crate::store::ExportId>) {
+    fn take_chunk(&mut self, seats: &mut [SimulatedShard], lent: &mut Vec<crate::store::ExportId>) {
         if self.walks.is_empty() {
-            let walk = |seat: &Seat| Walk::new(seat.shard.partition.slots(seat.shard.id));
+            let walk = |seat: &SimulatedShard| Walk::new(seat.shard.partition.slots(seat.shard.id));
             self.walks = seats.iter().map(walk).collect();
         }
         let end = Position(self.batches.len() as u64);

@@ -20,7 +20,7 @@ use crate::session::Session;
 use super::super::*;
 use super::journal::Journal;
 use super::seat::{
-    Begun, Client, ClientNo, DATABASES, Message, NOW, Seat, Single, arguments, flat,
+    Begun, Client, ClientNo, DATABASES, Message, NOW, SimulatedShard, Single, arguments, flat,
 };
 
 /// Average number of simulation steps for which one message queue between shards stays stalled.
@@ -41,7 +41,7 @@ enum Turn {
 
 /// A simulated node with its clients and in-flight messages.
 pub(super) struct Node {
-    pub(super) seats: Vec<Seat>,
+    pub(super) seats: Vec<SimulatedShard>,
     pub(super) clients: Vec<Client>,
     /// Message queues, indexed by sender and then receiver.
     queues: Vec<Vec<VecDeque<Message>>>,
@@ -62,7 +62,7 @@ impl Node {
         let partition = Partition::new(shards).unwrap();
         let queues = || (0..shards).map(|_| VecDeque::new()).collect();
         Self {
-            seats: (0..shards).map(|n| Seat::new(ShardId(n), partition)).collect(),
+            seats: (0..shards).map(|n| SimulatedShard::new(ShardId(n), partition)).collect(),
             clients: Vec::new(),
             queues: (0..shards).map(|_| queues()).collect(),
             partition,
@@ -194,7 +194,7 @@ impl Node {
     pub(super) fn stray_watches(&self) -> Vec<(ShardId, ClientNo)> {
         let mut strays = Vec::new();
         for (n, client) in self.clients.iter().enumerate() {
-            let marked = |seat: &&Seat| {
+            let marked = |seat: &&SimulatedShard| {
                 let marks = seat.shard.store.watches.of(client.session.id);
                 marks.iter().any(|mark| !client.session.watched.contains(mark))
             };
@@ -387,7 +387,7 @@ impl Node {
 
     /// Completes a multi-shard operation and delivers its reply.
     fn done(&mut self, at: ShardId, started: Begun) {
-        let Seat { shard, guest, .. } = &mut self.seats[usize::from(at.0)];
+        let SimulatedShard { shard, guest, .. } = &mut self.seats[usize::from(at.0)];
         let (client, node) = (&mut self.clients[started.client.0], &mut self.node);
         let session = if client.is_gone { guest } else { &mut client.session };
         let outcome = started.operation.finish(&mut |spec, args, reply| {

@@ -107,7 +107,7 @@ pub(super) enum Message {
 }
 
 /// A simulated shard, with the state that its thread would own in a real node.
-pub(super) struct Seat {
+pub(super) struct SimulatedShard {
     pub(super) shard: Shard,
     pub(super) home: Participant,
     pub(super) guest: Session,
@@ -125,7 +125,7 @@ pub(super) struct Seat {
     pub(super) long: Vec<(ClientNo, IncrementalOp, Reply)>,
 }
 
-impl Seat {
+impl SimulatedShard {
     pub(super) fn new(id: ShardId, partition: Partition) -> Self {
         let shard = shard().in_node(id, partition);
         Self {

@@ -137,7 +137,7 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
         19.. => {
             let twin = store.hasher().key(b"{key}twin");
             let (from, to) = if n.is_multiple_of(2) { (key, twin) } else { (twin, key) };
-            store.transfer((db, from), (db, to), crate::store::Lift::Take, NOW).unwrap();
+            store.transfer((db, from), (db, to), crate::store::TransferMode::Take, NOW).unwrap();
         }
         _ => {}
     }

@@ -10,7 +10,7 @@ use crate::ids::DbId;
 use crate::slot::slot_of;
 use crate::store::index::TagBound;
 use crate::store::{
-    Change, EvictionPolicy, Expiry, Hash, Lift, NewValue, Packing, Store, StoreConfig,
+    Change, EvictionPolicy, Expiry, Hash, NewValue, Packing, Store, StoreConfig, TransferMode,
 };
 use crate::time::{Nanos, Now, UnixMs};
 
@@ -160,7 +160,8 @@ fn apply(store: &mut Store, number: u8, op: Op, time: &mut u64) {
             store.set(db, key, NewValue::Bytes(b"string"), Expiry::Never, now).unwrap();
         }
         Op::Copy(to) | Op::Rename(to) if to != number => {
-            let lift = if matches!(op, Op::Copy(_)) { Lift::Copy } else { Lift::Take };
+            let lift =
+                if matches!(op, Op::Copy(_)) { TransferMode::Copy } else { TransferMode::Take };
             let to = name(to);
             store.transfer((db, key), (db, hasher.key(to.as_bytes())), lift, now).unwrap();
         }
