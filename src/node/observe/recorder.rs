@@ -75,7 +75,7 @@ impl Recorder {
     pub(super) fn recent_errors(&self, now: &Sample, max_routes: usize) -> RecentErrors {
         let (old, new) = (self.samples[0].totals, now.totals);
         let counts = self.route_counts(now).map(|(route, counts)| {
-            (route.clone(), (server_errors(&counts), counts.classes.iter().sum::<u64>()))
+            (route.clone(), (failed_requests(&counts), counts.classes.iter().sum::<u64>()))
         });
         let mut routes: Vec<_> = counts.filter(|(_, (errors, _))| *errors > 0).collect();
         routes.sort_by_key(|(_, (errors, requests))| (errors * 10 < *requests, Reverse(*errors)));
@@ -103,7 +103,7 @@ impl Recorder {
             let mut traffic = traffic(&counts);
             traffic.latency = traffic.latency.map(|count| count / seconds);
             (traffic.requests, traffic.errors) =
-                (traffic.requests / seconds, rate(server_errors(&counts)));
+                (traffic.requests / seconds, rate(failed_requests(&counts)));
             RouteTraffic {
                 traffic,
                 client_errors: rate(counts.classes[4]),
@@ -181,9 +181,30 @@ fn advance(baseline: &mut RequestStats, new: RequestStats) -> RequestStats {
     difference
 }
 
+/// A route's failed requests in a short period. Abandoned requests count only if no request has got a
+/// response, since clients of a healthy long poll also leave.
+fn failed_requests(counts: &RequestMetrics) -> u64 {
+    let requests: u64 = counts.classes.iter().sum();
+    let abandoned = if counts.classes[0] == requests { counts.abandoned } else { 0 };
+    (server_errors(counts) + counts.truncated + abandoned).min(requests)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn abandoned_requests_fail_only_without_any_response() {
+        let failed = |classes, truncated| {
+            failed_requests(&RequestMetrics {
+                classes,
+                truncated,
+                abandoned: 4,
+                ..RequestMetrics::default()
+            })
+        };
+        assert_eq!([failed([5, 0, 0, 0, 0, 0], 0), failed([5, 0, 2, 0, 0, 0], 1)], [4, 1]);
+    }
 
     #[test]
     fn errors_leave_the_window_after_ten_seconds() {

@@ -76,7 +76,7 @@ fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
     let failing = |subject: String, (errors, requests): (u64, u64)| {
         is_failing(errors as f64, requests as f64).then(|| {
             let requests = requests.max(errors);
-            let cause = format!("{errors} of {requests} requests got a 5xx error {within}");
+            let cause = format!("{errors} of {requests} requests failed {within}");
             kinds::HTTP_ERRORS.problem(subject, cause)
         })
     };

@@ -14,6 +14,7 @@ use shards::limit::LimitCounts;
 use shards::stats::Counter;
 use shards::time::Nanos;
 
+use crate::proxy::ProxyError;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::cache::CacheOutcome;
 use crate::proxy::exchange::Exchange;
@@ -37,6 +38,8 @@ struct ShardCounts {
     /// Non-cumulative duration buckets of the requests that reached a backend.
     buckets: [Counter; BOUNDS_MS.len() + 1],
     micros: Counter,
+    truncated: Counter,
+    abandoned: Counter,
     grpc_calls: [Counter; GRPC_CODES],
     /// Requests and response body bytes for each [`CacheOutcome`].
     cache: [[Counter; 2]; CacheOutcome::ALL.len()],
@@ -55,6 +58,10 @@ pub struct RequestMetrics {
     pub within: [u64; BOUNDS_MS.len() + 1],
     /// Sum of the durations in microseconds.
     pub micros: u64,
+    /// Responses below 500 whose body the backend has not completed.
+    pub truncated: u64,
+    /// Requests whose client has left after it waited a second or more for the backend's response.
+    pub abandoned: u64,
     /// gRPC calls per status code.
     pub grpc_calls: [u64; GRPC_CODES],
     /// Requests and response body bytes, in the order of [`CacheOutcome::ALL`].
@@ -75,6 +82,8 @@ impl RequestMetrics {
         subtract(&mut self.within, &earlier.within);
         subtract(&mut self.grpc_calls, &earlier.grpc_calls);
         subtract(self.cache.as_flattened_mut(), earlier.cache.as_flattened());
+        self.truncated = self.truncated.saturating_sub(earlier.truncated);
+        self.abandoned = self.abandoned.saturating_sub(earlier.abandoned);
         Self { micros: self.micros.saturating_sub(earlier.micros), ..self }
     }
 }
@@ -128,6 +137,17 @@ fn find<'n, T: Default>(
 }
 
 impl ShardCounts {
+    /// Counts a failure of the backend that the status does not show.
+    #[cold]
+    fn add_abort(&self, error: ProxyError, status: u16, took: Option<Nanos>) {
+        let has_waited = took.is_some_and(|took| took >= Nanos::SECOND);
+        match error {
+            ProxyError::Truncated | ProxyError::Stalled if status < 500 => self.truncated.add(1),
+            ProxyError::ClientGone if status == 0 && has_waited => self.abandoned.add(1),
+            _ => {}
+        }
+    }
+
     fn add(&self, status: u16, took: Option<Nanos>) {
         // RFC 9110 section 15: a status above 599 counts as 5xx.
         self.classes[usize::from(status / 100).min(CLASSES.len() - 1)].add(1);
@@ -162,6 +182,9 @@ impl ActiveConfig {
         for counts in rule.into_iter().chain(backend).flatten() {
             let counts = &counts[usize::from(shard.0)];
             counts.add(exchange.response.status, took);
+            if let Some(error) = exchange.response.error {
+                counts.add_abort(error, exchange.response.status, took);
+            }
             if let Some(outcome) = exchange.record.cache {
                 let [requests, bytes] = &counts.cache[outcome as usize];
                 requests.add(1);
@@ -210,6 +233,8 @@ fn sum(shards: &[ShardCounts]) -> RequestMetrics {
         let cache = all.cache.as_flattened_mut().iter_mut().zip(shard.cache.as_flattened());
         cache.for_each(|(sum, one)| *sum += one.get());
         all.micros += shard.micros.get();
+        all.truncated += shard.truncated.get();
+        all.abandoned += shard.abandoned.get();
     }
     all
 }
@@ -240,6 +265,18 @@ mod tests {
             ..RequestMetrics::default()
         };
         assert_eq!(sum(&shards), expected);
+    }
+
+    #[test]
+    fn only_aborts_that_blame_the_backend_count() {
+        let (counts, second) = (ShardCounts::default(), Some(Nanos::SECOND));
+        counts.add_abort(ProxyError::Truncated, 200, second);
+        counts.add_abort(ProxyError::Truncated, 500, second);
+        counts.add_abort(ProxyError::ClientGone, 0, second);
+        counts.add_abort(ProxyError::ClientGone, 0, Some(Nanos::MILLISECOND));
+        counts.add_abort(ProxyError::ClientGone, 200, second);
+        let metrics = sum(&[counts]);
+        assert_eq!((metrics.truncated, metrics.abandoned), (1, 1));
     }
 
     #[test]
