@@ -6,7 +6,7 @@ use serde::Serialize;
 /// The error for a shard that does not respond in time.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
-    "this node is a replica, is loading its keys, or is too busy; try again, or ask the primary"
+    "a shard is loading its keys, serves no slots, or is too busy; try again, or ask the primary"
 )]
 pub struct ShardStalled;
 

@@ -67,7 +67,7 @@ pub struct ShardStorage {
 /// A shard's state for the write-ahead log, snapshots and replication.
 #[derive(Default)]
 pub(super) struct Commit {
-    loading: Option<ShardStorage>,
+    pub(super) loading: Option<ShardStorage>,
     /// The deadline until which new Redis clients wait for keys to load instead of being refused.
     loads_until: Nanos,
     /// Whether more stored keys may be ready to load from disk without waiting, during startup.

@@ -101,8 +101,9 @@ impl<D: Driver> EventLoop<D> {
         inspection.logins.respond(|form| {
             form.fill(|[user, password]| self.shard.accepts_login(user, password));
         });
-        inspection
-            .keys
-            .respond(|form| form.fill(|(db, query)| self.shard.browse_keys(*db, query, now)));
+        let is_replica = self.follows_primary() && self.commit.loading.is_none();
+        inspection.keys.respond(|form| {
+            form.fill(|(db, query)| self.shard.browse_keys(*db, query, is_replica, now))
+        });
     }
 }

@@ -92,8 +92,16 @@ impl ValuePreview {
 
 impl Shard {
     /// Lists keys or previews a value on this shard, for the web console's key browser.
-    pub fn browse_keys(&mut self, db: DbId, query: &KeyQuery, now: Now) -> KeyReport {
-        let is_loading = self.availability == Availability::Loading;
+    pub fn browse_keys(
+        &mut self,
+        db: DbId,
+        query: &KeyQuery,
+        is_replica: bool,
+        now: Now,
+    ) -> KeyReport {
+        // A replica that serves no clients is marked as loading, although it has its keys.
+        let has_copy = is_replica && !self.store.is_all_hidden();
+        let is_loading = self.availability == Availability::Loading && !has_copy;
         if is_loading || db.0 >= self.store.databases() {
             return KeyReport { cursor: Some(0), is_loading, ..KeyReport::default() };
         }
