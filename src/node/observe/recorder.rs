@@ -39,6 +39,8 @@ pub(super) struct Totals {
     pub(super) http_responses: u64,
     pub(super) http_errors: u64,
     pub(super) out_of_memory: u64,
+    /// Error replies with the code OOM. They include those of scripts, but not those of memcached.
+    pub(super) oom_replies: u64,
     pub(super) refused_connections: u64,
     pub(super) auth_unavailable: u64,
 }
@@ -86,7 +88,10 @@ impl Recorder {
                 new.http_responses.saturating_sub(old.http_responses),
             ),
             routes: routes.into_iter().take(max_routes).collect(),
-            out_of_memory: new.out_of_memory.saturating_sub(old.out_of_memory),
+            out_of_memory: new
+                .out_of_memory
+                .saturating_sub(old.out_of_memory)
+                .max(new.oom_replies.saturating_sub(old.oom_replies)),
             refused_connections: new.refused_connections.saturating_sub(old.refused_connections),
             auth_unavailable: new.auth_unavailable.saturating_sub(old.auth_unavailable),
         }

@@ -320,6 +320,8 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
         responses.map(|it| it.get()).iter().sum::<u64>() + http.answered_5xx.get();
     totals.http_errors += http.answered_5xx.get();
     totals.out_of_memory += counts.refused_out_of_memory.get();
+    let oom_replies = counts.error_codes.all().find(|(code, _)| *code == "OOM");
+    totals.oom_replies += oom_replies.map_or(0, |(_, count)| count.get());
     totals.refused_connections +=
         refused.map(|it| it.get()).iter().sum::<u64>() + errors(ProxyError::TooManyClients);
     totals.auth_unavailable +=
