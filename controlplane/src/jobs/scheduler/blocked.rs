@@ -45,9 +45,15 @@ impl Scheduler {
         let waiting = queued.filter_map(|(_, id)| Some(self.state.run(id)?.job.clone()));
         let blocked = |name: JobName| {
             let spec = self.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
-            Some((name, self.workers.obstacle(&spec)?))
+            Some((name, self.missing_pool(&spec).or_else(|| self.workers.obstacle(&spec))?))
         };
         upcoming.chain(waiting).filter_map(blocked).collect()
+    }
+
+    fn missing_pool(&self, spec: &JobSpec) -> Option<String> {
+        let pool = spec.active.pool.as_ref()?;
+        (!self.jobs.context().pools.contains_key(pool))
+            .then(|| format!("there is no JobPool {pool}"))
     }
 }
 
