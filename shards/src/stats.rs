@@ -120,6 +120,7 @@ shard_stats! {
     counter redirected: "Commands on cluster ports for keys of another shard (MOVED).";
     counter refused_cross_slot: "Commands on cluster ports with keys in several slots (CROSSSLOT).";
     counter transactions_broken: "Transactions not executed because a watched key had changed.";
+    counter refused_busy: "Commands rejected with BUSY because a script has run for too long.";
     counter limit_admitted: "Requests admitted by rate limits.";
     counter limit_refused: "Requests refused by rate limits that can succeed later.";
     counter limit_never: "Requests refused by rate limits that can never succeed, because they need more than a full bucket.";

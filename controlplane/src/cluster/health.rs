@@ -74,6 +74,8 @@ pub struct RecentErrors {
     pub refused_connections: u64,
     /// Requests that were rejected because an authentication service or an issuer's keys were unavailable.
     pub auth_unavailable: u64,
+    /// Commands that were rejected with BUSY because of a long script.
+    pub script_busy: u64,
 }
 
 /// The requests of one route, as rates per second.

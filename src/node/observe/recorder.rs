@@ -43,6 +43,7 @@ pub(super) struct Totals {
     pub(super) oom_replies: u64,
     pub(super) refused_connections: u64,
     pub(super) auth_unavailable: u64,
+    pub(super) script_busy: u64,
 }
 
 /// A node's recent counter samples, and its statistics for the last hour.
@@ -94,6 +95,7 @@ impl Recorder {
                 .max(new.oom_replies.saturating_sub(old.oom_replies)),
             refused_connections: new.refused_connections.saturating_sub(old.refused_connections),
             auth_unavailable: new.auth_unavailable.saturating_sub(old.auth_unavailable),
+            script_busy: new.script_busy.saturating_sub(old.script_busy),
         }
     }
 

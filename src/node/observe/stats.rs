@@ -322,6 +322,7 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
     totals.out_of_memory += counts.refused_out_of_memory.get();
     let oom_replies = counts.error_codes.all().find(|(code, _)| *code == "OOM");
     totals.oom_replies += oom_replies.map_or(0, |(_, count)| count.get());
+    totals.script_busy += counts.refused_busy.get();
     totals.refused_connections +=
         refused.map(|it| it.get()).iter().sum::<u64>() + errors(ProxyError::TooManyClients);
     totals.auth_unavailable +=

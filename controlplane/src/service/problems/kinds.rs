@@ -48,6 +48,7 @@ kinds! {
     CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";
     CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache.";
     CACHE_FULL "cache_full" Critical: "Raise maxmemory, delete keys, or choose an eviction policy.";
+    SCRIPT_BUSY "script_busy" Critical: "End the script with `SCRIPT KILL` or `FUNCTION KILL`. If it has written, restart the node.";
     CONNECTIONS_REFUSED "connections_refused" Critical: "Raise maxclients or the limit of open files, or close idle clients.";
     HTTP_ERRORS "http_errors" Critical: "`corelane tap --status error` shows the failing requests with their endpoints and causes.";
     BACKEND_DOWN "backend_down" Critical: "Start the backend, or correct its address. `/routes` on the admin port has its last error.";

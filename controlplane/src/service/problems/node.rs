@@ -98,6 +98,12 @@ fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
         let cause = format!("cannot verify credentials: {count} requests were rejected {within}");
         problems.push(kinds::AUTH_UNAVAILABLE.problem(subject, cause));
     }
+    if recent.script_busy > 0 {
+        let count = recent.script_busy;
+        let cause =
+            format!("a script blocks the cache: {count} commands got a BUSY error {within}");
+        problems.push(kinds::SCRIPT_BUSY.problem(subject, cause));
+    }
     if recent.refused_connections > 0 {
         let count = recent.refused_connections;
         let cause = format!("has too many clients: {count} connections were refused {within}");

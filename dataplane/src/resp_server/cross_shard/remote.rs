@@ -131,6 +131,7 @@ impl RespServer {
                 || waits && slots.iter().any(|slot| is_busy_with(busy, *slot))
             {
                 reply.error(busy_error(busy).as_bytes());
+                cx.shard.stats.refused_busy.add(1);
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
             }
             if waits {

@@ -435,6 +435,7 @@ impl<D: Driver> RequestContext<'_, D> {
         let error = busy_error(&self.cross.busy);
         self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
         self.shard.stats.count_error(error);
+        self.shard.stats.refused_busy.add(1);
         Routed::Done(Flow::Done)
     }
 

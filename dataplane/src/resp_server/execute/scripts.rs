@@ -141,6 +141,7 @@ impl RespServer {
         {
             let mut reply = Reply::new(waiting.protocol);
             reply.error(busy_error(busy).as_bytes());
+            cx.shard.stats.refused_busy.add(1);
             self.answer_blocked(cx, client, waiting.reply_to, reply);
             self.run_lock_queue(cx, client, None, &[]);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
