@@ -101,6 +101,13 @@ impl Identity {
         self.validity
     }
 
+    /// The earliest expiry of the server's own certificate and its intermediates, in Unix seconds.
+    pub fn chain_expiry(&self) -> u64 {
+        let intermediates = intermediates(&self.certified.cert).iter();
+        let expiries = intermediates.filter_map(|der| Some(Validity::of(der)?.not_after));
+        expiries.fold(self.validity.not_after, u64::min)
+    }
+
     /// Whether the certificate has a DNS name, by which SNI can select it.
     pub fn has_dns_name(&self) -> bool {
         !self.dns_names().is_empty()
@@ -109,6 +116,16 @@ impl Identity {
     fn dns_names(&self) -> Vec<String> {
         let names = self.certified.cert.first().into_iter().flat_map(|own| dns_names(own));
         names.map(|name| name.to_ascii_lowercase()).collect()
+    }
+}
+
+/// The issuers of a chain that clients need. The last of several is left out: it is often a
+/// cross-signed root, whose expiry harms no current client.
+fn intermediates<T>(chain: &[T]) -> &[T] {
+    match chain {
+        [] => &[],
+        [_, issuers @ .., _] if !issuers.is_empty() => issuers,
+        [_, issuers @ ..] => issuers,
     }
 }
 
@@ -224,6 +241,13 @@ fn client_supports(hello: &ClientHello<'_>, certified: &CertifiedKey) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_of_several_issuers_is_not_needed() {
+        assert!(intermediates(&[0]).is_empty());
+        assert_eq!(intermediates(&[0, 1]), [1]);
+        assert_eq!(intermediates(&[0, 1, 2, 3]), [1, 2]);
+    }
 
     #[test]
     fn the_error_blames_the_right_file() {

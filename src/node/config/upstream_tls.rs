@@ -102,7 +102,7 @@ impl UpstreamCertificates {
     /// The path of `--upstream-cert` and its expiry in Unix seconds, if it is in use.
     pub(crate) fn expiry(&self) -> Option<(String, u64)> {
         let ((path, _), (_, trust)) = self.files.own.as_ref().zip(self.loaded.as_ref())?;
-        Some((path.display().to_string(), trust.own.as_ref()?.validity().not_after))
+        Some((path.display().to_string(), trust.own.as_ref()?.chain_expiry()))
     }
 
     /// Records the TLS backends of the configuration that is now active.

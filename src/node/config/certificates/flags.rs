@@ -176,7 +176,7 @@ impl NodeCertificate {
     /// Returns the expiry time of the `--tls-cert` certificate at index `place`; 0 if it is not in
     /// use.
     pub(super) fn expiry(&self, place: usize) -> u64 {
-        self.identities[place].as_ref().map_or(0, |identity| identity.validity().not_after)
+        self.identities[place].as_ref().map_or(0, |identity| identity.chain_expiry())
     }
 
     fn has_clients(&self, contents: &FileContents) -> bool {

@@ -197,7 +197,7 @@ impl CertificateStore {
         });
         let configured = self.documents.iter().map(|one| (one.source.to_string(), 0));
         let in_use = self.gateways.values().flat_map(|port| &port.identities);
-        let in_use = in_use.map(|one| (one.secret.clone(), one.identity.validity().not_after));
+        let in_use = in_use.map(|one| (one.secret.clone(), one.identity.chain_expiry()));
         let mut expiries = BTreeMap::new();
         expiries.extend(flags.chain(configured).chain(in_use));
         expiries.extend(self.issued.iter().flat_map(IssuedCertificates::expiries));
