@@ -97,7 +97,7 @@ impl Machines {
         self.network(n).enter();
     }
 
-    /// Returns a handle with which another thread can enter machine `n`.
+    /// Returns a handle with which another thread can enter the network namespace of machine `n`.
     pub fn network(&self, n: usize) -> Network {
         Network(File::open(path(&self.machines[n])).expect("the machine's network"))
     }

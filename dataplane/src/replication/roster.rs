@@ -42,8 +42,7 @@ pub struct ReplicaSetView {
 pub struct RosterNode {
     /// The node's announced address.
     pub endpoint: Arc<Endpoint>,
-    /// Whether the node belongs to the replica set, as opposed to being a spare node that holds no
-    /// keys.
+    /// Whether the node belongs to the replica set, as opposed to being a spare node.
     pub is_member: bool,
     /// Whether the control plane lists this node's copy of the data as in sync with the primary.
     pub is_in_sync: bool,

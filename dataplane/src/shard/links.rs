@@ -123,7 +123,7 @@ pub struct Mesh {
     /// The number of Redis server messages that this shard has sent to other shards, minus those
     /// that it has received. Wraps on overflow.
     redis_balance: u32,
-    /// Traffic counters.
+    /// Counters of the traffic between shards.
     pub stats: Arc<MeshStats>,
 }
 

@@ -39,8 +39,9 @@ pub struct BlobExports {
     free: Vec<u32>,
 }
 
-/// The token of one loan of a large value to another shard, which the borrower returns when it has
-/// finished reading. It cannot be cloned, so the owner can safely free the value on receiving it.
+/// The token of a loan of a large value to another shard, which the borrower returns when it has
+/// finished reading. There is exactly one per loan and it cannot be cloned, so the owner can safely
+/// free the value on receiving it.
 #[derive(Debug)]
 #[must_use = "the value is kept until its exporter gets this back"]
 pub struct ExportId {

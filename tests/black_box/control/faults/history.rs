@@ -79,7 +79,7 @@ impl History {
         }
     }
 
-    /// Watches the changes on node `n` up to the last revision.
+    /// Watches the configuration changes on node `n`, up to the cluster's latest revision.
     pub(super) fn watch(&self, n: usize) -> Seen {
         let (mut seen, mut after) = (Seen::new(), 0);
         while self.last_revision.get().is_none_or(|last| after < *last) {

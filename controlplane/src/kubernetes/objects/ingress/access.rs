@@ -44,7 +44,8 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
-/// Directives that only set response headers, whatever words their values contain.
+/// nginx directives that only set response headers. A word such as `deny` in their values is no
+/// access restriction.
 const HEADER_DIRECTIVES: [&str; 2] = ["add_header", "more_set_headers"];
 
 /// Builds the access policy of an Ingress path. An unsupported access restriction denies all
