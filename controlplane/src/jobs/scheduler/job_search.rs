@@ -159,6 +159,7 @@ mod tests {
     use crate::jobs::api::act_once;
     use crate::jobs::{JobRequest, State};
     use crate::load_text;
+    use crate::schedule::Variables;
 
     #[test]
     fn cursors_reach_each_match_once_in_order() {
@@ -172,7 +173,8 @@ mod tests {
         let documents = load_text("a.yaml", &(1..=5).map(job).collect::<String>(), 1).unwrap();
         let now = "2027-01-01T00:00:00Z".parse().unwrap();
         let mut scheduler = Scheduler::new(State::default(), documents.jobs, 1, now);
-        let runs = ["j2", "j4", "j1", "j4"].map(|job| JobRequest::Run(job.into()));
+        let runs = ["j2", "j4", "j1", "j4"]
+            .map(|job| JobRequest::Queue { job: job.into(), parameters: Variables::default() });
         for (key, request) in runs.into_iter().chain([JobRequest::Pause("j5".into())]).enumerate() {
             act_once(&mut scheduler, &key.to_string(), request, now).unwrap();
         }
