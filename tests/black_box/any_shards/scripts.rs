@@ -120,10 +120,12 @@ fn a_busy_function_refuses_ping_and_names_function_kill(driver: &str) {
     let code = "#!lua name=lib\nserver.register_function('spin', function() while true do end end)";
     assert_eq!(client.command(&["FUNCTION", "LOAD", code]).text(), "lib");
     busy.send(&resp::request(&["FCALL", "spin", "0"]));
-    eventually("BUSY for PING", SOON, || client.call("PING").text().starts_with("BUSY"));
-    for line in ["PING", "GET a", "GET b", "GET c", "MGET a b c", "SCRIPT KILL"] {
+    let is_busy = |error: &str| error.starts_with("BUSY") && error.contains("FUNCTION KILL");
+    // Only shards with keys refuse PING, and the connection may still be moving between shards.
+    eventually("BUSY for PING", SOON, || is_busy(&client.call("PING").text()));
+    for line in ["GET a", "GET b", "GET c", "MGET a b c", "SCRIPT KILL"] {
         let error = error_of(&client.call(line));
-        assert!(error.starts_with("BUSY") && error.contains("FUNCTION KILL"), "{line}: {error}");
+        assert!(is_busy(&error), "{line}: {error}");
     }
     assert_eq!(client.call("FUNCTION KILL"), Value::ok());
     assert!(error_of(&busy.reply()).contains("FUNCTION KILL"));
