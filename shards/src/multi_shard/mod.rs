@@ -41,8 +41,8 @@ pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendEntry, SendReply, SendTask, SendTaskReply, ToThread};
 
 use crate::command::{
-    Args, BUSY, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of,
-    is_subscribe, note_watches, resolve, select_of, topic_of,
+    Args, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of, is_subscribe,
+    note_watches, resolve, select_of, topic_of,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::journal::Records;
@@ -108,8 +108,8 @@ impl<R> TaskReply<R> {
 
 impl TaskReply {
     /// The reply to a task that did not run, because a long-running script has locked its slots.
-    pub fn busy() -> Self {
-        Self { replies: vec![SubReply::Busy], changes: Records::default(), wall_us: 0 }
+    pub fn busy(error: &'static str) -> Self {
+        Self { replies: vec![SubReply::Busy(error)], changes: Records::default(), wall_us: 0 }
     }
 }
 
@@ -443,9 +443,9 @@ impl MultiShardOp {
             return Step::Go(Vec::new());
         };
         let owed = self.pending.swap_remove(at);
-        if let [SubReply::Busy] = replies[..] {
+        if let [SubReply::Busy(error)] = replies[..] {
             // Locks are requested one at a time, so only the earlier ones need releasing.
-            self.refused = Some(CommandError::Text(BUSY));
+            self.refused = Some(CommandError::Text(error));
             self.last_stage.clear();
             return self.done();
         }

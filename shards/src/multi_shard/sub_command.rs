@@ -158,7 +158,7 @@ pub enum SubReply {
     /// allocation failed, the error gives the entry back.
     Put(Result<(), Box<MovedEntry>>),
     /// Nothing ran, because a long-running script has locked the slots.
-    Busy,
+    Busy(&'static str),
 }
 
 /// The state of a sub-command after its first step.

@@ -105,7 +105,7 @@ pub enum SendTaskReply {
     /// the error gives the entry back.
     Put(Result<(), Box<SendEntry>>),
     /// Nothing ran, because a long-running script has locked the slots.
-    Busy,
+    Busy(&'static str),
 }
 
 /// Packs values for sending to another shard.
@@ -219,7 +219,7 @@ impl ToThread<'_> {
                 SendTaskReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
             SubReply::Put(put) => SendTaskReply::Put(put.map_err(|e| self.entry(*e))),
-            SubReply::Busy => SendTaskReply::Busy,
+            SubReply::Busy(error) => SendTaskReply::Busy(error),
         }
     }
 }
@@ -316,7 +316,7 @@ impl FromThread<'_> {
                 SubReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
             SendTaskReply::Put(put) => SubReply::Put(put.map_err(|e| self.entry(*e))),
-            SendTaskReply::Busy => SubReply::Busy,
+            SendTaskReply::Busy(error) => SubReply::Busy(error),
         }
     }
 }

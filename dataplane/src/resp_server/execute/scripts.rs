@@ -150,7 +150,8 @@ impl RespServer {
             && !busy.is_empty()
             && let Some((task, granted)) = home.refuse(|slot| is_busy_with(busy, slot))
         {
-            self.answer_task(cx, task.op, TaskReply::busy());
+            let reply = TaskReply::busy(busy_error(busy));
+            self.answer_task(cx, task.op, reply);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
     }

@@ -129,7 +129,7 @@ fn each_request_of_a_refused_run_is_answered() {
     };
     let (mut operation, _) = MultiShardOp::from_pipeline(start, &session, pipeline);
     let awaited = operation.awaits().next().unwrap();
-    let step = operation.task_reply(awaited, crate::multi_shard::TaskReply::busy());
+    let step = operation.task_reply(awaited, crate::multi_shard::TaskReply::busy(BUSY));
     assert!(matches!(step, Step::Done(..)));
     let reply = operation.finish(&mut |_, _, _| unreachable!("nothing runs")).reply;
     assert_eq!(reply.bytes, format!("-{BUSY}\r\n").repeat(3).into_bytes());
