@@ -11,6 +11,7 @@ use super::node::Node;
 use super::scripts::{OneShard, Server};
 use super::seat::{Begun, Client, ClientNo, DATABASES, LONG_ARGUMENT, NOW, arguments, shard};
 use super::tree::Tree;
+use crate::command::BUSY;
 
 type Words = Vec<Vec<u8>>;
 
