@@ -23,7 +23,7 @@ use std::time::Instant;
 
 use dataplane::http::write::{self, Address, RequestRewrite, ResponseRewrite, Scheme};
 use dataplane::http::{
-    Body, BodyEvent, Fields, Framing, HeadLimits, Method, RequestInfo, Scan, Sender, Version,
+    Body, BodyEvent, Fields, Framing, HeadLimits, HeadScan, Method, RequestInfo, Sender, Version,
     request, response,
 };
 
@@ -60,7 +60,7 @@ fn least<const N: usize>(rounds: u32, calls: u32, mut what: [&mut dyn FnMut(); N
 }
 
 fn heads(rounds: u32, calls: u32, limits: &HeadLimits, fields: &mut Fields) {
-    let mut scan = Scan::default();
+    let mut scan = HeadScan::default();
     for (name, bytes) in [("wrk", WRK), ("small", SMALL), ("browser", BROWSER)] {
         let mut ours = || {
             let head = request(black_box(bytes), &mut scan, limits, fields);
@@ -94,7 +94,7 @@ fn heads(rounds: u32, calls: u32, limits: &HeadLimits, fields: &mut Fields) {
 }
 
 fn writers(rounds: u32, calls: u32, limits: &HeadLimits, fields: &mut Fields) {
-    let mut scan = Scan::default();
+    let mut scan = HeadScan::default();
     let mut out = Vec::with_capacity(64 << 10);
     let head = request(SMALL, &mut scan, limits, fields).expect("good").expect("an end");
     let forward = RequestRewrite {

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane::http::write::{self, Address, RequestRewrite, ResponseRewrite, Scheme};
 use dataplane::http::{
-    Body, BodyEvent, Chunked, Fields, Framing, HeadLimits, KnownHeader, Method, ParseError,
-    RequestHead, RequestInfo, ResponseHead, Scan, Sender, Version, path, request, response,
+    Body, BodyEvent, Chunked, Fields, Framing, HeadLimits, HeadScan, KnownHeader, Method,
+    ParseError, RequestHead, RequestInfo, ResponseHead, Sender, Version, path, request, response,
 };
 
 /// Head limits that are small enough for a fuzzer to reach.
@@ -30,7 +30,7 @@ fn read_request(
     limits: &HeadLimits,
     fields: &mut Fields,
 ) -> Result<Option<RequestHead>, ParseError> {
-    let mut scan = Scan::default();
+    let mut scan = HeadScan::default();
     for &end in ends {
         if let Some(head) = request(&input[..end], &mut scan, limits, fields)? {
             assert!(head.len <= end, "a head ends within what arrived");
@@ -47,7 +47,7 @@ fn read_response(
     fields: &mut Fields,
     to: RequestInfo,
 ) -> Result<Option<ResponseHead>, ParseError> {
-    let mut scan = Scan::default();
+    let mut scan = HeadScan::default();
     for &end in ends {
         if let Some(head) = response(&input[..end], &mut scan, limits, fields, to)? {
             assert!(head.len <= end, "a head ends within what arrived");

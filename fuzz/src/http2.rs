@@ -3,7 +3,7 @@
 use dataplane::http::h2::hpack::{Decoder, encode};
 use dataplane::http::h2::{Connection, Event, HeadText, PREFACE, Role, frame};
 use dataplane::http::write::Scheme;
-use dataplane::http::{self, Fields, HeadLimits, Scan};
+use dataplane::http::{self, Fields, HeadLimits, HeadScan};
 use shards::time::Nanos;
 
 /// Checks that HTTP/2 frames parse the same however the input is split, as client and as server.
@@ -63,7 +63,8 @@ fn transcript(role: Role, data: &[u8], piece: usize) -> (Vec<u8>, Vec<u8>) {
 
 fn assert_is_one_head(text: &[u8]) {
     let limits = HeadLimits::default();
-    if let Ok(head) = http::request(text, &mut Scan::default(), &limits, &mut Fields::new(&limits))
+    if let Ok(head) =
+        http::request(text, &mut HeadScan::default(), &limits, &mut Fields::new(&limits))
     {
         assert_eq!(head.map(|head| head.len), Some(text.len()));
     }

@@ -2,16 +2,16 @@
 
 use std::io::Cursor;
 
-use shards::rdb::{Entry, Reader, Value, Writer};
+use shards::rdb::{Entry, RdbReader, RdbWriter, Value};
 
 /// Reads entries up to the first error, and checks that they round-trip through the writer.
 pub fn rdb_files(data: &[u8]) {
-    let Ok(mut reader) = Reader::new(data) else { return };
+    let Ok(mut reader) = RdbReader::new(data) else { return };
     let entries: Vec<Entry> = std::iter::from_fn(|| reader.next_entry().ok().flatten()).collect();
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("memory");
+    let mut writer = RdbWriter::new(Cursor::new(Vec::new())).expect("memory");
     entries.iter().for_each(|entry| writer.add(entry).expect("memory"));
     let file = writer.finish().expect("memory").into_inner();
-    let mut again = Reader::new(&file[..]).expect("our own file");
+    let mut again = RdbReader::new(&file[..]).expect("our own file");
     let own = |entry: &&Entry| !matches!(entry.value, Value::Foreign(_));
     for entry in entries.iter().filter(own) {
         let read = again.next_entry().expect("our own file").expect("as many keys");

@@ -9,7 +9,7 @@ use dataplane::driver::sim::{FaultRates, Net, SimDriver};
 use dataplane::driver::{Driver, ListenerId, Wait, Waker};
 use dataplane::proxy::{self, ActiveConfig};
 use dataplane::publish::{Publisher, publication};
-use dataplane::shard::links::{MeshEndpoint, MeshStats};
+use dataplane::shard::links::{MeshEndpoint, ShardLinkStats};
 use dataplane::shard::{
     EventLoop, Listener, Outstanding, ProtocolSetup, RunState, Service, Setup, ShardHandle,
 };
@@ -52,7 +52,7 @@ struct Shard {
     state: State,
     control: Arc<ShardHandle>,
     waker: Waker,
-    mesh: Option<Arc<MeshStats>>,
+    mesh: Option<Arc<ShardLinkStats>>,
 }
 
 /// The shards of a simulated node, and their network.

@@ -19,7 +19,7 @@ pub struct Message {
 
 /// Result of parsing the start of a buffer.
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum ParseResult {
     Message(Message),
     /// The message is incomplete. Holds the start line if that is complete.
     More(Option<String>),
@@ -51,19 +51,19 @@ pub enum From {
 
 /// Parses a request or response sent by the node. `to_head` marks a response to HEAD, which has no
 /// body.
-pub fn read(bytes: &[u8], request: bool, to_head: bool) -> Found {
+pub fn read(bytes: &[u8], request: bool, to_head: bool) -> ParseResult {
     read_from(From::Node, bytes, request, to_head)
 }
 
 /// Parses a request or response as [`read`] does, with the checks for the sender `from`.
-pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> Found {
+pub fn read_from(from: From, bytes: &[u8], request: bool, to_head: bool) -> ParseResult {
     match try_read(from, bytes, request, to_head) {
-        Ok(message) => Found::Message(message),
+        Ok(message) => ParseResult::Message(message),
         Err(None) => {
             let end = bytes.windows(2).position(|two| two == b"\r\n");
-            Found::More(end.map(|end| String::from_utf8_lossy(&bytes[..end]).into_owned()))
+            ParseResult::More(end.map(|end| String::from_utf8_lossy(&bytes[..end]).into_owned()))
         }
-        Err(Some(reason)) => Found::Bad(reason),
+        Err(Some(reason)) => ParseResult::Bad(reason),
     }
 }
 
@@ -252,9 +252,9 @@ mod tests {
     /// incomplete one, or the error. `+` in `text` expands to the forwarding headers.
     fn found(text: &str, request: bool) -> String {
         match read(text.replace('+', ADDED).as_bytes(), request, false) {
-            Found::Message(message) => format!("m {}", lossy(&message.content)),
-            Found::More(_) => "more".into(),
-            Found::Bad(reason) => reason,
+            ParseResult::Message(message) => format!("m {}", lossy(&message.content)),
+            ParseResult::More(_) => "more".into(),
+            ParseResult::Bad(reason) => reason,
         }
     }
 

@@ -4,7 +4,7 @@
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::time::Duration;
 
-use super::redis::{KeyPrefix, Keys, Sizes, Values};
+use super::redis::{KeyPicker, KeyPrefix, Sizes, Values};
 use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::interrupt::Interrupt;
 use crate::script::ScriptError;
@@ -56,7 +56,7 @@ impl Operation {
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) operations: Weighted<Operation>,
-    pub(crate) keys: Keys,
+    pub(crate) keys: KeyPicker,
     pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
     /// Number of keys to preload before the benchmark: either 0 or the size of the whole key space.
@@ -99,7 +99,7 @@ pub(crate) struct Memcached {
 
 /// Position within the reply that a connection is reading.
 #[derive(Default)]
-pub(crate) struct Reader {
+pub(crate) struct ReplyParser {
     line: Vec<u8>,
     /// Unread bytes of the current value, including its line ending.
     value_bytes: usize,
@@ -136,7 +136,7 @@ impl Memcached {
 impl Client for Memcached {
     /// The index of the operation in the workload.
     type InFlight = usize;
-    type Reader = Reader;
+    type Reader = ReplyParser;
 
     fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<usize> {
         Vec::new()
@@ -144,7 +144,7 @@ impl Client for Memcached {
 
     fn ask(
         &mut self,
-        _: &mut Reader,
+        _: &mut ReplyParser,
         out: &mut Vec<u8>,
         in_flight: &mut Vec<usize>,
     ) -> Result<(), ScriptError> {
@@ -170,7 +170,7 @@ impl Client for Memcached {
 
     fn read(
         &mut self,
-        reader: &mut Reader,
+        reader: &mut ReplyParser,
         oldest: Option<usize>,
         bytes: &[u8],
         _out: &mut Vec<u8>,
@@ -216,7 +216,7 @@ mod tests {
 
     fn client(command: &str, fill: u64) -> Memcached {
         let operations = Weighted::only(Operation::parse(command).unwrap());
-        let (keys, sizes) = (Keys::new(1, Popularity::Uniform), Sizes::of(2));
+        let (keys, sizes) = (KeyPicker::new(1, Popularity::Uniform), Sizes::of(2));
         Memcached::new(Workload { operations, keys, prefix: KeyPrefix::default(), sizes, fill }, 1)
     }
 
@@ -227,7 +227,7 @@ mod tests {
             ("SET {key} {value}", "set key:000000000000 0 0 2\r\n00\r\n"),
         ] {
             let mut out = Vec::new();
-            client(command, 0).ask(&mut Reader::default(), &mut out, &mut Vec::new()).unwrap();
+            client(command, 0).ask(&mut ReplyParser::default(), &mut out, &mut Vec::new()).unwrap();
             assert_eq!(String::from_utf8(out).unwrap(), expected);
         }
         assert!(Operation::parse("INCR {counter}").is_err());
@@ -245,7 +245,7 @@ mod tests {
             (Operation::Set, 0, "SERVER_ERROR too large\r\n".into(), wrong("error SERVER_ERROR")),
         ] {
             for chunk in 1..=reply.len() {
-                let (mut client, mut reader) = (client("GET {key}", fill), Reader::default());
+                let (mut client, mut reader) = (client("GET {key}", fill), ReplyParser::default());
                 client.work.operations = Weighted::only(operation);
                 let verdicts = reply.as_bytes().chunks(chunk).filter_map(|bytes| {
                     let read = client.read(&mut reader, Some(0), bytes, &mut Vec::new());

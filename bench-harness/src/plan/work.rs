@@ -143,11 +143,11 @@ fn key_prefix(options: &LoadOptions) -> Result<redis::KeyPrefix, String> {
 }
 
 /// The keys and value sizes of a cache load, and the number of keys to set before the run.
-fn data(options: &LoadOptions) -> Result<(redis::Keys, redis::Sizes, u64), String> {
+fn data(options: &LoadOptions) -> Result<(redis::KeyPicker, redis::Sizes, u64), String> {
     let keys = count("--keys", &options.keys, 100_000, 1..=1_000_000_000_000)?;
     let popularity = redis::Popularity::parse(options.popularity.as_deref().unwrap_or("uniform"))?;
     let sizes = redis::Sizes::parse(options.value_bytes.as_deref().unwrap_or("64"))?;
-    Ok((redis::Keys::new(keys, popularity), sizes, if options.fill { keys } else { 0 }))
+    Ok((redis::KeyPicker::new(keys, popularity), sizes, if options.fill { keys } else { 0 }))
 }
 
 /// Parses the weighted commands of `--mix` and `--command`.

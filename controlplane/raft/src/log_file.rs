@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use atomic_file::{AtomicFile, PRIVATE};
 use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
-    Position, Salt, Scan, ScanEnd, Scanned,
+    Position, Salt, ScanEnd, Scanned, SegmentScan,
 };
 use base::time::UnixMs;
 
@@ -363,7 +363,7 @@ fn read(place: &Place) -> io::Result<Found> {
         let end = segments.get(n + 1).map(|(_, next, _)| next.first_frame);
         let frames = bytes.get(BLOCK_BYTES..).unwrap_or_default();
         let before = found.records.len();
-        let mut scan = Scan::new(frames, Salt::new(header.salt), header.first_frame, end);
+        let mut scan = SegmentScan::new(frames, Salt::new(header.salt), header.first_frame, end);
         let used = read_segment(&mut scan, &mut found)
             .map_err(|reason| invalid(place, *number, reason))?;
         let entries = found.records[before..].iter().filter(|record| record.kind == Kind::Entry);
@@ -378,7 +378,7 @@ fn read(place: &Place) -> io::Result<Found> {
 }
 
 /// Adds the records of a segment to `found`, and returns the length of its valid frames.
-fn read_segment(scan: &mut Scan<'_>, found: &mut Found) -> Result<usize, &'static str> {
+fn read_segment(scan: &mut SegmentScan<'_>, found: &mut Found) -> Result<usize, &'static str> {
     let mut open: Vec<u8> = Vec::new();
     loop {
         match scan.step() {

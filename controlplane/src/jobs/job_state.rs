@@ -90,7 +90,7 @@ pub(super) struct JobState {
 
 /// The location of the current scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Lead {
+pub(super) enum SchedulerLocation {
     /// The scheduler runs on this node.
     Here,
     /// The scheduler runs on the node with this ID and address.
@@ -219,16 +219,17 @@ impl JobState {
     }
 
     /// The current scheduler, if there is one.
-    pub(super) fn lead(&self) -> Option<Lead> {
+    pub(super) fn lead(&self) -> Option<SchedulerLocation> {
         if lock(&self.scheduler).is_some() {
-            return Some(Lead::Here);
+            return Some(SchedulerLocation::Here);
         }
         self.member.get()?.leader()
     }
 
     /// A connection to the scheduler, if that is another node.
-    pub(super) fn peer(&self, lead: &Lead) -> Option<Peer> {
-        let (Lead::There(node, address), Some(member)) = (lead, self.member.get()) else {
+    pub(super) fn peer(&self, lead: &SchedulerLocation) -> Option<Peer> {
+        let (SchedulerLocation::There(node, address), Some(member)) = (lead, self.member.get())
+        else {
             return None;
         };
         Some(Peer::new(member.endpoint.clone(), *node, address))
@@ -288,7 +289,7 @@ impl JobState {
                 return Err(JobError::unavailable(failure));
             }
             match self.lead() {
-                Some(Lead::Here) => match self.ask_here(call.clone()).await {
+                Some(SchedulerLocation::Here) => match self.ask_here(call.clone()).await {
                     None => {}
                     Some(Ok(reply)) => return reply,
                     Some(Err(())) if self.member.get().is_none() => {
@@ -329,7 +330,11 @@ impl JobState {
     /// Sends a request to the scheduler on another node. For an idempotent request, the wait ends
     /// early if this node's own copy of the job state can answer it, or with `None` if a different
     /// node becomes the scheduler.
-    async fn ask_there(&self, lead: &Lead, request: &SchedulerCall) -> io::Result<Option<Reply>> {
+    async fn ask_there(
+        &self,
+        lead: &SchedulerLocation,
+        request: &SchedulerCall,
+    ) -> io::Result<Option<Reply>> {
         let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
         // A frozen node keeps its connections open, so only the timeout would end the call.
         let fallback = async {

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::sleep;
 
-use super::job_state::{JobState, LONG, Lead, RETRY_DELAY, call};
+use super::job_state::{JobState, LONG, RETRY_DELAY, SchedulerLocation, call};
 use super::outbox::POLL_WAIT;
 use super::protocol::{
     Channel, HEARTBEAT, Heartbeat, MAX_UNCONFIRMED, Order, POLL, Poll, ProtocolError,
@@ -43,7 +43,7 @@ impl JobState {
 
     /// Returns once a node other than `lead` is the scheduler. An election alone does not count,
     /// since the old leader may win it.
-    pub(super) async fn lead_changed(&self, lead: &Lead) {
+    pub(super) async fn lead_changed(&self, lead: &SchedulerLocation) {
         while self.lead().is_none_or(|current| current == *lead) {
             sleep(2 * RETRY_DELAY).await;
         }
@@ -54,7 +54,7 @@ impl JobState {
 pub(super) struct NodeTransport {
     shared: Arc<JobState>,
     /// The location of the scheduler that the worker's current session is with.
-    lead: RefCell<Lead>,
+    lead: RefCell<SchedulerLocation>,
     /// The connection to the scheduler for heartbeats; `None` while this node is the scheduler.
     heartbeats: Mutex<Option<Peer>>,
     polls: Mutex<Option<Peer>>,
@@ -63,7 +63,7 @@ pub(super) struct NodeTransport {
 impl NodeTransport {
     pub(super) fn new(shared: Arc<JobState>) -> Self {
         let (heartbeats, polls) = Default::default();
-        Self { shared, lead: RefCell::new(Lead::Here), heartbeats, polls }
+        Self { shared, lead: RefCell::new(SchedulerLocation::Here), heartbeats, polls }
     }
 }
 

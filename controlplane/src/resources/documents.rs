@@ -10,7 +10,7 @@ use super::diagnostic::{Diagnostic, SourceLocation};
 use super::kinds::{KINDS, kind};
 use super::listed::ListedDocument;
 use super::lists::{self, members};
-use super::model::{self, Id, Model, Reader};
+use super::model::{self, Id, Model, ModelReader};
 use super::schema::Kind;
 use super::tree::{Entry, Mark, Node, Value};
 use super::{check, lookalikes, yaml};
@@ -309,7 +309,7 @@ impl Documents {
         }
         let before = self.errors.len();
         // Read the document in any case, since that finds further errors.
-        let mut reader = Reader {
+        let mut reader = ModelReader {
             file,
             errors: &mut self.errors,
             warnings: &mut self.warnings,

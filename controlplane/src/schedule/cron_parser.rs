@@ -12,14 +12,14 @@ const FIELDS: &str = "expected 5 fields (minute, hour, day of month, month, day 
                       the seconds first";
 
 /// Parser state for the cron fields of one job.
-pub(crate) struct Reader<'a> {
+pub(crate) struct CronParser<'a> {
     pub(crate) job: &'a str,
     /// Whether the expression uses `H`, a value hashed from the job's name.
     pub(crate) uses_name: bool,
     pub(crate) warnings: Vec<String>,
 }
 
-impl Reader<'_> {
+impl CronParser<'_> {
     /// Parses the words of an expression.
     pub(crate) fn cron(&mut self, words: &[Piece<'_>], whole: Piece<'_>) -> Result<Cron, Fault> {
         let (seconds, [minute, hour, day, month, weekday]) = match words {

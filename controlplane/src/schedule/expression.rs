@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::cron_parser::Reader;
+use super::cron_parser::CronParser;
 use super::recurrence::{Interval, Schedule};
 use super::text::{ExpressionError, Fault, NormalizedText, Piece};
 use crate::suggest::nearest;
@@ -55,7 +55,7 @@ impl Expression {
     /// The first syntax error, with its position.
     pub fn parse(text: &str, job: Job<'_>) -> Result<Self, ExpressionError> {
         let tidy = NormalizedText::new(text);
-        let mut reader = Reader { job: job.name, uses_name: false, warnings: Vec::new() };
+        let mut reader = CronParser { job: job.name, uses_name: false, warnings: Vec::new() };
         match read(tidy.whole(), job, &mut reader) {
             Ok(schedule) => {
                 Ok(Self { schedule, uses_name: reader.uses_name, warnings: reader.warnings })
@@ -65,7 +65,7 @@ impl Expression {
     }
 }
 
-fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Schedule, Fault> {
+fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut CronParser<'_>) -> Result<Schedule, Fault> {
     let words = whole.words();
     let Some(first) = words.first().filter(|first| first.text.starts_with('@')) else {
         if let Some(zone) = words.first().filter(|word| word.text.contains("TZ=")) {
@@ -99,7 +99,11 @@ fn read(whole: Piece<'_>, job: Job<'_>, reader: &mut Reader<'_>) -> Result<Sched
     cron(&fields.whole().words(), fields.whole(), reader)
 }
 
-fn cron(words: &[Piece<'_>], whole: Piece<'_>, reader: &mut Reader<'_>) -> Result<Schedule, Fault> {
+fn cron(
+    words: &[Piece<'_>],
+    whole: Piece<'_>,
+    reader: &mut CronParser<'_>,
+) -> Result<Schedule, Fault> {
     let cron = reader.cron(words, whole)?;
     if cron.has_days() {
         return Ok(Schedule::Cron(cron));

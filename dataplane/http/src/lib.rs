@@ -34,7 +34,7 @@ pub use fields::{Field, Fields, Span};
 pub use h1::chunked::Chunked;
 pub use h1::request::{Method, RequestHead, request};
 pub use h1::response::{RequestInfo, ResponseHead, response};
-pub use h1::scan::Scan;
+pub use h1::scan::HeadScan;
 pub use h1::write;
 pub use names::KnownHeader;
 pub use status::reason_phrase;

@@ -68,7 +68,7 @@ fn address(element: &[u8], known: KnownHeader) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::{HeadLimits, Scan, request};
+    use crate::http::{HeadLimits, HeadScan, request};
 
     fn trusted(networks: &[&str]) -> TrustedProxies {
         let networks = networks.iter().map(|text| text.parse().expect("a network")).collect();
@@ -115,7 +115,7 @@ mod tests {
             let end = if lines.is_empty() { "" } else { "\r\n" };
             let text = format!("GET / HTTP/1.1\r\nHost: a\r\n{lines}{end}\r\n");
             let mut fields = Fields::new(&limits);
-            let head = request(text.as_bytes(), &mut Scan::default(), &limits, &mut fields);
+            let head = request(text.as_bytes(), &mut HeadScan::default(), &limits, &mut fields);
             assert!(matches!(head, Ok(Some(_))), "{text}");
             let client = all.client(text.as_bytes(), &fields);
             assert_eq!(client, expect.map(|ip| ip.parse().unwrap()), "{lines}");

@@ -12,7 +12,7 @@ use super::filter::{
     FilterState, Filtering, Origin, Request, RequestContext, ResponseContext, Services, Verdict,
 };
 use super::grpc::GrpcStatus;
-use super::phases::{Incoming, Next, Resume, Routed};
+use super::phases::{Incoming, RequestAction, Resume, Routed};
 use super::{ActiveConfig, HttpProxy};
 use crate::driver::Driver;
 use crate::http::write::Scheme;
@@ -100,7 +100,7 @@ impl HttpProxy {
         &mut self,
         routed: &Routed<'_>,
         is_delayed: bool,
-    ) -> Result<Option<Next>, ProxyError> {
+    ) -> Result<Option<RequestAction>, ProxyError> {
         self.begin_filters(routed);
         let id = routed.incoming.id;
         let Some(mut filtering) = self.exchanges.get(id).and_then(|it| it.routing.filters.take())
@@ -119,15 +119,15 @@ impl HttpProxy {
             Verdict::Fail(error) => return Err(error),
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
-                Next::Respond(status)
+                RequestAction::Respond(status)
             }
-            Verdict::Abort(status) => Next::Respond(exchange.inject_abort(status)),
+            Verdict::Abort(status) => RequestAction::Respond(exchange.inject_abort(status)),
             Verdict::Delay(delay) => {
                 // The route's timeout runs during the delay, but no backend is late.
                 exchange.deadlines.idle_timeout = FOREVER;
-                Next::Wait(Wait::Delay(self.now.mono.after(delay)))
+                RequestAction::Wait(Wait::Delay(self.now.mono.after(delay)))
             }
-            Verdict::Wait => Next::Wait(Wait::Filter),
+            Verdict::Wait => RequestAction::Wait(Wait::Filter),
         }))
     }
 

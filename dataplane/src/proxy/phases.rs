@@ -57,7 +57,7 @@ pub(super) struct Destination {
 
 /// The next action for a request after the request phases have run.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Next {
+pub(super) enum RequestAction {
     Forward(Destination),
     /// A filter responds with this status.
     Respond(u16),
@@ -116,7 +116,7 @@ impl HttpProxy {
         incoming: &Incoming<'_>,
         path: &mut Vec<u8>,
         resume: Resume,
-    ) -> Result<Next, ProxyError> {
+    ) -> Result<RequestAction, ProxyError> {
         self.admit(incoming)?;
         let routed = self.match_rule(incoming, path)?;
         // An error also gets the headers and the error pages of its rule.
@@ -235,7 +235,7 @@ impl HttpProxy {
         shard: &mut Shard,
         routed: &Routed<'_>,
         resume: Resume,
-    ) -> Result<Next, ProxyError> {
+    ) -> Result<RequestAction, ProxyError> {
         let (head, rule) = (routed.incoming.head, routed.rule);
         if self.served.get().has_access_policies {
             if let Some(next) = self.authenticate(routed)? {
@@ -267,7 +267,7 @@ impl HttpProxy {
                 let reply =
                     if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };
                 if !self.check_limits(Buckets::of(shard), routed, reply)? {
-                    return Ok(Next::Wait(Wait::LimitCheck));
+                    return Ok(RequestAction::Wait(Wait::LimitCheck));
                 }
                 if let Some(next) = self.run_filters(routed, matches!(resume, Resume::Delayed))? {
                     return Ok(next);
@@ -276,12 +276,15 @@ impl HttpProxy {
                     return Ok(next);
                 }
                 let Some(target) = self.balance(routed)? else {
-                    return Ok(Next::Wait(Wait::ServiceQueue));
+                    return Ok(RequestAction::Wait(Wait::ServiceQueue));
                 };
                 target
             }
         };
-        Ok(Next::Forward(Destination { target, is_path_normalized: routed.is_path_normalized }))
+        Ok(RequestAction::Forward(Destination {
+            target,
+            is_path_normalized: routed.is_path_normalized,
+        }))
     }
 
     /// The endpoint to which session persistence pins the request, if there is one and it is still

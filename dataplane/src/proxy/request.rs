@@ -12,13 +12,13 @@ use super::input::{BodyData, Located};
 use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
-use super::phases::{Destination, Incoming, Next, Resume};
+use super::phases::{Destination, Incoming, RequestAction, Resume};
 use super::rls::RLS_LISTENER;
 use super::state::Scratch;
 use super::{HttpProxy, grpc};
 use crate::driver::Driver;
 use crate::http::write::{Address, RequestRewrite};
-use crate::http::{self, Form, Framing, KnownHeader, Method, RequestHead, Scan, Version};
+use crate::http::{self, Form, Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
 use crate::shard::Context;
 
 /// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
@@ -108,10 +108,10 @@ impl HttpProxy {
         );
         self.scratch.path = path;
         let destination = match next {
-            Ok(Next::Forward(destination)) => destination,
-            Ok(Next::Respond(status)) => return self.respond_locally(id, Ok(status)),
-            Ok(Next::Cached) => return self.serve_cached(id),
-            Ok(Next::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
+            Ok(RequestAction::Forward(destination)) => destination,
+            Ok(RequestAction::Respond(status)) => return self.respond_locally(id, Ok(status)),
+            Ok(RequestAction::Cached) => return self.serve_cached(id),
+            Ok(RequestAction::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
             Err(error) => return self.respond_with_error(id, error),
         };
         let Some(exchange) = self.exchanges.get(id) else { return };
@@ -176,7 +176,8 @@ impl HttpProxy {
             }
             self.end_filters(id);
         }
-        match http::request(&held, &mut Scan::default(), &self.limits, &mut self.scratch.fields) {
+        match http::request(&held, &mut HeadScan::default(), &self.limits, &mut self.scratch.fields)
+        {
             Ok(Some(head)) => self.route_request(
                 cx,
                 id,

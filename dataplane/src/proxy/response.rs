@@ -10,7 +10,7 @@ use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
 use crate::driver::Driver;
-use crate::http::{self, Framing, KnownHeader, RequestInfo, ResponseHead, Scan, Version};
+use crate::http::{self, Framing, HeadScan, KnownHeader, RequestInfo, ResponseHead, Version};
 use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
@@ -33,7 +33,7 @@ impl HttpProxy {
         &mut self,
         id: ExchangeId,
         bytes: &[u8],
-        scan: &mut Scan,
+        scan: &mut HeadScan,
     ) -> Result<Option<ResponseHead>, Rejection> {
         let invalid = Rejection::Invalid(ProxyError::BadResponse);
         let exchange = self.exchanges.get(id).ok_or(invalid)?;

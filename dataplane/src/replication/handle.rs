@@ -12,7 +12,7 @@ use shards::replication::{Capacity, Endpoint, Progress, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
-use super::roster::ReplicaSetView;
+use super::replica_set::ReplicaSetView;
 use super::service::Service;
 use crate::driver::Waker;
 use crate::peer::{IncomingLink, PeerDirectory};
@@ -112,7 +112,7 @@ pub(super) struct Mailbox {
     pub(super) is_closing: bool,
     is_closed: bool,
     pub(super) status: Option<ReplicationStatus>,
-    pub(super) roster: Option<Arc<ReplicaSetView>>,
+    pub(super) replica_set: Option<Arc<ReplicaSetView>>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -216,8 +216,8 @@ impl Replication {
     }
 
     /// This node's view of its replica set; `None` unless the cache is replicated with one primary.
-    pub fn roster(&self) -> Option<Arc<ReplicaSetView>> {
-        lock(&self.mailbox).roster.clone()
+    pub fn replica_set(&self) -> Option<Arc<ReplicaSetView>> {
+        lock(&self.mailbox).replica_set.clone()
     }
 
     /// Whether this process has replicated a write-ahead log record of a type that nodes of older

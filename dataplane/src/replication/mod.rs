@@ -17,8 +17,8 @@ mod handle;
 mod links;
 pub(crate) mod port;
 mod reads;
+mod replica_set;
 mod report;
-mod roster;
 mod service;
 mod session;
 mod slots;
@@ -27,7 +27,7 @@ mod stores;
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};
-pub use roster::{ReplicaSetView, RosterNode};
+pub use replica_set::{ReplicaSetNode, ReplicaSetView};
 
 use rustix::time::{ClockId, clock_gettime};
 use shards::time::Nanos;

@@ -9,7 +9,7 @@ use shards::time::Nanos;
 use super::handle::{ReplicationStatus, ShareStatus};
 use super::links::Links;
 use super::port::Route;
-use super::roster::KnownEndpoints;
+use super::replica_set::KnownEndpoints;
 use super::session::{Resources, Session};
 
 /// Describes the node's replica set for ROLE, INFO and SENTINEL. A replica that is not connected to

@@ -19,8 +19,8 @@ use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
 use super::port::{Mode, Route};
+use super::replica_set::KnownEndpoints;
 use super::report;
-use super::roster::KnownEndpoints;
 use super::session::{GATHER_TIME, Resources, Session};
 use super::slots::SlotControl;
 use super::stores::Stores;
@@ -392,13 +392,13 @@ impl Service {
             .session
             .as_ref()
             .map(|session| report::status(session, &mut self.node, memory_limit, now));
-        let roster = self.session.as_ref().and_then(|session| {
+        let replica_set = self.session.as_ref().and_then(|session| {
             self.endpoints.update(session, &self.hello.endpoint, &self.node.links, now);
-            self.endpoints.roster(session, &self.node.links).map(Arc::new)
+            self.endpoints.replica_set(session, &self.node.links).map(Arc::new)
         });
         let before = {
             let mut mailbox = lock(&self.mailbox);
-            mailbox.roster = roster;
+            mailbox.replica_set = replica_set;
             std::mem::replace(&mut mailbox.status, status.clone())
         };
         let Some(status) = status else { return };

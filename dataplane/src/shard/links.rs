@@ -88,7 +88,7 @@ impl OpenBatch {
 
 /// Counters of the traffic between shards.
 #[derive(Debug, Default)]
-pub struct MeshStats {
+pub struct ShardLinkStats {
     /// Requests sent to other shards.
     pub requests: Counter,
     /// Messages sent to other shards, excluding requests.
@@ -124,7 +124,7 @@ pub struct Mesh {
     /// that it has received. Wraps on overflow.
     redis_balance: u32,
     /// Counters of the traffic between shards.
-    pub stats: Arc<MeshStats>,
+    pub stats: Arc<ShardLinkStats>,
 }
 
 /// One shard's ends of the channels to all other shards, before the shard's thread has started.
@@ -135,7 +135,7 @@ pub struct MeshEndpoint {
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
     /// The shard's traffic counters.
-    pub stats: Arc<MeshStats>,
+    pub stats: Arc<ShardLinkStats>,
 }
 
 impl std::fmt::Debug for MeshEndpoint {

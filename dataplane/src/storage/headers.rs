@@ -9,8 +9,8 @@ use std::io;
 use std::path::Path;
 
 use shards::journal::{
-    BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId, Position, Salt, Scan,
-    Scanned,
+    BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId, Position, Salt, Scanned,
+    SegmentScan,
 };
 use shards::snapshot::{CHUNK_HEAD_BYTES, ChunkHead};
 
@@ -41,7 +41,7 @@ pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Se
         FrameHead::salt(bytes).and_then(|salt| Some((salt, FrameHead::open(bytes, salt)?.0)));
     let Some((salt, head)) = frame else { return Ok(None) };
     // The payload checksum verifies the derived salt.
-    let first = Scan::new(bytes, salt, head.sequence, None).step();
+    let first = SegmentScan::new(bytes, salt, head.sequence, None).step();
     let (first_frame, first_position) = (head.sequence, head.position);
     let is_valid = matches!(first, Scanned::Frame(..));
     Ok(is_valid.then_some(SegmentHead { salt, first_frame, first_position }))

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use shards::journal::{
-    BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, Scan,
-    ScanEnd, Scanned,
+    BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, ScanEnd,
+    Scanned, SegmentScan,
 };
 use shards::snapshot::{ChunkHead, ChunkKind, Positions, places};
 use shards::store::Hasher;
@@ -416,7 +416,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let content = bytes.get(BLOCK_BYTES..).unwrap_or_default();
         let salt = segment.head.salt;
         let end = next.map(|next| next.head.first_frame);
-        let mut scan = Scan::new(content, salt, segment.head.first_frame, end);
+        let mut scan = SegmentScan::new(content, salt, segment.head.first_frame, end);
         let mut stopped = Ok(());
         loop {
             match scan.step() {

@@ -1,6 +1,6 @@
 //! Every head that the codec accepts is also accepted by `httparse`, with the same headers.
 
-use dataplane::http::{Fields, HeadLimits, Scan, request, response};
+use dataplane::http::{Fields, HeadLimits, HeadScan, request, response};
 use proptest::prelude::*;
 
 use crate::cases;
@@ -12,7 +12,7 @@ type Understood = (usize, Vec<(Vec<u8>, Vec<u8>)>);
 fn ours(kind: Kind, bytes: &[u8]) -> Option<Understood> {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
-    let scan = &mut Scan::default();
+    let scan = &mut HeadScan::default();
     let len = match kind {
         Kind::Request => request(bytes, scan, &limits, &mut fields).ok()??.len,
         Kind::Response(to) => response(bytes, scan, &limits, &mut fields, to).ok()??.len,

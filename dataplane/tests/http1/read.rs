@@ -1,8 +1,8 @@
 //! Reads a message through the codec, delivered in arbitrary fragments.
 
 use dataplane::http::{
-    Body, BodyEvent, Fields, Framing, HeadLimits, Method, ParseError, RequestHead, RequestInfo,
-    ResponseHead, Scan, Sender, Span, Version, path, request, response,
+    Body, BodyEvent, Fields, Framing, HeadLimits, HeadScan, Method, ParseError, RequestHead,
+    RequestInfo, ResponseHead, Sender, Span, Version, path, request, response,
 };
 
 /// The parsed properties of a message, by name.
@@ -56,7 +56,7 @@ pub(crate) fn read_whole(kind: Kind, bytes: &[u8]) -> Outcome {
 
 fn try_read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Result<Option<Seen>, ParseError> {
     let limits = HeadLimits::default();
-    let (mut fields, mut scan) = (Fields::new(&limits), Scan::default());
+    let (mut fields, mut scan) = (Fields::new(&limits), HeadScan::default());
     let mut seen = Seen::new();
     for (nth, end) in ends.iter().enumerate() {
         let arrived = &bytes[..*end];
@@ -76,7 +76,7 @@ fn try_read(kind: Kind, bytes: &[u8], ends: &[usize]) -> Result<Option<Seen>, Pa
                 }
             },
         };
-        assert_eq!(scan, Scan::default(), "the next head starts from a clean state");
+        assert_eq!(scan, HeadScan::default(), "the next head starts from a clean state");
         for field in fields.iter() {
             let (name, value) = (field.name.of(arrived), field.value.of(arrived));
             seen.push(("field", [name, b": ", value].concat()));

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane::http::write::{self, Address, RequestRewrite, ResponseRewrite, Scheme};
 use dataplane::http::{
-    Fields, Framing, HeadLimits, KnownHeader, Method, RequestInfo, Scan, Version, path, request,
-    response,
+    Fields, Framing, HeadLimits, HeadScan, KnownHeader, Method, RequestInfo, Version, path,
+    request, response,
 };
 use proptest::prelude::*;
 
@@ -73,7 +73,7 @@ fn framings(fields: &Fields) -> usize {
 fn request_again(bytes: &[u8], trusted: bool) -> bool {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
-    let read = request(bytes, &mut Scan::default(), &limits, &mut fields);
+    let read = request(bytes, &mut HeadScan::default(), &limits, &mut fields);
     let Ok(Some(head)) = read else { return false };
     let mut scratch = Vec::new();
     let Ok(routed) = path::routable(head.target.path(bytes), &mut scratch) else { return false };
@@ -99,7 +99,7 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
     let displayed = String::from_utf8_lossy(&out).into_owned();
     let larger_limits = HeadLimits { fields: 120, line_bytes: 1 << 14, ..limits };
     let mut second = Fields::new(&larger_limits);
-    let again = request(&out, &mut Scan::default(), &larger_limits, &mut second)
+    let again = request(&out, &mut HeadScan::default(), &larger_limits, &mut second)
         .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
         .unwrap_or_else(|| panic!("no end: {displayed}"));
     assert_eq!(again.len, out.len(), "{displayed}");
@@ -127,7 +127,7 @@ fn request_again(bytes: &[u8], trusted: bool) -> bool {
 fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let limits = HeadLimits::default();
     let mut fields = Fields::new(&limits);
-    let read = response(bytes, &mut Scan::default(), &limits, &mut fields, to);
+    let read = response(bytes, &mut HeadScan::default(), &limits, &mut fields, to);
     let Ok(Some(head)) = read else { return false };
     if head.is_interim() && version == Version::Http10 {
         return false;
@@ -138,7 +138,7 @@ fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
     let displayed = String::from_utf8_lossy(&out).into_owned();
     let larger_limits = HeadLimits { fields: 120, ..limits };
     let mut second = Fields::new(&larger_limits);
-    let again = response(&out, &mut Scan::default(), &larger_limits, &mut second, to)
+    let again = response(&out, &mut HeadScan::default(), &larger_limits, &mut second, to)
         .unwrap_or_else(|rejection| panic!("{rejection}: {displayed}"))
         .unwrap_or_else(|| panic!("no end: {displayed}"));
     assert_eq!((again.len, again.status), (out.len(), head.status), "{displayed}");

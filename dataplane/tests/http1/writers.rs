@@ -6,8 +6,8 @@ use dataplane::http::write::{
     self, Address, RequestRewrite, ResponseFraming, ResponseRewrite, Scheme,
 };
 use dataplane::http::{
-    Body, BodyEvent, Fields, Framing, HeadLimits, Method, RequestInfo, Scan, Sender, Version, path,
-    request, response,
+    Body, BodyEvent, Fields, Framing, HeadLimits, HeadScan, Method, RequestInfo, Sender, Version,
+    path, request, response,
 };
 
 static PLAIN: LazyLock<RequestRewrite<'static>> = LazyLock::new(|| RequestRewrite {
@@ -37,7 +37,7 @@ fn crlf(text: &str) -> Vec<u8> {
 fn check(received: &str, forward: RequestRewrite<'_>, expected: &str) {
     let (bytes, limits) = (crlf(received), HeadLimits::default());
     let mut fields = Fields::new(&limits);
-    let head = request(&bytes, &mut Scan::default(), &limits, &mut fields)
+    let head = request(&bytes, &mut HeadScan::default(), &limits, &mut fields)
         .expect("a good head")
         .expect("an end");
     let mut scratch = Vec::new();
@@ -198,7 +198,7 @@ fn fields_can_be_left_out() {
     let (bytes, limits) =
         (crlf("GET / HTTP/1.1\nHost: a\nX: 1\nY: 2\nx: 3\n\n"), HeadLimits::default());
     let mut fields = Fields::new(&limits);
-    let head = request(&bytes, &mut Scan::default(), &limits, &mut fields)
+    let head = request(&bytes, &mut HeadScan::default(), &limits, &mut fields)
         .expect("a good head")
         .expect("an end");
     assert_eq!(fields.named(&bytes, b"x").count(), 2);
@@ -219,7 +219,7 @@ fn check_back(
 ) {
     let (bytes, limits) = (crlf(received), HeadLimits::default());
     let (mut fields, to) = (Fields::new(&limits), RequestInfo { method: to, upgrade: true });
-    let head = response(&bytes, &mut Scan::default(), &limits, &mut fields, to)
+    let head = response(&bytes, &mut HeadScan::default(), &limits, &mut fields, to)
         .expect("a good head")
         .expect("an end");
     let mut out = Vec::new();

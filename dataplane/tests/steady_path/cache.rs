@@ -11,7 +11,7 @@ use dataplane::driver::select::{self, DriverPreference};
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::net::listen_on;
 use dataplane::publish::publication;
-use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
+use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, ShardLinkStats};
 use dataplane::shard::{ProtocolSetup, RunState, Service, Setup, ShardHandle, ShardRunner};
 use shards::session::ServerMode;
 use shards::settings::Settings;
@@ -29,7 +29,7 @@ struct Running {
 struct Server {
     address: SocketAddr,
     shards: Vec<Running>,
-    mesh: Vec<Arc<MeshStats>>,
+    mesh: Vec<Arc<ShardLinkStats>>,
 }
 
 impl Server {

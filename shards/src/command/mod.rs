@@ -91,7 +91,7 @@ pub(crate) use server::info::joined as joined_info;
 pub(crate) use server::memory::joined_memory;
 pub use shard::{STARTUP_BYTES, Shard};
 pub use sharded::{Admission, ImportError, READ_ONLY, admission};
-pub use spec::{CommandSpec, Flags, Group, Keys};
+pub use spec::{CommandSpec, Flags, Group, KeySpec};
 pub use table::COMMANDS;
 pub(crate) use table::memcached::redis_equivalents;
 pub use tapping::FinishedCall;

@@ -184,7 +184,7 @@ impl Group {
 /// The positions of a command's keys: a fixed range, keys counted by a `numkeys` argument, and keys
 /// after a keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub struct KeySpec {
     /// Index of the first key in the range; 0 for none.
     pub first: i8,
     /// Index of the last key in the range. Negative values count from the end: -1 is the last
@@ -198,7 +198,7 @@ pub struct Keys {
     pub search: Option<KeySearch>,
 }
 
-impl Keys {
+impl KeySpec {
     /// The command has no keys.
     pub const NONE: Self = Self::range(0, 0, 0);
     /// The first argument is the only key.
@@ -296,7 +296,7 @@ pub struct CommandSpec {
     /// The command flags.
     pub flags: Flags,
     /// The positions of the key arguments.
-    pub keys: Keys,
+    pub keys: KeySpec,
     /// The documentation group.
     pub group: Group,
     /// The first version of Redis, Valkey or the original module that has the command.

@@ -29,7 +29,7 @@ mod strings;
 mod transactions;
 
 use super::policy::RequestPolicy;
-use super::spec::{CommandSpec, Flags, Group, Handler, Keys};
+use super::spec::{CommandSpec, Flags, Group, Handler, KeySpec};
 
 /// The union of `flags`.
 const fn all(flags: &[Flags]) -> Flags {
@@ -57,7 +57,7 @@ const fn command(
         name,
         arity,
         flags: Flags::NONE,
-        keys: Keys::NONE,
+        keys: KeySpec::NONE,
         group: Group::Generic,
         since: "",
         complexity: "",
@@ -72,7 +72,7 @@ const fn command(
 }
 
 impl CommandSpec {
-    const fn is(self, group: Group, flags: &[Flags], keys: Keys) -> Self {
+    const fn is(self, group: Group, flags: &[Flags], keys: KeySpec) -> Self {
         let request_policy = if keys.is_none() {
             RequestPolicy::Connection
         } else if keys.is_single() {
@@ -110,7 +110,7 @@ impl CommandSpec {
     }
 }
 
-const SECOND_KEY: Keys = Keys::range(2, 2, 1);
+const SECOND_KEY: KeySpec = KeySpec::range(2, 2, 1);
 
 const GROUPS: [&[CommandSpec]; 23] = [
     strings::ALL,

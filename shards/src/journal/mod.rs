@@ -6,7 +6,7 @@
 //! release must be able to read.
 //!
 //! ```text
-//! shard 0  Recorder -- Batches --+                          +-> Scan -> Replay -> Loader  shard 0
+//! shard 0  Recorder -- Batches --+                          +-> scan -> Replay -> Loader  shard 0
 //! shard 1  Recorder -- Batches --+-> frames -> segments ----+
 //!                                                           +-> ...              Loader  shard 1
 //! ```
@@ -28,7 +28,7 @@ mod tests;
 pub use base::file::Bytes;
 pub use base::file::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, HEADER_BYTES, HeaderError,
-    MAX_FRAME_BYTES, NodeId, Position, Salt, Scan, ScanEnd, Scanned, VERSION,
+    MAX_FRAME_BYTES, NodeId, Position, Salt, ScanEnd, Scanned, SegmentScan, VERSION,
 };
 pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};

@@ -131,7 +131,7 @@ fn harmed(synced: u64, frame: usize, byte: usize) -> Result<(u64, bool), usize> 
     let at = segment.frames[frame] + byte;
     segment.bytes[at] ^= 1;
     segment.bytes.resize(1 << 16, 0);
-    let mut scan = Scan::new(&segment.bytes, Salt::new(SEED), 4, None);
+    let mut scan = SegmentScan::new(&segment.bytes, Salt::new(SEED), 4, None);
     loop {
         match scan.step() {
             Scanned::Frame(..) => {}
@@ -156,7 +156,7 @@ fn segment_ends_at_the_first_frame_of_the_next() {
     let mut segment = Segment::default();
     (1..4).for_each(|n| segment.frame(n, n - 1, n, b"x"));
     let count = |end| {
-        let mut scan = Scan::new(&segment.bytes, Salt::new(SEED), 1, Some(end));
+        let mut scan = SegmentScan::new(&segment.bytes, Salt::new(SEED), 1, Some(end));
         let mut frames = 0;
         while let Scanned::Frame(..) = scan.step() {
             frames += 1;
@@ -181,7 +181,7 @@ fn a_value_cannot_pose_as_a_frame() {
     segment.bytes[50] ^= 1; // tear the frame; the forged one is block-aligned
     let other = Salt::new(1);
     let end = Scanned::End(ScanEnd::End { at: 0, torn: true });
-    assert_eq!(Scan::new(&segment.bytes, other, 1, None).step(), end);
+    assert_eq!(SegmentScan::new(&segment.bytes, other, 1, None).step(), end);
 }
 
 /// Splits batches into frames of `size` bytes, drops the last `lost` bytes, and replays the rest.

@@ -14,7 +14,7 @@ use crate::ids::{DbId, ShardId};
 use crate::reply::{Protocol, Reply};
 
 use super::split::Parts;
-use super::staged::Next;
+use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Visitor, Work, refused};
 
 /// The state of a multi-key command whose keys are temporarily moved to one shard, so that it can
@@ -55,7 +55,7 @@ impl Gather {
     }
 
     /// Advances to the next stage with the replies to the previous one.
-    pub(super) fn resume(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> StageOutcome {
         if self.reply.is_none() {
             return match &replies[..] {
                 [SubReply::Gather(..)] => self.bring_back(replies),
@@ -71,13 +71,13 @@ impl Gather {
             }
         }
         if !again.is_empty() {
-            return Next::Parts(again);
+            return StageOutcome::Parts(again);
         }
-        Next::Reply(self.reply.take().unwrap_or_default())
+        StageOutcome::Reply(self.reply.take().unwrap_or_default())
     }
 
     /// Runs the command once its keys have been moved here from their shards.
-    fn run(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> Next {
+    fn run(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> StageOutcome {
         let mut failed = false;
         let mut remote_keys = Vec::new();
         for ((_, key), reply) in self.remote_keys.iter().zip(replies) {
@@ -97,19 +97,19 @@ impl Gather {
         }
         let args = std::mem::replace(&mut self.args, OwnedArgs::of(&[]));
         let work = Work::Gather { spec: self.spec, args, remote_keys };
-        Next::Parts(vec![self.part(self.home, work)])
+        StageOutcome::Parts(vec![self.part(self.home, work)])
     }
 
     /// Sends the keys back to their owning shards after the command has run.
-    fn bring_back(&mut self, replies: Vec<SubReply>) -> Next {
+    fn bring_back(&mut self, replies: Vec<SubReply>) -> StageOutcome {
         let Some(SubReply::Gather(reply, remote_keys)) = replies.into_iter().next() else {
-            return Next::Reply(Reply::default());
+            return StageOutcome::Reply(Reply::default());
         };
         self.reply = Some(reply);
         self.put_back(remote_keys)
     }
 
-    fn put_back(&mut self, remote_keys: Vec<(bool, Visitor)>) -> Next {
+    fn put_back(&mut self, remote_keys: Vec<(bool, Visitor)>) -> StageOutcome {
         let mut parts = Parts::new();
         for (changed, Visitor { key, entry }) in remote_keys {
             let home = self.remote_keys.iter().find(|(_, known)| *known == key);
@@ -124,8 +124,8 @@ impl Gather {
             self.returning.push((home, key));
         }
         match parts.is_empty() {
-            true => Next::Reply(self.reply.take().unwrap_or_default()),
-            false => Next::Parts(parts),
+            true => StageOutcome::Reply(self.reply.take().unwrap_or_default()),
+            false => StageOutcome::Parts(parts),
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::store::ScanCursor;
 
 use super::merge;
 use super::split::Parts;
-use super::staged::Next;
+use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work};
 
 /// The default COUNT of SCAN.
@@ -22,7 +22,7 @@ const DEFAULT_COUNT: i64 = 10;
 
 /// The state of one SCAN call across shards.
 #[derive(Debug)]
-pub(super) struct Scan {
+pub(super) struct CrossShardScan {
     partition: Partition,
     db: DbId,
     spec: &'static CommandSpec,
@@ -33,7 +33,7 @@ pub(super) struct Scan {
     found: Vec<Reply>,
 }
 
-impl Scan {
+impl CrossShardScan {
     /// Starts a SCAN across shards. Returns `None` if the cursor is not a number.
     pub(super) fn new(
         partition: Partition,
@@ -65,12 +65,12 @@ impl Scan {
 
     /// Processes one shard's SCAN reply, and either continues on the next shard or builds the
     /// client's reply.
-    pub(super) fn resume(&mut self, replies: Vec<SubReply>) -> Next {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>) -> StageOutcome {
         let Some(SubReply::Reply(mut reply)) = replies.into_iter().next() else {
-            return Next::Reply(Reply::default());
+            return StageOutcome::Reply(Reply::default());
         };
         let Some((cursor, start)) = cursor_of(&reply.bytes) else {
-            return Next::Reply(reply); // an error
+            return StageOutcome::Reply(reply); // an error
         };
         reply.bytes.drain(..start);
         reply.blobs.iter_mut().for_each(|(at, _)| *at -= start);
@@ -82,13 +82,13 @@ impl Scan {
         self.cursor = cursor;
         let elsewhere = cursor != 0 && self.home() != here;
         if elsewhere && self.wanted > 0 {
-            return Next::Parts(self.parts());
+            return StageOutcome::Parts(self.parts());
         }
         let mut uninterrupted = Reply::new(protocol);
         uninterrupted.array(2);
         uninterrupted.text(cursor);
         uninterrupted.append(merge::arrays(std::mem::take(&mut self.found), protocol));
-        Next::Reply(uninterrupted)
+        StageOutcome::Reply(uninterrupted)
     }
 }
 

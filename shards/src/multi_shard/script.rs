@@ -15,7 +15,7 @@ use crate::stripes::StripeSet;
 
 use super::merge;
 use super::split::{Merge, OpCommand, Parts, Splitter};
-use super::staged::Next;
+use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 
 /// A script that runs as part of a multi-shard operation.
@@ -51,13 +51,13 @@ impl ScriptOp {
 
     /// Passes the shards' replies to the command that the script is waiting for, and resumes the
     /// script once that command is complete.
-    pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> Next {
+    pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> StageOutcome {
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();
             let parts = call.resume(replies, protocol, random);
             if !parts.is_empty() {
                 self.call = Some(call);
-                return Next::Parts(self.speaking(parts));
+                return StageOutcome::Parts(self.speaking(parts));
             }
             let reply = match call {
                 OpCommand::Done(_, reply) => reply,
@@ -66,8 +66,8 @@ impl ScriptOp {
             self.reply(reply);
         }
         match self.go_on() {
-            Some(parts) => Next::Parts(parts),
-            None => Next::Reply(self.finish()),
+            Some(parts) => StageOutcome::Parts(parts),
+            None => StageOutcome::Reply(self.finish()),
         }
     }
 

@@ -17,7 +17,7 @@ use crate::slot::slot_of;
 
 use super::merge;
 use super::split::Parts;
-use super::staged::Next;
+use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work};
 
 /// The value of one SORT pattern (BY or GET) for each sorted element.
@@ -110,17 +110,25 @@ impl Sort {
 
     /// Processes the shards' replies to the last round of a cross-shard SORT, and returns the next
     /// round or the final reply.
-    pub(super) fn resume(&mut self, sub_replies: Vec<SubReply>, protocol: Protocol) -> Next {
+    pub(super) fn resume(
+        &mut self,
+        sub_replies: Vec<SubReply>,
+        protocol: Protocol,
+    ) -> StageOutcome {
         let mut replies: Vec<_> =
             sub_replies.into_iter().map(|it| it.into_reply(protocol)).collect();
         if let Some(error) = merge::first_error(&mut replies) {
-            return Next::Reply(error);
+            return StageOutcome::Reply(error);
         }
         replies.iter_mut().for_each(Reply::flatten);
-        self.advance(replies, protocol).unwrap_or_else(Next::Failed)
+        self.advance(replies, protocol).unwrap_or_else(StageOutcome::Failed)
     }
 
-    fn advance(&mut self, replies: Vec<Reply>, protocol: Protocol) -> Result<Next, CommandError> {
+    fn advance(
+        &mut self,
+        replies: Vec<Reply>,
+        protocol: Protocol,
+    ) -> Result<StageOutcome, CommandError> {
         let Self { target, args, stage, elements, sources, columns, budget } = self;
         let args = args.as_args();
         let options = Options::parse(target.spec, &args, |_, _| Ok(()))?;
@@ -131,7 +139,7 @@ impl Sort {
                     let parts;
                     (parts, *sources) = target.fetch(pattern, elements);
                     *stage = Stage::Weights;
-                    return Ok(Next::Parts(parts));
+                    return Ok(StageOutcome::Parts(parts));
                 }
             }
             Stage::Weights => {
@@ -139,14 +147,14 @@ impl Sort {
                 *elements = options.sorted_page(std::mem::take(elements), Some(weights))?;
             }
             Stage::Values => columns.push(column(&replies, sources, budget)?),
-            Stage::Store => return Ok(Next::Reply(merge::all(replies))),
+            Stage::Store => return Ok(StageOutcome::Reply(merge::all(replies))),
         }
         while let Some(pattern) = options.gets.get(columns.len()) {
             if pattern.contains(&b'*') && !elements.is_empty() {
                 let parts;
                 (parts, *sources) = target.fetch(pattern, elements);
                 *stage = Stage::Values;
-                return Ok(Next::Parts(parts));
+                return Ok(StageOutcome::Parts(parts));
             }
             let values = elements.iter().map(|it| budget.copy((*pattern == b"#").then_some(it)));
             columns.push(values.collect::<Result<_, _>>()?);
@@ -160,12 +168,12 @@ impl Sort {
             let mut request = OwnedArgs::of(&[Phase::Store.name(), destination]);
             values.for_each(|value| request.push(value.unwrap_or_default()));
             *stage = Stage::Store;
-            return Ok(Next::Parts(vec![target.part(target.home(destination), request)]));
+            return Ok(StageOutcome::Parts(vec![target.part(target.home(destination), request)]));
         }
         let mut reply = Reply::new(protocol);
         reply.array(rows * columns.len());
         values.for_each(|value| sort::reply_value(&mut reply, value));
-        Ok(Next::Reply(reply))
+        Ok(StageOutcome::Reply(reply))
     }
 }
 

@@ -24,7 +24,7 @@ use super::merge;
 use super::pipeline::Pipeline;
 use super::script::ScriptOp;
 use super::sort::Sort;
-use super::staged::{Next, StagedCommand};
+use super::staged::{StageOutcome, StagedCommand};
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply, refused};
 
 /// Sub-commands, each with its destination shard.
@@ -463,19 +463,19 @@ impl OpCommand {
                 return Vec::new();
             }
             Self::Staged(_, staged) => match staged.resume(replies, protocol, random) {
-                Next::Parts(parts) => return parts,
-                Next::Reply(reply) => reply,
-                Next::Number(n) => {
+                StageOutcome::Parts(parts) => return parts,
+                StageOutcome::Reply(reply) => reply,
+                StageOutcome::Number(n) => {
                     let mut reply = Reply::new(protocol);
                     reply.integer(n);
                     reply
                 }
-                Next::Ok => {
+                StageOutcome::Ok => {
                     let mut reply = Reply::new(protocol);
                     reply.ok();
                     reply
                 }
-                Next::Failed(error) => refused(&error, protocol),
+                StageOutcome::Failed(error) => refused(&error, protocol),
             },
         };
         *self = Self::Done(self.spec(), reply);

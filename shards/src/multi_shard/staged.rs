@@ -23,7 +23,7 @@ use crate::reply::{Protocol, Reply};
 
 use super::gather::Gather;
 use super::merge;
-use super::scan::Scan;
+use super::scan::CrossShardScan;
 use super::script::ScriptOp;
 use super::sort::Sort;
 use super::split::Parts;
@@ -45,7 +45,7 @@ impl KeyLocation {
 
 /// The next action of a command that needs several rounds of sub-commands: another round, or its
 /// reply.
-pub(super) enum Next {
+pub(super) enum StageOutcome {
     Parts(Parts),
     Reply(Reply),
     Number(i64),
@@ -69,7 +69,7 @@ pub(super) enum MoveStage {
 pub(super) enum StagedCommand {
     SetAllIfNone { checks: Parts, sets: Parts },
     Move { from: KeyLocation, to: KeyLocation, kind: MoveKind, stage: MoveStage },
-    Scan(Scan),
+    Scan(CrossShardScan),
     Sort(Sort),
     Gather(Gather),
     Script(ScriptOp),
@@ -114,7 +114,7 @@ impl StagedCommand {
         spec: &'static CommandSpec,
         args: OwnedArgs,
     ) -> Option<Self> {
-        Scan::new(partition, db, spec, args).map(Self::Scan)
+        CrossShardScan::new(partition, db, spec, args).map(Self::Scan)
     }
 
     /// Whether the command may write, or temporarily move a value to another shard.
@@ -151,7 +151,7 @@ impl StagedCommand {
         replies: Vec<SubReply>,
         protocol: Protocol,
         random: u64,
-    ) -> Next {
+    ) -> StageOutcome {
         match self {
             Self::Script(script) => script.resume(replies, random),
             Self::Scan(scan) => scan.resume(replies),
@@ -176,16 +176,20 @@ fn resume_set_all_if_none(
     sets: &mut Parts,
     sub_replies: Vec<SubReply>,
     protocol: Protocol,
-) -> Next {
+) -> StageOutcome {
     if sub_replies.iter().any(|sub_reply| matches!(sub_reply, SubReply::Flag(true))) {
-        return Next::Number(0);
+        return StageOutcome::Number(0);
     }
     if !sets.is_empty() {
-        return Next::Parts(std::mem::take(sets));
+        return StageOutcome::Parts(std::mem::take(sets));
     }
     let replies = sub_replies.into_iter().map(|sub_reply| sub_reply.into_reply(protocol));
     let reply = merge::all(replies.collect());
-    if reply.bytes.first() == Some(&b'-') { Next::Reply(reply) } else { Next::Number(1) }
+    if reply.bytes.first() == Some(&b'-') {
+        StageOutcome::Reply(reply)
+    } else {
+        StageOutcome::Number(1)
+    }
 }
 
 fn after_move(
@@ -194,41 +198,45 @@ fn after_move(
     kind: MoveKind,
     stage: MoveStage,
     replies: Vec<SubReply>,
-) -> (Next, MoveStage) {
-    let then = |(home, part), stage| (Next::Parts(vec![(home, part)]), stage);
+) -> (StageOutcome, MoveStage) {
+    let then = |(home, part), stage| (StageOutcome::Parts(vec![(home, part)]), stage);
     let done = |next| (next, stage);
     let copies = matches!(kind, MoveKind::Copy { .. });
     let mut replies = replies.into_iter();
     match (stage, replies.next(), replies.next()) {
-        (MoveStage::Looking, Some(SubReply::Flag(there)), None) if there => done(Next::Number(0)),
+        (MoveStage::Looking, Some(SubReply::Flag(there)), None) if there => {
+            done(StageOutcome::Number(0))
+        }
         (MoveStage::Looking, Some(SubReply::Flag(false)), Some(_)) => done(missing(kind)),
-        (MoveStage::Looking, Some(_), Some(SubReply::Flag(true))) => done(Next::Number(0)),
+        (MoveStage::Looking, Some(_), Some(SubReply::Flag(true))) => done(StageOutcome::Number(0)),
         (MoveStage::Looking, ..) => then(take(from, kind), MoveStage::Taking),
         (MoveStage::Taking, Some(SubReply::Taken(Ok(Some(entry)))), _) => {
             let event = Some(if copies { "copy_to" } else { "rename_to" });
             then(to.part(|key| Work::Put { key, entry, event }), MoveStage::Putting)
         }
         (MoveStage::Taking, Some(SubReply::Taken(Ok(None))), _) => done(missing(kind)),
-        (MoveStage::Putting, Some(SubReply::Put(Ok(()))), _) if copies => done(Next::Number(1)),
+        (MoveStage::Putting, Some(SubReply::Put(Ok(()))), _) if copies => {
+            done(StageOutcome::Number(1))
+        }
         (MoveStage::Putting, Some(SubReply::Put(Ok(()))), _) => {
             then(from.part(|key| Work::Remove(key, Some("rename_from"))), MoveStage::Removing)
         }
         (MoveStage::Putting, Some(SubReply::Put(Err(entry))), _) if !copies => {
             then(from.part(|key| Work::Restore { key, entry }), MoveStage::Restoring)
         }
-        (MoveStage::Removing, ..) if kind == MoveKind::Rename => done(Next::Ok),
-        (MoveStage::Removing, ..) => done(Next::Number(1)),
+        (MoveStage::Removing, ..) if kind == MoveKind::Rename => done(StageOutcome::Ok),
+        (MoveStage::Removing, ..) => done(StageOutcome::Number(1)),
         // An allocation failed, for the copy or on the target shard.
         (MoveStage::Taking | MoveStage::Putting | MoveStage::Restoring, ..) => {
-            done(Next::Failed(CommandError::System))
+            done(StageOutcome::Failed(CommandError::System))
         }
     }
 }
 
 /// The reply when the source key does not exist.
-fn missing(kind: MoveKind) -> Next {
+fn missing(kind: MoveKind) -> StageOutcome {
     match kind {
-        MoveKind::Copy { .. } => Next::Number(0),
-        MoveKind::Rename | MoveKind::RenameIfFree => Next::Failed(CommandError::NoSuchKey),
+        MoveKind::Copy { .. } => StageOutcome::Number(0),
+        MoveKind::Rename | MoveKind::RenameIfFree => StageOutcome::Failed(CommandError::NoSuchKey),
     }
 }

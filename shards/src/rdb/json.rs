@@ -7,7 +7,7 @@ use std::io::Read;
 
 use super::read::Outcome;
 use super::sketch::{OPCODE_END, OPCODE_STRING};
-use super::{Reader, Value, kind, put_length, put_string, seal_payload};
+use super::{RdbReader, Value, kind, put_length, put_string, seal_payload};
 use crate::journal::Bytes;
 use crate::json::{Json, cbor};
 
@@ -37,7 +37,7 @@ pub fn json_payload(value: &Json) -> Vec<u8> {
     seal_payload(payload)
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> RdbReader<R> {
     /// Reads a JSON document from RDB data, in the given `version` of RedisJSON's encoding.
     pub(super) fn json_value(&mut self, version: u64) -> Outcome<Value> {
         if !(2..=CBOR_VERSION).contains(&version) {

@@ -31,11 +31,11 @@ pub use payload::{
     PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
     stream_commands, stream_payload,
 };
-pub use read::{RdbError, Reader};
+pub use read::{RdbError, RdbReader};
 pub(crate) use sketch::put_sketch;
 pub use sketch::sketch_payload;
 pub(crate) use stream::put_stream;
-pub use write::{Envelope, Writer};
+pub use write::{Envelope, RdbWriter};
 pub(crate) use write::{put_length, put_string};
 
 use crate::json::Json;

@@ -7,7 +7,7 @@
 use crate::store::types::stream::{Counters, StreamId};
 use crate::store::{MAX_VALUE_BYTES, Stream};
 
-use super::read::{REDIS, Reader, VALKEY};
+use super::read::{REDIS, RdbReader, VALKEY};
 use super::stream::put_stream_without_entries;
 use super::{SUM, Value, kind, mark, put_stream, put_string};
 
@@ -77,7 +77,7 @@ pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
 pub fn parse_payload_within(payload: &[u8], budget: usize) -> Result<Value, PayloadError> {
     let (body, version) = unseal(payload)?;
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
-    let mut reader = Reader::without_header(value, version);
+    let mut reader = RdbReader::without_header(value, version);
     (reader.max_decompressed_bytes, reader.budget) = (MAX_DECOMPRESSED_BYTES, budget);
     reader.value(*kind).map_err(|_| PayloadError::Format)
 }
@@ -99,7 +99,7 @@ pub(crate) fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Ve
 pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
     let ((mut body, version), mut codes, mut total) = (unseal(payload)?, Vec::new(), 0);
     while let Some(first) = body.split_off_first() {
-        let mut reader = Reader::without_header(&mut body, version);
+        let mut reader = RdbReader::without_header(&mut body, version);
         reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
         let code = reader.value(kind::STRING);
         total = MAX_VALUE_BYTES - reader.budget;

@@ -86,7 +86,7 @@ enum Length {
 }
 
 /// A streaming decoder of RDB data.
-pub struct Reader<R> {
+pub struct RdbReader<R> {
     input: R,
     sum: Digest,
     at: u64,
@@ -100,7 +100,7 @@ pub struct Reader<R> {
     pub(super) max_decompressed_bytes: usize,
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> RdbReader<R> {
     /// Reads the header. `input` should be buffered.
     ///
     /// # Errors

@@ -4,7 +4,7 @@
 
 use std::io::Read;
 
-use super::read::{Outcome, Reader};
+use super::read::{Outcome, RdbReader};
 use super::{Value, kind, put_length, put_string, seal_payload};
 use crate::sketch::count_min::Counters;
 use crate::store::{Kind, MAX_SKETCH_BYTES};
@@ -34,7 +34,7 @@ pub fn sketch_payload(sketch: Kind, buffer: &[u8]) -> Vec<u8> {
     seal_payload(payload)
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> RdbReader<R> {
     /// Reads a module value. Values of modules other than Corelane's are skipped.
     pub(super) fn module_value(&mut self) -> Outcome<Value> {
         let id = self.length()?;

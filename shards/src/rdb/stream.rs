@@ -16,7 +16,7 @@ use crate::store::types::stream::{
 use crate::store::{Packing, Stream};
 
 use super::packed::{self, ListpackWriter};
-use super::read::{Outcome, Reader};
+use super::read::{Outcome, RdbReader};
 use super::{kind, put_length, put_string};
 
 const DELETED: i64 = 1;
@@ -71,7 +71,7 @@ fn append_node(
     items.is_empty().then_some(())
 }
 
-impl<R: Read> Reader<R> {
+impl<R: Read> RdbReader<R> {
     pub(super) fn stream(&mut self, kind: u8) -> Outcome<Stream> {
         let mut stream = Stream::new();
         for _ in 0..self.length()? {
@@ -277,7 +277,7 @@ mod tests {
     fn compression_counts_towards_the_expansion_of_a_node() {
         let is_accepted = |entries: i64| {
             let bytes = compressed_stream(entries);
-            let mut reader = Reader::without_header(&bytes[..], 9);
+            let mut reader = RdbReader::without_header(&bytes[..], 9);
             reader.stream(kind::STREAM).is_ok()
         };
         assert!(is_accepted(2));

@@ -37,13 +37,13 @@ fn entries() -> impl Strategy<Value = Vec<Entry>> {
 }
 
 fn written(entries: &[Entry]) -> Vec<u8> {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    let mut writer = RdbWriter::new(Cursor::new(Vec::new())).unwrap();
     entries.iter().for_each(|entry| writer.add(entry).unwrap());
     writer.finish().unwrap().into_inner()
 }
 
 fn read(bytes: &[u8]) -> Result<Vec<Entry>, RdbError> {
-    let mut reader = Reader::new(bytes)?;
+    let mut reader = RdbReader::new(bytes)?;
     std::iter::from_fn(|| reader.next_entry().transpose()).collect()
 }
 

@@ -40,7 +40,7 @@ impl Envelope {
 }
 
 /// Writes entries as an RDB file, and chooses its version at the end.
-pub struct Writer<W: Write + Seek> {
+pub struct RdbWriter<W: Write + Seek> {
     out: BufWriter<W>,
     /// A running checksum for each of the two possible file headers, because the RDB version is
     /// known only at the end.
@@ -49,7 +49,7 @@ pub struct Writer<W: Write + Seek> {
     fields_expire: bool,
 }
 
-impl<W: Write + Seek> Writer<W> {
+impl<W: Write + Seek> RdbWriter<W> {
     /// Begins a file.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ use super::entry::{
 };
 use super::expiry::expiry_index::ExpiryIndex;
 use super::expiry::use_count::NEW_KEY;
-use super::index::{Found, Index, TagBound};
+use super::index::{Index, IndexHit, TagBound};
 use super::key::DbGeneration;
 use super::memory::Memory;
 use super::memory::blob::BlobBuilder;
@@ -167,7 +167,7 @@ impl Db {
         self.find(key).map(|found| found.ptr)
     }
 
-    pub(super) fn find(&self, key: Key<'_>) -> Option<Found> {
+    pub(super) fn find(&self, key: Key<'_>) -> Option<IndexHit> {
         self.index.find(&self.slab, key.at, |ptr| match has_key(&self.slab, ptr, key.bytes) {
             Some(same) => same,
             None => self.key_at(ptr) == key.bytes,
@@ -427,7 +427,7 @@ impl Db {
     fn remake_entry(
         &mut self,
         key: Key<'_>,
-        found: Found,
+        found: IndexHit,
         class: SizeClass,
         keeps: Option<u32>,
     ) -> Result<SlabPtr, OutOfMemory> {
@@ -493,7 +493,7 @@ impl Db {
         })
     }
 
-    fn remove_found(&mut self, at: KeyHash, found: Found) {
+    fn remove_found(&mut self, at: KeyHash, found: IndexHit) {
         let entry = Entry::read(&self.slab, found.ptr);
         let (class, expiring) = (entry.class(), entry.header.expires());
         self.names.recount(entry.shared_names(), None);
@@ -531,7 +531,13 @@ impl Db {
     }
 
     /// Removes a bounded number of expired hash fields, and the key if none is left.
-    fn remove_due_parts(&mut self, at: KeyHash, found: Found, hasher: &Hasher, now: UnixMs) -> Due {
+    fn remove_due_parts(
+        &mut self,
+        at: KeyHash,
+        found: IndexHit,
+        hasher: &Hasher,
+        now: UnixMs,
+    ) -> Due {
         let Err(number) = Entry::read(&self.slab, found.ptr).value() else { return Due::Nothing };
         let next = self.large_values.object(number).and_then(Object::next_expiry);
         if next.is_none_or(|next| next > now) {

@@ -7,7 +7,7 @@ use crate::time::{Now, UnixMs};
 
 use super::db::Db;
 use super::entry::{Entry, Header, inline_room};
-use super::index::Found;
+use super::index::IndexHit;
 use super::memory::blob::{Blob, BlobBuilder};
 use super::memory::large_values::HeldValue;
 use super::{Expiry, Key, MAX_VALUE_BYTES, NewValue, OutOfMemory, Refused, Value};
@@ -50,7 +50,7 @@ impl Db {
     fn write_long(
         &mut self,
         key: Key<'_>,
-        found: Option<Found>,
+        found: Option<IndexHit>,
         offset: usize,
         bytes: &[u8],
         now: Now,

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! redis://HOST:PORT --SCAN--+--> Target --> node
-//! FILE.rdb ---------Reader--+                node --CL.EXPORT--> Writer --> FILE.rdb
+//! FILE.rdb ------RdbReader--+                node --CL.EXPORT--> RdbWriter --> FILE.rdb
 //! ```
 
 mod address;
@@ -30,14 +30,14 @@ use std::path::Path;
 
 use atomic_file::AtomicFile;
 use clap::Args;
-use shards::rdb::{Entry, Value, Writer};
+use shards::rdb::{Entry, RdbWriter, Value};
 
 use crate::counts::keys as counted;
 use crate::stdout::Stdout;
 use address::{Address, TlsFiles};
 use destination::Destination;
 use follow::report;
-use source::Scan;
+use source::KeyspaceScan;
 use target::{OnExisting, SEVERAL_DATABASES, Target};
 
 /// The file name that stands for standard input or output.
@@ -190,7 +190,7 @@ fn import_server(
     if server::Server::connect(&address)?.is_sharded()? {
         return source::read_node(&address, left_out, &mut |entries| target.write(entries, None));
     }
-    let scan = Scan::begin(&address)?;
+    let scan = KeyspaceScan::begin(&address)?;
     if target.has_one_database() && scan.has_several_databases() {
         return Err(SEVERAL_DATABASES.into());
     }
@@ -259,7 +259,7 @@ fn write_keys(
     left_out: &mut LeftOut,
     failed: impl Fn(io::Error) -> String,
 ) -> Result<(u64, File), String> {
-    let mut writer = Writer::new(file).map_err(&failed)?;
+    let mut writer = RdbWriter::new(file).map_err(&failed)?;
     let mut count = 0;
     source::read_node(node, left_out, &mut |entries| {
         count += entries.len() as u64;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use shards::rdb::{Entry, Reader, Value};
+use shards::rdb::{Entry, RdbReader, Value};
 
 use super::address::Address;
 use super::keys::KeyScan;
@@ -31,9 +31,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) type Sink<'a> = &'a mut dyn FnMut(&[Entry]) -> Result<(), String>;
 
 /// The keys of a server, or of all primaries of its cluster, read with SCAN.
-pub(super) struct Scan(Vec<KeyScan>);
+pub(super) struct KeyspaceScan(Vec<KeyScan>);
 
-impl Scan {
+impl KeyspaceScan {
     pub(super) fn begin(address: &Address) -> Result<Self, String> {
         let servers = Server::connect_all(address)?.into_iter();
         Ok(Self(servers.map(|server| KeyScan::new(server, address.db)).collect::<Result<_, _>>()?))
@@ -73,7 +73,7 @@ pub(super) fn read_node(
             "warning: {} cannot export one point in time: keys that change meanwhile may be inconsistent",
             address.name()
         );
-        return Scan::begin(address)?.read(left_out, sink);
+        return KeyspaceScan::begin(address)?.read(left_out, sink);
     }
     server.select(address.db.unwrap_or(0))?; // reports a database that does not exist
     let exports = match server.is_sharded()? {
@@ -204,9 +204,9 @@ pub(super) fn read_rdb<R: Read>(
     (name, len): (&str, u64),
     left_out: &mut LeftOut,
     sink: Sink<'_>,
-) -> Result<Reader<R>, String> {
+) -> Result<RdbReader<R>, String> {
     let failed = |error| format!("{name}: {error}");
-    let mut reader = Reader::new(input).map_err(failed)?;
+    let mut reader = RdbReader::new(input).map_err(failed)?;
     let (progress, mut entries, mut bytes) = (progress(len, "bytes"), Vec::new(), 0);
     loop {
         let entry = reader.next_entry().map_err(failed)?;

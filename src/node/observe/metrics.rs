@@ -17,7 +17,7 @@ use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, LimitResult, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
-use dataplane::shard::links::MeshStats;
+use dataplane::shard::links::ShardLinkStats;
 use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use hdrhistogram::Histogram;
@@ -37,7 +37,7 @@ const QUANTILES: [(f64, &str); 5] =
     [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
 
 /// Name, help text and reader of a metric of the channels between shards.
-type MeshMetric = (&'static str, &'static str, fn(&MeshStats) -> u64);
+type MeshMetric = (&'static str, &'static str, fn(&ShardLinkStats) -> u64);
 const MESH_METRICS: [MeshMetric; 5] = [
     (
         "mesh_requests",
@@ -60,7 +60,7 @@ pub(crate) struct NodeView {
     pub(crate) wakers: Vec<Waker>,
     pub(crate) driver: DriverKind,
     /// Statistics of each shard's channels to the other shards. Empty with one shard.
-    pub(crate) mesh: Vec<Arc<MeshStats>>,
+    pub(crate) mesh: Vec<Arc<ShardLinkStats>>,
     pub(crate) config: Arc<ConfigStats>,
     pub(crate) journal: Arc<JournalView>,
     pub(crate) replication: Arc<Replication>,

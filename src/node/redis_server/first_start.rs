@@ -16,7 +16,7 @@ use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::{rebuild, text_file, transfer};
 use rustix::fs::{MemfdFlags, memfd_create};
-use shards::rdb::Reader;
+use shards::rdb::RdbReader;
 use shards::rdb::aof::{AofError, CommandReader, parse_manifest};
 
 use super::offline_shard::OfflineShard;
@@ -138,7 +138,7 @@ fn read(
     let (mut input, mut position) = (BufReader::with_capacity(1 << 20, file), 0);
     let head = input.fill_buf().map_err(|error| error.to_string())?;
     if is_dump || head.starts_with(b"REDIS") || head.starts_with(b"VALKEY") {
-        let mut reader = Reader::new(&mut input).map_err(|error| error.to_string())?;
+        let mut reader = RdbReader::new(&mut input).map_err(|error| error.to_string())?;
         let started = now();
         while let Some(entry) = reader.next_entry().map_err(|error| error.to_string())? {
             // A later command of an append-only file may extend the expiry time.

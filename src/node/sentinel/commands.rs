@@ -88,8 +88,9 @@ impl Client {
     }
 
     fn dispatch(&mut self, sentinel: &Sentinel, name: &str, args: &[&[u8]]) -> Done {
-        let roster = sentinel.roster.borrow().clone();
-        let roster = roster.as_deref().filter(|roster| primary(roster).is_some());
+        let replica_set = sentinel.replica_set.borrow().clone();
+        let replica_set =
+            replica_set.as_deref().filter(|replica_set| primary(replica_set).is_some());
         match (name, args) {
             // A web page could make a browser send commands in the body of an HTTP request.
             ("post" | "host:", _) => self.is_closing = true,
@@ -106,18 +107,18 @@ impl Client {
             ("echo", [text]) => self.reply.bulk(text),
             ("client", [subcommand, rest @ ..]) => self.client(&lowercase(subcommand), rest)?,
             ("command", _) => self.reply.array(0),
-            ("info", _) => self.reply.verbatim(info(sentinel, roster, args).as_bytes()),
+            ("info", _) => self.reply.verbatim(info(sentinel, replica_set, args).as_bytes()),
             ("role", []) => {
                 self.reply.array(2);
                 self.reply.bulk(b"sentinel");
-                self.reply.array(roster.iter().count());
-                roster.iter().for_each(|_| self.reply.bulk(sentinel.name.as_bytes()));
+                self.reply.array(replica_set.iter().count());
+                replica_set.iter().for_each(|_| self.reply.bulk(sentinel.name.as_bytes()));
             }
             ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
                 self.change_subscriptions(name, args)?;
             }
             ("sentinel", [subcommand, rest @ ..]) => {
-                self.sentinel(sentinel, roster, &lowercase(subcommand), rest)?;
+                self.sentinel(sentinel, replica_set, &lowercase(subcommand), rest)?;
             }
             (
                 "auth" | "ping" | "echo" | "client" | "role" | "subscribe" | "psubscribe"
@@ -260,26 +261,27 @@ impl Client {
     fn sentinel(
         &mut self,
         sentinel: &Sentinel,
-        roster: Option<&ReplicaSetView>,
+        replica_set: Option<&ReplicaSetView>,
         subcommand: &str,
         args: &[&[u8]],
     ) -> Done {
         let (service, reply) = (&*sentinel.name, &mut self.reply);
-        let named = roster.filter(|_| args == [service.as_bytes()]);
+        let named = replica_set.filter(|_| args == [service.as_bytes()]);
         let known = || named.ok_or(SentinelError::UnknownService);
-        let list = |reply: &mut Reply, roster: Option<&ReplicaSetView>, kind| {
-            let instances = || roster.into_iter().flat_map(|roster| of_kind(roster, kind));
+        let list = |reply: &mut Reply, replica_set: Option<&ReplicaSetView>, kind| {
+            let instances =
+                || replica_set.into_iter().flat_map(|replica_set| of_kind(replica_set, kind));
             reply.array(instances().count());
             instances().for_each(|instance| instance.describe(service, reply));
         };
-        let can_fail_over = |roster: &ReplicaSetView| {
-            of_kind(roster, Kind::Replica).any(|it| it.node.is_in_sync && !it.is_down())
+        let can_fail_over = |replica_set: &ReplicaSetView| {
+            of_kind(replica_set, Kind::Replica).any(|it| it.node.is_in_sync && !it.is_down())
         };
         match (subcommand, args.len()) {
-            ("masters" | "primaries", 0) => list(reply, roster, Kind::Primary),
+            ("masters" | "primaries", 0) => list(reply, replica_set, Kind::Primary),
             ("myid", 0) => {
-                let roster = roster.ok_or(SentinelError::UnknownService)?;
-                reply.bulk(run_id(roster, roster.me, Kind::Sentinel).as_bytes());
+                let replica_set = replica_set.ok_or(SentinelError::UnknownService)?;
+                reply.bulk(run_id(replica_set, replica_set.me, Kind::Sentinel).as_bytes());
             }
             ("get-master-addr-by-name" | "get-primary-addr-by-name", 1) => {
                 match named.and_then(primary) {
@@ -313,7 +315,7 @@ impl Client {
 }
 
 /// The text of INFO with the `wanted` sections.
-fn info(sentinel: &Sentinel, roster: Option<&ReplicaSetView>, wanted: &[&[u8]]) -> String {
+fn info(sentinel: &Sentinel, replica_set: Option<&ReplicaSetView>, wanted: &[&[u8]]) -> String {
     let mut server = vec![
         format!("redis_version:{REDIS_VERSION}"),
         "server_name:corelane".to_owned(),
@@ -323,10 +325,12 @@ fn info(sentinel: &Sentinel, roster: Option<&ReplicaSetView>, wanted: &[&[u8]]) 
         format!("process_id:{}", std::process::id()),
         format!("tcp_port:{}", sentinel.port),
     ];
-    server.extend(roster.map(|it| format!("run_id:{}", run_id(it, it.me, Kind::Sentinel))));
-    let mut monitored =
-        vec![format!("sentinel_masters:{}", roster.iter().count()), "sentinel_tilt:0".to_owned()];
-    if let Some((roster, primary)) = roster.zip(roster.and_then(primary)) {
+    server.extend(replica_set.map(|it| format!("run_id:{}", run_id(it, it.me, Kind::Sentinel))));
+    let mut monitored = vec![
+        format!("sentinel_masters:{}", replica_set.iter().count()),
+        "sentinel_tilt:0".to_owned(),
+    ];
+    if let Some((replica_set, primary)) = replica_set.zip(replica_set.and_then(primary)) {
         let down = if primary.has_failed() { "odown" } else { "sdown" };
         monitored.push(format!(
             "master0:name={},status={},address={}:{},slaves={},sentinels={}",
@@ -334,8 +338,8 @@ fn info(sentinel: &Sentinel, roster: Option<&ReplicaSetView>, wanted: &[&[u8]]) 
             if primary.is_down() { down } else { "ok" },
             primary.host(),
             primary.port,
-            of_kind(roster, Kind::Replica).count(),
-            of_kind(roster, Kind::Sentinel).count() + 1,
+            of_kind(replica_set, Kind::Replica).count(),
+            of_kind(replica_set, Kind::Sentinel).count() + 1,
         ));
     }
     let has = |name: &str| wanted.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));

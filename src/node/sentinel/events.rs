@@ -90,17 +90,17 @@ impl Events<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use dataplane::replication::RosterNode;
+    use dataplane::replication::ReplicaSetNode;
     use shards::replication::Endpoint;
 
     use super::*;
 
-    fn roster(primary: u64, down: u64) -> ReplicaSetView {
+    fn replica_set(primary: u64, down: u64) -> ReplicaSetView {
         let node = |id: u64| {
             let (direct_port, host) = (Some(id as u16), "h".into());
             let endpoint = Arc::new(Endpoint { host, direct_port, ..Endpoint::default() });
             let is_up = id != down;
-            let node = RosterNode {
+            let node = ReplicaSetNode {
                 endpoint,
                 is_member: true,
                 is_in_sync: is_up,
@@ -123,8 +123,14 @@ mod tests {
 
     #[test]
     fn a_failover_and_the_return_of_the_old_primary_are_published() {
-        let rosters = [roster(1, 0), roster(1, 0), roster(1, 1), roster(2, 1), roster(2, 0)];
-        let events = rosters.windows(2).flat_map(|it| between("c", Some(&it[0]), Some(&it[1])));
+        let views = [
+            replica_set(1, 0),
+            replica_set(1, 0),
+            replica_set(1, 1),
+            replica_set(2, 1),
+            replica_set(2, 0),
+        ];
+        let events = views.windows(2).flat_map(|it| between("c", Some(&it[0]), Some(&it[1])));
         let lines: Vec<String> =
             events.map(|it| format!("{} {}", it.channel, it.message)).collect();
         let expected = [

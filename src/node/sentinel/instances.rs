@@ -1,7 +1,7 @@
 //! Presents the nodes of the cache's replica set as Redis Sentinel does: as primary, replicas and
 //! other Sentinels.
 
-use dataplane::replication::{ReplicaSetView, RosterNode};
+use dataplane::replication::{ReplicaSetNode, ReplicaSetView};
 use shards::link::MemberId;
 use shards::reply::Reply;
 
@@ -27,33 +27,36 @@ impl Kind {
 pub(super) struct Instance<'a> {
     pub(super) kind: Kind,
     pub(super) id: MemberId,
-    pub(super) node: &'a RosterNode,
+    pub(super) node: &'a ReplicaSetNode,
     pub(super) port: u16,
-    roster: &'a ReplicaSetView,
+    replica_set: &'a ReplicaSetView,
 }
 
 /// Lists the replica set's primary, replicas or Sentinels, according to `kind`. A node without
 /// `--resp-direct` is listed with its ordinary Redis port.
-pub(super) fn of_kind(roster: &ReplicaSetView, kind: Kind) -> impl Iterator<Item = Instance<'_>> {
-    roster.nodes.iter().filter_map(move |(&id, node)| {
+pub(super) fn of_kind(
+    replica_set: &ReplicaSetView,
+    kind: Kind,
+) -> impl Iterator<Item = Instance<'_>> {
+    replica_set.nodes.iter().filter_map(move |(&id, node)| {
         let port = match kind {
-            Kind::Primary => (id == roster.primary).then(|| node.endpoint.direct_port()),
+            Kind::Primary => (id == replica_set.primary).then(|| node.endpoint.direct_port()),
             Kind::Replica => {
-                (id != roster.primary && node.is_member).then(|| node.endpoint.direct_port())
+                (id != replica_set.primary && node.is_member).then(|| node.endpoint.direct_port())
             }
-            Kind::Sentinel => node.endpoint.sentinel_port.filter(|_| id != roster.me),
+            Kind::Sentinel => node.endpoint.sentinel_port.filter(|_| id != replica_set.me),
         };
-        Some(Instance { kind, id, node, port: port?, roster })
+        Some(Instance { kind, id, node, port: port?, replica_set })
     })
 }
 
-pub(super) fn primary(roster: &ReplicaSetView) -> Option<Instance<'_>> {
-    of_kind(roster, Kind::Primary).next()
+pub(super) fn primary(replica_set: &ReplicaSetView) -> Option<Instance<'_>> {
+    of_kind(replica_set, Kind::Primary).next()
 }
 
 /// The ID of a node's Sentinel or Redis server: forty hexadecimal digits.
-pub(super) fn run_id(roster: &ReplicaSetView, node: MemberId, kind: Kind) -> String {
-    format!("{node:08x}{:08x}{:024x}", u8::from(kind == Kind::Sentinel), roster.map_id)
+pub(super) fn run_id(replica_set: &ReplicaSetView, node: MemberId, kind: Kind) -> String {
+    format!("{node:08x}{:08x}{:024x}", u8::from(kind == Kind::Sentinel), replica_set.map_id)
 }
 
 impl Instance<'_> {
@@ -68,7 +71,7 @@ impl Instance<'_> {
 
     /// Whether the instance is a primary that no longer serves: objectively down.
     pub(super) fn has_failed(&self) -> bool {
-        self.kind == Kind::Primary && !self.roster.is_serving
+        self.kind == Kind::Primary && !self.replica_set.is_serving
     }
 
     fn name(&self, service: &str) -> String {
@@ -78,7 +81,7 @@ impl Instance<'_> {
                 format!("[{}]:{}", self.host(), self.port)
             }
             Kind::Replica => format!("{}:{}", self.host(), self.port),
-            Kind::Sentinel => run_id(self.roster, self.id, self.kind),
+            Kind::Sentinel => run_id(self.replica_set, self.id, self.kind),
         }
     }
 
@@ -86,7 +89,7 @@ impl Instance<'_> {
     pub(super) fn details(&self, service: &str) -> String {
         let own =
             format!("{} {} {} {}", self.kind.name(), self.name(service), self.host(), self.port);
-        match primary(self.roster).filter(|_| self.kind != Kind::Primary) {
+        match primary(self.replica_set).filter(|_| self.kind != Kind::Primary) {
             Some(primary) => format!("{own} @ {service} {} {}", primary.host(), primary.port),
             None => own,
         }
@@ -104,15 +107,15 @@ impl Instance<'_> {
             ("name", self.name(service)),
             ("ip", self.host().to_owned()),
             ("port", self.port.to_string()),
-            ("runid", run_id(self.roster, self.id, self.kind)),
+            ("runid", run_id(self.replica_set, self.id, self.kind)),
             ("flags", flags.into_iter().flatten().collect::<Vec<_>>().join(",")),
             ("down-after-milliseconds", "1000".to_owned()),
         ];
-        let count = |kind| of_kind(self.roster, kind).count().to_string();
-        match (self.kind, primary(self.roster)) {
+        let count = |kind| of_kind(self.replica_set, kind).count().to_string();
+        match (self.kind, primary(self.replica_set)) {
             (Kind::Primary, _) => fields.extend([
                 ("role-reported", "master".to_owned()),
-                ("config-epoch", self.roster.epoch.to_string()),
+                ("config-epoch", self.replica_set.epoch.to_string()),
                 ("num-slaves", count(Kind::Replica)),
                 ("num-other-sentinels", count(Kind::Sentinel)),
                 ("quorum", "1".to_owned()),

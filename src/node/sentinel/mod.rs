@@ -54,7 +54,7 @@ struct Sentinel {
     certificates: Option<Publisher<TlsConfigs>>,
     logins: LoginChecker,
     /// The state of the replica set as of the last published Sentinel events.
-    roster: watch::Sender<Option<Arc<ReplicaSetView>>>,
+    replica_set: watch::Sender<Option<Arc<ReplicaSetView>>>,
     events: broadcast::Sender<SentinelEvent>,
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn start(
     let sentinel = Arc::new(Sentinel {
         name: options.sentinel_name.clone(),
         port: listener.local_addr()?.port(),
-        roster: watch::Sender::new(replication.roster()),
+        replica_set: watch::Sender::new(replication.replica_set()),
         events: broadcast::Sender::new(MAX_WAITING_EVENTS),
         replication: replication.clone(),
         settings: shards.settings.clone(),
@@ -115,8 +115,8 @@ async fn publish_events(sentinel: &Sentinel) {
     let mut is_closed = false;
     while !is_closed {
         is_closed = sentinel.replication.is_closed();
-        let new = sentinel.replication.roster();
-        let old = sentinel.roster.send_replace(new.clone());
+        let new = sentinel.replication.replica_set();
+        let old = sentinel.replica_set.send_replace(new.clone());
         for event in events::between(&sentinel.name, old.as_deref(), new.as_deref()) {
             let _ = sentinel.events.send(event); // fails without subscribers
         }

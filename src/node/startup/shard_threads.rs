@@ -12,7 +12,7 @@ use dataplane::limits::LimitPort;
 use dataplane::peer::ShardPeers;
 use dataplane::publish::{Publisher, publication};
 use dataplane::replication::ReplicationPort;
-use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, MeshStats};
+use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, ShardLinkStats};
 use dataplane::shard::{
     Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
 };
@@ -76,7 +76,7 @@ pub(crate) struct ShardThreads {
     pub(crate) driver: DriverChoice,
     pub(crate) settings: Publisher<Settings>,
     /// Statistics of each shard's channels to the other shards. Empty with one shard.
-    pub(crate) mesh: Vec<Arc<MeshStats>>,
+    pub(crate) mesh: Vec<Arc<ShardLinkStats>>,
     /// Flushes the shards' remaining log lines on drop.
     _logs: ShardLogs,
 }

@@ -17,7 +17,7 @@ use support::proxy_script::messages::{Exchange, exchange};
 use support::proxy_script::server::{Seen, Server};
 use support::rng::Rng;
 use support::scripts::seed;
-use support::strict_http_reader::{Found, From, Message, read_from};
+use support::strict_http_reader::{From, Message, ParseResult, read_from};
 use support::{BUSY, Node, Options, eventually, node};
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -160,7 +160,7 @@ impl Asker {
         let end = Instant::now() + LIMIT * BUSY;
         loop {
             match read_from(self.from, &bytes, false, exchange.head) {
-                Found::Message(message) => {
+                ParseResult::Message(message) => {
                     let close = message.all("Connection").any(|c| c.contains("close"));
                     if close || ended {
                         self.stream = None;
@@ -168,12 +168,12 @@ impl Asker {
                     let more = bytes.len() - message.len;
                     return if more == 0 { Ok(message) } else { Err(format!("{more} bytes more")) };
                 }
-                Found::Bad(reason) => return Err(reason),
-                Found::More(_) if ended || Instant::now() > end => {
+                ParseResult::Bad(reason) => return Err(reason),
+                ParseResult::More(_) if ended || Instant::now() > end => {
                     let text = String::from_utf8_lossy(&bytes).into_owned();
                     return Err(format!("half an answer: {text:.300}"));
                 }
-                Found::More(_) => {}
+                ParseResult::More(_) => {}
             }
             match stream.read(&mut buffer) {
                 Ok(0) => ended = true,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use support::http_node::counter;
 use support::proxy_script::server::{Seen, Server};
 use support::proxy_script::text::unescape;
-use support::strict_http_reader::{Found, From, Message, read};
+use support::strict_http_reader::{From, Message, ParseResult, read};
 use support::{BUSY, Node, Options, eventually};
 
 const LIMIT: Duration = Duration::from_secs(5);
@@ -107,16 +107,18 @@ impl Asker {
         let end = Instant::now() + LIMIT * BUSY;
         loop {
             match read(&self.bytes, false, false) {
-                Found::Message(message) => {
+                ParseResult::Message(message) => {
                     self.bytes.drain(..message.len);
                     if !message.word(1).starts_with('1') {
                         return Ok(Some(message));
                     }
                     continue;
                 }
-                Found::Bad(reason) => return Err(format!("an answer that is none: {reason}")),
-                Found::More(_) if self.ended => return Ok(None),
-                Found::More(_) => {}
+                ParseResult::Bad(reason) => {
+                    return Err(format!("an answer that is none: {reason}"));
+                }
+                ParseResult::More(_) if self.ended => return Ok(None),
+                ParseResult::More(_) => {}
             }
             if Instant::now() > end {
                 return Err(format!("no answer, and no end; {:?}", self.bytes));

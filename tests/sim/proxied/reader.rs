@@ -5,7 +5,7 @@
 
 use dataplane::driver::sim::{Net, Read};
 
-use super::super::strict::{self, Found};
+use super::super::strict::{self, ParseResult};
 use super::super::trace::Trace;
 
 /// How the end of a body is delimited.
@@ -114,13 +114,13 @@ impl Reader {
         let request = kind == Kind::Request;
         let to_head = kind == Kind::Response { to_head: true } && message.content.is_empty();
         match strict::read(&bytes, request, to_head) {
-            Found::Message(other) if other.content != message.content => {
+            ParseResult::Message(other) if other.content != message.content => {
                 Err("two readers find two contents".into())
             }
-            Found::Message(other) if other.len != bytes.len() => Err("two lengths".into()),
-            Found::Message(_) => Ok(message),
-            Found::More(_) => Err("one reader wants more".into()),
-            Found::Bad(reason) => Err(reason),
+            ParseResult::Message(other) if other.len != bytes.len() => Err("two lengths".into()),
+            ParseResult::Message(_) => Ok(message),
+            ParseResult::More(_) => Err("one reader wants more".into()),
+            ParseResult::Bad(reason) => Err(reason),
         }
     }
 

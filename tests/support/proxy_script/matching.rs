@@ -6,7 +6,7 @@ use super::text::Piece;
 
 /// Result of matching bytes against a pattern.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum MatchResult {
     /// The pattern matches, with the given length in bytes.
     All(usize),
     /// The bytes match so far, but more are needed.
@@ -42,7 +42,7 @@ impl Names {
 }
 
 /// Compares the beginning of `bytes` with a pattern.
-pub fn compare(pattern: &[Piece], bytes: &[u8], names: &mut Names) -> Found {
+pub fn compare(pattern: &[Piece], bytes: &[u8], names: &mut Names) -> MatchResult {
     let mut tried = names.clone();
     tried.forget_ours();
     let (mut at, mut number, mut mark) = (0, 0, 0);
@@ -57,41 +57,41 @@ pub fn compare(pattern: &[Piece], bytes: &[u8], names: &mut Names) -> Found {
             Piece::Sentence => until(rest, |byte| byte == b'"' || byte < 0x20, "a sentence"),
             Piece::Mark => {
                 mark = at;
-                Found::All(0)
+                MatchResult::All(0)
             }
-            Piece::Marked if at - mark == number => Found::All(0),
-            Piece::Marked => Found::No(0, format!("{number} bytes, not {}", at - mark)),
+            Piece::Marked if at - mark == number => MatchResult::All(0),
+            Piece::Marked => MatchResult::No(0, format!("{number} bytes, not {}", at - mark)),
         };
         match took {
-            Found::All(n) => {
+            MatchResult::All(n) => {
                 if *piece == Piece::Number {
                     let text = std::str::from_utf8(&rest[..n]).expect("digits");
                     number = text.parse().expect("a small number");
                 }
                 at += n;
             }
-            Found::More => return Found::More,
-            Found::No(n, what) => return Found::No(at + n, what),
+            MatchResult::More => return MatchResult::More,
+            MatchResult::No(n, what) => return MatchResult::No(at + n, what),
         }
     }
     *names = tried;
-    Found::All(at)
+    MatchResult::All(at)
 }
 
-fn literal(wanted: &[u8], bytes: &[u8]) -> Found {
+fn literal(wanted: &[u8], bytes: &[u8]) -> MatchResult {
     // Compare in bulk first: inputs can be megabytes, and tests are not optimized.
     if bytes.starts_with(wanted) {
-        Found::All(wanted.len())
+        MatchResult::All(wanted.len())
     } else if wanted.starts_with(bytes) {
-        Found::More
+        MatchResult::More
     } else {
         let same = wanted.iter().zip(bytes).take_while(|(a, b)| a == b).count();
-        Found::No(same, displayed(&wanted[same..]))
+        MatchResult::No(same, displayed(&wanted[same..]))
     }
 }
 
 /// Matches a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
-fn date(bytes: &[u8]) -> Found {
+fn date(bytes: &[u8]) -> MatchResult {
     const FORM: &[u8] = b"Aaa, 00 Aaa 0000 00:00:00 GMT";
     let fits = |(form, byte): &(&u8, &u8)| match form {
         b'A' => byte.is_ascii_uppercase(),
@@ -101,37 +101,37 @@ fn date(bytes: &[u8]) -> Found {
     };
     let same = FORM.iter().zip(bytes).take_while(fits).count();
     match same {
-        _ if same == FORM.len() => Found::All(same),
-        _ if same == bytes.len() => Found::More,
-        _ => Found::No(same, "a date".into()),
+        _ if same == FORM.len() => MatchResult::All(same),
+        _ if same == bytes.len() => MatchResult::More,
+        _ => MatchResult::No(same, "a date".into()),
     }
 }
 
-fn id(name: Option<&str>, bytes: &[u8], names: &mut Names) -> Found {
+fn id(name: Option<&str>, bytes: &[u8], names: &mut Names) -> MatchResult {
     let hex = |byte: &&u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let digits = bytes.iter().take(32).take_while(hex).count();
     // The proxy's error responses echo a request ID chosen by the client.
     let ours = name.is_some_and(|name| name.starts_with("our answer"));
     let len = match digits {
         32 => 32,
-        n if n == bytes.len() => return Found::More,
+        n if n == bytes.len() => return MatchResult::More,
         _ if ours => match until(bytes, |b| b == b'\r' || b == b'"', "an id") {
-            Found::All(n) => n,
+            MatchResult::All(n) => n,
             other => return other,
         },
-        n => return Found::No(n, "a request's id".into()),
+        n => return MatchResult::No(n, "a request's id".into()),
     };
     match name {
         Some(name) if !names.bind(name, &bytes[..len]) => {
-            Found::No(0, format!("the id that is called {name}, and no other's"))
+            MatchResult::No(0, format!("the id that is called {name}, and no other's"))
         }
-        _ => Found::All(len),
+        _ => MatchResult::All(len),
     }
 }
 
 /// Checks whether `bytes` start with a chunked encoding of `content`, with any chunk sizes. The
 /// sizes must be lowercase hex without leading zeros.
-fn chunks(content: &[u8], bytes: &[u8]) -> Found {
+fn chunks(content: &[u8], bytes: &[u8]) -> MatchResult {
     let (mut at, mut done) = (0, 0);
     while done < content.len() {
         let hex = |byte: &&u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
@@ -139,33 +139,36 @@ fn chunks(content: &[u8], bytes: &[u8]) -> Found {
         let line = literal(b"\r\n", &bytes[at + digits..]);
         let text = std::str::from_utf8(&bytes[at..at + digits]).expect("digits");
         match line {
-            Found::All(_) => {}
-            Found::More if bytes.len() - at < 20 => return Found::More,
-            _ => return Found::No(at + digits, "the size of a chunk".into()),
+            MatchResult::All(_) => {}
+            MatchResult::More if bytes.len() - at < 20 => return MatchResult::More,
+            _ => return MatchResult::No(at + digits, "the size of a chunk".into()),
         }
         let Some(size) = usize::from_str_radix(text, 16).ok().filter(|n| *n > 0) else {
-            return Found::No(at, "a chunk with content".into());
+            return MatchResult::No(at, "a chunk with content".into());
         };
         if text.starts_with('0') || size > content.len() - done {
-            return Found::No(at, format!("a chunk of at most {} bytes", content.len() - done));
+            return MatchResult::No(
+                at,
+                format!("a chunk of at most {} bytes", content.len() - done),
+            );
         }
         at += digits + 2;
         let data = [&content[done..done + size], b"\r\n"].concat();
         match literal(&data, &bytes[at..]) {
-            Found::All(n) => at += n,
-            Found::No(n, what) => return Found::No(at + n, what),
-            Found::More => return Found::More,
+            MatchResult::All(n) => at += n,
+            MatchResult::No(n, what) => return MatchResult::No(at + n, what),
+            MatchResult::More => return MatchResult::More,
         }
         done += size;
     }
-    Found::All(at)
+    MatchResult::All(at)
 }
 
-fn until(bytes: &[u8], ends: impl Fn(u8) -> bool, what: &str) -> Found {
+fn until(bytes: &[u8], ends: impl Fn(u8) -> bool, what: &str) -> MatchResult {
     match bytes.iter().position(|byte| ends(*byte)) {
-        Some(0) => Found::No(0, what.into()),
-        Some(n) => Found::All(n),
-        None => Found::More,
+        Some(0) => MatchResult::No(0, what.into()),
+        Some(n) => MatchResult::All(n),
+        None => MatchResult::More,
     }
 }
 
@@ -197,33 +200,38 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(line: &str, bytes: &[u8], found: &Found) {
+    fn check(line: &str, bytes: &[u8], found: &MatchResult) {
         let names = &mut Names::default();
         assert_eq!(&compare(&expected(line), bytes, names), found, "{line}");
     }
 
     #[test]
     fn patterns_match_only_their_own_syntax() {
-        check("a", b"a\r\nb", &Found::All(3));
-        check("a", b"a\r", &Found::More);
-        check("ab\\", b"ac", &Found::No(1, "b".into()));
-        check("{date}\\", b"Sun, 06 Nov 1994 08:49:37 GMT", &Found::All(29));
-        check("{date}\\", b"Sun, 6 Nov", &Found::No(6, "a date".into()));
-        check("{chunks:hello}0\\", b"2\r\nhe\r\n3\r\nllo\r\n0", &Found::All(16));
-        check("{chunks:hello}\\", b"5\r\nhello\r", &Found::More);
-        let max = Found::No(0, "a chunk of at most 5 bytes".into());
+        check("a", b"a\r\nb", &MatchResult::All(3));
+        check("a", b"a\r", &MatchResult::More);
+        check("ab\\", b"ac", &MatchResult::No(1, "b".into()));
+        check("{date}\\", b"Sun, 06 Nov 1994 08:49:37 GMT", &MatchResult::All(29));
+        check("{date}\\", b"Sun, 6 Nov", &MatchResult::No(6, "a date".into()));
+        check("{chunks:hello}0\\", b"2\r\nhe\r\n3\r\nllo\r\n0", &MatchResult::All(16));
+        check("{chunks:hello}\\", b"5\r\nhello\r", &MatchResult::More);
+        let max = MatchResult::No(0, "a chunk of at most 5 bytes".into());
         check("{chunks:hello}\\", b"05\r\nhello\r\n", &max);
         check("{chunks:hello}\\", b"6\r\nhello!\r\n", &max);
-        check("{chunks:hello}\\", b"5\nhello\r\n", &Found::No(1, "the size of a chunk".into()));
-        check("{id}\\", &[b'a'; 32], &Found::All(32));
-        check("{id}\\", b"x", &Found::No(0, "a request's id".into()));
+        check(
+            "{chunks:hello}\\",
+            b"5\nhello\r\n",
+            &MatchResult::No(1, "the size of a chunk".into()),
+        );
+        check("{id}\\", &[b'a'; 32], &MatchResult::All(32));
+        check("{id}\\", b"x", &MatchResult::No(0, "a request's id".into()));
     }
 
     #[test]
     fn id_names_bind_one_to_one() {
         let mut names = Names::default();
         let (a, b) = ([b'a'; 32], [b'b'; 32]);
-        let mut is = |name, id| matches!(compare(&expected(name), id, &mut names), Found::All(32));
+        let mut is =
+            |name, id| matches!(compare(&expected(name), id, &mut names), MatchResult::All(32));
         assert!(is("{id:x}\\", &a) && is("{id:x}\\", &a), "the same again");
         assert!(!is("{id:x}\\", &b), "another one");
         assert!(!is("{id:y}\\", &a), "one that another has");
@@ -245,8 +253,10 @@ mod tests {
             let pattern = expected("@problem 404 no_host");
             compare(&pattern, response(length, id).as_bytes(), &mut Names::default())
         };
-        assert!(matches!(check(109, "mine"), Found::All(_)), "{:?}", check(109, "mine"));
-        assert!(matches!(check(108, "mine"), Found::No(_, what) if what.ends_with("not 109")));
-        assert!(matches!(check(109, "thin"), Found::No(..)), "another id than in the head");
+        assert!(matches!(check(109, "mine"), MatchResult::All(_)), "{:?}", check(109, "mine"));
+        assert!(
+            matches!(check(108, "mine"), MatchResult::No(_, what) if what.ends_with("not 109"))
+        );
+        assert!(matches!(check(109, "thin"), MatchResult::No(..)), "another id than in the head");
     }
 }

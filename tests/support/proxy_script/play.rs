@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::format::{Action, Calls, Case, Step};
-use super::matching::{Found, Names, compare, displayed};
+use super::matching::{MatchResult, Names, compare, displayed};
 use super::text::Piece;
 
 /// Expected byte sequences longer than this are compared only once all bytes have arrived, instead
@@ -196,11 +196,11 @@ impl<W: Transport> Player<'_, W> {
             }
             let (inbox, state) = self.transport.inbox(conn);
             match compare(pattern, inbox, &mut self.names) {
-                Found::All(n) => {
+                MatchResult::All(n) => {
                     inbox.drain(..n);
                     return Ok(());
                 }
-                Found::No(at, what) => {
+                MatchResult::No(at, what) => {
                     let (good, bad) = inbox.split_at(at.min(inbox.len()));
                     let reported = (displayed(good), displayed(bad));
                     return Err(format!(
@@ -208,7 +208,7 @@ impl<W: Transport> Player<'_, W> {
                         reported.0, reported.1
                     ));
                 }
-                Found::More => {
+                MatchResult::More => {
                     let got = displayed(inbox);
                     if state != State::Open || !self.transport.wait() {
                         let all = self.all();

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::strict_http_reader::{Found, From, Message, read_from};
+use crate::strict_http_reader::{From, Message, ParseResult, read_from};
 
 /// A request, or a part of one, that the test backend has recorded.
 #[derive(Clone, Debug)]
@@ -101,7 +101,7 @@ fn serve(
         }
         loop {
             match read_from(from, &bytes, true, false) {
-                Found::Message(message) => {
+                ParseResult::Message(message) => {
                     bytes.drain(..message.len);
                     let (out, last) = response(&message);
                     record(Seen::Request(n, message));
@@ -109,12 +109,12 @@ fn serve(
                         return;
                     }
                 }
-                Found::More(_) => break,
-                Found::Bad(reason) => return record(Seen::Bad(reason)),
+                ParseResult::More(_) => break,
+                ParseResult::Bad(reason) => return record(Seen::Bad(reason)),
             }
         }
     }
-    if let Found::More(Some(line)) = read_from(from, &bytes, true, false) {
+    if let ParseResult::More(Some(line)) = read_from(from, &bytes, true, false) {
         record(Seen::Cut(line));
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
-use reply::{Head, Reader};
+use reply::{Head, ResponseParser};
 
 pub(crate) use picker::Picker;
 pub(crate) use scripted::Scripted;
@@ -139,7 +139,7 @@ pub(crate) struct InFlight {
 /// A response that is being read.
 #[derive(Debug, Default)]
 pub(crate) struct PartialResponse {
-    reader: Reader,
+    reader: ResponseParser,
     fingerprint: u64,
     number: usize,
 }

@@ -38,7 +38,7 @@ enum State {
 
 /// Response parser state of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Reader {
+pub(crate) struct ResponseParser {
     state: State,
     head: Option<Head>,
     /// Bytes of an incomplete head.
@@ -49,7 +49,7 @@ pub(crate) struct Reader {
     server_timing: Vec<u8>,
 }
 
-impl Reader {
+impl ResponseParser {
     /// Consumes bytes up to the end of one response. Returns the number consumed, and the head once
     /// the response is complete. `bodiless` is set for HEAD requests, and `content` receives the
     /// body.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::MutexGuard;
 
 use super::chunks::Chunks;
-use super::reply::{Head, MAX_FIELDS, Reader, parser};
+use super::reply::{Head, MAX_FIELDS, ResponseParser, parser};
 use super::status_verdict;
 use crate::clients::{Client, Completed, ProtocolError, ReplyDetails};
 use crate::script::{Interpreter, ScriptError, ScriptThread};
@@ -33,7 +33,7 @@ pub(crate) struct SentRequest {
 /// A response that is being read.
 #[derive(Debug, Default)]
 pub(crate) struct Response {
-    reader: Reader,
+    reader: ResponseParser,
     body: Vec<u8>,
 }
 

@@ -59,7 +59,7 @@ impl fmt::Display for Popularity {
 
 /// Chooses keys, numbered from 0.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys {
+pub(crate) struct KeyPicker {
     count: u64,
     choose: Choose,
 }
@@ -71,7 +71,7 @@ enum Choose {
     Hot { hot: u64, requests: f64 },
 }
 
-impl Keys {
+impl KeyPicker {
     pub(crate) fn new(count: u64, popularity: Popularity) -> Self {
         let choose = match popularity {
             Popularity::Uniform => Choose::Uniform,
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     fn counts(popularity: &str, keys: u64, picks: usize) -> Vec<f64> {
-        let keys_of = Keys::new(keys, Popularity::parse(popularity).unwrap());
+        let keys_of = KeyPicker::new(keys, Popularity::parse(popularity).unwrap());
         let (mut rng, mut seen) = (fastrand::Rng::with_seed(1), vec![0.0; keys as usize]);
         (0..picks).for_each(|_| seen[keys_of.pick(&mut rng) as usize] += 1.0);
         seen

@@ -13,7 +13,7 @@ mod words;
 pub(crate) use blocking::BlockingClient;
 pub(crate) use cluster::Cluster;
 pub(crate) use command::{Command, KeyPrefix, Values};
-pub(crate) use keys::{Keys, Popularity, Sizes};
+pub(crate) use keys::{KeyPicker, Popularity, Sizes};
 pub(crate) use resp::{Scanner, request};
 pub(crate) use topology::Topology;
 pub(crate) use words::split_words;
@@ -27,7 +27,7 @@ use crate::script::ScriptError;
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     pub(crate) commands: Weighted<Command>,
-    pub(crate) keys: Keys,
+    pub(crate) keys: KeyPicker,
     pub(crate) prefix: KeyPrefix,
     pub(crate) sizes: Sizes,
     /// Whether every key has been set before the run, with a value size drawn from `sizes`.
@@ -230,7 +230,7 @@ mod tests {
         let work = Workload {
             commands: Weighted::new([(1, parse(command).unwrap())]).unwrap(),
             prefix: KeyPrefix::default(),
-            keys: Keys::new(1, Popularity::Uniform),
+            keys: KeyPicker::new(1, Popularity::Uniform),
             sizes: Sizes::parse("14").unwrap(),
             filled,
             verify,
@@ -264,7 +264,8 @@ mod tests {
     #[test]
     fn a_transaction_has_commands_with_independent_keys() {
         let mut client = client("MGET {key} {other}", false, false);
-        (client.work.transaction, client.work.keys) = (2, Keys::new(1 << 30, Popularity::Uniform));
+        (client.work.transaction, client.work.keys) =
+            (2, KeyPicker::new(1 << 30, Popularity::Uniform));
         let (mut out, mut in_flight) = (Vec::new(), Vec::new());
         client.ask(&mut Scanner::default(), &mut out, &mut in_flight).unwrap();
         let text = String::from_utf8(out).unwrap();

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::jobs::calls::JobError;
-use crate::jobs::job_state::{JobState, Lead, call};
+use crate::jobs::job_state::{JobState, SchedulerLocation, call};
 use crate::jobs::protocol::{LIGHT_OUTPUT, OutputRequest, ProtocolError};
 use crate::jobs::state::WorkerId;
 
@@ -60,7 +60,7 @@ impl JobState {
         request: (WorkerId, OutputRequest),
     ) -> Result<String, OutputError> {
         let lead = self.lead().ok_or(OutputError::NotConnected)?;
-        if lead == Lead::Here {
+        if lead == SchedulerLocation::Here {
             return self.request_output(request).await;
         }
         let mut peer = self.peer(&lead).ok_or(OutputError::NotConnected)?;

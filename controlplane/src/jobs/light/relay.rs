@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::gateway::BUSY_AFTER;
-use crate::jobs::job_state::{JobState, Lead, RETRY_DELAY, call, lock};
+use crate::jobs::job_state::{JobState, RETRY_DELAY, SchedulerLocation, call, lock};
 use crate::jobs::protocol::{
     Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_COLLECT, RELAY_SUBMIT,
 };
@@ -205,7 +205,7 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
                 () = state.lead_changed(lead) => {}
             }
         }
-        let is_here = lead == Some(Lead::Here);
+        let is_here = lead == Some(SchedulerLocation::Here);
         if is_here {
             last_contact = Instant::now();
         }

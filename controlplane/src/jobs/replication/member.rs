@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 
 use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
-use crate::jobs::job_state::{JobState, Lead};
+use crate::jobs::job_state::{JobState, SchedulerLocation};
 use crate::jobs::protocol::{
     ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_COLLECT,
     RELAY_SUBMIT,
@@ -49,10 +49,10 @@ pub(crate) struct Member {
 
 impl Member {
     /// The group's leader, if that is another node.
-    pub(crate) fn leader(&self) -> Option<Lead> {
+    pub(crate) fn leader(&self) -> Option<SchedulerLocation> {
         let GroupStatus { leader, members, .. } = self.group.status();
         let leader = leader.filter(|leader| *leader != self.node)?;
-        Some(Lead::There(leader, members.get(&leader)?.clone()))
+        Some(SchedulerLocation::There(leader, members.get(&leader)?.clone()))
     }
 
     /// Bootstraps the Raft group `jobs` on the cluster's first node, and keeps the group's members

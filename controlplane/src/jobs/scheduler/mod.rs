@@ -62,7 +62,7 @@ use self::graphs::{Graph, GraphProgress};
 pub(crate) use self::job_search::{FoundJobs, JobCursor, JobOrder, JobSearch};
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
-use self::queue::{Queue, Turn};
+use self::queue::{RunQueue, Turn};
 pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
@@ -210,7 +210,7 @@ pub struct Scheduler {
     /// Runs that wait for a point in time, such as a retry.
     later: BTreeSet<(Timestamp, RunId)>,
     /// Runs that wait for a worker with capacity.
-    queue: Queue,
+    queue: RunQueue,
     /// The current queue position of each waiting run. Entries of the scheduler's `later` and
     /// `queue` fields that do not match it are stale, and are skipped.
     turns: FastMap<RunId, Turn>,
@@ -323,7 +323,7 @@ impl Scheduler {
             workers: Fleet::default(),
             given_up: GivenUp::default(),
             later: BTreeSet::new(),
-            queue: Queue::default(),
+            queue: RunQueue::default(),
             turns: FastMap::default(),
             attempts: Attempts::default(),
             unconfirmed,

@@ -33,9 +33,9 @@ pub(super) struct Turn {
 
 /// The runs that wait for a worker, grouped by their requirements.
 #[derive(Debug, Default)]
-pub(super) struct Queue(HashMap<RunRequirements, BTreeSet<Place>>);
+pub(super) struct RunQueue(HashMap<RunRequirements, BTreeSet<Place>>);
 
-impl Queue {
+impl RunQueue {
     pub(super) fn insert(
         &mut self,
         need: RunRequirements,

@@ -71,19 +71,19 @@ impl<T: Serialize> Part<T> {
 
 /// A keyed collection of parts of the mesh configuration, each of which is sent to a sidecar only
 /// when it changes.
-pub(super) struct ConfigParts<K, T> {
+pub(super) struct ChecksummedParts<K, T> {
     pub(super) all: BTreeMap<K, Part<T>>,
     /// The sum of the checksums of all entries in the collection.
     pub(super) checksum: u64,
 }
 
-impl<K, T> Default for ConfigParts<K, T> {
+impl<K, T> Default for ChecksummedParts<K, T> {
     fn default() -> Self {
         Self { all: BTreeMap::new(), checksum: 0 }
     }
 }
 
-impl<K: Ord, T: Serialize> ConfigParts<K, T> {
+impl<K: Ord, T: Serialize> ChecksummedParts<K, T> {
     fn insert(&mut self, key: K, content: T) {
         let part = Part::new(content);
         self.checksum = self.checksum.wrapping_add(part.checksum);
@@ -105,12 +105,12 @@ pub(super) struct PodEntry {
 /// the watched Kubernetes objects. The injection webhook also reads it.
 #[derive(Default)]
 pub(super) struct Catalog {
-    pub(super) services: ConfigParts<MemberName, ServiceView>,
+    pub(super) services: ChecksummedParts<MemberName, ServiceView>,
     /// The Services as sent to older sidecars, which lack pod-to-pod mutual TLS; empty if there are
     /// no such sidecars.
-    pub(super) older_services: ConfigParts<MemberName, ServiceView>,
+    pub(super) older_services: ChecksummedParts<MemberName, ServiceView>,
     /// The pods that accept mutual TLS at their own IP address, by namespace.
-    pub(super) peers: ConfigParts<String, Peers>,
+    pub(super) peers: ChecksummedParts<String, Peers>,
     pub(super) pods: HashMap<Id, PodEntry>,
     /// The Services of each namespace.
     namespaces: HashMap<String, Vec<Arc<Object>>>,
@@ -256,7 +256,7 @@ impl PodEntry {
 }
 
 /// The pods that accept mutual TLS at their own IP address, by namespace.
-fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> ConfigParts<String, Peers> {
+fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> ChecksummedParts<String, Peers> {
     let peer = |object: &Object| {
         let pod = as_pod(object)?;
         let identity = MemberName::new(&object.id.namespace, &pod.service_account).ok()?;
@@ -268,7 +268,7 @@ fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> ConfigParts<String, Peers> {
             by_namespace.entry(&object.id.namespace).or_default().insert(*ip, peer);
         }
     }
-    let mut parts = ConfigParts::default();
+    let mut parts = ChecksummedParts::default();
     by_namespace.into_iter().for_each(|(namespace, peers)| parts.insert(namespace.into(), peers));
     parts
 }

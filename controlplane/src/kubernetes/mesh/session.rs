@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::catalog::{Catalog, ConfigParts, Part, PodEntry};
+use super::catalog::{Catalog, ChecksummedParts, Part, PodEntry};
 use super::{MeshServer, TOKEN_AUDIENCE};
 use crate::cluster::CertificateRequest;
 use crate::kubernetes::objects::{items, text};
@@ -110,7 +110,7 @@ impl Sent {
         (common, catalog): (Part<Common>, &Catalog),
         pod: Option<&PodEntry>,
     ) -> Update {
-        let (no_services, no_peers) = (ConfigParts::default(), ConfigParts::default());
+        let (no_services, no_peers) = (ChecksummedParts::default(), ChecksummedParts::default());
         let services = match pod {
             Some(pod) if pod.has_tunnels => &catalog.services,
             Some(_) => &catalog.older_services,
@@ -137,14 +137,14 @@ impl Sent {
     }
 }
 
-fn checksums<K: Ord + Clone, T>(parts: &ConfigParts<K, T>) -> BTreeMap<K, u64> {
+fn checksums<K: Ord + Clone, T>(parts: &ChecksummedParts<K, T>) -> BTreeMap<K, u64> {
     parts.all.iter().map(|(key, part)| (key.clone(), part.checksum)).collect()
 }
 
 /// The entries of the mesh configuration whose checksums differ from those in `sent`, with `None`
 /// for removed entries.
 fn changes<K: Ord + Clone, T>(
-    parts: &ConfigParts<K, T>,
+    parts: &ChecksummedParts<K, T>,
     sent: &BTreeMap<K, u64>,
     is_complete: bool,
 ) -> BTreeMap<K, Option<Arc<T>>> {

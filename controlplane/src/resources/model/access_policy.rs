@@ -5,7 +5,7 @@ use routing::config::route_path;
 
 use super::limit_plan::value_map;
 use super::policy::{gateways, targets};
-use super::{GatewayRef, Id, Reader, ServiceRef, TargetRef, mesh};
+use super::{GatewayRef, Id, ModelReader, ServiceRef, TargetRef, mesh};
 use crate::resources::tree::{Node, Value};
 
 /// An AccessPolicy: allow and deny rules for requests.
@@ -23,7 +23,7 @@ pub struct AccessPolicy {
     pub access: Access,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPolicy {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> AccessPolicy {
     let spec = document.get("spec");
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
     let rules = part("rules").map_or(&[][..], Node::items).iter().enumerate();
@@ -45,7 +45,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AccessPo
 
 /// Rejects an AccessPolicy rule that denies `workloads` (mesh identities) on a Gateway's routes. A
 /// Gateway does not know the calling service, so the rule would deny nothing.
-fn reject_denied_workloads(rules: &[Node], reader: &mut Reader<'_>) {
+fn reject_denied_workloads(rules: &[Node], reader: &mut ModelReader<'_>) {
     for (n, rule) in rules.iter().enumerate() {
         if rule.get("action").and_then(Node::text) == Some("Deny")
             && let Some(workloads) = rule.get("workloads")
@@ -58,7 +58,7 @@ fn reject_denied_workloads(rules: &[Node], reader: &mut Reader<'_>) {
     }
 }
 
-fn rule(policy: &Id, (n, node): (usize, &Node), reader: &mut Reader<'_>) -> AccessRule {
+fn rule(policy: &Id, (n, node): (usize, &Node), reader: &mut ModelReader<'_>) -> AccessRule {
     let claims = value_map(&format!("spec.rules[{n}].claims"), node.get("claims"), reader);
     let texts = |field: &str| {
         let items = node.get(field).map_or(&[][..], Node::items).iter();

@@ -5,7 +5,7 @@ use hyper::Uri;
 use routing::config::auth::{ApiKey, Auth, Basic, Forward, Issuer, Jwt};
 
 use super::policy::{gateways, targets};
-use super::{GatewayRef, Id, Reader, ServiceRef, Spanned, TargetRef, mesh};
+use super::{GatewayRef, Id, ModelReader, ServiceRef, Spanned, TargetRef, mesh};
 use crate::resources::backend_url::BackendUrl;
 use crate::resources::formats::duration;
 use crate::resources::tree::{Node, Value};
@@ -55,7 +55,7 @@ pub struct SecretRef {
     pub is_for_users: bool,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> AuthPolicy {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> AuthPolicy {
     let spec = document.get("spec").unwrap_or(document);
     if ["jwt", "apiKey", "basic", "forward"].iter().all(|method| spec.get(method).is_none())
         && reader.misspelt.is_empty()
@@ -141,7 +141,7 @@ fn texts(node: &Node, field: &str) -> Vec<String> {
     items(node, field).iter().filter_map(Node::text).map(String::from).collect()
 }
 
-fn secret_refs(spec: &Node, reader: &Reader<'_>) -> Vec<SecretRef> {
+fn secret_refs(spec: &Node, reader: &ModelReader<'_>) -> Vec<SecretRef> {
     let single = |method: &str| {
         Some((
             format!("spec.{method}.secretRef"),
@@ -157,7 +157,7 @@ fn secret_refs(spec: &Node, reader: &Reader<'_>) -> Vec<SecretRef> {
     single("apiKey").into_iter().chain(list).chain(single("basic")).filter_map(reference).collect()
 }
 
-fn read_jwt(node: &Node, reader: &mut Reader<'_>) -> Option<Jwt> {
+fn read_jwt(node: &Node, reader: &mut ModelReader<'_>) -> Option<Jwt> {
     let (name, jwks_uri) = (text(node, "issuer")?, text(node, "jwksUri"));
     if absolute_url(jwks_uri.unwrap_or(name), &["http", "https"]).is_none() {
         let (field, advice) =
@@ -175,7 +175,7 @@ fn read_jwt(node: &Node, reader: &mut Reader<'_>) -> Option<Jwt> {
     })
 }
 
-fn read_forward(node: &Node, reader: &mut Reader<'_>) -> Option<Forward> {
+fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
     for (n, name) in items(node, "responseHeaders").iter().enumerate() {
         reject_reserved(&format!("spec.forward.responseHeaders[{n}]"), Some(name), reader);
     }
@@ -191,7 +191,7 @@ fn read_forward(node: &Node, reader: &mut Reader<'_>) -> Option<Forward> {
     Some(Forward { consumer_header, timeout_ns: timeout.0, ..parsed })
 }
 
-fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut Reader<'_>) {
+fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut ModelReader<'_>) {
     if let Some(node) = header
         && let Some(name) = node.text()
         && RESERVED_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name))

@@ -1,6 +1,6 @@
 //! The parsed forms of BackendTLSPolicy and ConfigMap documents.
 
-use super::{Id, Reader, SourceLocation, Spanned};
+use super::{Id, ModelReader, SourceLocation, Spanned};
 use crate::resources::tree::Node;
 
 /// A BackendTLSPolicy: TLS settings for connections to Services.
@@ -30,7 +30,11 @@ pub struct ConfigMap {
     pub authorities: Option<String>,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<BackendTlsPolicy> {
+pub(super) fn read(
+    id: Id,
+    document: &Node,
+    reader: &mut ModelReader<'_>,
+) -> Option<BackendTlsPolicy> {
     let spec = document.get("spec")?;
     let targets = spec.get("targetRefs").map_or(&[][..], Node::items);
     let target = |node| Some((reader.text(node, "name")?, reader.text(node, "sectionName")));
@@ -54,7 +58,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<B
 }
 
 /// Reads an item of `subjectAltNames`, which must have exactly the field of its type.
-fn alternative(n: usize, node: &Node, reader: &mut Reader<'_>) -> Option<String> {
+fn alternative(n: usize, node: &Node, reader: &mut ModelReader<'_>) -> Option<String> {
     let kind = node.get("type")?.text()?;
     let (field, other) = match kind {
         "URI" => ("uri", "hostname"),

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Id, Reader, Spanned, is_misspelt};
+use super::{Id, ModelReader, Spanned, is_misspelt};
 use crate::dns::is_service;
 use crate::resources::tree::{Entry, Node, Value};
 
@@ -35,7 +35,7 @@ pub struct SlicePort {
     pub port: Spanned<u16>,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<EndpointSlice> {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Option<EndpointSlice> {
     let service = service(document.get("metadata")?, reader)?;
     let (addresses, names) = endpoints(document, reader);
     let items = document.get("ports").map_or(&[][..], Node::items);
@@ -51,7 +51,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Option<E
 }
 
 /// Reads the name of the Service from the slice's label.
-fn service(metadata: &Node, reader: &mut Reader<'_>) -> Option<Spanned<String>> {
+fn service(metadata: &Node, reader: &mut ModelReader<'_>) -> Option<Spanned<String>> {
     let labels = metadata.get("labels");
     let service = labels.and_then(|labels| reader.text(labels, SERVICE_NAME));
     // A label that is not a string is already reported.
@@ -66,7 +66,7 @@ fn service(metadata: &Node, reader: &mut Reader<'_>) -> Option<Spanned<String>> 
 }
 
 /// Reads the addresses and DNS names of the ready endpoints.
-fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<String>) {
+fn endpoints(document: &Node, reader: &mut ModelReader<'_>) -> (Vec<IpAddr>, Vec<String>) {
     // An invalid addressType cannot be compared with the addresses.
     let family = document.get("addressType").filter(|node| !reader.misspelt.contains(&node.at));
     let family = family.and_then(Node::text);
@@ -111,7 +111,7 @@ fn endpoints(document: &Node, reader: &mut Reader<'_>) -> (Vec<IpAddr>, Vec<Stri
 
 /// Reads an EndpointSlice's ports. If `has_ports`, port numbers may be omitted, because DNS SRV
 /// records supply them.
-fn ports(items: &[Node], has_ports: bool, reader: &mut Reader<'_>) -> Vec<SlicePort> {
+fn ports(items: &[Node], has_ports: bool, reader: &mut ModelReader<'_>) -> Vec<SlicePort> {
     let name = |node| reader.text(node, "name").map_or_else(String::new, |name| name.value);
     let named = items.iter().enumerate().map(|(n, node)| (n, node, name(node)));
     let named: Vec<_> = named.collect();

@@ -10,7 +10,7 @@ use routing::config::template::Template;
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
-use super::{Id, Reader, Value};
+use super::{Id, ModelReader, Value};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, shortened};
 
@@ -26,7 +26,7 @@ pub struct HttpFilter {
 pub(super) fn read_document(
     id: Id,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<HttpFilter> {
     let filter = filters::filter("spec", document.get("spec")?, &[], reader)?;
     Some(HttpFilter { id, filter })
@@ -38,7 +38,7 @@ pub(super) fn read(
     field: &str,
     path: &str,
     node: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Filter> {
     Some(match field {
         "cache" => Filter::Cache(cache(path, node, reader)),
@@ -67,7 +67,7 @@ fn size(node: &Node, field: &str) -> Option<u64> {
     node.text().map_or_else(|| node.whole(), bytes)
 }
 
-fn cache(path: &str, node: &Node, reader: &mut Reader<'_>) -> Cache {
+fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     let mut cache = Cache::default();
     if let Some(ignored) = node.get("ignoreQuery") {
         match &ignored.value {
@@ -98,7 +98,7 @@ fn compression(node: &Node) -> Compression {
     }
 }
 
-fn direct_response(path: &str, node: &Node, reader: &mut Reader<'_>) -> DirectResponse {
+fn direct_response(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> DirectResponse {
     let status = reader.number(node, "status").map_or(200, |status| status.value as u16);
     let body = text(node, "body").unwrap_or_default();
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
@@ -107,7 +107,7 @@ fn direct_response(path: &str, node: &Node, reader: &mut Reader<'_>) -> DirectRe
     DirectResponse { status, body, content_type: text(node, "contentType") }
 }
 
-fn error_pages(path: &str, node: &Node, reader: &mut Reader<'_>) -> ErrorPages {
+fn error_pages(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> ErrorPages {
     let mut pages = Vec::new();
     for (n, page) in node.get("pages").map_or(&[][..], Node::items).iter().enumerate() {
         let source = match (page.get("body"), page.get("file")) {
@@ -128,7 +128,7 @@ fn templates(
     path: &str,
     node: &Node,
     field: &str,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Vec<(String, Template)> {
     let mut headers = Vec::new();
     for (n, header) in node.get(field).map_or(&[][..], Node::items).iter().enumerate() {
@@ -161,7 +161,7 @@ pub(super) fn nginx_variable(text: &str) -> Option<&str> {
     })
 }
 
-fn regex_rewrite(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<RegexRewrite> {
+fn regex_rewrite(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<RegexRewrite> {
     let redirect = redirect_status(path, node, "redirect", reader);
     let (pattern, source) = (node.get("pattern")?, node.get("replacement")?);
     let compiled = CapturePattern::new(pattern.text()?).inspect_err(|reason| {
@@ -191,7 +191,7 @@ fn regex_rewrite(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Reg
     Some(RegexRewrite { pattern, replacement, query, keeps_query, replaces_all, redirect })
 }
 
-fn static_files(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<StaticFiles> {
+fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<StaticFiles> {
     let mut files = StaticFiles::new(text(node, "root")?);
     if let Some(index) = node.get("index") {
         let is_list = matches!(index.value, Value::List(_));

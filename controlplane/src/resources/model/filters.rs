@@ -6,7 +6,7 @@ use routing::config::input::{Match, Path};
 use routing::config::route_path;
 
 use super::extension_filters::{self, nginx_variable, normal_prefix};
-use super::{BackendRef, Reader, RouteKind, Spanned, Value, http_route};
+use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
@@ -76,7 +76,7 @@ pub(super) fn read(
     path: &str,
     list: &[Node],
     matches: &[Match],
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Vec<Filter> {
     let (mut filters, mut seen) = (Vec::new(), Vec::new());
     for (n, node) in list.iter().enumerate() {
@@ -106,7 +106,7 @@ pub(super) fn filter(
     path: &str,
     node: &Node,
     matches: &[Match],
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Filter> {
     let kind = node.get("type")?.text()?;
     let (_, field) = FIELDS.iter().find(|(its, _)| *its == kind)?;
@@ -141,7 +141,7 @@ pub(super) fn of_backend(
     (kind, matches, rule_filters): (RouteKind, &[Match], &[Node]),
     backend: &BackendRef,
     node: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Box<BackendFilters>> {
     let (path, nodes) = (&backend.path, node.get("filters").map_or(&[][..], Node::items));
     for (n, node) in nodes.iter().enumerate() {
@@ -178,7 +178,11 @@ fn rewrites_path(filter: &Node) -> bool {
 }
 
 /// Finds the ExtensionRefs of a rule and of its backends.
-pub(super) fn extension_refs(path: &str, rule: &Node, reader: &Reader<'_>) -> Vec<ExtensionRef> {
+pub(super) fn extension_refs(
+    path: &str,
+    rule: &Node,
+    reader: &ModelReader<'_>,
+) -> Vec<ExtensionRef> {
     let backends = rule.get("backendRefs").map_or(&[][..], Node::items).iter().enumerate();
     let owners = [(None, rule)].into_iter().chain(backends.map(|(n, node)| (Some(n), node)));
     let mut references = Vec::new();
@@ -199,7 +203,7 @@ pub(super) fn extension_refs(path: &str, rule: &Node, reader: &Reader<'_>) -> Ve
 pub(super) fn mirror(
     path: &str,
     list: &[Node],
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<(BackendRef, Share)> {
     let (n, node) =
         list.iter().enumerate().find_map(|(n, it)| Some((n, it.get("requestMirror")?)))?;
@@ -247,7 +251,7 @@ pub(super) fn texts(node: &Node, field: &str) -> Vec<String> {
     items.iter().filter_map(Node::text).map(str::to_owned).collect()
 }
 
-fn headers(path: &str, node: &Node, reader: &mut Reader<'_>) -> Vec<HeaderChange> {
+fn headers(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Vec<HeaderChange> {
     let mut changes = Vec::new();
     for (field, change) in
         [("set", HeaderChange::Set as fn(_, _) -> _), ("add", HeaderChange::Add as fn(_, _) -> _)]
@@ -278,7 +282,7 @@ fn headers(path: &str, node: &Node, reader: &mut Reader<'_>) -> Vec<HeaderChange
     changes
 }
 
-pub(super) fn check_name(path: &str, node: &Node, name: &str, reader: &mut Reader<'_>) {
+pub(super) fn check_name(path: &str, node: &Node, name: &str, reader: &mut ModelReader<'_>) {
     let is_response_via = name.eq_ignore_ascii_case("via") && path.contains(".response");
     if !is_response_via && !OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         return;
@@ -292,7 +296,7 @@ pub(super) fn redirect_status(
     path: &str,
     node: &Node,
     field: &str,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<u16> {
     let (at, status) = (node.get(field)?.at, reader.number(node, field)?.value as u16);
     if !matches!(status, 301 | 302 | 303 | 307 | 308) {
@@ -302,7 +306,7 @@ pub(super) fn redirect_status(
     Some(status)
 }
 
-fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut Reader<'_>) -> Redirect {
+fn redirect(path: &str, node: &Node, matches: &[Match], reader: &mut ModelReader<'_>) -> Redirect {
     let status = redirect_status(path, node, "statusCode", reader).unwrap_or(302);
     Redirect {
         https: text(node, "scheme").map(|scheme| scheme == "https"),
@@ -319,7 +323,7 @@ fn a_path(
     path: &str,
     node: &Node,
     matches: &[Match],
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<PathChange> {
     let node = node.get("path")?;
     let (kind, full, prefix) =

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use routing::config::Protocol;
 
-use super::{Id, Reader, Spanned, named};
+use super::{Id, ModelReader, Spanned, named};
 use crate::resources::tree::Node;
 
 /// A Gateway: a set of listeners.
@@ -68,7 +68,7 @@ fn is_passthrough(listener: &Node) -> bool {
 }
 
 /// The certificate of a listener with TLS.
-fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<CertificateRef> {
+fn certificate(n: usize, listener: &Node, reader: &mut ModelReader<'_>) -> Option<CertificateRef> {
     let path = format!("spec.listeners[{n}].tls");
     let protocol = listener.get("protocol").and_then(Node::text);
     let tls = match (protocol, listener.get("tls")) {
@@ -130,7 +130,7 @@ fn certificate(n: usize, listener: &Node, reader: &mut Reader<'_>) -> Option<Cer
 fn client_authority(
     path: &str,
     validation: Option<&Node>,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Spanned<String>> {
     let references = validation?.get("caCertificateRefs")?;
     if let [_, second, ..] = references.items() {
@@ -149,7 +149,7 @@ struct FrontendTls {
 }
 
 impl FrontendTls {
-    fn read(document: &Node, reader: &mut Reader<'_>) -> Option<Self> {
+    fn read(document: &Node, reader: &mut ModelReader<'_>) -> Option<Self> {
         let frontend = document.get("spec")?.get("tls")?.get("frontend")?;
         let validation = frontend.get("default").and_then(|it| it.get("validation"));
         let default = client_authority("spec.tls.frontend.default.validation", validation, reader);
@@ -165,7 +165,7 @@ impl FrontendTls {
         Some(Self { default, per_port: per_port.collect() })
     }
 
-    fn of_listener(&self, listener: &Node, reader: &Reader<'_>) -> Option<Spanned<String>> {
+    fn of_listener(&self, listener: &Node, reader: &ModelReader<'_>) -> Option<Spanned<String>> {
         listener.get("protocol")?.text().filter(|protocol| *protocol == "HTTPS")?;
         let port = reader.port(listener, "port")?.value;
         let own = self.per_port.iter().find(|(number, _)| *number == port);
@@ -180,7 +180,7 @@ fn protocol(listener: &Node) -> Protocol {
     }
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> Gateway {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Gateway {
     let listeners = document.get("spec").and_then(|spec| spec.get("listeners"));
     let listeners = listeners.map_or(&[][..], Node::items);
     reader.ensure_unique("spec.listeners", "name", named(listeners, "name"));

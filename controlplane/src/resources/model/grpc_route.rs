@@ -5,14 +5,14 @@ use routing::config::input::Path;
 use routing::config::route_path;
 use routing::route::check_pattern;
 
-use super::Reader;
+use super::ModelReader;
 use crate::resources::tree::{Node, shortened};
 
 /// The regex that matches any gRPC service or method name.
 const ANY_NAME: &str = "[^/]+";
 
 /// Converts a gRPC method match to a path match. A call's path is `/SERVICE/METHOD`.
-pub(super) fn method_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
+pub(super) fn method_path(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Path {
     let is_pattern = node.get("type").and_then(Node::text) == Some("RegularExpression");
     let errors_before = reader.errors.len();
     let [service, method] = ["service", "method"].map(|field| {

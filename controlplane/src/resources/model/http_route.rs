@@ -9,7 +9,7 @@ use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
 use super::{
-    BackendFilters, ExtensionRef, Id, Reader, ServiceRef, SourceLocation, Spanned, filters,
+    BackendFilters, ExtensionRef, Id, ModelReader, ServiceRef, SourceLocation, Spanned, filters,
     grpc_route, is_misspelt, mesh, named, rule_options,
 };
 use crate::resources::advice::{of_format, pattern_of};
@@ -144,7 +144,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<HttpRoute> {
     let spec = document.get("spec")?;
     let created_us = created(document, reader);
@@ -194,7 +194,7 @@ pub(super) fn read(
 }
 
 /// Reads `metadata.creationTimestamp`, which is null before Kubernetes has created the object.
-fn created(document: &Node, reader: &mut Reader<'_>) -> Option<i64> {
+fn created(document: &Node, reader: &mut ModelReader<'_>) -> Option<i64> {
     let node = document.get("metadata")?.get("creationTimestamp")?;
     let time = node.text().and_then(|text| text.parse::<jiff::Timestamp>().ok());
     if time.is_none() {
@@ -205,7 +205,7 @@ fn created(document: &Node, reader: &mut Reader<'_>) -> Option<i64> {
     time.map(jiff::Timestamp::as_microsecond)
 }
 
-pub(super) fn parent(n: usize, node: &Node, reader: &Reader<'_>) -> Option<ParentRef> {
+pub(super) fn parent(n: usize, node: &Node, reader: &ModelReader<'_>) -> Option<ParentRef> {
     if mesh::is_service(node) || !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }
@@ -218,7 +218,7 @@ pub(super) fn parent(n: usize, node: &Node, reader: &Reader<'_>) -> Option<Paren
     })
 }
 
-fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> RouteRule {
+fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut ModelReader<'_>) -> RouteRule {
     let list = |field: &str| node.get(field).map_or(&[][..], Node::items);
     let mut matches = Vec::new();
     for (n, one) in list("matches").iter().enumerate() {
@@ -268,7 +268,7 @@ fn rule(kind: RouteKind, path: &str, node: &Node, reader: &mut Reader<'_>) -> Ro
 }
 
 /// Checks that the sum of a rule's weights fits in 32 bits.
-pub(super) fn check_weights(path: &str, backends: &[Node], reader: &mut Reader<'_>) {
+pub(super) fn check_weights(path: &str, backends: &[Node], reader: &mut ModelReader<'_>) {
     let mut sum = 0u32;
     for (n, node) in backends.iter().enumerate() {
         let weight = reader.number(node, "weight").map_or(1, |weight| weight.value);
@@ -284,7 +284,7 @@ pub(super) fn check_weights(path: &str, backends: &[Node], reader: &mut Reader<'
     }
 }
 
-fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
+fn a_match(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Match {
     let list = |field: &str| node.get(field).map_or(&[][..], Node::items);
     let headers = distinct_headers(&format!("{path}.headers"), list("headers"), reader);
     let parameters = named(list("queryParams"), "name");
@@ -314,7 +314,11 @@ fn a_match(path: &str, node: &Node, reader: &mut Reader<'_>) -> Match {
 
 /// Deduplicates header matches: of names that differ only in case, the Gateway API keeps only the
 /// first.
-fn distinct_headers<'n>(path: &str, items: &'n [Node], reader: &mut Reader<'_>) -> Vec<&'n Node> {
+fn distinct_headers<'n>(
+    path: &str,
+    items: &'n [Node],
+    reader: &mut ModelReader<'_>,
+) -> Vec<&'n Node> {
     reader.ensure_unique(path, "name", named(items, "name"));
     let (mut first_of, mut distinct) = (HashMap::new(), Vec::new());
     for (n, node, name) in named(items, "name") {
@@ -334,7 +338,7 @@ fn is_pattern(node: &Node) -> bool {
 }
 
 /// Reports a value that is not a valid regular expression.
-fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
+fn pattern(path: &str, node: &Node, reader: &mut ModelReader<'_>) {
     let value = reader.text(node, "value");
     if let Some(Spanned { value, location }) = &value
         && let Err(reason) = check_pattern(value)
@@ -345,7 +349,7 @@ fn pattern(path: &str, node: &Node, reader: &mut Reader<'_>) {
 }
 
 /// Reads the path of a route match, and checks that a request's path could ever match it.
-fn a_path(path: &str, node: &Node, reader: &mut Reader<'_>) -> Path {
+fn a_path(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Path {
     let value = reader.text(node, "value");
     if is_pattern(node) {
         pattern(&format!("{path}.path.value"), node, reader);
@@ -405,7 +409,11 @@ fn ordinary(path: &str) -> Option<String> {
     ))
 }
 
-pub(super) fn backend(path: String, node: &Node, reader: &mut Reader<'_>) -> Option<BackendRef> {
+pub(super) fn backend(
+    path: String,
+    node: &Node,
+    reader: &mut ModelReader<'_>,
+) -> Option<BackendRef> {
     backend_of(false, path, node, reader)
 }
 
@@ -414,7 +422,7 @@ pub(super) fn backend_of(
     is_tcp: bool,
     path: String,
     node: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<BackendRef> {
     let weight = reader.number(node, "weight").map_or(1, |weight| weight.value);
     if let Some(given) = node.get("url") {

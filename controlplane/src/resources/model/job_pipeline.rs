@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::Reader;
+use super::ModelReader;
 use super::job_secrets::secret_key;
 use super::job_settings::long_duration;
 use super::scheduled_job::is_true;
@@ -22,7 +22,7 @@ pub(super) fn read(
     namespace: &str,
     spec: &Node,
     is_step: bool,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Pipeline {
     let has_workspace = is_true(spec, "workspace");
     if let Some(field) = spec.get("workspace").filter(|_| has_workspace) {
@@ -41,7 +41,7 @@ pub(super) fn read(
     }
 }
 
-fn item_source(namespace: &str, spec: &Node, reader: &mut Reader<'_>) -> Option<ItemSource> {
+fn item_source(namespace: &str, spec: &Node, reader: &mut ModelReader<'_>) -> Option<ItemSource> {
     let source = spec.get("withItemsFrom")?;
     if spec.get("withItems").is_some() || is_true(spec, "everyNode") {
         let text =
@@ -56,7 +56,7 @@ fn item_source(namespace: &str, spec: &Node, reader: &mut Reader<'_>) -> Option<
     Some(ItemSource { job, value: value.text()?.into() })
 }
 
-fn wait_for(namespace: &str, node: &Node, reader: &mut Reader<'_>) -> WaitFor {
+fn wait_for(namespace: &str, node: &Node, reader: &mut ModelReader<'_>) -> WaitFor {
     let mut duration = |field: &str| {
         let duration = long_duration(node, field)?;
         if duration < MIN_INTERVAL {
@@ -75,7 +75,7 @@ fn wait_for(namespace: &str, node: &Node, reader: &mut Reader<'_>) -> WaitFor {
 }
 
 /// Reads `command.volumes`.
-pub(super) fn volumes(command: &Node, reader: &mut Reader<'_>) -> Vec<Volume> {
+pub(super) fn volumes(command: &Node, reader: &mut ModelReader<'_>) -> Vec<Volume> {
     let Some(list) = command.get("volumes").filter(|it| !it.items().is_empty()) else {
         return Vec::new();
     };

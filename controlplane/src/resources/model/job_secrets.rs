@@ -1,6 +1,6 @@
 //! References to Secrets in a ScheduledJob.
 
-use super::Reader;
+use super::ModelReader;
 use super::scheduled_job::RESERVED;
 use crate::resources::tree::Node;
 use crate::schedule::{EnvSource, SecretKeyRef, SecretValue};
@@ -20,12 +20,12 @@ fn secret_value(entry: &Node) -> Option<SecretValue> {
 }
 
 /// Reads `command.envFrom`.
-pub(super) fn env_from(command: &Node, reader: &mut Reader<'_>) -> Vec<EnvSource> {
+pub(super) fn env_from(command: &Node, reader: &mut ModelReader<'_>) -> Vec<EnvSource> {
     let entries = command.get("envFrom").map_or(&[][..], Node::items).iter().enumerate();
     entries.filter_map(|(index, entry)| env_source(index, entry, reader)).collect()
 }
 
-fn env_source(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<EnvSource> {
+fn env_source(index: usize, entry: &Node, reader: &mut ModelReader<'_>) -> Option<EnvSource> {
     let mut reject = |reason: &str| {
         reader.error(entry.at, format!("spec.command.envFrom[{index}]: {reason}"));
         None
@@ -47,7 +47,11 @@ fn env_source(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Env
 }
 
 /// Reads `headersFrom` of `parent`, which is the field `path` of the document.
-pub(super) fn headers_from(parent: &Node, path: &str, reader: &mut Reader<'_>) -> Vec<SecretValue> {
+pub(super) fn headers_from(
+    parent: &Node,
+    path: &str,
+    reader: &mut ModelReader<'_>,
+) -> Vec<SecretValue> {
     let entries = parent.get("headersFrom").map_or(&[][..], Node::items).iter().enumerate();
     let header = |(index, entry): (usize, &Node)| {
         let header = secret_value(entry)?;

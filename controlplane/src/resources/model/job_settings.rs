@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::job_secrets::{headers_from, secret_key};
-use super::{Diagnostic, Id, Reader, SourceLocation, is_misspelt};
+use super::{Diagnostic, Id, ModelReader, SourceLocation, is_misspelt};
 use crate::resources::formats::retention;
 use crate::resources::tree::Node;
 use crate::schedule::{JobEvent, MessageFormat, Url, Webhook, WebhookOptions, WebhookUrl};
@@ -39,7 +39,7 @@ pub(super) fn read_defaults(
     id: Id,
     location: &SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<JobDefaults> {
     if id.name != "default" {
         let text = format!("metadata.name: expected default for JobDefaults, not '{}'", id.name);
@@ -64,7 +64,7 @@ pub(super) fn long_duration(parent: &Node, field: &str) -> Option<Duration> {
 }
 
 /// Reads `spec.notify`, if it is there.
-pub(super) fn webhooks(spec: &Node, reader: &mut Reader<'_>) -> Option<Vec<Webhook>> {
+pub(super) fn webhooks(spec: &Node, reader: &mut ModelReader<'_>) -> Option<Vec<Webhook>> {
     let list = spec.get("notify")?;
     if list.items().len() > MAX_WEBHOOKS {
         reader.error(list.at, format!("spec.notify: expected at most {MAX_WEBHOOKS} webhooks"));
@@ -73,7 +73,7 @@ pub(super) fn webhooks(spec: &Node, reader: &mut Reader<'_>) -> Option<Vec<Webho
     Some(entries.filter_map(|(index, entry)| webhook(index, entry, reader)).collect())
 }
 
-fn webhook(index: usize, entry: &Node, reader: &mut Reader<'_>) -> Option<Webhook> {
+fn webhook(index: usize, entry: &Node, reader: &mut ModelReader<'_>) -> Option<Webhook> {
     let url = match (entry.get("url"), entry.get("urlFrom")) {
         (Some(url), None) => {
             if let Err(reason) = Url::parse(url.text()?, true) {

@@ -3,7 +3,7 @@
 use base::durability::Durability;
 use base::replica_map::{Acknowledge, ClusterSpec};
 
-use super::{Diagnostic, Id, Reader, SourceLocation};
+use super::{Diagnostic, Id, ModelReader, SourceLocation};
 use crate::resources::formats::bytes;
 use crate::resources::tree::Entry;
 use crate::resources::tree::{Node, Value};
@@ -39,7 +39,7 @@ pub(super) fn read(
     id: &Id,
     location: &SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Keyspace> {
     if id.name != "default" || id.namespace != "default" {
         let text = format!("metadata: there is one Keyspace, default/default, not {id}");

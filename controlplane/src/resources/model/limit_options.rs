@@ -8,7 +8,7 @@ use routing::config::limits::{
     Algorithm, Calendar, LimitOptions, Override, Plan, Scope, refill_rate,
 };
 
-use super::Reader;
+use super::ModelReader;
 use crate::resources::tree::{Node, Value};
 use crate::schedule;
 
@@ -35,7 +35,7 @@ pub(super) fn algorithm(node: &Node) -> Algorithm {
 }
 
 /// Reports a problem at a field, or at its object if the field is missing.
-fn reject(reader: &mut Reader<'_>, path: &str, node: &Node, field: &str, problem: &str) {
+fn reject(reader: &mut ModelReader<'_>, path: &str, node: &Node, field: &str, problem: &str) {
     reader.error(node.get(field).unwrap_or(node).at, format!("{path}.{field}: {problem}"));
 }
 
@@ -44,7 +44,7 @@ pub(super) fn read(
     path: &str,
     (spec, node): (&Node, &Node),
     limit: &Limit,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> LimitOptions {
     let algorithm = algorithm(node);
     let scope = match (word(node, "scope"), word(node, "consistency")) {
@@ -80,7 +80,7 @@ pub(super) fn read(
     }
 }
 
-fn check_numbers(path: &str, node: &Node, algorithm: Algorithm, reader: &mut Reader<'_>) {
+fn check_numbers(path: &str, node: &Node, algorithm: Algorithm, reader: &mut ModelReader<'_>) {
     if algorithm != Algorithm::TokenBucket && node.get("burst").is_some() {
         reject(reader, path, node, "burst", "only the algorithm tokenBucket has a burst");
     }
@@ -96,7 +96,7 @@ fn calendar(
     path: &str,
     node: &Node,
     algorithm: Algorithm,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Calendar> {
     let zone = word(node, "timeZone");
     let Some(unit @ ("day" | "month")) = word(node, "period") else {
@@ -115,7 +115,12 @@ fn calendar(
     Some(Calendar { zone: zone.into(), is_monthly: unit == "month" })
 }
 
-fn overrides(path: &str, node: &Node, limit: &Limit, reader: &mut Reader<'_>) -> Vec<Override> {
+fn overrides(
+    path: &str,
+    node: &Node,
+    limit: &Limit,
+    reader: &mut ModelReader<'_>,
+) -> Vec<Override> {
     let (mut overrides, mut seen) = (Vec::new(), HashSet::new());
     for (n, item) in node.get("overrides").map_or(&[][..], Node::items).iter().enumerate() {
         let path = format!("{path}.overrides[{n}]");

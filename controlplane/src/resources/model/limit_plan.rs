@@ -4,14 +4,14 @@ use routing::config::input::Key;
 use routing::config::limits::{Condition, LateCharge, Plan};
 use routing::config::route_path;
 
-use super::Reader;
+use super::ModelReader;
 use super::policy::key_named;
 use crate::resources::formats::LIMIT_KEY;
 use crate::resources::tree::{Entry, Node, Value, shortened};
 
 /// Reads `when`, `cost` and `chargeAfter` of the limit at `node`. `namespace` is the namespace of
 /// the limit's policy.
-pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut Reader<'_>) -> Plan {
+pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelReader<'_>) -> Plan {
     let path = format!("{path}.when");
     let conditions = value_map(&path, node.get("when"), reader).into_iter();
     let conditions = conditions.filter_map(|(entry, values)| {
@@ -50,7 +50,7 @@ fn tokens(node: &Node) -> Option<u32> {
 pub(super) fn value_map<'n>(
     path: &str,
     node: Option<&'n Node>,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Vec<(&'n Entry, Vec<String>)> {
     let Some(node) = node else { return Vec::new() };
     if node.entries().is_empty() {

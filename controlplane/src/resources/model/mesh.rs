@@ -1,6 +1,6 @@
 //! The documents and references of the service mesh.
 
-use super::{Id, Reader, Spanned};
+use super::{Id, ModelReader, Spanned};
 use crate::resources::tree::Node;
 
 /// Prefix that marks an entry of `AccessRule::identities` as coming from a policy's `workloads`
@@ -56,7 +56,7 @@ pub(super) fn service_refs(
     id: &Id,
     document: &Node,
     field: &str,
-    reader: &Reader<'_>,
+    reader: &ModelReader<'_>,
 ) -> Vec<ServiceRef> {
     let list = document.get("spec").and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
     let read = |(n, node): (usize, &Node)| {
@@ -80,6 +80,10 @@ pub(super) fn workload(namespace: &str, entry: &str) -> String {
     format!("{LOCAL_WORKLOAD}/ns/{namespace}/sa/{name}")
 }
 
-pub(super) fn read_remote(id: Id, document: &Node, reader: &Reader<'_>) -> Option<RemoteCluster> {
+pub(super) fn read_remote(
+    id: Id,
+    document: &Node,
+    reader: &ModelReader<'_>,
+) -> Option<RemoteCluster> {
     Some(RemoteCluster { id, trust_domain: reader.text(document.get("spec")?, "trustDomain")? })
 }

@@ -217,7 +217,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Document> {
     Some(match kind {
         "Gateway" => Document::Gateway(gateway::read(id, document, reader).into()),
@@ -266,7 +266,7 @@ pub(super) fn read_spec(key: Key, document: &Node) -> Option<Arc<JobSpec>> {
     let (file, misspelt) = ("".into(), HashSet::new());
     let (mut errors, mut warnings) = (Vec::new(), Vec::new());
     let (errors, warnings) = (&mut errors, &mut warnings);
-    let mut reader = Reader { file: &file, errors, warnings, misspelt: &misspelt };
+    let mut reader = ModelReader { file: &file, errors, warnings, misspelt: &misspelt };
     let id = Id { namespace: key.namespace, name: key.name };
     let location = reader.location(document.at);
     let job = scheduled_job::read(id, location, document, &mut reader)?;
@@ -274,7 +274,7 @@ pub(super) fn read_spec(key: Key, document: &Node) -> Option<Arc<JobSpec>> {
 }
 
 /// Context for reading one document: its file name and diagnostics.
-pub(super) struct Reader<'a> {
+pub(super) struct ModelReader<'a> {
     pub(super) file: &'a Arc<str>,
     pub(super) errors: &'a mut Vec<Diagnostic>,
     pub(super) warnings: &'a mut Vec<Diagnostic>,
@@ -282,7 +282,7 @@ pub(super) struct Reader<'a> {
     pub(super) misspelt: &'a HashSet<Mark>,
 }
 
-impl Reader<'_> {
+impl ModelReader<'_> {
     fn location(&self, at: Mark) -> SourceLocation {
         SourceLocation { file: self.file.clone(), line: at.line, column: at.column }
     }

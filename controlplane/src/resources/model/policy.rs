@@ -6,7 +6,7 @@ use routing::config::input::{Key, Limit};
 
 use routing::config::limits::{Algorithm, LimitOptions, refill_rate};
 
-use super::{Id, Reader, RouteKind, ServiceRef, Spanned, mesh, named};
+use super::{Id, ModelReader, RouteKind, ServiceRef, Spanned, mesh, named};
 use super::{limit_options, limit_plan};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
@@ -54,7 +54,7 @@ pub struct GatewayRef {
     pub section: Option<Spanned<String>>,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimitPolicy {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> RateLimitPolicy {
     let spec = document.get("spec");
     let list = |field: &str| spec.and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
     reader.ensure_unique("spec.limits", "name", named(list("limits"), "name"));
@@ -76,7 +76,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> RateLimi
 }
 
 /// Reads the routes in `spec.targetRefs`.
-pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
+pub(super) fn targets(items: &[Node], reader: &ModelReader<'_>) -> Vec<TargetRef> {
     let targets = items.iter().enumerate().filter_map(|(n, node)| {
         let path = format!("spec.targetRefs[{n}]");
         let name = reader.text(node, "name")?;
@@ -91,7 +91,7 @@ pub(super) fn targets(items: &[Node], reader: &Reader<'_>) -> Vec<TargetRef> {
 }
 
 /// Reads the Gateways in `spec.targetRefs`.
-pub(super) fn gateways(items: &[Node], reader: &Reader<'_>) -> Vec<GatewayRef> {
+pub(super) fn gateways(items: &[Node], reader: &ModelReader<'_>) -> Vec<GatewayRef> {
     let read = |(n, node): (usize, &Node)| {
         let is_valid = is_gateway(node) && reader.are_valid(node, &["group", "name"]);
         Some(GatewayRef {
@@ -107,7 +107,7 @@ fn is_gateway(reference: &Node) -> bool {
     reference.get("kind").and_then(Node::text) == Some("Gateway")
 }
 
-fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
+fn limit(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<Limit> {
     let number = |field: &str| reader.number(node, field).map(|number| number.value);
     let (name, tokens) = (reader.text(node, "name")?, number("rate")?);
     let fits = |n| (1..=MAX_TOKENS.0).contains(&n);
@@ -172,7 +172,13 @@ fn limit(path: &str, node: &Node, reader: &mut Reader<'_>) -> Option<Limit> {
 }
 
 /// Reads the key parts that select a limit's bucket.
-fn keys(path: &str, node: &Node, name: &str, address: &Key, reader: &mut Reader<'_>) -> Vec<Key> {
+fn keys(
+    path: &str,
+    node: &Node,
+    name: &str,
+    address: &Key,
+    reader: &mut ModelReader<'_>,
+) -> Vec<Key> {
     let Some(list) = node.get("key") else { return Vec::new() };
     let keys = list.items();
     if name.len() + keys.len() > MAX_BUCKET_NAME_BYTES {

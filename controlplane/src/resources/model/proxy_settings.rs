@@ -4,7 +4,7 @@ use base::time::Nanos;
 use routing::config::ProxySettings;
 
 use super::filters::is_true;
-use super::{Diagnostic, Id, Reader, SourceLocation};
+use super::{Diagnostic, Id, ModelReader, SourceLocation};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, Value};
 
@@ -18,7 +18,7 @@ pub(super) fn read(
     id: &Id,
     location: &SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<ProxySettings> {
     if id.name != "default" || id.namespace != "default" {
         let text = format!("metadata: there are only the ProxySettings default/default, not {id}");

@@ -1,6 +1,6 @@
 //! The parsed form of a ReferenceGrant document.
 
-use super::{Id, Reader};
+use super::{Id, ModelReader};
 use crate::resources::tree::Node;
 
 /// A ReferenceGrant: allows references from other namespaces into its own.
@@ -26,7 +26,7 @@ impl ReferenceGrant {
     }
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &Reader<'_>) -> ReferenceGrant {
+pub(super) fn read(id: Id, document: &Node, reader: &ModelReader<'_>) -> ReferenceGrant {
     let spec = document.get("spec");
     let list = |field: &str| spec.and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
     let text = |node, field: &str| reader.is_valid(reader.text(node, field)).map(|text| text.value);

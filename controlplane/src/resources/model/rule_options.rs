@@ -2,12 +2,12 @@
 
 use routing::config::filters::{RuleRetry, SessionPersistence};
 
-use super::Reader;
+use super::ModelReader;
 use super::filters::{OWN_HEADERS, statuses, text};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
-pub(super) fn retry(node: &Node, reader: &Reader<'_>) -> RuleRetry {
+pub(super) fn retry(node: &Node, reader: &ModelReader<'_>) -> RuleRetry {
     RuleRetry {
         attempts: reader.number(node, "attempts").map_or(1, |attempts| attempts.value),
         statuses: statuses(node, "codes"),
@@ -15,7 +15,7 @@ pub(super) fn retry(node: &Node, reader: &Reader<'_>) -> RuleRetry {
     }
 }
 
-pub(super) fn session(path: &str, node: &Node, reader: &mut Reader<'_>) -> SessionPersistence {
+pub(super) fn session(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> SessionPersistence {
     let millis = |field| nanos(node, field).map(|ns| ns / 1_000_000).filter(|ms| *ms > 0);
     let lifetime = node.get("cookieConfig").and_then(|it| text(it, "lifetimeType"));
     let session = SessionPersistence {

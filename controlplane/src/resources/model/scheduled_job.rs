@@ -7,7 +7,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Id, Reader, SourceLocation, Spanned, job_pipeline, job_secrets, job_settings};
+use super::{Id, ModelReader, SourceLocation, Spanned, job_pipeline, job_secrets, job_settings};
 use crate::resources::formats::{bytes, duration, processors};
 use crate::resources::job_name;
 use crate::resources::tree::{Node, Value};
@@ -59,7 +59,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<ScheduledJob> {
     let node = document.get("spec")?;
     let mut depends_on = references(node.get("dependsOn"), "spec.dependsOn", reader);
@@ -73,12 +73,12 @@ pub(super) fn read(
     Some(ScheduledJob { id, location, depends_on, waits_for, spec })
 }
 
-fn references(list: Option<&Node>, field: &str, reader: &mut Reader<'_>) -> Vec<JobReference> {
+fn references(list: Option<&Node>, field: &str, reader: &mut ModelReader<'_>) -> Vec<JobReference> {
     let items = list.map_or(&[][..], Node::items).iter().enumerate();
     items.filter_map(|(n, item)| reference(item, format!("{field}[{n}]"), reader)).collect()
 }
 
-fn reference(node: &Node, field: String, reader: &mut Reader<'_>) -> Option<JobReference> {
+fn reference(node: &Node, field: String, reader: &mut ModelReader<'_>) -> Option<JobReference> {
     let name = Spanned { value: node.text()?.to_owned(), location: reader.location(node.at) };
     reader.is_valid(Some(name)).map(|name| JobReference { field, name })
 }
@@ -87,7 +87,7 @@ fn spec(
     id: &Id,
     node: &Node,
     depends_on: &[JobReference],
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<JobSpec> {
     let name: JobName = job_name(&id.namespace, &id.name).into();
     let word = |field: &str| node.get(field).and_then(Node::text);
@@ -177,7 +177,7 @@ pub(super) fn is_true(node: &Node, field: &str) -> bool {
     matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
 }
 
-fn every_node(node: &Node, reader: &mut Reader<'_>) -> bool {
+fn every_node(node: &Node, reader: &mut ModelReader<'_>) -> bool {
     let is_set = is_true(node, "everyNode");
     if let Some(items) = node.get("withItems").filter(|_| is_set) {
         reader.error(items.at, "spec.withItems: expected withItems or everyNode, not both");
@@ -185,7 +185,7 @@ fn every_node(node: &Node, reader: &mut Reader<'_>) -> bool {
     is_set
 }
 
-fn parameters(node: &Node, reader: &mut Reader<'_>) -> Variables {
+fn parameters(node: &Node, reader: &mut ModelReader<'_>) -> Variables {
     let Some(map) = node.get("parameters") else { return Variables::new() };
     if map.entries().len() > MAX_PARAMETERS {
         reader.error(map.at, format!("spec.parameters: expected at most {MAX_PARAMETERS}"));
@@ -218,7 +218,7 @@ fn length(node: &Node, field: &str) -> Option<Duration> {
 }
 
 /// Reads the job's time zone; `None` if it is invalid.
-fn zone(node: &Node, reader: &mut Reader<'_>) -> Option<TimeZone> {
+fn zone(node: &Node, reader: &mut ModelReader<'_>) -> Option<TimeZone> {
     let Some(name) = node.get("timeZone") else { return Some(TimeZone::UTC) };
     let read = schedule::zone(name.text()?);
     read.map_err(|reason| reader.error(name.at, format!("spec.timeZone: {reason}"))).ok()
@@ -228,7 +228,7 @@ fn schedule(
     job: &str,
     node: &Node,
     zone: &Option<TimeZone>,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<String> {
     let follows = node.get("dependsOn").is_some_and(|on| !on.items().is_empty())
         || node.get("withItemsFrom").is_some();
@@ -251,7 +251,7 @@ fn schedule(
     }
 }
 
-fn retries(node: &Node, delivery: Delivery, reader: &mut Reader<'_>) -> Retries {
+fn retries(node: &Node, delivery: Delivery, reader: &mut ModelReader<'_>) -> Retries {
     let default = Retries::default();
     let Some(node) = node.get("retries") else { return default };
     let limit = reader.number(node, "limit").map_or(0, |limit| limit.value);
@@ -266,7 +266,7 @@ fn retries(node: &Node, delivery: Delivery, reader: &mut Reader<'_>) -> Retries 
     }
 }
 
-fn action(node: &Node, reader: &mut Reader<'_>) -> Option<Action> {
+fn action(node: &Node, reader: &mut ModelReader<'_>) -> Option<Action> {
     match (node.get("command"), node.get("http")) {
         (Some(command), None) => command_of(command, reader).map(Action::Command),
         (None, Some(http)) => http_of(http, reader).map(Action::Http),
@@ -288,7 +288,7 @@ fn texts(node: &Node, field: &str) -> Vec<(String, String)> {
     entries.filter_map(|entry| Some((entry.key.clone(), entry.value.text()?.to_owned()))).collect()
 }
 
-fn command_of(node: &Node, reader: &mut Reader<'_>) -> Option<CommandSpec> {
+fn command_of(node: &Node, reader: &mut ModelReader<'_>) -> Option<CommandSpec> {
     for entry in node.get("env").map_or(&[][..], Node::entries) {
         let (name, value) = (&entry.key, entry.value.text().unwrap_or_default());
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
@@ -364,7 +364,7 @@ fn limits_of(node: &Node) -> Limits {
     }
 }
 
-fn http_of(node: &Node, reader: &mut Reader<'_>) -> Option<HttpSpec> {
+fn http_of(node: &Node, reader: &mut ModelReader<'_>) -> Option<HttpSpec> {
     for entry in node.get("headers").map_or(&[][..], Node::entries) {
         let (name, value) = (&entry.key, entry.value.text().unwrap_or_default());
         let displayed = name.escape_debug();

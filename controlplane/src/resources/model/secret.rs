@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use credentials::{Credentials, EntryError};
 
-use super::{Id, Reader, SourceLocation};
+use super::{Id, ModelReader, SourceLocation};
 use crate::resources::tree::Node;
 
 /// The type of Secrets that have a certificate.
@@ -60,7 +60,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<Secret> {
     let values = Arc::new(values(document));
     let encoded =

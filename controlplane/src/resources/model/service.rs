@@ -2,7 +2,7 @@
 
 use routing::config::input::Balance;
 
-use super::{Id, Reader, SourceLocation, Spanned, named};
+use super::{Id, ModelReader, SourceLocation, Spanned, named};
 use crate::resources::tree::Node;
 use crate::suggest::nearest;
 
@@ -57,7 +57,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Service {
     let ports = document.get("spec").and_then(|spec| spec.get("ports"));
     let items = ports.map_or(&[][..], Node::items);
@@ -97,7 +97,7 @@ fn is_nameless(port: &Node) -> bool {
     port.get("name").is_none_or(|name| name.text() == Some(""))
 }
 
-fn balance(document: &Node, reader: &mut Reader<'_>) -> Balance {
+fn balance(document: &Node, reader: &mut ModelReader<'_>) -> Balance {
     let annotations = document.get("metadata").and_then(|metadata| metadata.get("annotations"));
     let Some(word) = annotations.and_then(|annotations| annotations.get(BALANCE)) else {
         return Balance::default();

@@ -1,7 +1,7 @@
 //! The parsed form of TCPRoute and TLSRoute documents. A TLSRoute adds server names.
 
 use super::http_route::{backend_of, check_weights, parent};
-use super::{BackendRef, Id, ParentRef, Reader, ServiceRef, SourceLocation, Spanned, mesh};
+use super::{BackendRef, Id, ModelReader, ParentRef, ServiceRef, SourceLocation, Spanned, mesh};
 use crate::resources::tree::Node;
 
 /// A TCPRoute or TLSRoute.
@@ -37,7 +37,7 @@ pub(super) fn read(
     id: Id,
     location: SourceLocation,
     document: &Node,
-    reader: &mut Reader<'_>,
+    reader: &mut ModelReader<'_>,
 ) -> Option<TcpRoute> {
     let spec = document.get("spec")?;
     let parents = spec.get("parentRefs").map_or(&[][..], Node::items).iter().enumerate();

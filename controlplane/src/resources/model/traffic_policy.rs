@@ -4,7 +4,7 @@ use base::time::Nanos;
 use routing::config::filters::{Fault, Share};
 use routing::config::input::{Announcement, HealthCheck, Key, RequestQueue, Retry, Trip};
 
-use super::{Id, Reader, Spanned};
+use super::{Id, ModelReader, Spanned};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -37,7 +37,7 @@ pub struct TrafficPolicy {
     pub fault: Option<Fault>,
 }
 
-pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficPolicy {
+pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> TrafficPolicy {
     let spec = document.get("spec");
     let targets = spec.and_then(|spec| spec.get("targetRefs")).map_or(&[][..], Node::items);
     let targets = targets.iter().enumerate().filter_map(|(n, node)| {
@@ -76,7 +76,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut Reader<'_>) -> TrafficP
 
 /// Reports an error for each of the circuit breaker `fields` that is set in `node`. Call this if
 /// the field `needed`, which they require, is missing.
-fn need(node: &Node, needed: &str, fields: &[&str], reader: &mut Reader<'_>) {
+fn need(node: &Node, needed: &str, fields: &[&str], reader: &mut ModelReader<'_>) {
     for field in fields {
         if let Some(there) = node.get(field) {
             let text = format!("spec.circuitBreaker.{field}: means nothing without {needed}");
@@ -85,7 +85,7 @@ fn need(node: &Node, needed: &str, fields: &[&str], reader: &mut Reader<'_>) {
     }
 }
 
-fn queue(node: &Node, reader: &mut Reader<'_>) -> Option<RequestQueue> {
+fn queue(node: &Node, reader: &mut ModelReader<'_>) -> Option<RequestQueue> {
     if node.get("maxParallelRequests").is_none() {
         need(node, "maxParallelRequests", &["maxPendingRequests"], reader);
     }
@@ -97,8 +97,8 @@ fn queue(node: &Node, reader: &mut Reader<'_>) -> Option<RequestQueue> {
     Some(RequestQueue { max: max.value, timeout: timeout.unwrap_or(Nanos(5 * Nanos::SECOND.0)) })
 }
 
-fn trip(node: &Node, reader: &mut Reader<'_>) -> Option<Trip> {
-    let number = |reader: &Reader<'_>, field| reader.number(node, field).map(|it| it.value);
+fn trip(node: &Node, reader: &mut ModelReader<'_>) -> Option<Trip> {
+    let number = |reader: &ModelReader<'_>, field| reader.number(node, field).map(|it| it.value);
     let Some(percent) = number(reader, "errorPercent") else {
         need(node, "errorPercent", &["minRequests", "openFor"], reader);
         return None;
@@ -111,7 +111,7 @@ fn trip(node: &Node, reader: &mut Reader<'_>) -> Option<Trip> {
     })
 }
 
-fn fault(node: &Node, reader: &Reader<'_>) -> Fault {
+fn fault(node: &Node, reader: &ModelReader<'_>) -> Fault {
     let share = |node: &Node| {
         let numerator = reader.number(node, "percentage").map_or(100, |it| it.value);
         Share { numerator, denominator: 100 }
@@ -121,7 +121,7 @@ fn fault(node: &Node, reader: &Reader<'_>) -> Fault {
     Fault { delay: node.get("delay").and_then(delay), abort: node.get("abort").and_then(abort) }
 }
 
-fn retry(node: &Node, reader: &Reader<'_>) -> Retry {
+fn retry(node: &Node, reader: &ModelReader<'_>) -> Retry {
     let number = |field: &str, default| reader.number(node, field).map_or(default, |it| it.value);
     let statuses = match node.get("statuses") {
         Some(list) => {
@@ -132,7 +132,7 @@ fn retry(node: &Node, reader: &Reader<'_>) -> Retry {
     Retry { attempts: number("attempts", 1), statuses, budget_percent: number("budgetPercent", 20) }
 }
 
-fn health_check(node: &Node, reader: &mut Reader<'_>) -> HealthCheck {
+fn health_check(node: &Node, reader: &mut ModelReader<'_>) -> HealthCheck {
     let text = |field: &str| node.get(field).and_then(Node::text);
     let span = |field: &str, seconds: u64| {
         text(field).and_then(duration).unwrap_or(Nanos(seconds * Nanos::SECOND.0))

@@ -1,7 +1,7 @@
 //! Parses the request line and validates the request head.
 
 use super::framing::HeadSummary;
-use super::scan::{self, Scan, Stop};
+use super::scan::{self, HeadScan, Stop};
 use crate::authority::{self, Authority};
 use crate::bytes::{self, TOKEN};
 use crate::fields::{Fields, Span};
@@ -93,7 +93,7 @@ pub struct RequestHead {
 #[inline]
 pub fn request(
     bytes: &[u8],
-    scan: &mut Scan,
+    scan: &mut HeadScan,
     limits: &HeadLimits,
     fields: &mut Fields,
 ) -> Result<Option<RequestHead>, ParseError> {
@@ -265,7 +265,7 @@ mod tests {
 
     fn read(bytes: &[u8]) -> Result<Option<RequestHead>, ParseError> {
         let limits = HeadLimits::default();
-        request(bytes, &mut Scan::default(), &limits, &mut Fields::new(&limits))
+        request(bytes, &mut HeadScan::default(), &limits, &mut Fields::new(&limits))
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::framing::HeadSummary;
 use super::request::{Method, version};
-use super::scan::{self, Scan, Stop};
+use super::scan::{self, HeadScan, Stop};
 use crate::bytes;
 use crate::fields::{Fields, Span};
 use crate::{Framing, HeadLimits, ParseError, Sender, Version};
@@ -55,7 +55,7 @@ impl ResponseHead {
 #[inline]
 pub fn response(
     bytes: &[u8],
-    scan: &mut Scan,
+    scan: &mut HeadScan,
     limits: &HeadLimits,
     fields: &mut Fields,
     to: RequestInfo,

@@ -13,7 +13,7 @@ use crate::{HeadLimits, ParseError, Sender};
 /// Scan progress in an incomplete head, kept per connection. Reset when a head is parsed or
 /// rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scan {
+pub struct HeadScan {
     /// The offset in the buffered HTTP head of its first incomplete line, where scanning resumes.
     at: u32,
     /// Offset up to which the incomplete line has been searched for its LF.
@@ -59,7 +59,7 @@ pub(super) const PREFIX: usize = 64;
 #[inline(always)]
 pub(super) fn head<L>(
     bytes: &[u8],
-    scan: &mut Scan,
+    scan: &mut HeadScan,
     limits: &HeadLimits,
     fields: &mut Fields,
     summary: &mut HeadSummary,
@@ -74,7 +74,7 @@ pub(super) fn head<L>(
     let stop = match start_line(window, limits) {
         Ok((line, at)) => match field_lines(window, at, 0, limits, fields, summary) {
             Ok(len) => {
-                *scan = Scan::default();
+                *scan = HeadScan::default();
                 return Ok(Some((line, len)));
             }
             Err(stop) => stop,
@@ -89,7 +89,7 @@ pub(super) fn head<L>(
 #[cold]
 fn resume(
     window: &[u8],
-    scan: &mut Scan,
+    scan: &mut HeadScan,
     limits: &HeadLimits,
     fields: &mut Fields,
     sender: Sender,
@@ -97,7 +97,7 @@ fn resume(
     let looked = scan.looked as usize;
     if looked > window.len() {
         // A configuration change has lowered the limit.
-        *scan = Scan::default();
+        *scan = HeadScan::default();
         return Err(ParseError::HeadTooLarge);
     }
     let in_start = scan.at == 0;
@@ -125,7 +125,7 @@ fn resume(
 fn stopped(
     stop: Stop,
     window: &[u8],
-    scan: &mut Scan,
+    scan: &mut HeadScan,
     before: usize,
     limits: &HeadLimits,
     fields: &Fields,
@@ -133,13 +133,13 @@ fn stopped(
     let error = match stop {
         Stop::Short { at } if window.len() < limits.head_bytes => {
             let fields = (before + fields.len()) as u32;
-            *scan = Scan { at: at as u32, looked: window.len() as u32, fields };
+            *scan = HeadScan { at: at as u32, looked: window.len() as u32, fields };
             return Ok(());
         }
         Stop::Short { .. } => ParseError::HeadTooLarge,
         Stop::Bad(error) => error,
     };
-    *scan = Scan::default();
+    *scan = HeadScan::default();
     Err(error)
 }
 
@@ -342,7 +342,7 @@ mod tests {
             is_lenient: false,
         };
         let bytes = [b"GET / HTTP/1.1\r\nHost: a\r\n", &*line.repeat(times), b"\r\n"].concat();
-        let (mut fields, mut scan) = (Fields::new(&limits), Scan::default());
+        let (mut fields, mut scan) = (Fields::new(&limits), HeadScan::default());
         LOOKED_AT.set(0);
         for end in 0..bytes.len() {
             let head = request(&bytes[..end], &mut scan, &limits, &mut fields);
@@ -357,10 +357,10 @@ mod tests {
     fn limit_can_shrink_during_a_head() {
         let limits = |head_bytes| HeadLimits { line_bytes: 1 << 10, ..HeadLimits::of(head_bytes) };
         let head = [b"GET / HTTP/1.1\r\nHost: a\r\nX: ", &[b'a'; 200][..], b"\r\n\r\n"].concat();
-        let (mut fields, mut scan) = (Fields::new(&limits(1 << 10)), Scan::default());
+        let (mut fields, mut scan) = (Fields::new(&limits(1 << 10)), HeadScan::default());
         assert_eq!(request(&head[..200], &mut scan, &limits(1 << 10), &mut fields), Ok(None));
         let later = request(&head, &mut scan, &limits(100), &mut fields);
-        assert_eq!((later, scan), (Err(ParseError::HeadTooLarge), Scan::default()));
+        assert_eq!((later, scan), (Err(ParseError::HeadTooLarge), HeadScan::default()));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use base::time::Nanos;
 
 use super::budget::FloodBudget;
 use super::frame::{self, setting};
-use super::receive::Reader;
+use super::receive::FrameReader;
 use super::stream::{DEFAULT_WINDOW, RecentResets, Stream};
 use super::{ConnectionError, ErrorCode, PREFACE, StreamId};
 
@@ -101,7 +101,7 @@ pub(super) struct Windows {
 #[derive(Debug)]
 pub struct Connection<T> {
     pub(super) role: Role,
-    pub(super) reader: Reader,
+    pub(super) reader: FrameReader,
     pub(super) peer: PeerSettings,
     pub(super) windows: Windows,
     pub(super) budget: FloodBudget,
@@ -134,7 +134,7 @@ impl<T: Copy> Connection<T> {
         frame::write_window_update(out, StreamId::CONNECTION, CONNECTION_WINDOW - DEFAULT_WINDOW);
         Self {
             role,
-            reader: Reader::new(role, 2 * max_head_bytes),
+            reader: FrameReader::new(role, 2 * max_head_bytes),
             peer: PeerSettings {
                 has_arrived: false,
                 initial_window: DEFAULT_WINDOW,

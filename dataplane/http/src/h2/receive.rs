@@ -12,7 +12,7 @@ pub(super) type Outcome<T> = Result<Option<Event<T>>, ConnectionError>;
 
 /// The position in the peer's byte stream.
 #[derive(Debug)]
-pub(super) struct Reader {
+pub(super) struct FrameReader {
     state: State,
     /// Buffer for a frame header or payload that is split across several reads.
     partial: Vec<u8>,
@@ -46,7 +46,7 @@ pub(super) struct Io<'a> {
     pub(super) now: Nanos,
 }
 
-impl Reader {
+impl FrameReader {
     pub(super) fn new(role: Role, max_list_size: usize) -> Self {
         let state =
             if role == Role::Server { State::Preface { matched: 0 } } else { State::FrameHeader };

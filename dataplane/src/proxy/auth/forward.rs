@@ -17,7 +17,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Request, push_line};
 use crate::proxy::mesh::{self, Direction};
-use crate::proxy::phases::{Next, Routed};
+use crate::proxy::phases::{RequestAction, Routed};
 
 /// Maximum body size of an authentication service's response that is relayed to the client. A
 /// larger body is an error.
@@ -288,7 +288,7 @@ impl HttpProxy {
     pub(super) fn relay_forward_response(
         &mut self,
         routed: &Routed<'_>,
-    ) -> Result<Next, ProxyError> {
+    ) -> Result<RequestAction, ProxyError> {
         self.begin_filters(routed);
         let exchange = self.exchanges.get(routed.incoming.id).ok_or(ProxyError::AuthUnavailable)?;
         let routing = &mut exchange.routing;
@@ -312,6 +312,6 @@ impl HttpProxy {
             filtering.state.response.add_default(str::from_utf8(name).unwrap_or_default(), value);
         }
         filtering.stream = Some(BodyStream::new(Source::whole(response.body.into())));
-        Ok(Next::Respond(response.status))
+        Ok(RequestAction::Respond(response.status))
     }
 }

@@ -12,7 +12,7 @@ use crate::http::{self, Fields};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Wait};
-use crate::proxy::phases::{Incoming, Next, Resume, Routed};
+use crate::proxy::phases::{Incoming, RequestAction, Resume, Routed};
 use crate::shard::Context;
 
 /// How long a request waits for its token's signing key to be fetched.
@@ -50,7 +50,7 @@ impl HttpProxy {
     pub(in crate::proxy) fn authenticate(
         &mut self,
         routed: &Routed<'_>,
-    ) -> Result<Option<Next>, ProxyError> {
+    ) -> Result<Option<RequestAction>, ProxyError> {
         let Incoming { id, bytes, head, .. } = routed.incoming;
         self.discard_outdated_verdict(routed);
         let served = self.served.get();
@@ -84,9 +84,9 @@ impl HttpProxy {
         exchange.deadlines.apply(served.rule_plans[routed.rule.0 as usize].timeouts);
         let (policy, headers) = (&rule.policies[auth.passed], &mut exchange.response.extra_headers);
         match stop {
-            AuthInterrupt::Wait(wait) => Ok(Some(Next::Wait(wait))),
+            AuthInterrupt::Wait(wait) => Ok(Some(RequestAction::Wait(wait))),
             AuthInterrupt::NeedsSubrequest => {
-                self.ask_forward_service(routed).map(|()| Some(Next::Wait(Wait::Filter)))
+                self.ask_forward_service(routed).map(|()| Some(RequestAction::Wait(Wait::Filter)))
             }
             AuthInterrupt::Reject(Some(Rejection::Forward)) => {
                 if auth.response.lacks_challenge() {

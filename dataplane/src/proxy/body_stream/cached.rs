@@ -3,7 +3,7 @@
 use super::step::{FILTER_STEP_BYTES, Step};
 use super::{BodyStream, Source};
 use crate::proxy::HttpProxy;
-use crate::proxy::cache::{Piece, Reader};
+use crate::proxy::cache::{CachedBodyReader, Piece};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::filter::{BodyFilter, Flush};
@@ -16,7 +16,7 @@ const COPY_STEP_BYTES: usize = 64 << 10;
 
 impl BodyStream {
     /// The reader of the cached response body, if this stream sends a body from the response cache.
-    pub(in crate::proxy) fn cached(&self) -> Option<&Reader> {
+    pub(in crate::proxy) fn cached(&self) -> Option<&CachedBodyReader> {
         if let Source::Cached(reader) = &self.source { Some(reader) } else { None }
     }
 }
@@ -26,7 +26,7 @@ impl HttpProxy {
     pub(super) fn cached_step(
         &mut self,
         id: ExchangeId,
-        reader: &mut Reader,
+        reader: &mut CachedBodyReader,
     ) -> Result<Step, ProxyError> {
         let is_http1 =
             self.exchanges.peek(id).is_some_and(|it| matches!(it.downstream, Downstream::Http1(_)));
@@ -52,7 +52,7 @@ impl HttpProxy {
     pub(super) fn encoded_step(
         &mut self,
         id: ExchangeId,
-        reader: &mut Reader,
+        reader: &mut CachedBodyReader,
         filter: &mut BodyFilter,
     ) -> Result<Step, ProxyError> {
         let piece = reader.next(FILTER_STEP_BYTES);

@@ -22,7 +22,7 @@ pub(super) use local_head::write_framing;
 
 use super::HttpProxy;
 use super::buffers::Buffers;
-use super::cache::Reader;
+use super::cache::CachedBodyReader;
 use super::downstream::Backlog;
 use super::exchange::{Exchange, ExchangeId};
 use super::files::Content;
@@ -40,7 +40,7 @@ pub(super) enum Source {
     /// The body comes from a backend. `trailers` is set once the body has ended.
     Backend { trailers: Option<Vec<u8>> },
     /// A body in the response cache, which may still be arriving.
-    Cached(Reader),
+    Cached(CachedBodyReader),
 }
 
 /// A response body on its way to the client.

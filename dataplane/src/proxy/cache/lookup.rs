@@ -19,7 +19,7 @@ use crate::http::{KnownHeader, Method};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
-use crate::proxy::phases::{Incoming, Next, Routed};
+use crate::proxy::phases::{Incoming, RequestAction, Routed};
 
 /// Maximum number of times that one request waits after a cache miss, for the shard that owns its
 /// URL or for another request's fetch. After that it goes directly to the backend.
@@ -50,7 +50,7 @@ impl HttpProxy {
     pub(in crate::proxy) fn consult_cache(
         &mut self,
         routed: &Routed<'_>,
-    ) -> Result<Option<Next>, ProxyError> {
+    ) -> Result<Option<RequestAction>, ProxyError> {
         let Incoming { id, peer, bytes, head } = routed.incoming;
         // Purges reach neither sidecars nor a process that an upgrade has replaced.
         let is_off = self.draining || peer.direction.is_some();
@@ -83,13 +83,13 @@ impl HttpProxy {
         }
         exchange.routing.filters = Some(filtering);
         match decision {
-            Decision::Serve => Ok(Some(Next::Cached)),
+            Decision::Serve => Ok(Some(RequestAction::Cached)),
             Decision::Forward => Ok(None),
             Decision::Reject(error) => Err(error),
             Decision::Wait => {
                 // The timeouts of the request that fetches bound the wait.
                 exchange.deadlines.idle_timeout = FOREVER;
-                Ok(Some(Next::Wait(Wait::Cache)))
+                Ok(Some(RequestAction::Wait(Wait::Cache)))
             }
         }
     }

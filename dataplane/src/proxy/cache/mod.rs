@@ -46,7 +46,7 @@ pub(super) use invalidation::Invalidation;
 pub(super) use key::CacheRule;
 pub use memory::CacheUsage;
 pub use purge::{Purge, PurgeError, PurgeOrder};
-pub(super) use reader::{Piece, Reader};
+pub(super) use reader::{CachedBodyReader, Piece};
 pub use shard::CacheMessage;
 pub(crate) use shard::ShardCache;
 pub use shared::ResponseCache;

@@ -32,7 +32,7 @@ pub(super) struct Entry {
 
 /// A position in a cached body.
 #[derive(Debug)]
-pub(in crate::proxy) struct Reader {
+pub(in crate::proxy) struct CachedBodyReader {
     block: Rc<LocalBlock>,
     /// The read offset, relative to the start of `block`. It may point beyond that block, into a
     /// later one.
@@ -104,7 +104,7 @@ impl Entry {
     }
 
     /// Reads the body, or a range of it.
-    pub(super) fn read(&self, range: Option<Range<u64>>) -> Reader {
+    pub(super) fn read(&self, range: Option<Range<u64>>) -> CachedBodyReader {
         let progress = &self.object.content.identity.progress;
         let follower = (progress.phase() != Phase::Complete).then(|| {
             progress.followers.fetch_add(1, Relaxed);
@@ -112,14 +112,14 @@ impl Entry {
         });
         let range = range.or_else(|| progress.len().map(|len| 0..len));
         let (at, left) = range.map_or((0, None), |it| (it.start as usize, Some(it.end - it.start)));
-        Reader { block: self.identity.clone(), at, left, follower, copy: None }
+        CachedBodyReader { block: self.identity.clone(), at, left, follower, copy: None }
     }
 
     /// Reads the compressed body, if it is stored.
-    pub(super) fn read_encoded(&self, encoding: Encoding) -> Option<Reader> {
+    pub(super) fn read_encoded(&self, encoding: Encoding) -> Option<CachedBodyReader> {
         let body = self.object.content.encoded[encoding as usize].get()?;
         let block = self.encoded[encoding as usize].get_or_init(|| LocalBlock::new(&body.first));
-        Some(Reader {
+        Some(CachedBodyReader {
             block: block.clone(),
             at: 0,
             left: body.progress.len(),
@@ -129,7 +129,7 @@ impl Entry {
     }
 }
 
-impl Reader {
+impl CachedBodyReader {
     /// The number of bytes that are left, if it is known.
     pub(in crate::proxy) fn remaining(&self) -> Option<u64> {
         self.left

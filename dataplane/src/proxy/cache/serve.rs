@@ -8,7 +8,7 @@ use super::body::Body;
 use super::conditions;
 use super::headers::is_any;
 use super::memory::Memory;
-use super::reader::{EncodedCopy, Entry, Reader};
+use super::reader::{CachedBodyReader, EncodedCopy, Entry};
 use super::state::State;
 use crate::http::write::decimal;
 use crate::http::{Framing, Method, Version, reason_phrase};
@@ -42,7 +42,7 @@ struct Reply {
     status: u16,
     /// The body length to declare in the response head; `None` if not known yet.
     len: Option<u64>,
-    body: Option<Reader>,
+    body: Option<CachedBodyReader>,
     encoder: Option<BodyFilter>,
 }
 
@@ -104,7 +104,12 @@ impl HttpProxy {
         }
     }
 
-    fn begin_cached_body(&mut self, id: ExchangeId, reader: Reader, encoder: Option<BodyFilter>) {
+    fn begin_cached_body(
+        &mut self,
+        id: ExchangeId,
+        reader: CachedBodyReader,
+        encoder: Option<BodyFilter>,
+    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if let Some(bytes) =
             reader.contiguous().filter(|it| it.len() < SPLICE_FROM_BYTES && encoder.is_none())
@@ -151,7 +156,7 @@ impl Exchange {
             };
         let mut reply = Reply {
             status,
-            len: body.as_ref().map_or(Some(0), Reader::remaining),
+            len: body.as_ref().map_or(Some(0), CachedBodyReader::remaining),
             body,
             encoder: None,
         };

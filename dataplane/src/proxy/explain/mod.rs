@@ -16,7 +16,7 @@ use shards::limit::managed::Outcome;
 
 use super::phases::Forwarded;
 use super::{ActiveConfig, ProxyError};
-use crate::http::{self, Fields, HeadLimits, ParseError, RequestHead, Scan, reason_phrase};
+use crate::http::{self, Fields, HeadLimits, HeadScan, ParseError, RequestHead, reason_phrase};
 
 /// A request to explain.
 pub struct ExplainedRequest<'a> {
@@ -81,7 +81,7 @@ impl ActiveConfig {
     pub fn explain(&self, request: &ExplainedRequest<'_>) -> Result<Explanation, ExplainError> {
         let (bytes, limits) = (request.head, HeadLimits::of(self.settings.max_head_bytes as usize));
         let (mut fields, mut normalized) = (Fields::new(&limits), Vec::new());
-        let head = http::request(bytes, &mut Scan::default(), &limits, &mut fields)?;
+        let head = http::request(bytes, &mut HeadScan::default(), &limits, &mut fields)?;
         let head = head.ok_or(ExplainError::Incomplete)?;
         fields.omit_forwarding_headers(bytes);
         let query = route::Request {

@@ -8,7 +8,7 @@ use shards::time::Now;
 
 use super::*;
 use crate::http::write::Scheme;
-use crate::http::{self, Fields, HeadLimits, Scan};
+use crate::http::{self, Fields, HeadLimits, HeadScan};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::observe::request_id::Random;
 
@@ -17,7 +17,8 @@ fn run(filter: &Filter, request: &str, scheme: Scheme) -> (Verdict, FilterState,
     let limits = HeadLimits::default();
     let (bytes, mut fields) = (request.replace('\n', "\r\n"), Fields::new(&limits));
     let bytes = bytes.as_bytes();
-    let head = http::request(bytes, &mut Scan::default(), &limits, &mut fields).unwrap().unwrap();
+    let head =
+        http::request(bytes, &mut HeadScan::default(), &limits, &mut fields).unwrap().unwrap();
     let (mut state, mut extra_headers) = (FilterState::default(), Vec::new());
     let mut cx = RequestContext {
         request: Request {

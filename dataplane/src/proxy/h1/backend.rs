@@ -9,7 +9,7 @@ use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::{ConnKey, Driver, Event, Payload};
-use crate::http::{Body, Scan};
+use crate::http::{Body, HeadScan};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
@@ -61,7 +61,7 @@ pub(super) struct ResponseState {
     pub(super) received_bytes: usize,
     /// Received bytes that could not be parsed yet.
     pub(super) input: Vec<u8>,
-    pub(super) scan: Scan,
+    pub(super) scan: HeadScan,
     /// Parser state of the response body, once the final head has arrived.
     pub(super) body: Option<Body>,
     /// How long the connection may be idle after this response. `None` if it cannot be reused.

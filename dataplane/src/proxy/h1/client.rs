@@ -13,7 +13,7 @@ use shards::time::Nanos;
 use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::ConnKey;
 use crate::http::write::ResponseFraming;
-use crate::http::{self, Body, Framing, Scan};
+use crate::http::{self, Body, Framing, HeadScan};
 use crate::proxy::downstream::ClientStatus;
 use crate::proxy::exchange::{Exchange, ExchangeId};
 use crate::proxy::input::BodyData;
@@ -69,7 +69,7 @@ pub(super) struct ClientInput {
     /// is left.
     pub(super) bytes: Vec<u8>,
     pub(super) consumed: usize,
-    pub(super) scan: Scan,
+    pub(super) scan: HeadScan,
     /// Whether the client has sent EOF.
     pub(super) has_ended: bool,
     /// Whether more received bytes follow the request head that is being parsed.

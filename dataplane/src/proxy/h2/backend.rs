@@ -3,7 +3,7 @@
 use super::Side;
 use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ErrorCode, Event};
-use crate::http::{Framing, Method, ResponseHead, Scan, Version};
+use crate::http::{Framing, HeadScan, Method, ResponseHead, Version};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;
@@ -61,7 +61,7 @@ impl HttpProxy {
         end: bool,
     ) {
         let mut head = loop {
-            match self.parse_response_head(id, text, &mut Scan::default()) {
+            match self.parse_response_head(id, text, &mut HeadScan::default()) {
                 Ok(Some(head)) => break ResponseHead { version: Version::Http2, ..head },
                 Err(Rejection::Retry(status)) if self.retry_after_status(cx, id, status) => return,
                 Err(Rejection::Retry(_)) => {}

@@ -7,7 +7,7 @@ use shards::time::Nanos;
 use super::{Codec, Conn, Side};
 use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ErrorCode, Event, Role, StreamId};
-use crate::http::{self, ParseError, RequestHead, Scan, Version};
+use crate::http::{self, HeadScan, ParseError, RequestHead, Version};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
@@ -90,7 +90,7 @@ impl HttpProxy {
         *idle_since = None;
         let peer = peer.clone();
         let parsed =
-            http::request(text, &mut Scan::default(), &self.limits, &mut self.scratch.fields);
+            http::request(text, &mut HeadScan::default(), &self.limits, &mut self.scratch.fields);
         let head = match parsed.and_then(|head| head.ok_or(ParseError::HeadTooLarge)) {
             Ok(head) => RequestHead { version: Version::Http2, ..head },
             Err(error) => return self.reject_h2_request((key, stream), &peer, text, error),

@@ -10,7 +10,7 @@ mod scan;
 
 pub use frame::{FRAME_HEAD_BYTES, FrameHead, MAX_FRAME_BYTES, Salt};
 pub use header::{FileHeader, FileKind, HEADER_BYTES, HeaderError, NodeId, VERSION};
-pub use scan::{Scan, ScanEnd, Scanned};
+pub use scan::{ScanEnd, Scanned, SegmentScan};
 
 /// Block size of all file I/O. Direct I/O requires whole blocks.
 pub const BLOCK_BYTES: usize = 4096;

@@ -32,7 +32,7 @@ pub enum ScanEnd {
     },
 }
 
-/// Result of one [`Scan::step`].
+/// Result of one [`SegmentScan::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scanned<'a> {
     /// A valid frame's header and payload.
@@ -43,7 +43,7 @@ pub enum Scanned<'a> {
 
 /// A scan over the frames of one segment, excluding its header block.
 #[derive(Clone, Debug)]
-pub struct Scan<'a> {
+pub struct SegmentScan<'a> {
     bytes: &'a [u8],
     at: usize,
     salt: Salt,
@@ -53,7 +53,7 @@ pub struct Scan<'a> {
     end: Option<u64>,
 }
 
-impl<'a> Scan<'a> {
+impl<'a> SegmentScan<'a> {
     /// Scans from frame number `first`. `end` is the first frame of the next segment, if there is
     /// one.
     pub fn new(bytes: &'a [u8], salt: Salt, first: u64, end: Option<u64>) -> Self {

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use crate::command::Group;
-use crate::command::{KeySearch, Keys};
+use crate::command::{KeySearch, KeySpec};
 use crate::glob;
 use crate::reply::Reply;
 
@@ -94,7 +94,7 @@ fn key_specs(reply: &mut Reply, spec: &CommandSpec) {
         }
         reply.bulk(b"flags");
         key_flags(reply, access);
-        if spec.keys == Keys::STREAMS {
+        if spec.keys == KeySpec::STREAMS {
             keyword_spec(reply, "STREAMS", if spec.name == "xread" { 1 } else { 4 }, (-1, 2));
             continue;
         }
@@ -307,7 +307,7 @@ fn command_and_keys(c: &Context<'_>) -> Result<(&'static CommandSpec, Vec<usize>
     let keys: Vec<usize> = spec.keys.of(&line.as_args()).map(|n| n + 2).collect();
     // Keys counted by `numkeys` are mandatory. Scripts may have none, so an invalid count means no
     // keys there.
-    let needs_keys = (spec.keys.counted > 0 || spec.keys == Keys::STREAMS)
+    let needs_keys = (spec.keys.counted > 0 || spec.keys == KeySpec::STREAMS)
         && !spec.flags.has(Flags::NO_MANDATORY_KEYS);
     if needs_keys && keys.len() <= spec.keys.positions(len).count() {
         return Err(CommandError::Text("ERR Invalid arguments specified for command"));

@@ -5,7 +5,7 @@ use super::{SECOND_KEY, command};
 use crate::command::server::introspect;
 use crate::command::spec::Handler;
 use crate::command::types::json::{documents, edits, reads};
-use crate::command::{CommandSpec, Flags, Group, Keys, RequestPolicy};
+use crate::command::{CommandSpec, Flags, Group, KeySpec, RequestPolicy};
 
 const COST: &str = "O(N) in the size of the selected values";
 const READ: &[Flags] = &[Flags::READONLY];
@@ -19,7 +19,7 @@ const fn read(
     handler: Handler,
 ) -> CommandSpec {
     command(name, arity, syntax, handler)
-        .is(Group::Json, READ, Keys::ONE)
+        .is(Group::Json, READ, KeySpec::ONE)
         .key_access(&["RO access"])
 }
 
@@ -31,7 +31,7 @@ const fn write(
     flags: &[Flags],
 ) -> CommandSpec {
     command(name, arity, syntax, handler)
-        .is(Group::Json, flags, Keys::ONE)
+        .is(Group::Json, flags, KeySpec::ONE)
         .key_access(&["RW access update"])
 }
 
@@ -52,10 +52,10 @@ pub(super) const ALL: &[CommandSpec] = &[
     write("json.clear", -2, "<key> [ <path> ]", documents::clear, SHRINK)
         .doc("2.0.0", COST, "Empties arrays and objects, and sets numbers to 0."),
     command("json.debug", -2, "", introspect::help)
-        .is(Group::Json, &[Flags::CONTAINER], Keys::NONE)
+        .is(Group::Json, &[Flags::CONTAINER], KeySpec::NONE)
         .doc("1.0.0", "Depends on the subcommand", "Inspects JSON documents."),
     command("json.debug|help", 2, "", introspect::help)
-        .is(Group::Json, &[Flags::LOADING, Flags::STALE], Keys::NONE)
+        .is(Group::Json, &[Flags::LOADING, Flags::STALE], KeySpec::NONE)
         .doc("1.0.0", "O(1)", "Returns the subcommands."),
     command("json.debug|memory", -3, "<key> [ <path> ]", reads::memory)
         .is(Group::Json, READ, SECOND_KEY)
@@ -70,12 +70,12 @@ pub(super) const ALL: &[CommandSpec] = &[
     write("json.merge", 4, "<key> <path> <value>", documents::merge, GROW)
         .doc("2.6.0", COST, "Applies a merge patch (RFC 7396) to values."),
     command("json.mget", -3, "<key> ... <path>", documents::mget)
-        .is(Group::Json, READ, Keys::ALL_BUT_LAST)
+        .is(Group::Json, READ, KeySpec::ALL_BUT_LAST)
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RO access"])
         .doc("1.0.0", COST, "Returns the values at one path of several keys."),
     command("json.mset", -4, "( <key> <path> <value> ) ...", documents::mset)
-        .is(Group::Json, GROW, Keys::range(1, -1, 3))
+        .is(Group::Json, GROW, KeySpec::range(1, -1, 3))
         .request_policy(RequestPolicy::Gather)
         .key_access(&["RW update"])
         .doc("2.6.0", COST, "Sets values of several keys at once."),

@@ -5,7 +5,7 @@
 use super::command;
 use crate::command::memcached::{binary, meta, server, text};
 use crate::command::spec::Handler;
-use crate::command::{COMMANDS, CommandSpec, Flags, Group, Keys, RequestPolicy, ResponsePolicy};
+use crate::command::{COMMANDS, CommandSpec, Flags, Group, KeySpec, RequestPolicy, ResponsePolicy};
 
 /// The internal commands that execute memcached requests, in the order of their table entries in
 /// [`ALL`].
@@ -52,7 +52,12 @@ pub(crate) fn redis_equivalents()
         .flat_map(|(calls, names)| calls.iter().map(move |it| (it.spec(), names)))
 }
 
-const fn entry(name: &'static str, handler: Handler, flags: &[Flags], keys: Keys) -> CommandSpec {
+const fn entry(
+    name: &'static str,
+    handler: Handler,
+    flags: &[Flags],
+    keys: KeySpec,
+) -> CommandSpec {
     command(name, -1, "", handler).is(Group::Memcached, flags, keys).doc(
         "0.1.0",
         "O(1)",
@@ -61,11 +66,12 @@ const fn entry(name: &'static str, handler: Handler, flags: &[Flags], keys: Keys
 }
 
 const fn read(name: &'static str, handler: Handler) -> CommandSpec {
-    entry(name, handler, &[Flags::READONLY, Flags::FAST], Keys::ONE).key_access(&["RO access"])
+    entry(name, handler, &[Flags::READONLY, Flags::FAST], KeySpec::ONE).key_access(&["RO access"])
 }
 
 const fn write(name: &'static str, handler: Handler) -> CommandSpec {
-    entry(name, handler, &[Flags::WRITE, Flags::FAST], Keys::ONE).key_access(&["RW access update"])
+    entry(name, handler, &[Flags::WRITE, Flags::FAST], KeySpec::ONE)
+        .key_access(&["RW access update"])
 }
 
 /// The flags of internal memcached commands that need no authentication, and that are hidden from
@@ -82,17 +88,17 @@ pub(super) const ALL: &[CommandSpec] = &[
     write("memcached|meta-write", meta::execute),
     read("memcached|binary-read", binary::execute),
     write("memcached|binary-write", binary::execute),
-    entry("memcached|respond", server::respond, SILENT, Keys::NONE),
-    entry("memcached|quit", server::quit, SILENT, Keys::NONE),
-    entry("memcached|auth", server::auth, SILENT, Keys::NONE),
+    entry("memcached|respond", server::respond, SILENT, KeySpec::NONE),
+    entry("memcached|quit", server::quit, SILENT, KeySpec::NONE),
+    entry("memcached|auth", server::auth, SILENT, KeySpec::NONE),
     entry(
         "memcached|flush",
         server::flush,
         &[Flags::WRITE, Flags::KEYSPACE, Flags::DANGEROUS],
-        Keys::NONE,
+        KeySpec::NONE,
     )
     .request_policy(RequestPolicy::AllShards(ResponsePolicy::Done)),
-    entry("memcached|gauges", server::gauges, SILENT, Keys::NONE)
+    entry("memcached|gauges", server::gauges, SILENT, KeySpec::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::DoneIndependently)),
-    entry("memcached|stats", server::stats, &[], Keys::NONE),
+    entry("memcached|stats", server::stats, &[], KeySpec::NONE),
 ];

@@ -152,7 +152,7 @@ impl Load {
 /// The result of trying to admit a request from the tokens that the shard has taken in advance
 /// ([`Grants::take`]).
 #[derive(Debug, Default)]
-pub(super) struct TakeResult {
+pub(super) struct LocalAdmission {
     /// The outcome that admits the request; `None` if the shard does not hold enough tokens.
     pub(super) outcome: Option<Outcome>,
     /// An operation to submit in the background: a prefetch, or the return of outdated tokens.
@@ -215,17 +215,17 @@ impl Grants {
         name: &[u8],
         cost: u32,
         now: Nanos,
-    ) -> TakeResult {
+    ) -> LocalAdmission {
         self.load.add(1, now);
         let may_ask = self.load.is_busy && !self.is_closed && is_worthwhile(quota, cost);
         let Some(grant) = self.find(name).filter(|_| cost > 0) else {
-            return TakeResult::default();
+            return LocalAdmission::default();
         };
         grant.last_used = now;
         if grant.terms != (quota, rule.period) || grant.is_window_ending(now) || grant.tokens < cost
         {
             // A remainder goes back, since together with the bucket's it may pay for the request.
-            return TakeResult { outcome: None, operation: grant.release() };
+            return LocalAdmission { outcome: None, operation: grant.release() };
         }
         grant.tokens -= cost;
         let is_low = may_ask && grant.tokens <= grant.low_water;
@@ -241,7 +241,7 @@ impl Grants {
             ..Outcome::unlimited(quota)
         };
         let operation = (lease > 0).then_some(Operation::Take { cost: 0, lease });
-        TakeResult { outcome: Some(outcome), operation }
+        LocalAdmission { outcome: Some(outcome), operation }
     }
 
     /// Returns how many tokens to take in advance along with a request that is being sent to the

@@ -97,9 +97,9 @@ pub enum Message {
 }
 
 /// Reads fields from the front of a frame.
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct FieldReader<'a>(pub(super) &'a [u8]);
 
-impl Reader<'_> {
+impl FieldReader<'_> {
     pub(super) fn number(&mut self) -> Option<u64> {
         let (bytes, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
@@ -203,7 +203,7 @@ impl Message {
     /// Reads a frame without its length; `None` if it is malformed.
     pub fn decode(frame: &[u8]) -> Option<Self> {
         let (kind, fields) = frame.split_first()?;
-        let mut reader = Reader(fields);
+        let mut reader = FieldReader(fields);
         let first = reader.number()?;
         Some(match kind {
             0 => Self::Ping(Nanos(first)),

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::protocol::{Reader, put};
+use super::protocol::{FieldReader, put};
 use crate::limit::{Algorithm, LimitRule, Quota};
 use crate::time::{Nanos, Now};
 
@@ -224,7 +224,7 @@ impl State {
     }
 
     /// Decodes a bucket state. `encoded_at` is the time of the encoding by this node's clock.
-    pub(super) fn decode(reader: &mut Reader<'_>, encoded_at: i64) -> Option<Self> {
+    pub(super) fn decode(reader: &mut FieldReader<'_>, encoded_at: i64) -> Option<Self> {
         let absolute = |time: u64| encoded_at.saturating_add(time as i64);
         Some(match reader.number()? {
             0 => Self::Bucket {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::grants::REMAINDER_DIVISOR;
-use super::protocol::{Operation, Outcome, Reader, put};
+use super::protocol::{FieldReader, Operation, Outcome, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Verdict};
@@ -234,7 +234,7 @@ pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
 }
 
 fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
-    let mut reader = Reader(state);
+    let mut reader = FieldReader(state);
     let lifetime = reader.number()?.checked_sub(age.0)?;
     let state = State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
     Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None })

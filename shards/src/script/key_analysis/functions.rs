@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::tokens::{Token, tokens};
-use super::{Meaning, Reach, Reader, UNANALYZABLE_GLOBALS};
+use super::{Meaning, Reach, ScriptAnalyzer, UNANALYZABLE_GLOBALS};
 
 /// Maximum product of a library's function count and token count. Larger libraries are not
 /// analyzed, which bounds the time of FUNCTION LOAD.
@@ -24,7 +24,8 @@ struct Callback<'a> {
 impl Reach {
     /// Analyzes the code of a library. A function that is missing from the result may access any key.
     pub(in crate::script) fn of_functions(code: &[u8]) -> HashMap<&[u8], Self> {
-        let library = Reader { tokens: tokens(code).unwrap_or_default(), names: HashMap::new() };
+        let library =
+            ScriptAnalyzer { tokens: tokens(code).unwrap_or_default(), names: HashMap::new() };
         let all = 0..library.tokens.len();
         let calls: Vec<_> = all.filter(|at| library.is(*at, "register_function")).collect();
         let mut reaches = HashMap::new();
@@ -45,7 +46,7 @@ impl Reach {
     }
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ScriptAnalyzer<'a> {
     /// Parses the call of `register_function` at `at`, with positional or named arguments.
     fn callback(&self, at: usize) -> Option<Callback<'a>> {
         let api = at.checked_sub(2)?;
@@ -123,7 +124,7 @@ impl<'a> Reader<'a> {
     fn reach_of_callback(&self, callback: &Callback<'_>, is_shared: &[bool]) -> Option<Reach> {
         let code = &callback.code;
         let keys = self.tokens.get(code.start).filter(|token| matches!(token, Token::Name(_)));
-        let mut script = Reader { tokens: Vec::new(), names: HashMap::new() };
+        let mut script = ScriptAnalyzer { tokens: Vec::new(), names: HashMap::new() };
         let (mut start, mut uses_keys) = (0, false);
         for (at, token) in self.tokens.iter().enumerate() {
             let is_keys = code.contains(&at) && Some(token) == keys;

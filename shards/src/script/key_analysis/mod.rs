@@ -31,7 +31,7 @@ pub enum Reach {
 impl Reach {
     /// Analyzes Lua source code.
     pub fn of(code: &[u8]) -> Self {
-        let script = tokens(code).map(|tokens| Reader { tokens, names: HashMap::new() });
+        let script = tokens(code).map(|tokens| ScriptAnalyzer { tokens, names: HashMap::new() });
         script.and_then(|mut script| script.reach()).unwrap_or(Self::Anything)
     }
 }
@@ -55,7 +55,7 @@ struct Argument<'a> {
     is_variadic: bool,
 }
 
-struct Reader<'a> {
+struct ScriptAnalyzer<'a> {
     tokens: Vec<Token<'a>>,
     names: HashMap<&'a [u8], Meaning>,
 }
@@ -72,7 +72,7 @@ const BINARY: [&str; 15] =
 
 /// The key analysis of a token sequence. Its methods return `None` for code that the analysis does
 /// not understand.
-impl<'a> Reader<'a> {
+impl<'a> ScriptAnalyzer<'a> {
     fn reach(&mut self) -> Option<Reach> {
         self.find_meanings()?;
         if ["redis", "server", "KEYS"].iter().any(|name| self.names.contains_key(name.as_bytes())) {

@@ -102,7 +102,7 @@ pub(super) struct Index {
 
 /// Result of an index lookup: the key's entry, and its position in the index.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
+pub(super) struct IndexHit {
     pub(super) ptr: SlabPtr,
     at: EntryPos,
 }
@@ -241,7 +241,7 @@ impl Index {
         slab: &Slab,
         at: KeyHash,
         mut is_match: impl FnMut(SlabPtr) -> bool,
-    ) -> Option<Found> {
+    ) -> Option<IndexHit> {
         let (head, bits) = self.head(at.slot, at.tag());
         if head.lines == 0 {
             return None;
@@ -253,12 +253,12 @@ impl Index {
             ptr = Some(candidate);
             is_match(candidate)
         })?;
-        Some(Found { ptr: ptr?, at })
+        Some(IndexHit { ptr: ptr?, at })
     }
 
     /// Updates the index entry that a lookup has found, so that it points to the key's relocated
     /// entry.
-    pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: Found, ptr: SlabPtr) {
+    pub(super) fn replace(&mut self, slab: &mut Slab, at: KeyHash, found: IndexHit, ptr: SlabPtr) {
         let (head, _) = self.head(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
         leaf::replace(lines, found.at, ptr.bits());
@@ -292,7 +292,7 @@ impl Index {
     }
 
     /// Removes the index entry that a lookup has found.
-    pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: Found) {
+    pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: IndexHit) {
         let (head, bits) = self.head_mut(at.slot, at.tag());
         let lines = slab.lines_mut(SlabPtr::from_bits(head.leaf), head.lines.into());
         leaf::remove(lines, found.at);

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use dataplane::driver::sim::{Net, Read};
 use dataplane::http::{
-    self as h1, Body, BodyEvent, Fields, HeadLimits, Method, RequestInfo, Scan, Sender,
+    self as h1, Body, BodyEvent, Fields, HeadLimits, HeadScan, Method, RequestInfo, Sender,
 };
 use h2::{RecvStream, SendStream};
 use hyper::body::Bytes;
@@ -164,7 +164,7 @@ impl Http1 {
     /// Reads a message and returns its `x-echo` value, body and trailer section.
     pub(super) async fn read(&mut self, sender: Sender) -> Option<[Vec<u8>; 3]> {
         let limits = HeadLimits::default();
-        let (mut fields, mut scan) = (Fields::new(&limits), Scan::default());
+        let (mut fields, mut scan) = (Fields::new(&limits), HeadScan::default());
         let (len, framing) = loop {
             let info = RequestInfo { method: Method::Post, upgrade: false };
             let head = match sender {

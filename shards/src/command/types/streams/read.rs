@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use crate::command::types::options::{integer_or, is, require};
-use crate::command::{Args, CommandError, CommandSpec, Context, Keys, OwnedArgs};
+use crate::command::{Args, CommandError, CommandSpec, Context, KeySpec, OwnedArgs};
 use crate::number;
 use crate::reply::{Protocol, Reply};
 use crate::store::Stream;
@@ -346,7 +346,7 @@ pub fn first_attempt(spec: &CommandSpec, args: &Args<'_>) -> Option<OwnedArgs> {
 pub fn resolve_first_attempt(spec: &CommandSpec, args: &mut OwnedArgs, reply: &mut Reply) {
     if spec.name == "xread"
         && let Some(ids) = reply.bytes.strip_prefix(b"+")
-        && let Some(last_key) = Keys::STREAMS.of(&args.as_args()).last()
+        && let Some(last_key) = KeySpec::STREAMS.of(&args.as_args()).last()
     {
         let ids = ids.trim_ascii_end().split(|byte| *byte == b' ');
         *args = with_ids(&args.as_args(), last_key + 1, ids);

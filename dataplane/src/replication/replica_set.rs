@@ -34,12 +34,12 @@ pub struct ReplicaSetView {
     /// by a planned failover.
     pub is_takeover: bool,
     /// The nodes of the cluster whose addresses are known, including this one.
-    pub nodes: BTreeMap<MemberId, RosterNode>,
+    pub nodes: BTreeMap<MemberId, ReplicaSetNode>,
 }
 
 /// A node in a [`ReplicaSetView`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RosterNode {
+pub struct ReplicaSetNode {
     /// The node's announced address.
     pub endpoint: Arc<Endpoint>,
     /// Whether the node belongs to the replica set, as opposed to being a spare node.
@@ -90,7 +90,7 @@ impl KnownEndpoints {
     /// Builds this node's view of the replica set for Redis Sentinel clients. Returns `None` for a
     /// sharded cache, and until a primary has served, since before that the placement may be an old
     /// one that Raft is replaying.
-    pub(super) fn roster(&self, session: &Session, links: &Links) -> Option<ReplicaSetView> {
+    pub(super) fn replica_set(&self, session: &Session, links: &Links) -> Option<ReplicaSetView> {
         let (cluster, replicator) = (&session.cluster, &session.replicator);
         let map = cluster.map.as_ref().filter(|map| !map.is_sharded())?;
         let (map_id, primary, epoch) = self.last_primary.filter(|(id, ..)| *id == map.id)?;
@@ -98,7 +98,7 @@ impl KnownEndpoints {
             let is_me = node == cluster.me;
             let offset =
                 if is_me { replicator.progress().offset } else { replicator.offset_of(node) };
-            let known = RosterNode {
+            let known = ReplicaSetNode {
                 endpoint: endpoint.clone(),
                 is_member: map.sets[0].members.contains(&node),
                 is_in_sync: map.sets[0].in_sync.contains_key(&node),
