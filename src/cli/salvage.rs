@@ -14,7 +14,7 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
 use crate::counts::keys;
-use crate::node::serve::random;
+use crate::node::random::random;
 use crate::node::startup::data_dir;
 use crate::node::startup::storage::{now, open_directory};
 

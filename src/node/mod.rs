@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod observe;
 pub(crate) mod options;
+pub(crate) mod random;
 pub(crate) mod redis_server;
 pub(crate) mod sentinel;
 pub(crate) mod serve;

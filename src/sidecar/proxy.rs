@@ -24,7 +24,7 @@ use shards::time::Nanos;
 
 use crate::node::observe::logging::{self, Log, ShardLogs};
 use crate::node::options::DriverFlag;
-use crate::node::serve::random;
+use crate::node::random::random;
 use crate::node::startup::{node_settings, shard_threads};
 
 /// Pause between attempts to publish a configuration while the shard still uses older versions.

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use shards::command::ClusterNode;
 
 use crate::node::options::Listen;
-use crate::node::serve::random_hex;
+use crate::node::random::random_hex;
 use crate::node::startup::sockets::{PortRegistry, address_of};
 
 /// The default address of the first shard's Redis Cluster port. The other shards use the following

@@ -17,7 +17,7 @@ use dataplane::replication::{
 use shards::replication::{Endpoint, MoveObstacle, MoveProgress, Role};
 
 use crate::node::options::ServeOptions;
-use crate::node::serve::random;
+use crate::node::random::random;
 use crate::node::startup::data_dir;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::sockets::Addresses;

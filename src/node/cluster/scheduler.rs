@@ -11,7 +11,7 @@ use dataplane::shard::{RunState, ShardHandle};
 use crate::node::config::listeners::Listeners;
 use crate::node::config::upstream_tls;
 use crate::node::options::ServeOptions;
-use crate::node::serve::{random, random_hex};
+use crate::node::random::{random, random_hex};
 use crate::node::startup::data_dir;
 
 /// The log target of this module, which log filters and JSON logs depend on.

@@ -1,10 +1,12 @@
 //! The steps that start a node: cores, sockets, the data directory and the shard threads.
 
 pub(crate) mod announce;
+pub(crate) mod control_setup;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
 pub(crate) mod memcached;
 pub(crate) mod node_settings;
+pub(crate) mod prepare;
 pub(crate) mod proxy_setup;
 pub(crate) mod shard_threads;
 pub(crate) mod sockets;

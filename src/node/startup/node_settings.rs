@@ -13,7 +13,7 @@ use shards::settings::lasting::add_value;
 
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::ServeOptions;
-use crate::node::serve::random_hex;
+use crate::node::random::random_hex;
 
 const LOG_TARGET: &str = "corelane::node_settings";
 

@@ -30,7 +30,7 @@ use shards::persistence::Durability;
 use shards::time::UnixMs;
 
 use crate::node::options::ServeOptions;
-use crate::node::serve::random;
+use crate::node::random::random;
 use crate::node::startup::data_dir;
 
 const LOG_TARGET: &str = "corelane::storage";
