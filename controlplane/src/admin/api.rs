@@ -24,13 +24,33 @@ const CHANGES: &str = "/api/v1/changes";
 
 /// Builds the router of the `/api/v1` routes.
 pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
+    let mut routes = add_cluster_routes(add_configuration_routes(Routes::new()));
+    let after = [("after", "The last revision that is known; 0 for none.", false)];
+    let summary =
+        "Changes since a revision, each once and in order; waits for one for half a minute.";
+    routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
+    super::jobs::describe(&mut routes);
+    super::limits::describe(&mut routes);
+    super::explain::describe(&mut routes);
+    super::purge::describe(&mut routes);
+    super::inspect::describe(&mut routes);
+    let routes = super::browse::add_routes(routes);
+    let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
+    let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
+    let routes = routes.merge(super::inspect::router());
+    // JSON escaping inflates files, and a request may carry several.
+    routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
+}
+
+/// Adds the routes that show the node's status, and that read and change the configuration.
+fn add_configuration_routes(routes: Routes) -> Routes {
     let parts = [
         ("kind", "Of this kind, as in HTTPRoute.", false),
         ("namespace", "Of this namespace.", false),
         ("name", "Of this name.", false),
     ];
     let problems = [("problems", "With `true`, also list the problems of all nodes.", false)];
-    let mut routes = Routes::new()
+    routes
         .read("/api/v1/status", "Which configuration nodes serve.", &problems, |control, query| {
             let has_problems = query.get("problems").is_some_and(|value| value != "false");
             Ok(if has_problems { control.status_with_problems() } else { control.status() })
@@ -69,6 +89,11 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             |request: &RollbackRequest| request.dry_run,
             |it, by, request| it.rollback(by, request),
         )
+}
+
+/// Adds the routes for certificates, tokens, instances, backups and membership.
+fn add_cluster_routes(routes: Routes) -> Routes {
+    routes
         .read(
             "/api/v1/certificates/authorities",
             "The CA certificates of the cluster.",
@@ -119,22 +144,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
             "Change who belongs to the cluster, and how.",
             Role::Admin,
             |control, by, request: &MembersRequest| control.manage(by, request),
-        );
-    let after = [("after", "The last revision that is known; 0 for none.", false)];
-    let summary =
-        "Changes since a revision, each once and in order; waits for one for half a minute.";
-    routes.describe::<(), Changes>(CHANGES, "get", summary, &after, Role::Read);
-    super::jobs::describe(&mut routes);
-    super::limits::describe(&mut routes);
-    super::explain::describe(&mut routes);
-    super::purge::describe(&mut routes);
-    super::inspect::describe(&mut routes);
-    let routes = super::browse::add_routes(routes);
-    let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
-    let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
-    let routes = routes.merge(super::inspect::router());
-    // JSON escaping inflates files, and a request may carry several.
-    routes.layer(DefaultBodyLimit::max(2 * MAX_FILE as usize)).with_state(control)
+        )
 }
 
 fn documents(control: &Arc<ControlPlane>, query: &QueryPairs) -> Result<DocumentList, Refused> {
