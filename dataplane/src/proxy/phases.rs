@@ -17,7 +17,8 @@ use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
 use super::peer::Peer;
 use super::policy::circuit_breaker::Rejection;
-use super::policy::limits::{self, Buckets, KeySource, LimitReply};
+use super::policy::limit_keys::{self, KeySource};
+use super::policy::limits::{Buckets, LimitReply};
 use super::policy::rule_plan::PreselectedBackend;
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
@@ -324,7 +325,7 @@ impl HttpProxy {
             return 0;
         };
         let source = KeySource::new(exchange, routed, config.rule(routed.rule).route_bytes());
-        limits::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
+        limit_keys::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
     }
 
     #[inline]

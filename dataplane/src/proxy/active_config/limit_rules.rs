@@ -8,7 +8,7 @@ use shards::limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
 
 use super::ActiveConfig;
 use crate::limits::PolicySource;
-use crate::proxy::policy::limits::bucket_name;
+use crate::proxy::policy::limit_keys::bucket_name;
 use crate::publish::Publisher;
 
 impl PolicySource for Publisher<ActiveConfig> {

@@ -10,7 +10,7 @@ use super::Walk;
 use crate::http::write::Address;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
-use crate::proxy::policy::limits::{KeySource, write_bucket_name};
+use crate::proxy::policy::limit_keys::{KeySource, write_bucket_name};
 
 const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";

@@ -10,7 +10,7 @@ use routing::config::limits::{Condition, LateCharge, Plan};
 use routing::route::aliases::Alias;
 use routing::route::query;
 
-use super::limits::KeySource;
+use super::limit_keys::KeySource;
 use crate::http::Fields;
 
 /// The conditions (`when`) under which one rate limit applies to a request, and how the request's

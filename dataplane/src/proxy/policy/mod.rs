@@ -6,6 +6,7 @@ pub(super) mod circuit_breaker;
 mod json_field;
 pub(super) mod late_charge;
 pub(super) mod limit_headers;
+pub(super) mod limit_keys;
 pub(super) mod limit_plan;
 pub(super) mod limits;
 pub(super) mod managed_limits;
