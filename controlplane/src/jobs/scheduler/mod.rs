@@ -14,13 +14,16 @@ mod backfills;
 pub(super) mod blocked;
 mod cancellation;
 mod concurrency;
+mod counts;
 mod due;
+mod effects;
 mod every_node;
 mod fan_out;
 mod fleet;
 mod graphs;
 mod history;
 mod job_search;
+mod lifecycle;
 pub(super) mod listing;
 mod missed;
 mod overdue;
@@ -45,7 +48,6 @@ mod workspaces;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -54,7 +56,9 @@ use self::attempts::Attempts;
 pub use self::backfills::Rerun;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::{Slots, StoppingAttempt};
+pub use self::counts::{Counts, Lateness};
 pub(super) use self::due::next_check;
+pub use self::effects::{Effect, EndedRun, Launch};
 use self::fan_out::InputsCache;
 pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
@@ -81,13 +85,10 @@ use super::FastMap;
 use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
-use super::secrets::SecretValues;
-use super::state::{
-    Cause, Change, DroppedRun, Ending, FencingToken, Part, Phase, Run, RunId, State, WorkerId,
-};
+use super::state::{Cause, Change, DroppedRun, FencingToken, Phase, RunId, State, WorkerId};
 use crate::job_index::Jobs;
 use crate::resources::JobDifference;
-use crate::schedule::{ConcurrencyPolicy, Decision, Delivery, JobName, JobSpec};
+use crate::schedule::{Decision, JobName};
 
 /// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
 /// heartbeats are not starved.
@@ -97,99 +98,6 @@ const LATE: SignedDuration = SignedDuration::from_secs(10);
 /// If the wall clock steps backward by more than this, the scheduler rebuilds its queues of waiting
 /// runs.
 const BACK: SignedDuration = SignedDuration::from_secs(1);
-
-/// An instruction for a worker, to be sent once the scheduler's changes are committed.
-#[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "most effects are launches")]
-pub enum Effect {
-    /// Starts an attempt.
-    Launch(WorkerId, Launch),
-    /// Terminates an attempt and its child processes.
-    Stop(WorkerId, FencingToken),
-    /// Deletes the stored output of a run.
-    Discard(WorkerId, RunId),
-    /// Deletes the shared workspace directory of the dependency graph run that has this root run.
-    RemoveWorkspace(WorkerId, RunId),
-}
-
-/// An attempt that a worker is to start.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Launch {
-    /// The run that the attempt belongs to.
-    pub run: RunId,
-    /// The attempt's number, starting at 1.
-    pub attempt: u32,
-    /// The attempt's fencing token.
-    pub token: FencingToken,
-    /// The scheduled time of the run.
-    pub scheduled: Timestamp,
-    /// The run's item and position, if it was created by `withItems` or `everyNode`.
-    pub part: Option<Part>,
-    /// The job, with the run's parameters applied.
-    pub spec: Arc<JobSpec>,
-    /// The values of the job's Secrets.
-    pub secrets: SecretValues,
-    /// The data that the attempt gets as a step of a dependency graph: its dependencies' outputs,
-    /// the output keys that later steps fan out over, and the shared workspace.
-    pub step: StepContext,
-}
-
-/// A run that has ended. The history may have dropped it already.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EndedRun {
-    /// The run's job.
-    pub job: JobName,
-    /// The run's number.
-    pub run: RunId,
-    /// How the run ended.
-    pub ending: Ending,
-    /// The cause of the run's failure, if it failed.
-    pub detail: String,
-}
-
-/// Event counters since this scheduler started.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Number of runs that came due by a schedule.
-    pub due: u64,
-    /// Due runs that were dropped without starting.
-    pub dropped: u64,
-    /// Attempts that were started.
-    pub started: u64,
-    /// Runs whose start delay exceeded the scheduler's lateness threshold.
-    pub late: u64,
-    /// Failed attempts that were retried.
-    pub retried: u64,
-    /// Runs by how they ended, in the order of [`Ending::ALL`].
-    pub ended: [u64; Ending::ALL.len()],
-    /// The start delays of scheduled runs.
-    pub lateness: Lateness,
-}
-
-/// A histogram of the start delays of runs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lateness {
-    /// Cumulative counts for the buckets in [`Lateness::BOUNDS_MS`].
-    pub within: [u64; Self::BOUNDS_MS.len()],
-    /// The number of observed runs.
-    pub count: u64,
-    /// The sum of all delays, in milliseconds.
-    pub sum_ms: u64,
-}
-
-impl Lateness {
-    /// Upper bounds of the buckets, in milliseconds.
-    pub const BOUNDS_MS: [u64; 8] = [10, 100, 1_000, 5_000, 10_000, 60_000, 600_000, 3_600_000];
-
-    fn add(&mut self, late: SignedDuration) {
-        let late_ms = u64::try_from(late.as_millis()).unwrap_or(0);
-        for (within, bound) in self.within.iter_mut().zip(Self::BOUNDS_MS) {
-            *within += u64::from(late_ms <= bound);
-        }
-        self.count += 1;
-        self.sum_ms = self.sum_ms.saturating_add(late_ms);
-    }
-}
 
 /// The job scheduler: a deterministic state machine that produces changes and effects.
 pub struct Scheduler {
@@ -552,251 +460,4 @@ impl Scheduler {
             self.record(Change::Remove(name));
         }
     }
-
-    /// Creates the run for a scheduled time, or one run per `withItems` item, and returns the
-    /// first. `after` is the start of the schedule period that the run covers ([`Run::after`]).
-    fn create(
-        &mut self,
-        job: &JobName,
-        scheduled: Timestamp,
-        after: Option<Timestamp>,
-        cause: Cause,
-        now: Timestamp,
-    ) -> RunId {
-        let first = self.state.next_run();
-        let spec = self.known(job).map(|known| known.spec.clone());
-        // Jobs from files, which have no revision, can be edited while the node is stopped.
-        if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
-            spec.iter().for_each(|spec| self.store_schedule(spec));
-        }
-        let mut listed = None;
-        if let (Some(spec), Cause::After(graph)) = (&spec, cause)
-            && let Some(source) = &spec.pipeline.items_from
-        {
-            match self.listed_items(spec, source, graph) {
-                Ok(items) => listed = Some(items),
-                Err(end) => return self.end_without_items(job, (scheduled, cause), end, now),
-            }
-        }
-        let replaces =
-            spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
-        let older: Vec<RunId> = match replaces {
-            true => self.state.runs_of(job).active.iter().copied().collect(),
-            false => Vec::new(),
-        };
-        let is_first = !matches!(cause, Cause::After(_));
-        let open = is_first && self.graphs.contains_key(job);
-        let items = listed.or_else(|| Some(spec?.items.clone())).unwrap_or_default();
-        let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item });
-        let mut parts: Vec<Option<Part>> = parts.map(Some).collect();
-        if parts.is_empty() {
-            parts.push(None);
-        }
-        for part in parts {
-            let (run, job) = (self.state.next_run(), job.clone());
-            let open = open && run == first;
-            self.record(Change::Create { run, job, scheduled, cause, open, part, after });
-            self.enqueue(run);
-            self.watch_deadline(run);
-        }
-        self.split_for_workers(first);
-        for old in older {
-            self.stop(old, format!("replaced by run {}", first.0), now);
-        }
-        if !is_first {
-            self.stand_in(first, now);
-        }
-        self.has_changed(job);
-        first
-    }
-
-    /// Cancels an active run.
-    fn stop(&mut self, id: RunId, reason: String, now: Timestamp) {
-        let Some(run) = self.state.run(id) else { return };
-        match (run.phase, run.token) {
-            (Phase::Waiting(_), _) => self.end(id, Ending::Cancelled, reason, now),
-            (Phase::Running, Some(token)) if !run.cancelled => {
-                let worker = run.worker();
-                self.record(Change::Cancel(id, reason));
-                self.effects.push(Effect::Stop(worker, token));
-            }
-            _ => {}
-        }
-    }
-
-    /// Orders every worker that attempted the run to delete its output.
-    fn discard(&mut self, id: RunId) {
-        let Some(run) = self.state.run(id) else { return };
-        let mut workers = run.workers.clone();
-        workers.sort_unstable();
-        workers.dedup();
-        self.effects.extend(workers.into_iter().map(|worker| Effect::Discard(worker, id)));
-    }
-
-    /// Retries or ends a run whose attempt has ended.
-    fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
-        // The retry delay counts from now, not from the last `advance`.
-        self.clock = self.clock.max(now);
-        let Some(run) = self.state.run(id) else { return };
-        let failures = run.failures + 1;
-        // The run was not cancelled, so a drain has stopped this attempt.
-        let ending = match ending {
-            Ending::Cancelled if !run.cancelled => Ending::Unknown,
-            ending => ending,
-        };
-        // A newer node may have stored a document that this one cannot read.
-        let Some(known) = self.known(&run.job) else { return self.end(id, ending, detail, now) };
-        let spec = &known.spec;
-        let again = match ending {
-            Ending::Succeeded => None,
-            _ if run.cancelled => {
-                let reason = run.detail.clone();
-                return self.end(id, Ending::Cancelled, reason, now);
-            }
-            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
-                now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
-                run.failures,
-            )),
-            Ending::Failed | Ending::TimedOut if spec.check_interval().is_some() => {
-                let wait_for = spec.pipeline.wait_for.as_ref();
-                return wait_for.map_or((), |wait_for| self.check_again(id, wait_for, detail, now));
-            }
-            Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
-                let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
-                Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
-            }
-            _ => None,
-        };
-        match again {
-            Some((at, failures)) => {
-                self.counts.retried += 1;
-                self.record(Change::Retry { run: id, at, failures, detail });
-                self.enqueue(id);
-            }
-            None => self.end(id, ending, detail, now),
-        }
-    }
-
-    fn end(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
-        let Some(job) = self.state.run(id).map(|run| run.job.clone()) else { return };
-        self.finish(id, ending, detail, now);
-        let first = self.state.run(id).map(|run| run.graph(id));
-        let is_open = |first: &RunId| self.state.run(*first).is_some_and(|first| first.open);
-        if let Some(first) = first.filter(is_open) {
-            self.graph_progress.ended.entry(first).or_default().insert(job.clone());
-        }
-        self.has_changed(&job);
-        self.ended_jobs.insert(job);
-    }
-
-    /// Follows up on ended runs: starts their dependent jobs, trims the run histories, and queues
-    /// the runs that were waiting for them.
-    fn settle(&mut self, now: Timestamp) {
-        self.release_stopped();
-        let trimmed_later = self.follow_graphs(now);
-        let jobs = std::mem::take(&mut self.ended_jobs);
-        self.release_waiters();
-        if !jobs.is_empty() {
-            self.release_workspaces();
-        }
-        self.trim(jobs.difference(&trimmed_later));
-        for job in &jobs {
-            self.give_turn(job);
-            if self.state.runs_of(job).active.is_empty() {
-                self.known.get_mut().release(job);
-            }
-        }
-    }
-
-    /// Queues the job's oldest active run, and the runs created with it for other `withItems`
-    /// items. Does nothing if the job's concurrency policy is `Allow`, under which runs do not wait
-    /// for each other.
-    fn give_turn(&mut self, job: &JobName) {
-        let policy = self.known(job).map(|known| known.spec.policy.concurrency);
-        if policy == Some(ConcurrencyPolicy::Allow) {
-            return;
-        }
-        let (active, batch) = (&self.state.runs_of(job).active, |id: &RunId| {
-            self.state.run(*id).map(|run| run.batch(*id))
-        });
-        let Some(head) = self.next_in_turn(job) else { return };
-        let next = active.range(head..).take_while(|id| batch(id) == batch(&head)).copied();
-        next.collect::<Vec<_>>().into_iter().for_each(|next| self.enqueue(next));
-    }
-
-    fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
-        self.counts.ended[ending as usize] += 1;
-        let job = self.state.run(run).map(|run| run.job.clone());
-        job.iter().for_each(|job| self.waiters.wake(job));
-        self.ended_runs.0.extend(job.map(|job| EndedRun {
-            job,
-            run,
-            ending,
-            detail: detail.clone(),
-        }));
-        let reported = self.take_result(run);
-        let result = self.stored_result(run, &reported);
-        self.record(Change::End { run, ending, at, detail, result });
-        self.alert_ending(run, &reported.output, at);
-    }
-
-    /// Rebuilds the queues, concurrency counts and deadlines of all waiting runs.
-    fn requeue_waiting(&mut self) {
-        (self.later, self.queue, self.turns, self.waiters) = Default::default();
-        self.release_workspaces();
-        self.recount_slots();
-        self.reset_deadlines();
-        self.review_open_graphs();
-        let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
-        let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
-        waiting.into_iter().for_each(|run| self.enqueue(run));
-    }
-
-    /// Queues a waiting run, unless it is blocked by anything other than its start time or a free
-    /// worker.
-    fn enqueue(&mut self, id: RunId) {
-        let Some(run) = self.state.run(id) else { return };
-        let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
-        let Some(known) = self.known(&run.job) else { return };
-        let (spec, has_turn) = (&known.spec, self.has_turn(id, run));
-        let is_held = matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended);
-        if has_turn && !is_held {
-            // A clock that was set back must not extend the delay.
-            let longest = match run.failures {
-                0 => Duration::ZERO,
-                failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
-            };
-            let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
-            let longest = longest.max(spec.check_interval().unwrap_or_default());
-            if self.hold_for_other_schedules(id, spec) {
-                return;
-            }
-            let latest = self.clock.saturating_add(longest).unwrap_or(Timestamp::MAX);
-            let turn = Turn { place: at.min(latest), since: self.clock };
-            self.later.insert((self.turns.entry(id).or_insert(turn).place, id));
-        }
-    }
-
-    /// Whether the job's concurrency policy lets the run start. Runs created together for
-    /// `withItems` or `everyNode` do not block each other.
-    fn has_turn(&self, id: RunId, run: &Run) -> bool {
-        let Some(known) = self.known(&run.job) else { return false };
-        if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {
-            return true;
-        }
-        let batch = run.batch(id);
-        if self.belongs_to_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
-            return false;
-        }
-        let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
-        let running = self.running.get(&run.job);
-        first == Some(batch)
-            && running.is_none_or(|running| running.keys().all(|it| *it == batch))
-            && self.stopping_run(&run.job).is_none()
-    }
-}
-
-/// The seed for a run's retry jitter, which spreads the retries of runs that fail together.
-fn salt(job: &str, run: RunId) -> String {
-    format!("{job}#{}", run.0)
 }
