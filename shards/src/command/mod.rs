@@ -24,6 +24,7 @@ mod key_search;
 mod lookup;
 mod memcached;
 mod observers;
+mod operation_tap;
 mod policy;
 mod redirect;
 mod replica;
@@ -72,6 +73,7 @@ pub use lookup::lookup;
 pub use memcached::{Frame, Framer};
 pub use observers::{Observers, observe_routed};
 pub(crate) use observers::{cacheable_keys, quote_command};
+pub use operation_tap::{OperationTap, ScriptCalls};
 pub(crate) use policy::home_of_keys;
 pub use policy::{
     CommandTarget, RequestPolicy, ResponsePolicy, command_target, each_slot, home_of_one_key,
@@ -94,7 +96,6 @@ pub use sharded::{Admission, ImportError, READ_ONLY, admission};
 pub use spec::{CommandSpec, Flags, Group, KeySpec};
 pub use table::COMMANDS;
 pub(crate) use table::memcached::redis_equivalents;
-pub use tapping::FinishedCall;
 pub use throttle::{throttle_cost, throttle_reply};
 pub use timing::{OperationTimer, large_request};
 pub use types::blocking::{awaited_keys, awaited_kind, resume_blocked, waits_until};
@@ -409,14 +410,14 @@ fn dispatch_slow(
     let flow = match (rejection, redirect) {
         (Some(text), _) => {
             refuse(shard, session, spec, &text, reply);
-            if shard.taps.is_active() {
-                let error = Some(text.as_bytes());
-                shard.tap_call(&FinishedCall::rejected(spec, args, session.peer, error), now);
-            }
+            shard.tap_rejected((spec, args), session.peer, text.as_bytes(), now);
             memcached::flow_after_rejection(session.protocol, args)
         }
         (None, Some(redirect)) => {
             redirect::reply_redirect(shard, session, node, spec, redirect, reply);
+            if let Some(error) = reply.error_since(mark) {
+                shard.tap_rejected((spec, args), session.peer, error, now);
+            }
             memcached::flow_after_rejection(session.protocol, args)
         }
         _ if session.transaction.is_some() && !spec.flags.has(Flags::IMMEDIATE) => {
@@ -700,7 +701,7 @@ fn reject_unadmitted(
 ) {
     count_rejected(shard, spec, text);
     reply.error(text.as_bytes());
-    shard.tap_call(&FinishedCall::rejected(spec, args, session.peer, Some(text.as_bytes())), now);
+    shard.tap_rejected((spec, args), session.peer, text.as_bytes(), now);
 }
 
 fn refuse_unknown(

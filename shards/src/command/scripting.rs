@@ -119,6 +119,7 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
         max_memory,
         started,
         caller: None,
+        tapped_calls: None,
         served,
     }
 }

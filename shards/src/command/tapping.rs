@@ -20,35 +20,25 @@ const MAX_CODE_BYTES: usize = 16;
 
 /// A command that has been executed or rejected.
 #[derive(Clone, Copy, Debug)]
-pub struct FinishedCall<'a> {
+pub(super) struct FinishedCall<'a> {
     /// The command's entry in the command table.
-    pub spec: &'static CommandSpec,
-    /// The command's arguments.
-    pub args: Args<'a>,
+    pub(super) spec: &'static CommandSpec,
+    /// The command's first key, if it has one.
+    pub(super) key: Option<&'a [u8]>,
     /// The client's address, if the client is connected to this shard.
-    pub client: Option<SocketAddr>,
+    pub(super) client: Option<SocketAddr>,
     /// The time for which the command has waited behind others of its event loop iteration.
-    pub queued: Nanos,
+    pub(super) queued: Nanos,
     /// The command's execution time.
-    pub took: Nanos,
+    pub(super) took: Nanos,
     /// The text of the error reply, if any.
-    pub error: Option<&'a [u8]>,
+    pub(super) error: Option<&'a [u8]>,
 }
 
-impl<'a> FinishedCall<'a> {
-    /// Describes a command that was rejected with `error` before its execution.
-    pub fn rejected(
-        spec: &'static CommandSpec,
-        args: &Args<'a>,
-        client: Option<SocketAddr>,
-        error: Option<&'a [u8]>,
-    ) -> Self {
-        Self { spec, args: *args, client, queued: Nanos(0), took: Nanos(0), error }
-    }
-
+impl FinishedCall<'_> {
     fn event(&self, now: Now) -> TapEvent {
         let phases = [("queue", self.queued.0 / 1_000), ("execute", self.took.0 / 1_000)];
-        let key = first_key(self.spec, &self.args).unwrap_or_default();
+        let key = self.key.unwrap_or_default();
         let target = printable(key);
         TapEvent {
             time_us: now.wall_us,
@@ -80,16 +70,36 @@ impl Shard {
 
     #[cold]
     fn any_tap_selects(&self, spec: &CommandSpec, args: &Args<'_>) -> bool {
-        self.taps.any(|filter| selects(filter, spec, args))
+        let key = first_key(spec, args);
+        self.taps.any(|filter| selects(filter, spec, key))
+    }
+
+    /// Reports a command that was rejected with `error` before its execution to `corelane tap`.
+    #[cold]
+    pub fn tap_rejected(
+        &mut self,
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        client: Option<SocketAddr>,
+        error: &[u8],
+        now: Now,
+    ) {
+        if self.taps.is_active() {
+            let spec = super::resolve(spec, args);
+            let (key, error, zero) = (first_key(spec, args), Some(error), Nanos(0));
+            self.tap_call(
+                &FinishedCall { spec, key, client, queued: zero, took: zero, error },
+                now,
+            );
+        }
     }
 
     /// Reports a finished command to the `corelane tap` sessions whose filters it matches.
     #[cold]
-    pub fn tap_call(&mut self, call: &FinishedCall<'_>, now: Now) {
+    pub(super) fn tap_call(&mut self, call: &FinishedCall<'_>, now: Now) {
         let matches = |filter: &TapFilter| {
             call.duration_us() >= filter.slower_than_us
                 && filter.status.is_none_or(|status| status.matches(0, call.error.is_some()))
-                && selects(filter, call.spec, &call.args)
+                && selects(filter, call.spec, call.key)
         };
         self.taps.report(now.mono, matches, || call.event(now));
     }
@@ -105,19 +115,19 @@ impl Shard {
         now: Now,
     ) {
         let args = OwnedArgs::of(&slow.args.iter().collect::<Vec<_>>());
-        let (args, client, queued) = (args.as_args(), slow.peer, Nanos(0));
-        self.tap_call(&FinishedCall { spec, args, client, queued, took: slow.took, error }, now);
+        let (key, client, queued) = (first_key(spec, &args.as_args()), slow.peer, Nanos(0));
+        self.tap_call(&FinishedCall { spec, key, client, queued, took: slow.took, error }, now);
     }
 }
 
 /// Whether a command has the name and the key that a filter asks for.
-fn selects(filter: &TapFilter, spec: &CommandSpec, args: &Args<'_>) -> bool {
+fn selects(filter: &TapFilter, spec: &CommandSpec, key: Option<&[u8]>) -> bool {
     let has_name = |name: &String| {
         name.eq_ignore_ascii_case(spec.name)
             || spec.parent().is_some_and(|parent| name.eq_ignore_ascii_case(parent))
     };
     let has_key = |pattern: &String| {
-        first_key(spec, args).is_some_and(|key| {
+        key.is_some_and(|key| {
             let mut work = MATCH_WORK;
             GlobMatcher::default().resume(pattern.as_bytes(), key, false, &mut work) == Some(true)
         })
@@ -125,13 +135,13 @@ fn selects(filter: &TapFilter, spec: &CommandSpec, args: &Args<'_>) -> bool {
     filter.command.as_ref().is_none_or(has_name) && filter.key.as_ref().is_none_or(has_key)
 }
 
-fn first_key<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8]> {
+pub(super) fn first_key<'a>(spec: &CommandSpec, args: &Args<'a>) -> Option<&'a [u8]> {
     spec.takes(args.len()).then(|| args.get(spec.keys.of(args).next()?))?
 }
 
 /// Extracts the leading code of an error reply, such as `WRONGTYPE`. The rest is left out, because
 /// it may quote the command's arguments.
-fn error_code(text: &[u8]) -> String {
+pub(super) fn error_code(text: &[u8]) -> String {
     let code = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
     let is_code =
         (1..=MAX_CODE_BYTES).contains(&code.len()) && code.iter().all(u8::is_ascii_uppercase);

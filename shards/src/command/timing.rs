@@ -13,7 +13,8 @@ use crate::settings::{LogLimit, Settings};
 use crate::slow_log::{CommandLog, SlowCommand, TruncatedArgs};
 use crate::time::{Nanos, Now};
 
-use super::{Args, CommandSpec, Context, FinishedCall, Flags, Flow, Shard};
+use super::tapping::{FinishedCall, first_key};
+use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
 
 /// Number of calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact
 /// statistics.
@@ -134,7 +135,13 @@ impl Shard {
         slow_entry: impl FnOnce() -> SlowCommand,
     ) {
         self.stats.record_call(spec, took, self.settings.latency_tracking);
-        self.note_end(spec, took, reply, now, slow_entry);
+        if self.taps.is_active() {
+            let slow = SlowCommand { took, ..slow_entry() };
+            self.tap_long_call(spec, &slow, reply.0.error_since(reply.1), now);
+            self.note_end(spec, took, reply, || slow);
+        } else {
+            self.note_end(spec, took, reply, slow_entry);
+        }
     }
 
     fn note_end(
@@ -142,16 +149,12 @@ impl Shard {
         spec: &'static CommandSpec,
         took: Nanos,
         (reply, mark): (&Reply, Mark),
-        now: Now,
         slow_entry: impl FnOnce() -> SlowCommand,
     ) {
         let bytes = reply.len_since(mark);
         let (is_slow, is_large) = (self.is_slow(took), bytes >= self.large[1]);
-        if is_slow || is_large || self.taps.is_active() {
+        if is_slow || is_large {
             let slow = SlowCommand { took, ..slow_entry() };
-            if self.taps.is_active() {
-                self.tap_long_call(spec, &slow, reply.error_since(mark), now);
-            }
             if is_large {
                 self.note_large_reply(spec, slow.clone(), bytes);
             }
@@ -210,10 +213,10 @@ pub(super) fn note_call(c: &mut Context<'_>, began: Nanos, mark: Mark) {
         Flow::Done | Flow::Close | Flow::Paused | Flow::Export(_) => {
             shard.stats.record_call(spec, spent, shard.settings.latency_tracking);
             if shard.taps.is_active() {
-                let (args, client, error) = (*c.args, c.session.peer, c.reply.error_since(mark));
-                let queued = began.since(c.now.mono);
+                let (client, error) = (c.session.peer, c.reply.error_since(mark));
+                let (key, queued) = (first_key(spec, c.args), began.since(c.now.mono));
                 shard.tap_call(
-                    &FinishedCall { spec, args, client, queued, took: spent, error },
+                    &FinishedCall { spec, key, client, queued, took: spent, error },
                     c.now,
                 );
             }
@@ -263,6 +266,6 @@ impl OperationTimer {
             shard.stats.latencies.record(self.spec, took, 1);
         }
         let slow = SlowCommand { at: now.unix_seconds(), ..self.slow };
-        shard.note_end(self.spec, took, (reply, Mark::START), now, || slow);
+        shard.note_end(self.spec, took, (reply, Mark::START), || slow);
     }
 }

@@ -41,15 +41,15 @@ pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendEntry, SendReply, SendTask, SendTaskReply, ToThread};
 
 use crate::command::{
-    Args, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, hello_of, is_subscribe,
-    note_watches, resolve, select_of, topic_of,
+    Args, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, ScriptCalls, hello_of,
+    is_subscribe, note_watches, resolve, select_of, topic_of,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::journal::Records;
 use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::partition::Partition;
 use crate::pubsub::Subscriber;
-use crate::reply::{Protocol, Reply};
+use crate::reply::{Mark, Protocol, Reply};
 use crate::script::{Caller, Limits, Scripts};
 use crate::session::{Session, Topics, Transaction};
 use crate::slot::slot_of;
@@ -137,6 +137,9 @@ pub struct Outcome {
     pub broken: bool,
     /// The operation's pipeline, if it had one, for reuse of its buffers.
     pub pipeline: Option<Box<Pipeline>>,
+    /// The failed commands of a transaction: the index of each, and the start of its error in
+    /// `reply`.
+    pub failed: Vec<(usize, Mark)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -213,6 +216,8 @@ pub struct ScriptContext<'a> {
     pub started: Nanos,
     /// The script's client, if ACL rules restrict it or MONITOR or tracking observes its commands.
     pub caller: Option<&'a Caller>,
+    /// The list of the script's commands for `corelane tap`, if a tap is active.
+    pub tapped_calls: Option<&'a ScriptCalls>,
 }
 
 /// The parameters of a new [`MultiShardOp`].
@@ -652,10 +657,10 @@ impl MultiShardOp {
         local: &mut dyn FnMut(&'static CommandSpec, &Args<'_>, &mut Reply) -> bool,
     ) -> Outcome {
         let mut reply = Reply::new(self.client.protocol);
-        let mut closes = self.closes;
+        let (mut closes, mut failed) = (self.closes, Vec::new());
         if self.broken {
             reply.null_array();
-            return Outcome { reply, closes, broken: true, pipeline: None };
+            return Outcome { reply, closes, broken: true, pipeline: None, failed };
         }
         if let Some(error) = self.refused {
             let replies = match &self.items[..] {
@@ -663,13 +668,14 @@ impl MultiShardOp {
                 _ => 1,
             };
             (0..replies).for_each(|_| reply.error(error.text().as_bytes()));
-            return Outcome { reply, closes, broken: false, pipeline: None };
+            return Outcome { reply, closes, broken: false, pipeline: None, failed };
         }
         if self.kind == Kind::Exec {
             reply.array(self.items.len());
         }
         let mut done = None;
-        for item in self.items {
+        for (index, item) in self.items.into_iter().enumerate() {
+            let mark = reply.mark();
             match item {
                 OpCommand::Local(spec, args) | OpCommand::Announced(spec, args, _) => {
                     closes |= local(spec, &args.as_args(), &mut reply);
@@ -687,8 +693,11 @@ impl MultiShardOp {
                     reply.append(sub_command::missing_reply(reply.protocol));
                 }
             }
+            if self.kind == Kind::Exec && reply.is_error_since(mark) {
+                failed.push((index, mark));
+            }
         }
-        Outcome { reply, closes, broken: false, pipeline: done }
+        Outcome { reply, closes, broken: false, pipeline: done, failed }
     }
 }
 

@@ -7,16 +7,16 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandError, CommandSpec, select_of};
+use crate::command::{CommandError, CommandSpec, ScriptCalls, select_of};
 use crate::reply::{Protocol, Reply};
 use crate::script::{ScriptRequest, ScriptRun};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 
-use super::merge;
 use super::split::{Merge, OpCommand, Parts, Splitter};
 use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
+use super::{ScriptContext, merge};
 
 /// A script that runs as part of a multi-shard operation.
 #[derive(Debug)]
@@ -30,12 +30,19 @@ pub(super) struct ScriptOp {
     call: Option<OpCommand>,
     /// Whether the script has ended.
     done: bool,
+    /// The list of the script's commands for `corelane tap`, if a tap is active.
+    tapped_calls: Option<ScriptCalls>,
 }
 
 impl ScriptOp {
-    pub(super) fn new(mut run: ScriptRun, splitter: Splitter<'static>, served: StripeSet) -> Self {
+    pub(super) fn new(
+        mut run: ScriptRun,
+        splitter: Splitter<'static>,
+        context: &ScriptContext<'_>,
+    ) -> Self {
         run.counts_errors = true;
-        Self { run: Some(run), splitter, served, call: None, done: false }
+        let (served, tapped_calls) = (context.served, context.tapped_calls.cloned());
+        Self { run: Some(run), splitter, served, call: None, done: false, tapped_calls }
     }
 
     /// Builds a no-op sub-command for this shard, whose completion resumes the script: in the next
@@ -59,11 +66,13 @@ impl ScriptOp {
                 self.call = Some(call);
                 return StageOutcome::Parts(self.speaking(parts));
             }
+            let spec = call.spec();
             let reply = match call {
                 OpCommand::Done(_, reply) => reply,
                 _ => missing_reply(protocol),
             };
             self.reply(reply);
+            self.tap_call(spec);
         }
         match self.go_on() {
             Some(parts) => StageOutcome::Parts(parts),
@@ -90,6 +99,14 @@ impl ScriptOp {
         }
     }
 
+    /// Records the script's pending command, whose reply is complete, for `corelane tap`.
+    fn tap_call(&mut self, spec: &'static CommandSpec) {
+        if let (Some(calls), Some(run)) = (&self.tapped_calls, &mut self.run) {
+            let (args, reply) = run.command();
+            calls.record(spec, &args.as_args(), reply);
+        }
+    }
+
     fn finish(&mut self) -> Reply {
         let mut reply = Reply::default();
         if let Some(run) = self.run.take() {
@@ -109,6 +126,7 @@ impl ScriptOp {
                     if let Some(parts) = self.begin(spec) {
                         return Some(self.speaking(parts));
                     }
+                    self.tap_call(spec);
                 }
             }
         }

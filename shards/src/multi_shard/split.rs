@@ -115,7 +115,7 @@ impl<'a> Splitter<'a> {
         Some(match context.scripts.begin(script, args, limits, context.started) {
             Ok(mut run) => {
                 run.caller = context.caller.cloned();
-                let script = ScriptOp::new(run, self.of_script(self.db), context.served);
+                let script = ScriptOp::new(run, self.of_script(self.db), &context);
                 OpCommand::Staged(spec, Box::new(StagedCommand::Script(script)))
             }
             Err(error) => OpCommand::Done(spec, refused_script(&error)),

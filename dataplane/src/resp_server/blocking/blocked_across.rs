@@ -14,7 +14,7 @@
 #![forbid(unsafe_code)]
 
 use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
-use shards::command::{self, CommandSpec, OwnedArgs, awaited_keys, awaited_kind};
+use shards::command::{self, CommandSpec, OperationTap, OwnedArgs, awaited_keys, awaited_kind};
 use shards::ids::{DbId, ShardId};
 use shards::lock_table::OpId;
 use shards::multi_shard::{MultiShardOp, OpStart, Step};
@@ -204,6 +204,7 @@ impl RespServer {
             specs: Vec::new(), // counted at the first attempt
             watch: Vec::new(),
             timer: None,
+            tap: OperationTap::start(cx.shard, &conn.session, (spec, &args), cx.now),
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use shards::command::{BUSY, FUNCTION_BUSY};
-use shards::command::{CommandSpec, OperationTimer, OwnedArgs};
+use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs};
 use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
 
@@ -249,6 +249,8 @@ pub(in crate::resp_server) struct StartedOperation {
     pub(in crate::resp_server) watch: Vec<(DbId, Box<[u8]>)>,
     /// Measures the duration, if the operation is a single command.
     pub(in crate::resp_server) timer: Option<OperationTimer>,
+    /// The operation's commands for `corelane tap`, if a tap was active when it began.
+    pub(in crate::resp_server) tap: Option<Box<OperationTap>>,
 }
 
 /// A command batch from another shard, with the replies produced so far.

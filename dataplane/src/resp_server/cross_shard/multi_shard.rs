@@ -67,6 +67,11 @@ impl RespServer {
             cx.shard.report_script_events(&view, None, cx.now);
         }
         let Some(cross) = &mut self.cross else { return };
+        if cx.shard.taps.is_active()
+            && let Some(tap) = cross.operations.get(&number).and_then(|it| it.tap.as_ref())
+        {
+            tap.report_script_calls(cx.shard, cx.now);
+        }
         let (tasks, done) = match step {
             Step::Go(tasks) => (tasks, false),
             Step::Done(tasks, mut changes) => {
@@ -249,7 +254,7 @@ impl RespServer {
 
     /// Completes a multi-shard operation that this shard coordinates, and replies to its client.
     fn finish<D: Driver>(&mut self, cx: &mut Context<'_, D>, started: StartedOperation) {
-        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer } =
+        let StartedOperation { operation, client, conn: key, silent, specs, watch, timer, tap } =
             started;
         if operation.parts() >= MANY_PARTS {
             self.stats.large_operations.add(1);
@@ -280,6 +285,9 @@ impl RespServer {
         count_operation(cx.shard, &specs, &outcome.reply);
         if let Some(timer) = timer {
             timer.stop(cx.shard, cx.driver.monotonic(), &outcome.reply, cx.now);
+        }
+        if let Some(tap) = tap {
+            tap.finish(cx.shard, &outcome, cx.driver.monotonic(), cx.now);
         }
         if outcome.broken {
             cx.shard.stats.transactions_broken.add(1);

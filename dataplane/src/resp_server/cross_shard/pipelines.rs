@@ -219,6 +219,7 @@ impl RespServer {
             specs: Vec::new(),
             watch: Vec::new(),
             timer: None,
+            tap: None,
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));

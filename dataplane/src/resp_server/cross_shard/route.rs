@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use shards::command::{
-    self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group,
+    self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTap,
     OperationTimer, ReadTarget, RequestPolicy, Shard, command_target, dispatch, each_slot,
     home_of_one_key, learn_script, needs_whole_shard, script_context,
 };
@@ -319,7 +319,7 @@ impl<D: Driver> RequestContext<'_, D> {
             // A keyless command runs after all earlier requests have completed.
             CommandTarget::Local if !self.conn.in_flight.is_empty() => Routed::Queued,
             CommandTarget::Local if self.is_behind_busy_function() && spec.name == "ping" => {
-                self.refuse_busy()
+                self.refuse_busy(spec, &request.args)
             }
             CommandTarget::Local => self.here(request),
             CommandTarget::Shard(home) if !self.conn.in_flight.may_send(home, is_write(spec)) => {
@@ -330,7 +330,7 @@ impl<D: Driver> RequestContext<'_, D> {
             CommandTarget::Shard(_) => self.here_unless_locked(spec, request),
             CommandTarget::MultiShard if !self.conn.in_flight.is_empty() => Routed::Queued,
             CommandTarget::MultiShard if self.is_behind_busy_function() && uses_keys(spec) => {
-                self.refuse_busy()
+                self.refuse_busy(spec, &request.args)
             }
             CommandTarget::MultiShard => self.begin(spec, &request.args),
         }
@@ -404,7 +404,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         // Whole-shard commands, and those that need the session, run as operations.
         if whole && !self.cross.busy.is_empty() {
-            return self.refuse_busy();
+            return self.refuse_busy(spec, &request.args);
         }
         let has_caller = spec.request_policy == RequestPolicy::Script
             && command::caller_of(self.shard, &self.conn.session).is_some();
@@ -418,7 +418,7 @@ impl<D: Driver> RequestContext<'_, D> {
             busy |= self.cross.is_busy_with(slot)
         });
         if busy {
-            return self.refuse_busy();
+            return self.refuse_busy(spec, &request.args);
         }
         let silent = self.takes_no_reply(spec, &request.args);
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
@@ -431,11 +431,12 @@ impl<D: Driver> RequestContext<'_, D> {
     }
 
     /// Replies BUSY, because a script has held the needed slots for too long.
-    fn refuse_busy(&mut self) -> Routed {
+    fn refuse_busy(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
         let error = busy_error(&self.cross.busy);
         self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
         self.shard.stats.count_error(error);
         self.shard.stats.refused_busy.add(1);
+        self.shard.tap_rejected((spec, args), self.conn.session.peer, error.as_bytes(), self.now);
         Routed::Done(Flow::Done)
     }
 
@@ -508,6 +509,7 @@ impl<D: Driver> RequestContext<'_, D> {
         let refused =
             is_exec.then(|| command::refuse_exec(self.shard, &self.conn.session, self.now));
         let runs_scripts = is_exec || spec.request_policy == RequestPolicy::Script;
+        let tap = OperationTap::start(self.shard, &self.conn.session, (spec, args), self.now);
         let start = OpStart {
             id: self.cross.next_op(),
             partition: self.shard.partition,
@@ -518,6 +520,7 @@ impl<D: Driver> RequestContext<'_, D> {
             scripts: if runs_scripts {
                 Some(ScriptContext {
                     caller: caller.as_ref(),
+                    tapped_calls: tap.as_deref().map(OperationTap::script_calls),
                     ..script_context(self.shard, self.now)
                 })
             } else {
@@ -556,7 +559,8 @@ impl<D: Driver> RequestContext<'_, D> {
             false => Some(step),
             true => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
         };
-        let started = StartedOperation { operation, client, conn, silent, specs, watch, timer };
+        let started =
+            StartedOperation { operation, client, conn, silent, specs, watch, timer, tap };
         if runs_scripts {
             self.cross.scripts.push((number, self.now.mono));
         }

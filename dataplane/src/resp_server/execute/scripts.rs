@@ -142,6 +142,8 @@ impl RespServer {
             let mut reply = Reply::new(waiting.protocol);
             reply.error(busy_error(busy).as_bytes());
             cx.shard.stats.refused_busy.add(1);
+            let command = (waiting.spec, &waiting.args.as_args());
+            cx.shard.tap_rejected(command, None, busy_error(busy).as_bytes(), cx.now);
             self.answer_blocked(cx, client, waiting.reply_to, reply);
             self.run_lock_queue(cx, client, None, &[]);
             self.run_granted(cx, granted.into_iter().rev().collect(), None);

@@ -122,6 +122,7 @@ impl RespServer {
             specs: Vec::new(), // the command has been counted
             watch: Vec::new(),
             timer: None,
+            tap: None,
         };
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));
