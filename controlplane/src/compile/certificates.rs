@@ -80,9 +80,8 @@ pub(crate) fn certificates(
             let namespace = reference.namespace.as_ref().unwrap_or(own).clone();
             let id = Id { namespace, name: reference.name.value.clone() };
             let secret = model.secrets.iter().find(|secret| secret.id == id).map(|it| &**it);
-            let mut wrong = |text: String| {
-                let path = &reference.path;
-                faults.push(Diagnostic::new(&reference.name.location, format!("{path}: {text}")));
+            let fault = |text: String| {
+                Diagnostic::new(&reference.name.location, format!("{}: {text}", reference.path))
             };
             let is_granted = || {
                 let allows =
@@ -92,10 +91,10 @@ pub(crate) fn certificates(
             if id.namespace != *own && !is_granted() {
                 // An unparsable grant might allow the reference.
                 if model.grants.len() == known.count("ReferenceGrant") {
-                    wrong(format!(
+                    faults.push(fault(format!(
                         "no ReferenceGrant of namespace {} lets a Gateway of {own} refer to Secret {}",
                         id.namespace, id.name
-                    ));
+                    )));
                 }
                 continue;
             }
@@ -110,41 +109,36 @@ pub(crate) fn certificates(
                 faults.push(Diagnostic::new(&listener.port.location, text));
                 continue;
             }
-            let mut wrong = |text: String| {
-                let path = &reference.path;
-                faults.push(Diagnostic::new(&reference.name.location, format!("{path}: {text}")));
-            };
-            if let Some(paths) = reference.files.clone() {
-                all.push(ListenerCertificate {
-                    port: listener.port.value,
-                    protocol: listener.protocol,
-                    hostname: listener.hostname.clone(),
-                    certificate: Vec::new(),
-                    key: Vec::new(),
-                    source: CertificateSource::Files { paths, error: None },
-                    location: reference.name.location.clone(),
-                    clients,
-                });
-                continue;
-            }
-            match secret {
-                Some(Secret { pair: Some((certificate, key)), location, .. }) => {
-                    all.push(ListenerCertificate {
-                        port: listener.port.value,
-                        protocol: listener.protocol,
-                        hostname: listener.hostname.clone(),
-                        certificate: certificate.clone(),
-                        key: key.clone(),
-                        source: CertificateSource::Secret(id),
-                        location: location.clone(),
-                        clients,
-                    });
+            let ((certificate, key), source, location) = match (reference.files.clone(), secret) {
+                (Some(paths), _) => {
+                    let source = CertificateSource::Files { paths, error: None };
+                    ((Vec::new(), Vec::new()), source, &reference.name.location)
                 }
-                Some(_) => wrong(format!("Secret {id} is not of type kubernetes.io/tls")),
+                (None, Some(Secret { pair: Some(pair), location, .. })) => {
+                    (pair.clone(), CertificateSource::Secret(id), location)
+                }
+                (None, Some(_)) => {
+                    faults.push(fault(format!("Secret {id} is not of type kubernetes.io/tls")));
+                    continue;
+                }
                 // The Secret exists but is invalid, which is already reported.
-                None if known.has("Secret", &id) => {}
-                None => wrong(format!("there is no Secret {id}{}", known.hint("Secret", &id))),
-            }
+                (None, None) if known.has("Secret", &id) => continue,
+                (None, None) => {
+                    let hint = known.hint("Secret", &id);
+                    faults.push(fault(format!("there is no Secret {id}{hint}")));
+                    continue;
+                }
+            };
+            all.push(ListenerCertificate {
+                port: listener.port.value,
+                protocol: listener.protocol,
+                hostname: listener.hostname.clone(),
+                certificate,
+                key,
+                source,
+                location: location.clone(),
+                clients,
+            });
         }
     }
     all
