@@ -113,29 +113,7 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
     let (mut attempt, mut from) = (first, 0);
     let (mut idle, mut reported, mut is_closed) = (0, String::new(), false);
     loop {
-        let which = attempt.map_or_else(String::new, |attempt| format!("&attempt={attempt}"));
-        let path = format!("/api/v1/jobs/output?run={run}&from={from}{which}");
-        let read_once = || client::read(client, &path);
-        let is_running = || has_ended(run, attempt, client) == Ok(false);
-        let read = || match read_once() {
-            // The node that has the output may be lost, and the run has ended elsewhere.
-            Err(reason) if awaits_end && has_ended(run, attempt, client)? => {
-                report(&format!("no more output: {reason}"));
-                let (attempt, text) = (attempt.unwrap_or_default(), String::new());
-                Ok(OutputPart {
-                    attempt,
-                    text,
-                    next: from,
-                    is_whole: true,
-                    left_out: None,
-                    only_tail: None,
-                })
-            }
-            Err(reason) if follow && !awaits_end => {
-                retry_while_running(&reason, read_once, is_running)
-            }
-            part => part,
-        };
+        let read = || read_output(run, attempt, from, wanted, client);
         let part: OutputPart = match (with_retries(awaits_end, read), job) {
             // A later run may have superseded this one before it started.
             (Err(_), Some(job))
@@ -194,6 +172,38 @@ fn show(mut run: u64, wanted: &FollowOptions<'_>, client: &Client) -> Result<(),
             idle += 1;
             std::thread::sleep(PAUSE);
         }
+    }
+}
+
+/// Reads the output of an attempt (by default the latest) from the offset `from`.
+fn read_output(
+    run: u64,
+    attempt: Option<u32>,
+    from: u64,
+    wanted: &FollowOptions<'_>,
+    client: &Client,
+) -> Result<OutputPart, String> {
+    let FollowOptions { follow, awaits_end, .. } = *wanted;
+    let which = attempt.map_or_else(String::new, |attempt| format!("&attempt={attempt}"));
+    let path = format!("/api/v1/jobs/output?run={run}&from={from}{which}");
+    let read_once = || client::read(client, &path);
+    let is_running = || has_ended(run, attempt, client) == Ok(false);
+    match read_once() {
+        // The node that has the output may be lost, and the run has ended elsewhere.
+        Err(reason) if awaits_end && has_ended(run, attempt, client)? => {
+            report(&format!("no more output: {reason}"));
+            let (attempt, text) = (attempt.unwrap_or_default(), String::new());
+            Ok(OutputPart {
+                attempt,
+                text,
+                next: from,
+                is_whole: true,
+                left_out: None,
+                only_tail: None,
+            })
+        }
+        Err(reason) if follow && !awaits_end => retry_while_running(&reason, read_once, is_running),
+        part => part,
     }
 }
 

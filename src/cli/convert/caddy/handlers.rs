@@ -212,38 +212,7 @@ impl Converter<'_> {
         args: &[&str],
         state: &mut State<'_>,
     ) -> Result<Action, Unsupported> {
-        let (mut backend, mut scheme) = (Backend::default(), "http");
-        for transport in directive.children("transport") {
-            if transport.first() != "http" {
-                return unsupported("backends must speak HTTP; its requests get 501");
-            }
-            self.options(transport, |option| {
-                match (&*option.name, option.first()) {
-                    ("tls", _) => scheme = "https",
-                    ("versions", "h2c") => scheme = "h2c",
-                    ("versions", _) => {}
-                    _ => return unknown(),
-                }
-                Ok(())
-            });
-        }
-        for address in
-            args.iter().copied().chain(directive.children("to").flat_map(Directive::args))
-        {
-            let address = state.constant(address)?;
-            backend.add(
-                match address.strip_prefix("unix/") {
-                    Some(path) => format!("unix:{path}"),
-                    None if address.contains("://") => address,
-                    None if address.starts_with(':') => format!("{scheme}://localhost{address}"),
-                    None => format!(
-                        "{}://{address}",
-                        if address.ends_with(":443") { "https" } else { scheme }
-                    ),
-                },
-                1,
-            )?;
-        }
+        let mut backend = self.upstreams(directive, args, state)?;
         let Some((first, _)) = backend.servers.first().cloned() else {
             return unsupported("it has no fixed upstream");
         };
@@ -291,6 +260,48 @@ impl Converter<'_> {
             }
         }
         Ok(action)
+    }
+
+    /// Collects the upstream addresses of a `reverse_proxy`, with the scheme of its `transport`.
+    fn upstreams(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &State<'_>,
+    ) -> Result<Backend, Unsupported> {
+        let (mut backend, mut scheme) = (Backend::default(), "http");
+        for transport in directive.children("transport") {
+            if transport.first() != "http" {
+                return unsupported("backends must speak HTTP; its requests get 501");
+            }
+            self.options(transport, |option| {
+                match (&*option.name, option.first()) {
+                    ("tls", _) => scheme = "https",
+                    ("versions", "h2c") => scheme = "h2c",
+                    ("versions", _) => {}
+                    _ => return unknown(),
+                }
+                Ok(())
+            });
+        }
+        for address in
+            args.iter().copied().chain(directive.children("to").flat_map(Directive::args))
+        {
+            let address = state.constant(address)?;
+            backend.add(
+                match address.strip_prefix("unix/") {
+                    Some(path) => format!("unix:{path}"),
+                    None if address.contains("://") => address,
+                    None if address.starts_with(':') => format!("{scheme}://localhost{address}"),
+                    None => format!(
+                        "{}://{address}",
+                        if address.ends_with(":443") { "https" } else { scheme }
+                    ),
+                },
+                1,
+            )?;
+        }
+        Ok(backend)
     }
 
     fn file_server(

@@ -35,33 +35,7 @@ impl Converter<'_> {
             None => address.split_at(address.find('/').unwrap_or(address.len())),
         };
         let uri: Text = [Piece::Literal(uri.into())].into_iter().chain(target).collect();
-        let own = scope.levels.iter().rev().find(|level| level.name == "location");
-        let path = match (uri.constant(), own.map(|own| kind_of(own))) {
-            (Some(""), _) => path.clone(),
-            _ if uri.0 == [Piece::Path, Piece::Query] && pass.first().contains("request_uri") => {
-                PathChange::Unchanged
-            }
-            (Some(uri), Some((Kind::Prefix | Kind::PrefixBeforeRegex | Kind::Exact, prefix)))
-                if !pass.first().contains('$') && !uri.contains('?') =>
-            {
-                // After `rewrite ... break`, nginx ignores the URI.
-                let is_kept = uri == prefix
-                    || *path != PathChange::Unchanged
-                        && !path.results()?.is_subset(&PathSet::prefix(prefix)?);
-                if is_kept {
-                    path.clone()
-                } else {
-                    path.then(PathChange::Prefix { from: encode(prefix), to: uri.into() })?
-                }
-            }
-            _ => {
-                if !uri.0.contains(&Piece::Query) {
-                    self.report
-                        .note(pass, "the backend also gets the query, which nginx drops here");
-                }
-                path.then(PathChange::to(scope.captures.as_deref(), &uri)?)?
-            }
-        };
+        let path = self.backend_path(scope, pass, path, &uri)?;
         let handler = Handler::Proxy(self.backend(scope, scheme, server)?);
         let mut action = Action {
             path,
@@ -95,6 +69,43 @@ impl Converter<'_> {
                 self.report.check(timeout, seconds(timeout.first())).unwrap_or(0).max(*longest);
         }
         Ok(action)
+    }
+
+    /// Applies the URI of a `proxy_pass` to `path`, the result of the rewrites before it.
+    fn backend_path(
+        &self,
+        scope: &Scope<'_>,
+        pass: &Directive,
+        path: &PathChange,
+        uri: &Text,
+    ) -> Result<PathChange, Unsupported> {
+        let own = scope.levels.iter().rev().find(|level| level.name == "location");
+        Ok(match (uri.constant(), own.map(|own| kind_of(own))) {
+            (Some(""), _) => path.clone(),
+            _ if uri.0 == [Piece::Path, Piece::Query] && pass.first().contains("request_uri") => {
+                PathChange::Unchanged
+            }
+            (Some(uri), Some((Kind::Prefix | Kind::PrefixBeforeRegex | Kind::Exact, prefix)))
+                if !pass.first().contains('$') && !uri.contains('?') =>
+            {
+                // After `rewrite ... break`, nginx ignores the URI.
+                let is_kept = uri == prefix
+                    || *path != PathChange::Unchanged
+                        && !path.results()?.is_subset(&PathSet::prefix(prefix)?);
+                if is_kept {
+                    path.clone()
+                } else {
+                    path.then(PathChange::Prefix { from: encode(prefix), to: uri.into() })?
+                }
+            }
+            _ => {
+                if !uri.0.contains(&Piece::Query) {
+                    self.report
+                        .note(pass, "the backend also gets the query, which nginx drops here");
+                }
+                path.then(PathChange::to(scope.captures.as_deref(), uri)?)?
+            }
+        })
     }
 
     fn backend(
