@@ -94,7 +94,7 @@ fn a_failed_rerun_still_counts_beyond_the_history_limit() {
 fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
     let mut harness = Harness::new(&[
         job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1"),
-        job("load", "dependsOn: [etl], waitFor: {interval: 30s, timeout: 6h}"),
+        job("load", "dependsOn: [etl]"),
     ]);
     assert_eq!(backfill(&mut harness, None), "29");
     harness.end("etl", Succeeded);
@@ -107,6 +107,26 @@ fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
         harness.end(&oldest, Succeeded);
         assert_eq!(running_days(&harness), expected);
     }
+}
+
+#[test]
+fn a_step_of_a_backfill_neither_replaces_nor_is_replaced() {
+    let mut harness = Harness::new(&[
+        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 2"),
+        job("load", "dependsOn: [etl], concurrencyPolicy: Replace"),
+    ]);
+    harness.after(2 * 3_600);
+    harness.end("etl", Succeeded);
+    assert_eq!(backfill(&mut harness, None), "01 29");
+    assert_eq!(harness.end("etl", Succeeded), "load");
+    let states = harness.scheduler.run_list(Some("load")).into_iter().map(|run| run.state);
+    assert_eq!(states.collect::<Vec<_>>(), ["Waiting", "Running"]);
+    assert_eq!(harness.end("load", Succeeded), "load etl");
+    harness.end("etl", Succeeded);
+    harness.run("etl");
+    harness.end("etl", Succeeded);
+    let states = harness.scheduler.run_list(Some("load")).into_iter().map(|run| run.state);
+    assert_eq!(states.collect::<Vec<_>>(), ["Waiting", "Waiting", "Running", "Succeeded"]);
 }
 
 #[test]

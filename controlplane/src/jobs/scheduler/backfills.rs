@@ -163,6 +163,11 @@ impl Scheduler {
         }
     }
 
+    /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
+    pub(super) fn is_backfill(&self, id: RunId) -> bool {
+        self.state.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
+    }
+
     /// Adds an active run of a backfill to the index of such runs.
     pub(super) fn index_backfill(&mut self, id: RunId) {
         let run = self

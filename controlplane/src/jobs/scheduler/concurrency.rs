@@ -20,8 +20,7 @@ enum Limit {
     Job(JobName),
     /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
     Graph(JobName),
-    /// Like `Graph`, but without the graph runs of backfills, for a graph with `waitFor`. Such a
-    /// run of a backfill may wait for a day, and must not hold up other runs meanwhile.
+    /// Like `Graph`, but without the graph runs of backfills, which must not hold up other runs.
     RegularGraph(JobName),
     Pool(Arc<str>),
 }
@@ -103,15 +102,24 @@ impl Scheduler {
     }
 
     /// The concurrency limits in which the unfinished graph run that begins with `first` holds a
-    /// slot. The run waits only for the last one.
+    /// slot.
     fn graph_limits(&self, first: RunId) -> impl Iterator<Item = Limit> + use<> {
-        let is_limited =
-            |run: &Run| self.known(&run.job).is_some_and(|it| it.spec.active.max_runs.is_some());
-        let root = self.state.run(first).filter(|run| run.open && is_limited(run));
-        let all = root.map(|run| Limit::Graph(run.job.clone()));
-        let has_wait_for = |run: &Run| self.graphs.get(&run.job).is_some_and(|it| it.has_wait_for);
-        let regular = root.filter(|run| run.cause != Cause::Backfill && has_wait_for(run));
-        all.into_iter().chain(regular.map(|run| Limit::RegularGraph(run.job.clone())))
+        let limit = self.admission_limit(first);
+        let shared_with_backfills = match &limit {
+            Some(Limit::RegularGraph(job)) => Some(Limit::Graph(job.clone())),
+            _ => None,
+        };
+        limit.into_iter().chain(shared_with_backfills)
+    }
+
+    /// The limit in which the graph run that begins with `first` needs a free slot to start.
+    fn admission_limit(&self, first: RunId) -> Option<Limit> {
+        let root = self.state.run(first).filter(|run| run.open)?;
+        self.known(&root.job)?.spec.active.max_runs?;
+        Some(match root.cause {
+            Cause::Backfill => Limit::Graph(root.job.clone()),
+            _ => Limit::RegularGraph(root.job.clone()),
+        })
     }
 
     fn free_slots(&self, limit: &Limit) -> usize {
@@ -186,7 +194,7 @@ impl Scheduler {
         // Later steps and repeated runs never wait for their graph's limit, which could deadlock with `Forbid`.
         let is_new = run.tries.is_none() && !matches!(run.cause, Cause::After(_));
         let first = run.batch(id);
-        let graph = is_new.then(|| self.graph_limits(first).last()).flatten().filter(|limit| {
+        let graph = is_new.then(|| self.admission_limit(first)).flatten().filter(|limit| {
             self.slots.holders.get(limit).is_none_or(|holders| !holders.contains(&first))
         });
         graph.into_iter().chain(self.attempt_limits(&run.job)).find(|it| self.free_slots(it) == 0)

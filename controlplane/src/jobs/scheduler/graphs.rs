@@ -32,8 +32,6 @@ pub(super) struct Graph {
     /// Whether the graph uses `workspace` or `withItemsFrom`, which workers of earlier releases do
     /// not support.
     pub(super) uses_pipelines: bool,
-    /// Whether any step has `waitFor`.
-    pub(super) has_wait_for: bool,
 }
 
 /// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
@@ -90,10 +88,9 @@ pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
         let users = members.iter().filter(|spec| has_workspace && can_use_workspace(spec));
         let demands = users.map(|spec| Demand::of(spec)).collect();
         let uses_pipelines = has_workspace || !lists.is_empty();
-        let has_wait_for = members.iter().any(|spec| spec.pipeline.wait_for.is_some());
         Some((
             first.name.clone(),
-            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines, has_wait_for }),
+            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines }),
         ))
     };
     specs.iter().filter(is_first).filter_map(graph).collect()

@@ -37,7 +37,7 @@ impl Scheduler {
         }
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
-        let older: Vec<RunId> = match replaces {
+        let mut older: Vec<RunId> = match replaces {
             true => self.state.runs_of(job).active.iter().copied().collect(),
             false => Vec::new(),
         };
@@ -57,6 +57,8 @@ impl Scheduler {
             self.watch_deadline(run);
         }
         self.split_for_workers(first);
+        // A step of a backfill is for another day, so it neither replaces a run nor is replaced.
+        older.retain(|old| !self.is_backfill(*old) && !self.is_backfill(first));
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
         }

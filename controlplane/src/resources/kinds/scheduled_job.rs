@@ -173,7 +173,7 @@ static SPEC: &[Field] = &[
         "maxActiveRuns",
         FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of runs at the same time; each item counts. On the first job of a graph \
-         it also limits the runs of the whole graph.",
+         it also limits the runs of the whole graph, but other runs may pass those of a backfill.",
     ),
     optional(
         "pool",
