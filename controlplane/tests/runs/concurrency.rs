@@ -62,6 +62,20 @@ fn a_backfill_of_a_graph_obeys_its_limit_and_can_be_cancelled() {
     assert_eq!(backfill(&mut harness, "load"), 4, "all but the day that has succeeded");
 }
 
+#[test]
+fn all_items_of_a_first_job_start_once_their_graph_has_a_slot() {
+    let mut harness = Harness::new(&[
+        job("load", "withItems: [a, b], maxActiveRuns: 1"),
+        job("report", "dependsOn: [load]"),
+    ]);
+    harness.run("load");
+    harness.run("load");
+    for step in ["load", "load", "report"].repeat(2) {
+        assert_eq!(harness.after(0), step);
+        harness.end(step, Succeeded);
+    }
+}
+
 /// For any order of completions, no limit is exceeded, no slot stays unused, and all runs end.
 #[test]
 fn limits_hold_in_random_histories() {

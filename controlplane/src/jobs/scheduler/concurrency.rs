@@ -34,6 +34,9 @@ pub(super) struct Slots {
     parked: BTreeMap<Limit, BTreeSet<(Rank, RunId)>>,
     /// The limits that may have a free slot for a parked run.
     released: BTreeSet<Limit>,
+    /// The graph runs that have just taken a slot, and whose first job has items. The items share
+    /// that slot, so the parked ones must be queued again.
+    admitted: Vec<RunId>,
 }
 
 /// An attempt of a deleted job. It keeps its slots until its worker reports its end.
@@ -56,6 +59,10 @@ impl Slots {
             }
             self.released.insert(limit);
         }
+    }
+
+    fn holds(&self, limit: &Limit, run: RunId) -> bool {
+        self.holders.get(limit).is_some_and(|holders| holders.contains(&run))
     }
 
     fn used(&self, limit: &Limit) -> usize {
@@ -142,6 +149,11 @@ impl Scheduler {
 
     fn count_graph(&mut self, step: RunId) {
         let Some(first) = self.state.run(step).map(|run| run.graph(step)) else { return };
+        let has_items = self.state.run(first).is_some_and(|root| root.part.is_some());
+        if has_items && self.admission_limit(first).is_some_and(|it| !self.slots.holds(&it, first))
+        {
+            self.slots.admitted.push(first);
+        }
         self.graph_limits(first).for_each(|limit| self.slots.set(limit, first, true));
     }
 
@@ -194,9 +206,8 @@ impl Scheduler {
         // Later steps and repeated runs never wait for their graph's limit, which could deadlock with `Forbid`.
         let is_new = run.tries.is_none() && !matches!(run.cause, Cause::After(_));
         let first = run.batch(id);
-        let graph = is_new.then(|| self.admission_limit(first)).flatten().filter(|limit| {
-            self.slots.holders.get(limit).is_none_or(|holders| !holders.contains(&first))
-        });
+        let graph = is_new.then(|| self.admission_limit(first)).flatten();
+        let graph = graph.filter(|limit| !self.slots.holds(limit, first));
         graph.into_iter().chain(self.attempt_limits(&run.job)).find(|it| self.free_slots(it) == 0)
     }
 
@@ -224,7 +235,9 @@ impl Scheduler {
 
     /// Queues parked runs for the free slots, and returns whether there was any.
     fn unpark(&mut self, runs_per_slot: usize) -> bool {
-        let mut runs = Vec::new();
+        let admitted = std::mem::take(&mut self.slots.admitted);
+        let items = admitted.into_iter().flat_map(|first| self.batch(first));
+        let mut runs: Vec<RunId> = items.filter(|id| self.waits(*id)).collect();
         for limit in std::mem::take(&mut self.slots.released) {
             let Some(mut parked) = self.slots.parked.remove(&limit) else { continue };
             let (before, free) = (runs.len(), self.free_slots(&limit));

@@ -140,7 +140,7 @@ impl Scheduler {
 
     /// The active runs that `withItems` or `everyNode` created together with `id`, or only `id`
     /// itself.
-    fn batch(&self, id: RunId) -> Vec<RunId> {
+    pub(super) fn batch(&self, id: RunId) -> Vec<RunId> {
         let Some(run) = self.state.run(id) else { return Vec::new() };
         let first = run.batch(id);
         let is_same =
