@@ -1,10 +1,14 @@
 //! Tests of backfills that repeat runs or give way to others, and of runs that wait for a worker.
 
-use controlplane::jobs::Ending::{Failed, Succeeded};
-use controlplane::jobs::Rerun;
+use std::collections::HashSet;
+
+use controlplane::jobs::Ending::{Cancelled, Failed, Succeeded};
+use controlplane::jobs::{Launch, Rerun};
 use controlplane::schedule::Variables;
+use jiff::SignedDuration;
 
 use super::at;
+use super::crashes::seeds;
 use super::harness::{Harness, job};
 
 /// Backfills the last three days of 2026, and returns the days of the running attempts.
@@ -87,6 +91,90 @@ fn a_failed_rerun_still_counts_beyond_the_history_limit() {
         harness.scheduler.backfill("report", range, None, harness.now).expect("a valid range");
         assert_eq!(harness.after(0), "");
         assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), "29 30 31");
+    }
+}
+
+/// Backfills, reruns and cancels three days in a random order. A run with `waitFor.jobs` must
+/// start only if the last step has succeeded in the latest requested run of its day.
+#[test]
+fn only_the_latest_rerun_counts_in_random_histories() {
+    let range = (at("2026-12-29T00:00:00Z"), at("2026-12-31T23:00:00Z"));
+    for seed in seeds(150) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let steps = &["etl", "clean", "load"][..rng.usize(1..=3)];
+        let last = steps[steps.len() - 1];
+        let history = format!("successfulJobsHistoryLimit: {}", rng.u8(..4));
+        let mut documents = vec![
+            job(
+                "etl",
+                &format!("schedule: '0 2 * * *', maxActiveRuns: {}, {history}", rng.u8(1..4)),
+            ),
+            job("report", &format!("schedule: '0 3 * * *', waitFor: {{jobs: [{last}]}}")),
+        ];
+        let dependent =
+            |pair: &[&str]| job(pair[1], &format!("dependsOn: [{}], {history}", pair[0]));
+        documents.extend(steps.windows(2).map(dependent));
+        let mut harness = Harness::new(&documents);
+        let mut loaded = HashSet::new();
+        for turn in 0..120 {
+            let is_calm = turn >= 50;
+            let (scheduler, now) = (&mut harness.scheduler, harness.now);
+            match if is_calm { [0, 2, 9][turn % 3] } else { rng.u8(..12) } {
+                0 | 1 => {
+                    let reruns = [Some(Rerun::Failed), None, Some(Rerun::All)];
+                    let rerun = reruns[if is_calm { 0 } else { rng.usize(..3) }];
+                    for id in scheduler.backfill("etl", range, rerun, now).expect("a range") {
+                        loaded.remove(&scheduler.state().run(id).expect("a run").scheduled);
+                    }
+                }
+                2 => _ = scheduler.backfill("report", range, Some(Rerun::All), now),
+                3 => _ = scheduler.cancel_all("etl", rng.bool(), now),
+                4 => harness.fail_over(),
+                _ if harness.running.is_empty() => {}
+                _ => {
+                    let Launch { spec, scheduled, .. } = harness.running[0].clone();
+                    let endings = [Succeeded, Succeeded, Succeeded, Failed];
+                    let ending = endings[if is_calm { 0 } else { rng.usize(..4) }];
+                    loaded
+                        .extend((*spec.name == *last && ending == Succeeded).then_some(scheduled));
+                    harness.end(&spec.name, ending);
+                }
+            }
+            harness.after(0);
+            while let Some(report) = harness.running.iter().find(|it| *it.spec.name == *"report") {
+                let awaited = report.scheduled - SignedDuration::from_hours(1);
+                assert!(loaded.contains(&awaited), "turn {turn}: {awaited} is not loaded");
+                harness.end("report", Succeeded);
+            }
+        }
+        assert_eq!(loaded.len(), 3, "`--rerun failed` completes every day");
+        assert!(harness.scheduler.state().runs_of("report").active.is_empty());
+    }
+}
+
+#[test]
+fn a_backfill_repeats_the_days_of_a_cancelled_rerun() {
+    let mut harness = Harness::new(&[job("etl", "schedule: '0 2 * * *', maxActiveRuns: 2")]);
+    backfill(&mut harness, None);
+    (0..3).for_each(|_| _ = harness.end("etl", Succeeded));
+    assert_eq!(backfill(&mut harness, Some(Rerun::All)), "29 30");
+    harness.scheduler.cancel_all("etl", true, harness.now).expect("the job");
+    (0..2).for_each(|_| _ = harness.end("etl", Cancelled));
+    assert_eq!(backfill(&mut harness, None), "29 30");
+    harness.end("etl", Succeeded);
+    assert_eq!(running_days(&harness), "30 31");
+}
+
+#[test]
+fn a_success_that_crosses_the_cancellation_of_its_graph_is_cancelled() {
+    let mut harness = Harness::new(&[job("etl", ""), job("load", "dependsOn: [etl]")]);
+    for (steps, ending) in [(&["etl"][..], Cancelled), (&["etl", "load"], Succeeded)] {
+        let (last, earlier) = steps.split_last().expect("a step");
+        harness.run("etl");
+        earlier.iter().for_each(|step| _ = harness.end(step, Succeeded));
+        harness.scheduler.cancel_all("etl", false, harness.now).expect("the job");
+        assert_eq!(harness.end(last, Succeeded), "");
+        assert_eq!(harness.newest(last).0, Some(ending));
     }
 }
 

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
+use super::cancellation::BACKFILL_CANCELLED;
 use super::request_error::{RequestError, UnknownJob};
 use crate::jobs::state::{Cause, Run, RunId};
 use crate::schedule::launch::just_before;
@@ -37,8 +38,8 @@ struct InstantsInHistory {
 }
 
 impl Scheduler {
-    /// Starts the missing runs between `from` and `to`, inclusive, and repeats those that `rerun`
-    /// selects. The new runs replace failed ones in the history.
+    /// Starts the missing and cancelled backfill runs between `from` and `to`, inclusive, and
+    /// repeats those that `rerun` selects. The new runs replace failed ones in the history.
     ///
     /// # Errors
     /// When the job cannot be backfilled, or the range is invalid or too long.
@@ -68,10 +69,12 @@ impl Scheduler {
         if from > to {
             return Err(RequestError::ReversedRange { from, to });
         }
-        self.forget_cancelled_backfills(&name, (from, to));
         let mut instants = self.instants_in_history(&name);
         if rerun.is_none() {
-            instants.failed.clear();
+            let is_cancelled = |id: &RunId| {
+                self.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
+            };
+            instants.failed.retain(|_, runs| runs.iter().any(is_cancelled));
         }
         // The range may predate the job.
         let schedule = schedule.since_before(from);
@@ -127,9 +130,8 @@ impl Scheduler {
     }
 
     fn instants_in_history(&self, job: &JobName) -> InstantsInHistory {
-        let steps = self.graphs.get(job).map_or(std::slice::from_ref(job), |graph| &graph.jobs);
         let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
-        for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
+        for id in self.steps_of(job).iter().flat_map(|step| self.state.runs_of(step).all()) {
             let run = self
                 .state
                 .run(id)

@@ -5,43 +5,16 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::history::OldestSuccesses;
 use super::missed::is_new;
 use super::request_error::UnknownJob;
 use crate::jobs::state::{Cause, Change, RunId};
-use crate::schedule::JobName;
 
 /// The status message of a run that `backfill --cancel` has ended. The next backfill recognizes
 /// such runs by this stored text, and repeats them.
-const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
+pub(super) const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
 
 impl Scheduler {
-    /// Drops the runs in a period that `backfill --cancel` has ended, so that the next backfill
-    /// repeats them.
-    pub(super) fn forget_cancelled_backfills(
-        &mut self,
-        job: &JobName,
-        (from, to): (Timestamp, Timestamp),
-    ) {
-        let graph = self.graphs.get(job).cloned();
-        let steps = graph.as_ref().map_or(std::slice::from_ref(job), |graph| &graph.jobs);
-        let first_if_cancelled = |id: RunId| {
-            let run = self.state.run(id).filter(|run| (from..=to).contains(&run.scheduled))?;
-            (run.detail == BACKFILL_CANCELLED).then(|| run.graph(id))
-        };
-        let ended = steps.iter().flat_map(|step| &self.state.runs_of(step).ended).copied();
-        let firsts: BTreeSet<RunId> = ended.filter_map(first_if_cancelled).collect();
-        for first in firsts {
-            if let Some(graph) = &graph {
-                self.forget_graph_run(graph, first);
-                continue;
-            }
-            let runs = self.runs_in_graph(job, first);
-            if runs.iter().all(|id| self.state.runs_of(job).ended.contains(id)) {
-                runs.into_iter().for_each(|id| self.forget(id));
-            }
-        }
-    }
-
     /// Cancels the active runs of a job and the later steps of their graphs. Returns these runs.
     ///
     /// # Errors
@@ -53,8 +26,9 @@ impl Scheduler {
         now: Timestamp,
     ) -> Result<Vec<RunId>, UnknownJob> {
         let job = self.name(job)?;
-        let graph = self.graphs.get(&job).cloned();
-        let steps = graph.as_ref().map_or(std::slice::from_ref(&job), |graph| &graph.jobs);
+        // A graph run that is between two steps has no run to record the cancellation in.
+        self.settle(now);
+        let steps = self.steps_of(&job).to_vec();
         let mut runs = Vec::new();
         let (mut firsts, mut started) = (BTreeSet::new(), BTreeSet::new());
         for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
@@ -71,18 +45,28 @@ impl Scheduler {
             runs.extend(run.ending().is_none().then_some((id, first)));
         }
         firsts.into_iter().for_each(|first| self.record(Change::Open(first, false)));
+        let mut successes = OldestSuccesses::new();
         for (id, first) in &runs {
-            if started.contains(first) {
-                let reason =
-                    if only_backfills { BACKFILL_CANCELLED } else { "cancelled on request" };
-                self.stop(*id, reason.into(), now);
+            let has_started = started.contains(first);
+            if has_started && !only_backfills {
+                self.stop(*id, "cancelled on request".into(), now);
+            } else if has_started || self.supersedes_success(*id, &mut successes) {
+                self.stop(*id, BACKFILL_CANCELLED.into(), now);
             } else {
                 // Without a trace in the history, the next backfill starts this instant again.
                 self.record(Change::Forget(*id));
             }
         }
         self.has_changed(&job);
-        self.ended_jobs.extend(steps.iter().cloned());
+        self.ended_jobs.extend(steps);
         Ok(runs.into_iter().map(|(id, _)| id).collect())
+    }
+
+    /// Whether [`Self::cancel_all`] has closed the graph run of a run before all its steps started.
+    pub(super) fn is_graph_cut_short(&self, id: RunId) -> bool {
+        let Some(first) = self.state.run(id).map(|run| run.graph(id)) else { return false };
+        let has_no_run = |step| self.runs_in_graph(step, first).is_empty();
+        self.state.run(first).is_some_and(|root| !root.open)
+            && self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_no_run))
     }
 }

@@ -103,6 +103,11 @@ impl Scheduler {
         self.graphs.get(&first.job).map(|graph| &**graph)
     }
 
+    /// The jobs of the dependency graph that begins with `root`, or only `root` if it begins none.
+    pub(super) fn steps_of<'a>(&'a self, root: &'a JobName) -> &'a [JobName] {
+        self.graphs.get(root).map_or(std::slice::from_ref(root), |graph| &graph.jobs)
+    }
+
     /// Re-evaluates all unfinished runs of dependency graphs, since a step that one of them waits
     /// for may have been deleted.
     pub(super) fn review_open_graphs(&mut self) {

@@ -3,7 +3,7 @@
 //! A graph run with a failed step is kept or dropped as a whole: `job run --again` needs all its
 //! steps, and `backfill` must repeat it once it is gone.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 
@@ -15,13 +15,18 @@ use crate::jobs::state::{Change, Ending, Run, RunId};
 use crate::schedule::JobName;
 
 /// Maps each failed dependency graph run, identified by its root job's run, to whether a failed
-/// step is still within its job's history limit.
+/// step is still within its job's history limit. A running step counts as one, since it may fail.
 type FailedGraphRuns = HashMap<RunId, bool>;
+
+/// A cache for [`Scheduler::supersedes_success`]. For each root job, it has the oldest successful
+/// run of any step by scheduled time.
+pub(super) type OldestSuccesses = HashMap<JobName, BTreeMap<Timestamp, RunId>>;
 
 impl Scheduler {
     /// Applies the history limits of these jobs.
     pub(super) fn trim<'a>(&mut self, jobs: impl IntoIterator<Item = &'a JobName>) {
         let mut failures: HashMap<JobName, FailedGraphRuns> = HashMap::new();
+        let mut successes = OldestSuccesses::new();
         for job in jobs {
             let (history, next_expiry) = self.history(job);
             next_expiry.into_iter().for_each(|at| self.expiries.insert(at, job));
@@ -39,7 +44,7 @@ impl Scheduler {
                     self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
                 let Some(graph) = graph else {
                     let has_failed = self.state.run(id).is_some_and(Run::has_failed);
-                    if !(has_failed && self.supersedes_success(id, std::slice::from_ref(job))) {
+                    if !(has_failed && self.supersedes_success(id, &mut successes)) {
                         self.forget(id);
                     }
                     continue;
@@ -50,7 +55,7 @@ impl Scheduler {
                 match failed.get(&first).copied() {
                     None => self.forget(id),
                     Some(true) => {}
-                    Some(false) if self.supersedes_success(id, &graph.jobs) => {
+                    Some(false) if self.supersedes_success(id, &mut successes) => {
                         failed.insert(first, true);
                     }
                     Some(false) => self.forget_graph_run(&graph, first),
@@ -93,21 +98,32 @@ impl Scheduler {
             || self.workspaces.contains_key(&run.graph(id))
     }
 
-    /// Whether a run belongs to a backfill, and the history has an earlier success of one of `steps`
-    /// in the same period. A failed rerun must stay as long as that success, which would otherwise
-    /// count again for `waitFor.jobs` and for `backfill`.
-    fn supersedes_success(&self, id: RunId, steps: &[JobName]) -> bool {
+    /// Whether a run belongs to a backfill, and the history has an earlier success of a step of its
+    /// graph in the same period. A failed or cancelled rerun must stay as long as that success,
+    /// which would otherwise count again for `waitFor.jobs` and for `backfill`.
+    pub(super) fn supersedes_success(&self, id: RunId, cache: &mut OldestSuccesses) -> bool {
         let run = self.state.run(id).filter(|run| self.belongs_to_backfill(id, run));
-        let Some((run, root)) = run.zip(steps.first()) else { return false };
+        let Some(run) = run else { return false };
         let (first, at) = (run.graph(id), run.scheduled);
+        let root = &self.state.run(first).unwrap_or(run).job;
         let known = self.known(root);
         let next = known.and_then(|it| it.schedule?.since_before(at).next(&it.spec.zone, at));
-        let is_in_period =
-            |time: Timestamp| time == at || next.is_some_and(|next| at < time && time < next);
-        let earlier = steps.iter().flat_map(|step| self.state.runs_of(step).ended.range(..first));
-        earlier
-            .filter_map(|id| self.state.run(*id))
-            .any(|run| run.ending() == Some(Ending::Succeeded) && is_in_period(run.scheduled))
+        let is_in_period = |time: Timestamp| time == at || next.is_some_and(|next| time < next);
+        let successes = cache.entry(root.clone()).or_insert_with(|| self.oldest_successes(root));
+        let mut in_period = successes.range(at..).take_while(|(time, _)| is_in_period(**time));
+        in_period.any(|(_, success)| *success < first)
+    }
+
+    fn oldest_successes(&self, root: &JobName) -> BTreeMap<Timestamp, RunId> {
+        let mut oldest = BTreeMap::new();
+        for &id in self.steps_of(root).iter().flat_map(|step| &self.state.runs_of(step).ended) {
+            let success = self.state.run(id).filter(|run| run.ending() == Some(Ending::Succeeded));
+            if let Some(run) = success {
+                let known = oldest.entry(run.scheduled).or_insert(id);
+                *known = id.min(*known);
+            }
+        }
+        oldest
     }
 
     fn failed_runs(&self, graph: &Graph) -> FailedGraphRuns {
@@ -117,12 +133,18 @@ impl Scheduler {
                 *failed.entry(run.graph(id)).or_default() |= is_within_limit;
             }
         }
+        // `cancel --all` closes a graph run before its running steps have ended.
+        let running = graph.jobs.iter().filter_map(|job| self.running.get(job));
+        for batch in running.flat_map(BTreeMap::keys) {
+            let first = self.state.run(*batch).map_or(*batch, |run| run.graph(*batch));
+            failed.insert(first, true);
+        }
         failed
     }
 
     /// Drops all steps of a failed dependency graph run, and marks its scheduled time as not run,
     /// so that a backfill repeats it.
-    pub(super) fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
+    fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
         let steps: Vec<RunId> =
             graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();
         let is_needed = |id: &RunId| {

@@ -107,7 +107,8 @@ impl Scheduler {
         let Some(known) = self.known(&run.job) else { return self.end(id, ending, detail, now) };
         let spec = &known.spec;
         let again = match ending {
-            Ending::Succeeded => None,
+            // A success that crossed a cancellation must not make its graph run look complete.
+            Ending::Succeeded if !run.cancelled || !self.is_graph_cut_short(id) => None,
             _ if run.cancelled => {
                 let reason = run.detail.clone();
                 return self.end(id, Ending::Cancelled, reason, now);

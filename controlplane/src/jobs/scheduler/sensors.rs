@@ -186,8 +186,8 @@ impl Scheduler {
     }
 
     /// Whether a run of `job` scheduled within `period` has ended without a failure, for all its
-    /// `withItems` items. A run does not count once its scheduled time is being rerun. `root` is
-    /// the root job of `job`'s dependency graph.
+    /// `withItems` items. A run does not count once a rerun of its scheduled time was requested,
+    /// even if that is cancelled. `root` is the root job of `job`'s dependency graph.
     fn has_succeeded(&self, job: &JobName, root: &JobName, period: AwaitedPeriod) -> bool {
         let runs_of = |job: &str| {
             let runs =
@@ -211,19 +211,17 @@ impl Scheduler {
         }
         let is_rerun = |(at, batch): (Timestamp, RunId)| {
             runs_of(root).any(|(id, run)| {
-                let has_never_started = run.ending().is_some() && run.tries.is_none();
                 let is_same_time = run.scheduled == at || Some(run.scheduled) == period.instant;
-                is_same_time
-                    && run.cause == Cause::Backfill
-                    && run.batch(id) > batch
-                    && !has_never_started
+                is_same_time && run.cause == Cause::Backfill && run.batch(id) > batch
             })
         };
-        // A finished instant that has left the history had no failure.
+        // A graph run stays in the history if it has a failure or was cancelled before `job` ran.
         let has_left_history = |at: Timestamp| {
+            let is_complete = |run: &Run| !run.open && run.ending().is_some() && !run.has_failed();
+            let mut graph_runs = self.steps_of(root).iter().flat_map(|step| runs_of(step));
             done.around(at).is_some()
                 && runs_of(job).all(|(_, run)| run.scheduled != at)
-                && runs_of(root).all(|(_, run)| run.scheduled != at || !run.open)
+                && graph_runs.all(|(_, run)| run.scheduled != at || is_complete(run))
         };
         batches.into_iter().any(|(batch, is_success)| is_success && !is_rerun(batch))
             || period.instant.is_some_and(has_left_history)
