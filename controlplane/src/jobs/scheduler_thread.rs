@@ -244,9 +244,8 @@ impl<L: Log> SchedulerThread<L> {
     /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.
     fn report_ended_runs(&self) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
-        for EndedRun { job, run, ending, detail } in self.scheduler.ended_runs() {
-            let batch = self.scheduler.state().run(*run).map_or(*run, |it| it.batch(*run));
-            results.record(job, &RunEnd { run: *run, batch, ending: *ending, detail }, now);
+        for EndedRun { job, run, batch, ending, detail } in self.scheduler.ended_runs() {
+            results.record(job, &RunEnd { run: *run, batch: *batch, ending: *ending, detail }, now);
             if ending.is_failure() {
                 tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
             }

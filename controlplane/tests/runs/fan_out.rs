@@ -43,6 +43,18 @@ fn only_failed_items_are_repeated_and_all_are_collected_in_order() {
 }
 
 #[test]
+fn an_ended_item_names_its_batch_after_it_has_left_the_history() {
+    let mut harness =
+        Harness::new(&[job("each", "withItems: [a, b], successfulJobsHistoryLimit: 0")]);
+    harness.run("each");
+    harness.end("each", Failed);
+    harness.end("each", Succeeded);
+    let ended = &harness.scheduler.ended_runs()[0];
+    assert!(harness.scheduler.state().run(ended.run).is_none());
+    assert_eq!((ended.run, ended.batch), (RunId(2), RunId(1)));
+}
+
+#[test]
 fn items_obey_max_active_runs_and_pools() {
     for (fields, expected) in [("maxActiveRuns: 2", ["1 2", "2 3"]), ("pool: db", ["1", "2"])] {
         let mut harness = after_list(fields, "[1, 2, 3]");

@@ -52,6 +52,8 @@ pub struct EndedRun {
     pub job: JobName,
     /// The run's number.
     pub run: RunId,
+    /// The first of the runs that `withItems` or `everyNode` created together with this one.
+    pub batch: RunId,
     /// How the run ended.
     pub ending: Ending,
     /// The cause of the run's failure, if it failed.

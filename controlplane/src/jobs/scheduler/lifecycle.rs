@@ -186,14 +186,11 @@ impl Scheduler {
 
     pub(super) fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
         self.counts.ended[ending as usize] += 1;
-        let job = self.state.run(run).map(|run| run.job.clone());
-        job.iter().for_each(|job| self.waiters.wake(job));
-        self.ended_runs.0.extend(job.map(|job| EndedRun {
-            job,
-            run,
-            ending,
-            detail: detail.clone(),
-        }));
+        if let Some(ended) = self.state.run(run) {
+            let (job, batch) = (ended.job.clone(), ended.batch(run));
+            self.waiters.wake(&job);
+            self.ended_runs.0.push(EndedRun { job, run, batch, ending, detail: detail.clone() });
+        }
         let reported = self.take_result(run);
         let result = self.stored_result(run, &reported);
         self.record(Change::End { run, ending, at, detail, result });
