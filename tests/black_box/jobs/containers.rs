@@ -12,7 +12,7 @@ use support::{Node, eventually, root};
 use super::cluster::{SOON, command, lines, start, states};
 use super::light_workers::{SECRET, logs, run};
 
-fn job(name: &str, command: &str) -> String {
+pub(super) fn job(name: &str, command: &str) -> String {
     format!(
         "---\napiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
          spec: {{command: {{{command}}}}}\n"

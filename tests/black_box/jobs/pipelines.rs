@@ -1,7 +1,7 @@
 //! Runs the examples of `docs/jobs/pipelines.md`. The backup example uses a real Podman.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -11,6 +11,7 @@ use support::light_worker::{LightWorker, worker_token};
 use support::{eventually, tools};
 
 use super::cluster::{SOON, command, start, states};
+use super::containers::job;
 use super::light_workers::{logs, run};
 use crate::node::manual::{blocks, page};
 
@@ -121,4 +122,42 @@ fn the_backup_passes_files_between_containers() {
         must(node.admin, &["job", "runs", "backup"])
             .contains("no suitable worker allows the volumes")
     });
+}
+
+#[test]
+fn a_volume_that_is_replaced_before_its_mount_starts_no_command() {
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
+    write(&dir, "allowed/shop/orders", "many orders\n");
+    write(&dir, "private/orders", "private\n");
+    let root = dir.0.display();
+    // In the second run, the path is a link only while Podman mounts it.
+    let engine = format!(
+        "#!/bin/sh\ncd {root}\n[ $1 = init ] && [ -e swap ] || exec podman \"$@\"\n\
+         mv allowed/shop allowed/real && ln -s {root}/private allowed/shop && podman \"$@\" &&\n\
+         rm allowed/shop && mv allowed/real allowed/shop\n"
+    );
+    write(&dir, "podman", &engine);
+    fs::set_permissions(dir.path("podman"), fs::Permissions::from_mode(0o755)).expect("a file");
+    let [config, storage] = podman(&dir);
+    let env = [config, storage, ("CORELANE_CONTAINER_ENGINE", format!("{root}/podman"))];
+    let env = env.each_ref().map(|(name, value)| (*name, value.as_str()));
+    let flags = ["--volume", &format!("{root}/allowed")];
+    let _worker = LightWorker::spawn(&worker_token(&node, &[]), &flags, &env).ready();
+    let volumes = format!("volumes: [{{hostPath: {root}/allowed/shop, mountPath: /data}}]");
+    apply(
+        node.admin,
+        &job("read", &format!("image: {IMAGE}, argv: [cat, /data/orders], {volumes}")),
+    );
+    for (state, output) in [("Succeeded", "many orders\n"), ("Failed", "")] {
+        run(&node, "read");
+        eventually("the run ends", SOON, || {
+            states(&node, "read").iter().all(|it| it.ends_with("ed"))
+        });
+        let runs = must(node.admin, &["job", "runs", "read"]);
+        assert!(runs.lines().nth(1).is_some_and(|newest| newest.contains(state)), "{runs}");
+        assert_eq!(runs.contains("was replaced"), state == "Failed", "{runs}");
+        assert_eq!(logs(&node, "read"), output);
+        write(&dir, "swap", "");
+    }
 }

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::AsyncReadExt;
@@ -22,8 +22,9 @@ use super::container::Container;
 use super::container_shell::ContainerShell;
 use super::launcher::LAUNCH;
 use super::output::Output;
+use super::reaper::Registration;
 use super::step_outputs::{self, OutputsError, OutputsFile};
-use super::volumes::{Mount, VolumeError, VolumeSources};
+use super::volumes::{Mount, VolumeError, VolumeSources, verify_mounts};
 use super::workspaces::{self, Workspace, WorkspaceError};
 use super::{Context, process_tree};
 use crate::jobs::protocol::Assignment;
@@ -72,6 +73,22 @@ pub(super) struct CommandAttempt<'a> {
     pub(super) outputs_file: &'a OutputsFile,
 }
 
+/// The state that all processes of one attempt share, since they run one after the other.
+struct Supervision<'a> {
+    /// The start of the attempt, from which its timeout counts.
+    started: Instant,
+    stopped: oneshot::Receiver<()>,
+    output: &'a mut Output,
+    registration: Registration<'a>,
+}
+
+/// The destination of a process's standard output.
+#[derive(Clone, Copy)]
+enum Stdout {
+    Stored,
+    Discarded,
+}
+
 impl CommandAttempt<'_> {
     /// Runs the command to its end, and returns the outcome with a message that describes it.
     pub(super) async fn run(
@@ -79,9 +96,13 @@ impl CommandAttempt<'_> {
         stopped: oneshot::Receiver<()>,
         output: &mut Output,
     ) -> (Ending, String) {
+        let engine = self.spec.image.as_ref().and(self.context.engine.as_deref());
+        let registration = self.context.reaper.register(self.tree(), engine);
+        let mut supervision =
+            Supervision { started: Instant::now(), stopped, output, registration };
         let result = match self.spec.image {
-            Some(_) => self.run_in_container(stopped, output).await,
-            None => self.run_on_host(stopped, output).await,
+            Some(_) => self.run_in_container(&mut supervision).await,
+            None => self.run_on_host(&mut supervision).await,
         };
         result.unwrap_or_else(|error| (Ending::Failed, error.to_string()))
     }
@@ -119,17 +140,16 @@ impl CommandAttempt<'_> {
 
     async fn run_on_host(
         &self,
-        stopped: oneshot::Receiver<()>,
-        output: &mut Output,
+        supervision: &mut Supervision<'_>,
     ) -> Result<(Ending, String), StartError> {
         let (name, limits) = (cgroup::name_of(&self.tree()), &self.spec.limits);
         let group = (*limits != Limits::default()).then(|| ControlGroup::create(&name, limits));
         if let Some(Err(reason)) = &group {
-            output.write(format!("[corelane: without limits: {reason}]\n").as_bytes());
+            supervision.output.write(format!("[corelane: without limits: {reason}]\n").as_bytes());
         }
         let group = group.and_then(Result::ok);
         let command = self.host_command(group.as_ref().map_or(&[][..], |group| &group.dirs))?;
-        let (ending, mut detail) = self.supervise(command, None, stopped, output).await?;
+        let (ending, mut detail) = self.supervise(command, Stdout::Stored, supervision).await?;
         if ending == Ending::Failed && group.is_some_and(|group| group.was_out_of_memory()) {
             detail += ", since it had no memory left (limits)";
         }
@@ -138,8 +158,7 @@ impl CommandAttempt<'_> {
 
     async fn run_in_container(
         &self,
-        stopped: oneshot::Receiver<()>,
-        output: &mut Output,
+        supervision: &mut Supervision<'_>,
     ) -> Result<(Ending, String), StartError> {
         let engine = self.context.engine.as_deref().ok_or(StartError::NoEngine)?;
         let (mut variables, workspace) = (self.variables(), self.workspace()?);
@@ -148,42 +167,76 @@ impl CommandAttempt<'_> {
             // CORELANE_INPUTS becomes /corelane-inputs.
             let target = format!("/{}", variable.to_ascii_lowercase().replace('_', "-"));
             variables.insert(variable.into(), target.clone());
-            mounts.push(Mount { source, target, is_read_only: false, is_own: true });
+            mounts.push(Mount {
+                source,
+                target,
+                is_read_only: false,
+                is_own: true,
+                is_replaceable: false,
+            });
         }
         let container = Container::new(engine, self.tree());
-        let command =
-            container.command(self.spec, variables, self.outputs_file.parent(), &mounts)?;
-        let result = self.supervise(command, Some(engine), stopped, output).await?;
-        match result.0 {
-            Ending::Succeeded => container.exited(),
+        let verifies = mounts.iter().any(|it| it.is_replaceable) && container.can_start_in_steps();
+        let (outputs, pid_file) = (self.outputs_file.parent(), self.outputs_file.pid_file());
+        let pid_file = verifies.then_some(pid_file.as_path());
+        let command = container.command(self.spec, variables, outputs, &mounts, pid_file)?;
+        let result = match verifies {
+            true => self.verify_and_start(&container, command, &mounts, supervision).await,
+            false => self.supervise(command, Stdout::Stored, supervision).await,
+        };
+        match result {
+            Ok((Ending::Succeeded, _)) => container.exited(),
             // A container survives the engine's client.
             _ => container.remove().await,
         }
-        Ok(result)
+        result
+    }
+
+    /// Creates a container, and starts its command only if the engine has mounted the right files.
+    async fn verify_and_start(
+        &self,
+        container: &Container<'_>,
+        create: Command,
+        mounts: &[Mount],
+        supervision: &mut Supervision<'_>,
+    ) -> Result<(Ending, String), StartError> {
+        for command in [create, container.init_command()] {
+            // Both print the container's ID.
+            let result = self.supervise(command, Stdout::Discarded, supervision).await?;
+            if result.0 != Ending::Succeeded {
+                return Ok(result);
+            }
+        }
+        verify_mounts(&self.outputs_file.pid_file(), mounts, &self.context.allowed_volumes)?;
+        self.supervise(container.start_command(), Stdout::Stored, supervision).await
     }
 
     /// Starts a process in a group of its own, and stores its output until it ends.
     async fn supervise(
         &self,
         mut command: Command,
-        engine: Option<&Path>,
-        stopped: oneshot::Receiver<()>,
-        output: &mut Output,
+        stdout: Stdout,
+        supervision: &mut Supervision<'_>,
     ) -> Result<(Ending, String), StartError> {
         let (reader, writer) = io::pipe()?;
         let pipe = Receiver::from_owned_fd(reader.into())?;
-        let registration = self.context.reaper.register(self.tree(), engine);
-        let child = command.process_group(0).stderr(writer.try_clone()?).stdout(writer).spawn();
-        drop(command); // closes this process's writing ends of the pipe
+        command.stdout(match stdout {
+            Stdout::Stored => writer.try_clone()?.into(),
+            Stdout::Discarded => Stdio::null(),
+        });
+        let child = command.process_group(0).stderr(writer).spawn();
         let mut child = child.map_err(|source| {
-            let program = engine.map(|engine| engine.display().to_string());
-            let program = program.or_else(|| self.spec.argv.first().cloned()).unwrap_or_default();
+            let program = match self.spec.image {
+                Some(_) => command.get_program().display().to_string(),
+                None => self.spec.argv.first().cloned().unwrap_or_default(),
+            };
             StartError::Spawn { program, source }
         })?;
+        drop(command); // closes this process's writing ends of the pipe
         let group = Pid::from_child(&child);
-        registration.announce(Some(group));
+        supervision.registration.announce(Some(group));
         let mut kill = KillOnAbort(Some(group));
-        let result = attend(&mut child, pipe, self.assignment, self.context, stopped, output).await;
+        let result = attend(&mut child, pipe, self.assignment, self.context, supervision).await;
         kill.0 = None;
         Ok(result)
     }
@@ -270,9 +323,9 @@ async fn attend(
     mut pipe: Receiver,
     assignment: &Assignment,
     context: &Context,
-    mut stopped: oneshot::Receiver<()>,
-    output: &mut Output,
+    supervision: &mut Supervision<'_>,
 ) -> (Ending, String) {
+    let Supervision { started, stopped, output, .. } = supervision;
     let group = Pid::from_child(child);
     let tree = context.tree(assignment.token);
     let end_tree = || {
@@ -281,7 +334,7 @@ async fn attend(
     };
     let exit_fd = watch(group);
     let limit = assignment.timeout.unwrap_or(Duration::MAX);
-    let mut deadline = std::pin::pin!(sleep(limit));
+    let mut deadline = std::pin::pin!(sleep(limit.saturating_sub(started.elapsed())));
     let (mut buffer, mut is_open, mut early) = (vec![0; 16 << 10], true, None);
     let status = loop {
         tokio::select! {
@@ -301,7 +354,7 @@ async fn attend(
                     deadline.set(sleep(GRACE));
                 }
             },
-            _ = &mut stopped, if early.is_none() => {
+            _ = &mut *stopped, if early.is_none() => {
                 early = Some((Ending::Cancelled, String::new()));
                 terminate(assignment, &tree, group);
                 deadline.set(sleep(GRACE));

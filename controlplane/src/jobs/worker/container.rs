@@ -50,7 +50,33 @@ impl<'a> Container<'a> {
         Self { engine, tree, has_exited: false }
     }
 
-    /// Builds the Podman or Docker command that runs the container in the foreground.
+    /// Whether the engine can mount the volumes without starting the command, and on this machine.
+    /// Only a local Podman can.
+    pub(super) fn can_start_in_steps(&self) -> bool {
+        let is_set = |name| std::env::var_os(name).is_some();
+        self.engine.ends_with("podman")
+            && !is_set("CONTAINER_HOST")
+            && !is_set("CONTAINER_CONNECTION")
+    }
+
+    /// Builds the Podman command that mounts the volumes of the created container.
+    pub(super) fn init_command(&self) -> Command {
+        self.named_command(&["init"])
+    }
+
+    /// Builds the Podman command that runs the initialized container in the foreground.
+    pub(super) fn start_command(&self) -> Command {
+        self.named_command(&["start", "--attach", "--sig-proxy"])
+    }
+
+    fn named_command(&self, arguments: &[&str]) -> Command {
+        let mut command = engine_command(self.engine);
+        command.args(arguments).arg(container_name(&self.tree)).stdin(Stdio::null());
+        command
+    }
+
+    /// Builds the Podman or Docker command that runs the container in the foreground. With a
+    /// `pid_file`, builds the Podman command that only creates it.
     ///
     /// Environment variables are passed in an in-memory file. As arguments, other users could read
     /// them, and in the engine's own environment, a variable such as `HOME` would reconfigure the
@@ -61,8 +87,13 @@ impl<'a> Container<'a> {
         env: impl IntoIterator<Item = (String, String)>,
         outputs: &Path,
         mounts: &[Mount],
+        pid_file: Option<&Path>,
     ) -> io::Result<Command> {
         let mut command = engine_command(self.engine);
+        match pid_file {
+            Some(path) => command.args(["create", "--pidfile"]).arg(path),
+            None => command.arg("run"),
+        };
         let mut file = File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?);
         for (name, value) in env {
             let fits_file = !value.contains(['\n', '\r']) && value.len() < MAX_LINE_BYTES;
@@ -186,7 +217,7 @@ fn run_arguments(
 ) -> Vec<OsString> {
     let limits = spec.limits;
     // The engine's log would store the output unmasked.
-    let fixed = ["run", "--rm", "--stop-timeout=0", "--log-driver=none", "--env-file=/dev/stdin"];
+    let fixed = ["--rm", "--stop-timeout=0", "--log-driver=none", "--env-file=/dev/stdin"];
     let options = [
         ("name", Some(container_name(tree))),
         ("volume", Some(format!("{}:{OUTPUTS_PATH}:z", outputs.display()))),
@@ -222,7 +253,7 @@ mod tests {
         container.has_exited = true;
         let accepts = |name: &str, value: &str| {
             let env = [(name.into(), value.into())];
-            container.command(&CommandSpec::default(), env, Path::new(""), &[]).is_ok()
+            container.command(&CommandSpec::default(), env, Path::new(""), &[], None).is_ok()
         };
         assert!(accepts("TLS_KEY", "a\nb") && accepts("LD_PRELOAD", "a"));
         for name in ["LD_PRELOAD", "https_proxy", "DOCKER_HOST", "HOME", "A*"] {

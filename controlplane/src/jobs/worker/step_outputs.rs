@@ -96,6 +96,11 @@ impl OutputsFile {
         &self.parent
     }
 
+    /// The path, hidden from the container, at which the engine stores the container's process ID.
+    pub(super) fn pid_file(&self) -> PathBuf {
+        self.directory.join("container.pid")
+    }
+
     /// Makes `user` the owner of the output file's directory, so that a command that runs as that
     /// user can write the file.
     pub(super) fn give_to(&self, user: u32) -> Result<(), OutputsError> {
