@@ -80,6 +80,7 @@ impl Cluster {
     pub(super) fn check_runs(&self, faults: usize) {
         self.check_runs_of(JOB, faults);
         self.check_light_runs(faults);
+        self.check_pipeline(faults);
     }
 
     pub(super) fn check_runs_of(&self, job: &str, faults: usize) {

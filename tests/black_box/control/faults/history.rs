@@ -94,10 +94,13 @@ impl History {
                     continue;
                 }
             };
-            for change in response["changes"].as_array().expect("changes") {
+            let changes = response["changes"].as_array().expect("changes");
+            for documents in changes.chunk_by(|a, b| a["revision"] == b["revision"]) {
+                let change = &documents[0];
                 let revision = change["revision"].as_u64().expect("a revision");
                 assert_eq!(revision, after + 1, "each revision comes once, and none is left out");
                 let value = &change["document"]["metadata"]["labels"]["value"];
+                assert!(value.is_null() || documents.len() == 1, "a write has one document");
                 seen.insert(revision, value.as_str().map(str::to_owned));
                 after = revision;
             }

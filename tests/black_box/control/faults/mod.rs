@@ -7,6 +7,7 @@
 mod due_runs;
 mod history;
 mod light_workers;
+mod pipelines;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -333,6 +334,7 @@ fn play(faults: impl IntoIterator<Item = Fault>) {
     let mut cluster = Cluster::new();
     cluster.schedule_job();
     cluster.start_light_workers();
+    cluster.schedule_pipeline();
     let nodes = (0..NODES).map(|n| Some(cluster.api(n))).collect();
     let history = &History::of(nodes);
     std::thread::scope(|scope| {
