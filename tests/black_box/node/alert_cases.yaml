@@ -40,6 +40,9 @@ tests:
   - {series: 'corelane_route_requests_total{job="c",instance="a",route="shop",class="2xx"}', values: '0+100x40'}
   - {series: 'corelane_route_requests_total{job="c",instance="a",route="shop",class="5xx"}', values: '0+1x9 10+10x30'}
   - {series: 'corelane_route_requests_total{job="c",instance="a",route="quiet",class="5xx"}', values: '0+1x40'}
+  - {series: 'corelane_route_requests_total{job="c",instance="a",route="grpc",class="2xx"}', values: '0+100x40'}
+  - {series: 'corelane_route_grpc_requests_total{job="c",instance="a",route="grpc",grpc_status="5"}', values: '0+50x40'}
+  - {series: 'corelane_route_grpc_requests_total{job="c",instance="a",route="grpc",grpc_status="13"}', values: '0x9 10+10x30'}
   alert_rule_test:
   - {alertname: CorelaneRouteErrors, eval_time: 9m}
   - alertname: CorelaneRouteErrors
@@ -47,6 +50,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, route: shop, severity: warning}
       exp_annotations: {summary: 'More than 5 % of the requests of route shop fail.'}
+    - exp_labels: {job: c, route: grpc, severity: warning}
+      exp_annotations: {summary: 'More than 5 % of the requests of route grpc fail.'}
 - interval: 1m
   input_series:
   - {series: 'corelane_route_request_seconds_bucket{job="c",instance="a",route="shop",le="1"}', values: '0+3000x9 27000x30'}

@@ -22,11 +22,13 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.job }} has the problem {{ $labels.kind }}. `corelane status` has its cause and remedy.'
+  # A gRPC call fails with the HTTP status 200. These are the gRPC statuses that blame the server.
   - alert: CorelaneRouteErrors
     expr: |
-      sum by (job, route) (rate(corelane_route_requests_total{class="5xx"}[5m]))
-        / sum by (job, route) (rate(corelane_route_requests_total[5m])) > 0.05
-        and sum by (job, route) (increase(corelane_route_requests_total{class="5xx"}[5m])) >= 10
+      (sum by (job, route) (
+        increase(corelane_route_requests_total{class="5xx"}[5m])
+          or increase(corelane_route_grpc_requests_total{grpc_status=~"2|4|12|13|14|15"}[5m])
+      ) >= 10) / sum by (job, route) (increase(corelane_route_requests_total[5m])) > 0.05
     for: 5m
     labels: {severity: warning}
     annotations:
