@@ -10,6 +10,7 @@ mod node;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::panic::resume_unwind;
 
 use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
@@ -39,12 +40,21 @@ struct Observations {
 
 impl ControlPlane {
     /// The status of all nodes, with the operational problems detected on them. An unresponsive
-    /// node delays the result by a few seconds.
+    /// node delays the result by up to two seconds.
     pub(crate) fn status_with_problems(&self) -> Status {
+        let reports = || (self.by_node(Cluster::health, |it| it.health()), self.edges().edges);
+        let (status, (health, edges)) = match self.cluster.get() {
+            None => (self.status(), reports()),
+            // Each of the two makes two calls that may wait for the same frozen node.
+            Some(_) => std::thread::scope(|scope| {
+                let reports = scope.spawn(reports);
+                (self.status(), reports.join().unwrap_or_else(|panic| resume_unwind(panic)))
+            }),
+        };
         let seen = Observations {
-            status: self.status(),
-            health: self.by_node(Cluster::health, |source| source.health()),
-            edges: self.edges().edges,
+            status,
+            health,
+            edges,
             instances: self.instances().items,
             now: raft::now_ms() / 1_000,
         };
