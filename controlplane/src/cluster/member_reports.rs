@@ -70,8 +70,24 @@ pub(crate) struct OwnState {
 #[derive(Debug)]
 struct LastContact {
     report: Report,
-    offset_ms: i64,
+    offsets: ClockOffsets,
     detector: Detector,
+}
+
+/// The differences between a member's clock and the leader's in its last reports, in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct ClockOffsets([i64; 3]);
+
+impl ClockOffsets {
+    fn with(self, offset_ms: i64) -> Self {
+        Self([self.0[1], self.0[2], offset_ms])
+    }
+
+    /// The smallest offset, if it is notable. A single delayed report looks like a slow clock.
+    fn notable(self) -> Option<i64> {
+        let smallest = self.0.into_iter().min_by_key(|offset| offset.unsigned_abs());
+        smallest.filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS)
+    }
 }
 
 /// The latest report of each member, with its failure detector.
@@ -104,11 +120,12 @@ impl MemberReports {
         match self.last_contact.get_mut(&node) {
             Some(contact) => {
                 contact.detector.record_contact(now);
-                (contact.report, contact.offset_ms) = (report, offset_ms);
+                (contact.report, contact.offsets) = (report, contact.offsets.with(offset_ms));
             }
             None => {
                 let detector = Detector::new(now, INTERVAL);
-                self.last_contact.insert(node, LastContact { report, offset_ms, detector });
+                let offsets = ClockOffsets::default().with(offset_ms);
+                self.last_contact.insert(node, LastContact { report, offsets, detector });
             }
         }
     }
@@ -168,8 +185,7 @@ impl MemberReports {
             if contact.report.feature_level < feature_level {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }
-            status.clock_offset_ms =
-                Some(contact.offset_ms).filter(|offset| offset.abs() >= NOTABLE_OFFSET_MS);
+            status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
             if contact.detector.is_gone(now) {
                 let seconds = contact.detector.silent(now).as_secs();
@@ -223,6 +239,16 @@ pub(super) fn named(members: &BTreeMap<NodeId, String>, node: NodeId) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_lasting_clock_offset_is_notable() {
+        let notable = |offsets: &[i64]| {
+            offsets.iter().copied().fold(ClockOffsets::default(), ClockOffsets::with).notable()
+        };
+        assert_eq!(notable(&[-2_800]), None);
+        assert_eq!(notable(&[-2_800, -1_800, -3]), None);
+        assert_eq!(notable(&[0, -900, -2_800, -901]), Some(-900));
+    }
 
     #[test]
     fn members_become_voters_only_when_three_are_alive() {
