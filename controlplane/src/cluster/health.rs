@@ -32,6 +32,8 @@ pub struct NodeHealth {
     pub unhealthy_backends: Vec<BackendHealth>,
     /// Jobs that have failed or cannot start.
     pub jobs: JobHealth,
+    /// The errors of changed configuration and certificate files that the node has rejected.
+    pub reload_errors: Vec<String>,
 }
 
 /// The use of a node's memory and disk.
@@ -40,7 +42,7 @@ pub struct NodeHealth {
 pub struct Resources {
     /// The memory of keys, and `maxmemory`.
     pub cache: Usage,
-    /// Whether the cache evicts keys at `maxmemory`.
+    /// Whether the cache evicts keys at `maxmemory`. A `volatile-*` policy needs keys that expire.
     pub cache_evicts: bool,
     /// The resident memory of the process, and the memory of its cgroup or machine.
     pub process: Usage,

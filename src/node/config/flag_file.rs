@@ -17,6 +17,8 @@ pub(crate) struct WatchedFiles<C> {
     /// The contents at the last poll, or the read error.
     seen: Result<C, String>,
     outcome: Outcome,
+    /// The latest error of loading the files.
+    error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +38,7 @@ const RETRY_AFTER_POLLS: u64 = 2;
 impl<C: PartialEq> WatchedFiles<C> {
     /// Creates a file watcher. `seen` is the file contents that are currently in use.
     pub(crate) fn new(seen: Result<C, String>) -> Self {
-        Self { seen, outcome: Outcome::InUse }
+        Self { seen, outcome: Outcome::InUse, error: None }
     }
 
     /// Handles one poll: calls `take` to load the file contents `now`, if they have changed.
@@ -60,13 +62,18 @@ impl<C: PartialEq> WatchedFiles<C> {
             return None;
         }
         let taken = now.as_ref().map_err(Clone::clone).and_then(take);
-        self.seen = now;
+        (self.seen, self.error) = (now, taken.clone().err());
         self.outcome = match &taken {
             Ok(()) => Outcome::InUse,
             Err(_) if has_changed => Outcome::Doubtful,
             Err(_) => Outcome::Refused { polls: 0 },
         };
         Some(taken).filter(|_| self.outcome != Outcome::Doubtful)
+    }
+
+    /// The reason why the current contents of the files are not in use, once it is confirmed.
+    pub(crate) fn error(&self) -> Option<&str> {
+        self.error.as_deref().filter(|_| matches!(self.outcome, Outcome::Refused { .. }))
     }
 
     /// Makes the next poll load the files again, because their last contents could not be

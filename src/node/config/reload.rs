@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use controlplane::acme::AcmeState;
@@ -54,6 +54,14 @@ pub(crate) struct ConfigStats {
     faults: Mutex<Vec<String>>,
     /// The expiry of each certificate, in Unix seconds.
     expiries: Mutex<BTreeMap<String, u64>>,
+    rejected: Mutex<RejectedFiles>,
+}
+
+/// The errors of changed files whose earlier contents stay in use. The next start would fail.
+#[derive(Debug, Default)]
+struct RejectedFiles {
+    configuration: Option<String>,
+    certificates: Vec<String>,
 }
 
 impl ConfigStats {
@@ -71,13 +79,22 @@ impl ConfigStats {
         self.expiries.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn set_certificate_expiries(
-        &self,
-        own: &CertificateStore,
-        upstream: &UpstreamCertificates,
-    ) {
+    /// The errors of the changed configuration and certificate files that have been rejected.
+    pub(crate) fn reload_errors(&self) -> Vec<String> {
+        let rejected = self.rejected();
+        rejected.configuration.iter().chain(&rejected.certificates).cloned().collect()
+    }
+
+    fn rejected(&self) -> MutexGuard<'_, RejectedFiles> {
+        self.rejected.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the expiry of each certificate, and the errors of changed certificate files.
+    pub(crate) fn set_certificates(&self, own: &CertificateStore, upstream: &UpstreamCertificates) {
         let all = own.expiries().into_iter().chain(upstream.expiry()).collect();
         *self.expiries.lock().unwrap_or_else(PoisonError::into_inner) = all;
+        let errors = own.file_errors().chain(upstream.file_error());
+        self.rejected().certificates = errors.map(String::from).collect();
     }
 
     /// Records the listener, certificate and path errors, and logs the new ones.
@@ -99,6 +116,7 @@ impl ConfigStats {
     /// Records that the configuration with the version number `generation` is now active.
     pub(crate) fn load(&self, generation: u64, source: DocumentSource) {
         self.generation.store(generation, Ordering::Relaxed);
+        self.rejected().configuration = None;
         let loaded = LoadedDocuments { generation, source };
         *self.loaded.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
     }
@@ -210,6 +228,7 @@ impl Reload {
                 tracing::info!(target: LOG_TARGET, "configuration {generation} is published: {summary}");
             }
             Err(reason) => {
+                self.stats.rejected().configuration = Some(reason.clone());
                 self.stats.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(target: LOG_TARGET, "SIGHUP: {reason}");
             }
@@ -372,7 +391,7 @@ impl Reload {
     pub(crate) fn serve_acme(&mut self, state: Option<Arc<AcmeState>>) -> bool {
         let served = self.certificates.follow_acme(state).and_then(|()| self.follow_acme_names());
         self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
-        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
+        self.stats.set_certificates(&self.certificates, &self.upstream_certificates);
         served.inspect_err(|reason| tracing::debug!(target: LOG_TARGET, "--acme: {reason}")).is_ok()
     }
 
@@ -398,7 +417,7 @@ impl Reload {
         if self.certificates.renew(&self.inputs.paths) {
             self.stats.set_faults(&self.listeners, &self.certificates, &self.served);
         }
-        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
+        self.stats.set_certificates(&self.certificates, &self.upstream_certificates);
         let Some(tls) = self.upstream_certificates.renewed() else { return };
         let config = self.served.subscribe().get().config().clone();
         match self.serve_with(config, ActiveInputs { tls, ..self.inputs.clone() }) {

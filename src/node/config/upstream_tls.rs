@@ -126,6 +126,11 @@ impl UpstreamCertificates {
         renewed
     }
 
+    /// The reason why changed files have been rejected, until they are corrected.
+    pub(crate) fn file_error(&self) -> Option<&str> {
+        self.loaded.as_ref()?.0.error()
+    }
+
     /// Makes the next poll report the renewed backend TLS files again, because activating them
     /// failed.
     pub(crate) fn try_again(&mut self) {

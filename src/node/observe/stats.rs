@@ -207,6 +207,7 @@ impl StatsSource for NodeStatsSource {
             certificates: self.config.certificate_expiries(),
             unhealthy_backends: self.unhealthy_backends(),
             jobs: self.jobs.health(MAX_NAMED),
+            reload_errors: self.config.reload_errors(),
         }
     }
 

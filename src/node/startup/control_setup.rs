@@ -223,7 +223,7 @@ impl ConfigSetup {
     fn record_initial(&self, listed: Vec<ListedDocument>, served: &Publisher<ActiveConfig>) {
         self.stats.load(1, reload::source(listed, self.applied.as_ref()));
         self.stats.set_faults(&self.listeners, &self.certificates, served);
-        self.stats.set_certificate_expiries(&self.certificates, &self.upstream_certificates);
+        self.stats.set_certificates(&self.certificates, &self.upstream_certificates);
     }
 
     fn into_reload(self, node: &NodeServices<'_>, access_log: Option<&LogThread>) -> Reload {

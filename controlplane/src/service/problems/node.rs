@@ -30,6 +30,8 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         let (kind, cause) = certificate_fault(*expiry, now)?;
         Some(kind.problem(format!("Certificate {name}"), cause))
     }));
+    let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
+    problems.extend(health.reload_errors.iter().map(rejected));
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),

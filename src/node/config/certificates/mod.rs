@@ -213,6 +213,14 @@ impl CertificateStore {
             .collect()
     }
 
+    /// The errors of the changed certificate files that have been rejected.
+    pub(crate) fn file_errors(&self) -> impl Iterator<Item = &str> {
+        let flags = self.files.iter().map(|file| file.watched.error());
+        let gateways = self.gateway_files.iter().map(|pair| pair.watched.error());
+        let secrets = self.secret_files.iter().map(|file| file.watched.error());
+        flags.chain(gateways).chain(secrets).flatten()
+    }
+
     /// The certificates of the Gateway listeners on `port`, or else the certificates of
     /// `--tls-cert`.
     fn own_certificates(&self, port: Option<u16>) -> Certificates {
