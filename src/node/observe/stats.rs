@@ -152,15 +152,32 @@ impl NodeStatsSource {
     pub(super) fn resources(&self) -> Resources {
         let settings = self.settings.subscribe();
         let used = self.shards.iter().map(|(shard, _)| shard.shard_stats.memory_used_bytes.get());
+        let cache = Usage { used_bytes: used.sum(), limit_bytes: settings.get().maxmemory };
+        let policy = settings.get().policy;
+        drop(settings);
         Resources {
-            cache: Usage { used_bytes: used.sum(), limit_bytes: settings.get().maxmemory },
-            cache_evicts: settings.get().policy != EvictionPolicy::NoEviction,
+            cache,
+            cache_evicts: self.can_evict(policy, cache),
             process: Usage {
                 used_bytes: process::resident_bytes(),
                 limit_bytes: available_memory(),
             },
             disk: self.data_dir.as_deref().and_then(process::disk_usage).unwrap_or_default(),
         }
+    }
+
+    /// Whether `policy` will find keys to evict when the cache reaches `maxmemory`. While the cache
+    /// is less than half full, the keys that expire are assumed to come later.
+    fn can_evict(&self, policy: EvictionPolicy, cache: Usage) -> bool {
+        let is_half_full = cache.limit_bytes > 0 && cache.used_bytes >= cache.limit_bytes / 2;
+        if !policy.is_volatile() || !is_half_full {
+            return policy != EvictionPolicy::NoEviction;
+        }
+        // A shard updates this gauge only when it responds. A stalled one may have such keys.
+        self.shards.iter().any(|(shard, waker)| {
+            let has_expiring_keys = || shard.shard_stats.expiring_keys.get() > 0;
+            has_expiring_keys() || metrics::ask((shard, waker)).is_none() || has_expiring_keys()
+        })
     }
 
     fn unhealthy_backends(&self) -> Vec<BackendHealth> {

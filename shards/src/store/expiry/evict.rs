@@ -48,7 +48,7 @@ pub enum EvictionPolicy {
 
 impl EvictionPolicy {
     /// Whether the policy evicts only keys with an expiry time.
-    pub(crate) fn is_volatile(self) -> bool {
+    pub fn is_volatile(self) -> bool {
         use EvictionPolicy::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
         matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
     }
