@@ -163,13 +163,18 @@ impl JobState {
     /// Waits until the job documents are loaded.
     pub(super) async fn wait_until_started(&self) -> Result<(), JobError> {
         let end = Instant::now() + TIMEOUT;
-        while !self.has_started.load(Ordering::Acquire) {
+        while !self.has_started() {
             if Instant::now() >= end {
                 return Err(JobError::unavailable("the node is still starting; ask again later"));
             }
             sleep(RETRY_DELAY).await;
         }
         Ok(())
+    }
+
+    /// Whether the job documents are loaded.
+    pub(super) fn has_started(&self) -> bool {
+        self.has_started.load(Ordering::Acquire)
     }
 
     /// Whether this is a standalone node that has never had a job.
@@ -184,7 +189,7 @@ impl JobState {
         if is_gone {
             self.outboxes.close_all();
             self.show(JobMetrics::default());
-            lock(&self.results).0.clear();
+            *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
             *lock(&self.failure) = None;
         }

@@ -2,17 +2,21 @@
 //! jobs is bounded.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::JobService;
-use super::job_state::lock;
-use super::state::{Ending, Phase, RunId, State};
+use super::job_state::{RETRY_DELAY, lock};
+use super::scheduler::Scheduler;
+use super::state::{Ending, Phase, Run, RunId};
 use crate::schedule::JobName;
 
 /// Maximum number of jobs that have their own time series.
 const MAX_JOBS: usize = 1_000;
+/// How long a health report waits for a new scheduler to restore the results.
+const RESTORE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The results of one job's runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,11 +32,14 @@ pub(crate) struct JobResult {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Failure {
+    /// The failed run; 0 if it has left the history.
     run: RunId,
     /// The first of the runs that `withItems` or `everyNode` created together with the failed run;
     /// otherwise the failed run itself.
     batch: RunId,
     cause: String,
+    /// Whether the job is paused or suspended, which hides the failure.
+    is_stopped: bool,
 }
 
 /// The outcome of a job run that has just ended, as input for the per-job metrics.
@@ -51,29 +58,37 @@ pub struct JobHealth {
     pub failed: BTreeMap<String, String>,
     /// The jobs that no worker can run.
     pub blocked: BTreeMap<String, String>,
+    /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete.
+    pub loading: bool,
 }
 
 impl JobService {
     /// Up to `max` failed jobs and `max` blocked ones.
     pub fn health(&self, max: usize) -> JobHealth {
+        let is_restoring = || self.shared.is_scheduler() && !lock(&self.shared.results).is_restored;
+        let deadline = Instant::now() + RESTORE_TIMEOUT;
+        while is_restoring() && Instant::now() < deadline {
+            std::thread::sleep(RETRY_DELAY);
+        }
+        let loading = !self.shared.has_started() || is_restoring();
         let failed = lock(&self.shared.results)
-            .0
+            .by_job
             .iter()
             .filter_map(|(job, result)| {
-                let Failure { run, cause, .. } = result.failure.as_ref()?;
-                Some((job.to_string(), format!("run {} {cause}", run.0)))
+                let failure = result.failure.as_ref().filter(|failure| !failure.is_stopped)?;
+                Some((job.to_string(), failure.cause.clone()))
             })
             .take(max)
             .collect();
         let blocked = lock(&self.shared.blocked);
         let blocked = blocked.iter().take(max).map(|(job, cause)| (job.to_string(), cause.clone()));
-        JobHealth { failed, blocked: blocked.collect() }
+        JobHealth { failed, blocked: blocked.collect(), loading }
     }
 
     /// The run results of each job, including jobs that have never run. Only the scheduler's node has
     /// them.
     pub(crate) fn results(&self) -> BTreeMap<JobName, JobResult> {
-        let mut results = lock(&self.shared.results).0.clone();
+        let mut results = lock(&self.shared.results).by_job.clone();
         if self.shared.is_scheduler() {
             let (jobs, blocked) =
                 (self.shared.documents().jobs, lock(&self.shared.blocked).clone());
@@ -89,7 +104,10 @@ impl JobService {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct JobResults(pub(super) BTreeMap<JobName, JobResult>);
+pub(super) struct JobResults {
+    pub(super) by_job: BTreeMap<JobName, JobResult>,
+    is_restored: bool,
+}
 
 impl Ending {
     /// Whether the run counts as failed. A cancelled run was ended on purpose.
@@ -99,38 +117,58 @@ impl Ending {
 }
 
 impl JobResults {
-    /// Rebuilds each job's last success and failure from the run history in `state`, so that they
+    /// Rebuilds each job's last success and failure from the scheduler's state, so that they
     /// survive a restart or a leader change.
-    pub(super) fn restore(&mut self, state: &State) {
+    pub(super) fn restore(&mut self, scheduler: &Scheduler) {
+        let state = scheduler.state();
         for (id, run) in state.runs() {
             if let Phase::Ended(ending, at) = run.phase {
                 let end = RunEnd { run: id, batch: run.batch(id), ending, detail: &run.detail };
                 self.record(&run.job, &end, at);
             }
         }
-        self.0.values_mut().for_each(|result| result.failures = 0);
+        let has_failed =
+            |id: RunId| state.run(id).and_then(Run::ending).is_some_and(Ending::is_failure);
+        let failed = state.notifications().failed_jobs();
+        for job in failed.filter(|job| !state.runs_of(job).all().any(has_failed)).take(MAX_JOBS) {
+            let (run, cause) = (RunId(0), "its failed run has left the history".into());
+            if let Some(result) = self.entry(job, true) {
+                result.failure = Some(Failure { run, batch: run, cause, is_stopped: false });
+            }
+        }
+        self.by_job.values_mut().for_each(|result| result.failures = 0);
+        self.hide_stopped(|job| scheduler.is_stopped(job));
+        self.is_restored = true;
     }
 
-    /// Stops reporting the last failure of each job for which `is_stopped` is true, that is, which
-    /// is paused or suspended.
-    pub(super) fn dismiss_failures(&mut self, is_stopped: impl Fn(&str) -> bool) {
-        self.0.iter_mut().for_each(|(job, result)| _ = result.failure.take_if(|_| is_stopped(job)));
+    /// Hides the last failure of each job for as long as `is_stopped` is true for it.
+    pub(super) fn hide_stopped(&mut self, is_stopped: impl Fn(&str) -> bool) {
+        for (job, result) in &mut self.by_job {
+            result.failure.iter_mut().for_each(|failure| failure.is_stopped = is_stopped(job));
+        }
     }
 
-    /// Counts an ended run for the per-job metrics. If the limit of tracked jobs is reached, a
-    /// failing job replaces one that has never failed.
+    /// The result of a job. If the limit of tracked jobs is reached, a failing job replaces one that
+    /// has never failed.
+    fn entry(&mut self, job: &JobName, is_failing: bool) -> Option<&mut JobResult> {
+        if self.by_job.len() >= MAX_JOBS && !self.by_job.contains_key(job) {
+            if !is_failing {
+                return None;
+            }
+            let healthy = self
+                .by_job
+                .iter()
+                .find(|(_, result)| result.failures == 0 && result.failure.is_none());
+            let healthy = healthy?.0.clone();
+            self.by_job.remove(&healthy);
+        }
+        Some(self.by_job.entry(job.clone()).or_default())
+    }
+
+    /// Counts an ended run for the per-job metrics.
     pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
         let RunEnd { run, batch, ending, detail } = *end;
-        if self.0.len() >= MAX_JOBS && !self.0.contains_key(job) {
-            if !ending.is_failure() {
-                return;
-            }
-            let healthy =
-                self.0.iter().find(|(_, result)| result.failures == 0 && result.failure.is_none());
-            let Some(healthy) = healthy.map(|(name, _)| name.clone()) else { return };
-            self.0.remove(&healthy);
-        }
-        let result = self.0.entry(job.clone()).or_default();
+        let Some(result) = self.entry(job, ending.is_failure()) else { return };
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
             result.last_success = result.last_success.max(Some(at));
@@ -145,8 +183,8 @@ impl JobResults {
             result.failure.take_if(|failure| failure.batch != batch || failure.run == run);
         } else if ending.is_failure() {
             result.latest_batch = Some(batch);
-            result.failure =
-                Some(Failure { run, batch, cause: format!("ended as {ending:?}: {detail}") });
+            let cause = format!("run {} ended as {ending:?}: {detail}", run.0);
+            result.failure = Some(Failure { run, batch, cause, is_stopped: false });
         }
     }
 }
@@ -165,7 +203,7 @@ mod tests {
             let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
             results.record(&"a".into(), &end(2, 1, Ending::Failed), at);
             results.record(&"a".into(), &end(run, batch, Ending::Succeeded), at);
-            assert_eq!(results.0["a"].failure.is_some(), is_failed, "run {run}");
+            assert_eq!(results.by_job["a"].failure.is_some(), is_failed, "run {run}");
         }
     }
 
@@ -177,7 +215,7 @@ mod tests {
             let (mut results, at) = (JobResults::default(), Timestamp::UNIX_EPOCH);
             results.record(&"a".into(), &end(2, 2, newer), at);
             results.record(&"a".into(), &end(1, 1, older), at);
-            let result = &results.0["a"];
+            let result = &results.by_job["a"];
             assert_eq!(result.failure.is_some(), newer.is_failure());
             assert_eq!((result.last_success, result.failures), (Some(at), 1));
         }
@@ -192,8 +230,8 @@ mod tests {
         for ending in Ending::ALL.into_iter().rev() {
             results.record(&"late".into(), &end(2, 2, ending), at);
         }
-        assert_eq!(results.0.len(), MAX_JOBS);
-        let late = &results.0["late"];
+        assert_eq!(results.by_job.len(), MAX_JOBS);
+        let late = &results.by_job["late"];
         assert_eq!((late.last_success, late.failures, &late.failure), (Some(at), 3, &None));
     }
 }

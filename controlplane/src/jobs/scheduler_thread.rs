@@ -98,7 +98,7 @@ pub(super) struct SchedulerThread<L> {
 impl<L: Log> SchedulerThread<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
-        lock(&shared.results).restore(scheduler.state());
+        lock(&shared.results).restore(&scheduler);
         Self {
             scheduler,
             log,
@@ -192,7 +192,7 @@ impl<L: Log> SchedulerThread<L> {
         match input {
             Input::Jobs => {
                 let documents = self.shared.documents();
-                lock(&self.shared.results).0.retain(|job, _| documents.jobs.contains(job));
+                lock(&self.shared.results).by_job.retain(|job, _| documents.jobs.contains(job));
                 self.scheduler.set_jobs(documents.jobs, documents.revision, now);
             }
             Input::Heartbeat { worker, heartbeat, reply, .. } => {
@@ -252,14 +252,14 @@ impl<L: Log> SchedulerThread<L> {
         }
     }
 
-    /// Periodically publishes the jobs that no worker can run, and stops reporting the failures of
+    /// Periodically publishes the jobs that no worker can run, and hides the failures of
     /// paused or suspended jobs.
     fn report_job_health(&mut self) {
         if Instant::now() < self.next_blocked_search || self.shared.is_ending() {
             return;
         }
         self.next_blocked_search = Instant::now() + BLOCKED_INTERVAL;
-        lock(&self.shared.results).dismiss_failures(|job| self.scheduler.is_stopped(job));
+        lock(&self.shared.results).hide_stopped(|job| self.scheduler.is_stopped(job));
         let blocked = self.scheduler.blocked_jobs();
         let mut known = lock(&self.shared.blocked);
         if let Some((job, cause)) = blocked.first_key_value().filter(|_| known.is_empty()) {

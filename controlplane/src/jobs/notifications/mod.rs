@@ -133,6 +133,11 @@ impl Notifications {
         self.alerts.get(job).copied().unwrap_or_default()
     }
 
+    /// The jobs whose alert state has a failure.
+    pub(super) fn failed_jobs(&self) -> impl Iterator<Item = &JobName> {
+        self.alerts.iter().filter(|(_, alert)| alert.failed).map(|(job, _)| job)
+    }
+
     pub(super) fn success_watches(&self) -> &BTreeMap<JobName, SuccessWatch> {
         &self.watches
     }

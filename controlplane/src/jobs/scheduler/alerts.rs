@@ -110,7 +110,12 @@ impl Scheduler {
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
         let job = &incident.job;
         let webhooks = self.webhooks(job, incident.run);
-        let alert = if webhooks.is_empty() { Alert::default() } else { alert };
+        // Without a failed run in the history, only this state tells the next scheduler of it.
+        let forgets_failures = || self.known(job).is_some_and(|it| it.spec.history.failed == 0);
+        let alert = match webhooks.is_empty() {
+            true => Alert { failed: alert.failed && forgets_failures(), overdue: false },
+            false => alert,
+        };
         if alert != self.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }

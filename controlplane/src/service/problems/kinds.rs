@@ -56,6 +56,7 @@ kinds! {
     CERTIFICATE_INVALID "certificate_invalid" Critical: "Replace the certificate. With ACME, the log says why it was not renewed.";
     CONFIG_INCOMPLETE "config_incomplete" Warning: "Correct the cause that is named, on the node or in the documents.";
     RELOAD_REJECTED "reload_rejected" Warning: "Correct the file before the node restarts. A configuration file also needs another reload.";
+    STARTING "starting" Warning: "Wait until the node has loaded its data. Its log shows the progress.";
     MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";

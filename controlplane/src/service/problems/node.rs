@@ -32,6 +32,9 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
+    if health.jobs.loading {
+        problems.push(kinds::STARTING.problem(subject, "is still loading its keys or its jobs"));
+    }
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),

@@ -45,6 +45,8 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"certificates": {"a": NOW + 15 * 86_400}}), None),
         (json!({"certificates": {"a": NOW + 1}}), Some("certificate_expiring Certificate a")),
         (json!({"certificates": {"a": NOW}}), Some("certificate_invalid Certificate a")),
+        (json!({"reloadErrors": ["a.yaml:1: no kind"]}), Some("reload_rejected Node 1")),
+        (json!({"jobs": {"loading": true}}), Some("starting Node 1")),
         (json!({"jobs": {"blocked": {"a": "no worker"}}}), Some("job_blocked Job a")),
     ] {
         let expected: Vec<_> = expected.iter().map(|text| format!("{text} [1]")).collect();
