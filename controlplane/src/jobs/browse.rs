@@ -110,9 +110,11 @@ impl JobBrowser {
             return Ok(self.page(total, jobs));
         }
         let (names, total) = blocking(move || {
-            let matches = || jobs.names_after("").filter(|name| name.contains(&text));
-            let names: Vec<_> = matches().skip(offset).take(limit).map(str::to_owned).collect();
-            (names, matches().count())
+            let mut matches = jobs.names_after("").filter(|name| name.contains(&text));
+            let skipped = matches.by_ref().take(offset).count();
+            let names: Vec<_> = matches.by_ref().take(limit).map(str::to_owned).collect();
+            let total = skipped + names.len() + matches.count();
+            (names, total)
         })
         .await?;
         Ok(JobPage { total, ..self.by_names(&names).await? })

@@ -66,7 +66,12 @@ impl JobQueries {
         if self.0.has_none() {
             return Ok(FoundJobs::default());
         }
-        self.ask(SchedulerCall::Search(search)).await
+        self.ask(SchedulerCall::Search(search)).await.map_err(|error| match error.status {
+            501 => JobError::unknown(
+                "to filter or sort jobs, upgrade the node that schedules them".into(),
+            ),
+            _ => error,
+        })
     }
 
     pub(crate) async fn pools(&self) -> Result<Vec<PoolStatus>, JobError> {
