@@ -33,6 +33,10 @@ impl GlobMatcher {
     ) -> Option<bool> {
         while *work > 0 {
             let rest = &pattern[self.pattern_at..];
+            if rest == b"*" {
+                *work -= 1;
+                return Some(true);
+            }
             if rest.first() == Some(&b'*') {
                 *work -= 1;
                 self.pattern_at += 1;
@@ -136,6 +140,12 @@ mod tests {
             );
         }
         assert!(matches(b"HELLO*[A-C]", b"hello-b", true));
+    }
+
+    #[test]
+    fn a_final_star_does_not_read_the_text() {
+        let matches = GlobMatcher::default().resume(b"a*", &[b'a'; 5_000], false, &mut 2);
+        assert_eq!(matches, Some(true));
     }
 
     /// A naive backtracking matcher would take exponential time here.
