@@ -3,6 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
+use shards::command::Shard;
+use shards::limit::LimitResult;
 use shards::limit::managed::{Batch, Caller, Operation, Outcome, Waiter};
 
 use crate::channel::ring::{Receiver, Sender};
@@ -30,6 +32,9 @@ pub enum Command {
     /// Applies an operation to the named rate limit bucket. No outcome is sent if the name matches
     /// no configured limit.
     Apply(Vec<u8>, Operation, SyncSender<Outcome>),
+    /// Takes this many tokens from the named bucket, and counts the decision for its limit. Sidecars
+    /// use [`Command::Apply`], because they count their decisions themselves.
+    Check(Vec<u8>, u32, SyncSender<Outcome>),
     /// Lists up to this many of the shard's rate limit buckets that have rejected the most
     /// requests.
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
@@ -49,8 +54,24 @@ pub(super) struct PortState {
     /// Batches that wait because the ring was full.
     backlog: VecDeque<Box<Requests>>,
     is_config_new: bool,
-    api_callers: HashMap<u64, SyncSender<Outcome>>,
+    api_callers: HashMap<u64, ApiCaller>,
     last_api_call: u64,
+}
+
+/// A request of the admin API that waits for the outcome of its operation.
+struct ApiCaller {
+    reply: SyncSender<Outcome>,
+    /// The tokens that a [`Command::Check`] asks for; 0 for other commands, which are not counted.
+    cost: u32,
+}
+
+impl ApiCaller {
+    /// Counts the decision of a check for its limit, and sends the outcome.
+    fn respond(self, shard: &Shard, bucket: &[u8], outcome: Outcome) {
+        let result = LimitResult::of(outcome.verdict, outcome.is_dry_run_rejection);
+        shard.limiter.count_throttle(bucket, self.cost, shard.id, result);
+        let _ = self.reply.try_send(outcome); // the caller may have timed out
+    }
 }
 
 impl LimitPort {
@@ -75,8 +96,8 @@ impl LimitPort {
                 match caller.waiter {
                     Waiter::Nobody => {}
                     Waiter::Api(id) => {
-                        if let Some(reply) = self.state.api_callers.remove(&id) {
-                            let _ = reply.try_send(outcome); // the caller may have timed out
+                        if let Some(api_caller) = self.state.api_callers.remove(&id) {
+                            api_caller.respond(cx.shard, name, outcome);
                         }
                     }
                     Waiter::Http(_) | Waiter::Resp(_) => deliver(cx, name, caller, outcome),
@@ -88,26 +109,40 @@ impl LimitPort {
 
     #[cold]
     fn execute<D: Driver>(&mut self, cx: &mut Context<'_, D>, command: Command) {
-        let (hasher, now) = (*cx.shard.hasher(), cx.now.mono);
-        let limiter = &mut cx.shard.limiter;
         match command {
-            Command::Top(count, reply) => drop(reply.try_send(limiter.top_rejected(count, now))),
-            Command::Apply(name, operation, reply) if limiter.is_managed(&name) => {
-                if let Operation::Take { cost, .. } = operation
-                    && let Some(outcome) = limiter.decide_locally(&name, cost, now)
-                {
-                    let _ = reply.try_send(outcome);
-                    return;
-                }
-                self.state.last_api_call += 1;
-                self.state.api_callers.insert(self.state.last_api_call, reply);
-                limiter.submit(&name, operation, Waiter::Api(self.state.last_api_call));
+            Command::Top(count, reply) => {
+                drop(reply.try_send(cx.shard.limiter.top_rejected(count, cx.now.mono)))
             }
             Command::Apply(name, operation, reply) => {
-                if let Some(outcome) = limiter.apply(&name, hasher.hash(&name), operation, now) {
-                    let _ = reply.try_send(outcome);
-                }
+                self.apply(cx, &name, operation, ApiCaller { reply, cost: 0 })
             }
+            Command::Check(name, cost, reply) => {
+                self.apply(cx, &name, Operation::Take { cost, lease: 0 }, ApiCaller { reply, cost })
+            }
+        }
+    }
+
+    fn apply<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        name: &[u8],
+        operation: Operation,
+        caller: ApiCaller,
+    ) {
+        let (hasher, now) = (*cx.shard.hasher(), cx.now.mono);
+        let limiter = &mut cx.shard.limiter;
+        if !limiter.is_managed(name) {
+            if let Some(outcome) = limiter.apply(name, hasher.hash(name), operation, now) {
+                caller.respond(cx.shard, name, outcome);
+            }
+        } else if let Operation::Take { cost, .. } = operation
+            && let Some(outcome) = limiter.decide_locally(name, cost, now)
+        {
+            caller.respond(cx.shard, name, outcome);
+        } else {
+            self.state.last_api_call += 1;
+            self.state.api_callers.insert(self.state.last_api_call, caller);
+            limiter.submit(name, operation, Waiter::Api(self.state.last_api_call));
         }
     }
 

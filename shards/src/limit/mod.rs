@@ -85,7 +85,7 @@ impl Limiter {
         self.policies.rate_of(name.bytes()).copied()
     }
 
-    /// Counts a decision of CL.THROTTLE for the configured limit that `bucket` belongs to, if any.
+    /// Counts a decision of CL.THROTTLE or the check API for the limit that `bucket` belongs to.
     /// A query with a `cost` of 0 is no decision.
     #[inline]
     pub fn count_throttle(&self, bucket: &[u8], cost: u32, shard: ShardId, result: LimitResult) {

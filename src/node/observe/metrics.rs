@@ -291,7 +291,7 @@ fn show_resources(page: &mut Page, Resources { cache, process, disk, .. }: Resou
 
 /// Writes the metrics of each rate limit's decisions, summed over all shards.
 pub(crate) fn show_limits(page: &mut Page, served: &ActiveConfig) {
-    let help = "Decisions of each limit on HTTP requests, CL.THROTTLE and descriptors of --rls. At most 1,000 limits.";
+    let help = "Decisions of each limit on HTTP requests, CL.THROTTLE, the check API and descriptors of --rls. At most 1,000 limits.";
     family(page, "limit_decisions", true, help);
     for (limit, counts) in served.counted_limits() {
         for (result, count) in LimitResult::LABELS.into_iter().zip(counts) {

@@ -117,7 +117,7 @@ fn assert_job_searches(node: &Node) {
 }
 
 #[test]
-fn each_limit_counts_requests_and_throttle_commands_once() {
+fn each_limit_counts_requests_commands_and_checks_once() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     let (node, api) = start(&dir, &upstream, &["--shards", "3", "--key-shards", "3"]);
     let enforced = POLICY.replace("trial", "enforced").replace("  dryRun: true\n", "");
@@ -129,13 +129,17 @@ fn each_limit_counts_requests_and_throttle_commands_once() {
         redis.call(&format!("CL.THROTTLE {bucket} 0 1 1 0"));
         redis.call(&format!("CL.THROTTLE {bucket} 0 1 1"));
     }
+    for (limit, cost) in [("plain", 0), ("plain", 1), ("hourly", 1)] {
+        api.post("/api/v1/limits/check", &json!({"limit": limit, "cost": cost}))
+            .expect("a decision");
+    }
     let decisions = |limit: &str| {
         ["admitted", "rejected", "dry_run_rejected"].map(|result| {
             let labels = format!("limit=\"{limit}\",result=\"{result}\"");
             counter(&node, "corelane_limit_decisions_total", &[&labels])
         })
     };
-    assert_eq!([decisions("plain"), decisions("hourly")], [[9, 2, 0], [2, 0, 7]]);
+    assert_eq!([decisions("plain"), decisions("hourly")], [[9, 3, 0], [2, 0, 8]]);
 }
 
 /// Runs `corelane tap` with these flags, and repeats `traffic` until it has printed one event.

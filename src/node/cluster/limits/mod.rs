@@ -113,7 +113,10 @@ impl Limits for NodeLimits {
         };
         let partition = Partition::new(self.wakers.len() as u16).unwrap_or(Partition::SINGLE);
         let (shard, bucket) = (partition.home(slot_of(&name)), printable(&name));
-        let outcome = self.ask(shard.0.into(), |reply| Command::Apply(name, operation, reply))?;
+        let outcome = self.ask(shard.0.into(), |reply| match operation {
+            Operation::Take { cost, .. } => Command::Check(name, cost, reply),
+            _ => Command::Apply(name, operation, reply),
+        })?;
         let retry_after_ms = match outcome.verdict {
             Verdict::TableFull => return Err(LimitError::NoRoom),
             Verdict::Refuse { retry_after } => Some(millis(retry_after)),
