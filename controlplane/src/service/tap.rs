@@ -28,6 +28,10 @@ pub struct TapReport {
     /// or are lost if the stall lasts for 5 s.
     #[serde(default)]
     pub stalled: Vec<String>,
+    /// Whether this poll has started the tap. After the first poll, it means that the tap had
+    /// expired or the node has restarted, so that events are missing.
+    #[serde(default)]
+    pub started: bool,
 }
 
 impl ControlPlane {
@@ -57,6 +61,6 @@ impl ControlPlane {
         source.taps().limit(poll, &mut batch);
         let TapBatch { mut events, dropped, stalled } = batch;
         events.sort_by_key(|event| event.time_us);
-        Ok(TapReport { events, dropped, missing, stalled })
+        Ok(TapReport { events, dropped, missing, stalled, started: is_new })
     }
 }

@@ -104,14 +104,17 @@ pub(crate) fn tap(options: &TapOptions) -> Result<(), String> {
     }
     let (id, rate) = (fastrand::u64(..), Some(options.rate));
     let mut poll = TapPoll { id, filter: options.filter(), rate, last: false };
-    let (mut printer, mut started) = (Printer::new(options), None);
+    let (mut printer, mut began_at) = (Printer::new(options), None);
     loop {
-        let report =
+        let report: TapReport =
             client.post_with(token_file.clone(), TAP, &poll).map_err(|error| match error {
                 CallError::NoRoute(_) => "the node's release has no tap; upgrade it".into(),
                 error => error_message(error),
             })?;
-        let started = *started.get_or_insert_with(|| {
+        if report.started && began_at.is_some() {
+            printer.gaps.note_interruption();
+        }
+        let began_at = *began_at.get_or_insert_with(|| {
             eprintln!("corelane: tapping; Ctrl-C ends it");
             Instant::now()
         });
@@ -124,7 +127,7 @@ pub(crate) fn tap(options: &TapOptions) -> Result<(), String> {
         }
         poll.last = printer.left == 0
             || is_interrupted.load(Ordering::Relaxed)
-            || options.duration.is_some_and(|limit| started.elapsed() >= limit);
+            || options.duration.is_some_and(|limit| began_at.elapsed() >= limit);
     }
 }
 
@@ -150,7 +153,7 @@ impl Printer {
     }
 
     fn print(&mut self, report: TapReport) -> Result<(), String> {
-        let TapReport { events, dropped, missing, stalled } = report;
+        let TapReport { events, dropped, missing, stalled, started: _ } = report;
         self.gaps.update(missing, stalled, Instant::now());
         for event in events.iter().take(usize::try_from(self.left).unwrap_or(usize::MAX)) {
             let line = match self.format {
@@ -183,6 +186,9 @@ impl Printer {
 
     fn finish(mut self) -> Result<(), String> {
         self.note_dropped();
+        if self.gaps.was_interrupted {
+            return Err("events are missing, because the tap was interrupted".into());
+        }
         // After `--count` lines, the events that a stalled shard still holds are not needed.
         match self.gaps.into_missing(self.left > 0).join(", ") {
             nodes if nodes.is_empty() => Ok(()),
@@ -198,6 +204,8 @@ struct CoverageGaps {
     missing: BTreeSet<String>,
     /// The shards that are stalled now, each with the time of the first poll that it has missed.
     stalled: BTreeMap<String, Instant>,
+    /// Whether the tap has expired between two polls.
+    was_interrupted: bool,
 }
 
 impl CoverageGaps {
@@ -221,6 +229,14 @@ impl CoverageGaps {
                 now
             });
         }
+    }
+
+    /// Records that the tap has expired and started again, and warns about it.
+    fn note_interruption(&mut self) {
+        eprintln!(
+            "warning: the tap was interrupted, because this process was stopped or the node has restarted"
+        );
+        self.was_interrupted = true;
     }
 
     /// The sources that have lost events by the end of the tap.

@@ -112,6 +112,8 @@ export interface TapReport {
   dropped: number;
   missing: string[];
   stalled: string[];
+  /** Whether this poll has started the tap. */
+  started?: boolean;
 }
 
 export interface TapEvent {

@@ -15,11 +15,15 @@ const PROTOCOLS = { "": "HTTP and Redis", http: "HTTP", redis: "Redis" };
 const STATUSES = { "": "Any result", error: "Errors", "5xx": "5xx", "4xx": "4xx", "2xx": "2xx" };
 const DURATIONS = { "": "Any duration", 1: "Slower than 1 ms", 10: "Slower than 10 ms", 100: "Slower than 100 ms", 1000: "Slower than 1 s" };
 
-const NOTHING: TapReport = { events: [], dropped: 0, missing: [], stalled: [] };
+/** The latest events, and the time at which the tap last started again after a gap. */
+type Capture = TapReport & { resumedAtMs?: number };
+
+const NOTHING: Capture = { events: [], dropped: 0, missing: [], stalled: [] };
 
 /** Keeps the newest events first. */
-function prepend(seen: TapReport, { events, dropped, ...gaps }: TapReport): TapReport {
-  return { events: [...events.toReversed(), ...seen.events].slice(0, MAX_ROWS), dropped: seen.dropped + dropped, ...gaps };
+function prepend(seen: Capture, { events, dropped, ...gaps }: TapReport): Capture {
+  const resumedAtMs = gaps.started && seen !== NOTHING ? Date.now() : seen.resumedAtMs;
+  return { events: [...events.toReversed(), ...seen.events].slice(0, MAX_ROWS), dropped: seen.dropped + dropped, resumedAtMs, ...gaps };
 }
 
 function TextFilter({ param, label }: { param: string; label: string }) {
@@ -87,7 +91,7 @@ export function Tap() {
     slowerThanUs: useNumberParam("slower") * 1_000,
   };
   const query = useTap(filter, RATE, isPaused, NOTHING, prepend);
-  const { dropped, missing, stalled } = query.data ?? NOTHING;
+  const { dropped, missing, stalled, resumedAtMs } = query.data ?? NOTHING;
   return (
     <>
       <PageHeader title="Tap" subtitle="Live requests and commands of all nodes and sidecars. Headers and values stay hidden.">
@@ -105,6 +109,7 @@ export function Tap() {
       </div>
       {missing.length > 0 && <Notice tone="warn">Not tapped: {missing.join(", ")}.</Notice>}
       {stalled.length > 0 && <Notice tone="warn">Stalled, so their events are delayed: {stalled.join(", ")}.</Notice>}
+      {resumedAtMs !== undefined && <Notice tone="warn">The tap has a gap, which ended at {new Date(resumedAtMs).toLocaleTimeString("en-GB")}.</Notice>}
       <Card title="Requests" aside={dropped > 0 && `${count(dropped)} more matched, above ${RATE} a second`}>
         <Loaded query={query}>
           {({ events }) =>
