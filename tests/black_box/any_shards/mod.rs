@@ -19,4 +19,5 @@ mod proxy_clients;
 mod proxy_servers;
 mod scripts;
 mod shutdown;
+mod tap;
 mod zero_copy;

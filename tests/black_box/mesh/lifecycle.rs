@@ -13,7 +13,7 @@ use support::http_server::{Upstream, site};
 use support::sidecar::{LIMIT, Sidecar, instances, service_token};
 use support::{eventually, http};
 
-use super::{await_status, cluster, instance};
+use super::{await_status, cluster, instance, try_get};
 use crate::control::control_plane::{in_role, settled, start, status, token};
 
 const PAUSE: Duration = Duration::from_millis(2);
@@ -51,15 +51,27 @@ fn an_instance_follows_its_program_and_ends_with_its_lease() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
     let port = HeldPort::new();
-    let api = Sidecar::spawn(&service_token(&node, "api"), &format!("--port {}", port.addr.port()));
+    let api = Sidecar::spawn(
+        &service_token(&node, "api"),
+        &format!("--port 80:{}/http", port.addr.port()),
+    );
     eventually("the instance is down", LIMIT, || instances(&node, "api") == ["down"]);
     assert_eq!(http::get(api.admin(), "/readyz").0, 503);
     let program = port.listen();
     eventually("the instance is ready", LIMIT, || instances(&node, "api") == ["ready"]);
     drop(program);
     eventually("the instance is down again", LIMIT, || instances(&node, "api") == ["down"]);
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    let call = || _ = try_get(web.upstream("api"), "/");
     api.signal(Signal::KILL);
-    eventually("the lease ends", LIMIT, || instances(&node, "api").is_empty());
+    eventually("the lease ends", LIMIT, || {
+        call();
+        instances(&node, "api").is_empty()
+    });
+    eventually("calls to a service without instances are a problem", LIMIT, || {
+        call();
+        must(node.admin, &["status"]).contains("http_errors: Service api")
+    });
 }
 
 #[test]

@@ -8,6 +8,7 @@ pub(crate) mod logging;
 pub(crate) mod manual;
 pub(crate) mod metrics_page;
 mod monitoring;
+mod problems;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;

@@ -225,10 +225,10 @@ fn assert_key_browser(dir: &Folder, node: &Node, api: &ControlApi) {
         keys
     };
     assert_eq!(all_pages("match=user:*&limit=20").len(), 300);
-    redis.command(&["SET", "large", &"x".repeat(100_000)]);
+    redis.command(&["SET", &"long".repeat(2_000), &"x".repeat(100_000)]);
     let largest =
         all_pages("sort=size&limit=1").into_iter().max_by_key(|key| key["bytes"].as_u64());
-    assert_eq!(largest.expect("a key")["key"], "large");
+    assert_eq!(largest.expect("a key")["key"], "long".repeat(64) + "...");
     eventually("the value is shown", LIMIT, || {
         api.get("/api/v1/cache/value?key=user:0")
             .is_ok_and(|it| it["elements"] == json!([["name", "x"]]))

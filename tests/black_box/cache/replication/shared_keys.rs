@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rustix::process::Signal;
 use support::commands::{apply_soon, must};
+use support::control_api::ControlApi;
 use support::resp::{render, request};
 use support::{Node, Value, eventually};
 
@@ -109,6 +110,12 @@ fn all_members_end_up_with_the_same_keys() {
         eventually("all have the same offset", SOON, || {
             (1..3).all(|n| gauge(cluster.node(n), "offset") == gauge(cluster.node(0), "offset"))
         });
+        for (n, node) in cluster.running() {
+            let api = ControlApi::new(node.admin, &cluster.dir.path(&n.to_string()));
+            eventually("the key browser lists the node's copy", SOON, || {
+                api.get("/api/v1/cache/keys").is_ok_and(|page| page["keys"][0].is_object())
+            });
+        }
         apply_soon(
             cluster.node(0).admin,
             "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\nspec: {}\n",
