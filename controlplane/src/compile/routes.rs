@@ -116,6 +116,7 @@ pub(crate) fn lay_out_rule(
         backends,
         request_timeout: rule.request_timeout,
         backend_timeout: rule.backend_timeout,
+        response_timeout: None,
         limits: Vec::new(),
         is_grpc: kind == RouteKind::Grpc,
         filters,

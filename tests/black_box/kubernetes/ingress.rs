@@ -1,12 +1,14 @@
 //! Ingresses with the chart's gateway, in a cluster without the Gateway API.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::certificates::Authority;
 use support::http_client::HttpClient;
+use support::http_server::{Line, ScriptRequest, Upstream};
 use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM, endpoint_slice};
 use support::machines::{self, Machines};
 use support::tcp_server::Server;
@@ -57,6 +59,7 @@ fn ingresses_are_served_with_their_annotations() {
         rewrites_and_limits_requests(&api);
         denies_and_reports_authentication(&api);
         authenticates(&api);
+        limits_only_the_pauses_of_a_response(&api);
         uses_tls_on_both_sides(&api);
     });
 }
@@ -155,6 +158,31 @@ fn authenticates(api: &ApiServer) {
     let accepted =
         get(on_machine(0, 80), "sso.test/", &["Cookie:session=old"]).expect("a response");
     assert_eq!((accepted.status, accepted.field("set-cookie")), (200, Some("session=new")));
+}
+
+/// Sends `/stream` in short steps that take 1.5 s together, and never responds to other paths.
+fn trickle(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    if request.head.starts_with("GET /stream ") {
+        line.head("Content-Length: 30\r\n")?;
+        for _ in 0..30 {
+            std::thread::sleep(Duration::from_millis(50));
+            line.write(b".")?;
+        }
+    }
+    Ok(true)
+}
+
+fn limits_only_the_pauses_of_a_response(api: &ApiServer) {
+    let _backend = Upstream::with(([0, 0, 0, 0], 8_081).into(), trickle);
+    api.apply("ProxySettings", &format!("{SYSTEM}/default"), "spec: {responseTimeout: 1h}");
+    api.apply("Service", "shop/slow", "spec: {ports: [{port: 80}]}");
+    let slice = endpoint_slice("slow", &[machines::address(0)], "[{name: '', port: 8081}]");
+    api.apply("EndpointSlice", "shop/slow", &slice);
+    add_ingress(api, "slow", ("/", "slow"), &["proxy-read-timeout=1"]);
+    await_result("the whole stream", &".".repeat(30), || {
+        get(on_machine(0, 80), "slow.test/stream", &[]).unwrap_or_default().text()
+    });
+    await_outcome(on_machine(0, 80), "slow.test/silent", "504");
 }
 
 fn uses_tls_on_both_sides(api: &ApiServer) {

@@ -210,7 +210,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         let IngressState { object, spec, .. } = *ingress;
         let laid_out = path.rule.as_ref().map(|it| lay_out_rule(RouteKind::Http, it, |_| None));
         let mut rule = Rule { matches: vec![matched.clone()], ..laid_out.unwrap_or_default() };
-        rule.is_grpc = spec.transport.is_grpc;
+        (rule.is_grpc, rule.response_timeout) = (spec.transport.is_grpc, spec.response_timeout);
         if let Some(access) = &path.access {
             rule.filters.get_or_insert_default().access.push(access.clone());
         }

@@ -310,7 +310,8 @@ impl EndpointRegistry {
                 let auth = RuleAuth::new(&filters, (&config, rule), &inputs.auth);
                 Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
             });
-            RulePlan::new(rule.timeouts(), inputs.settings.response_timeout, filters)
+            let max_silence = rule.response_timeout().unwrap_or(inputs.settings.response_timeout);
+            RulePlan::new(rule.timeouts(), max_silence, filters)
         });
         let rule_plans: Vec<RulePlan> = rule_plans.collect();
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());

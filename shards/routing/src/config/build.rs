@@ -325,6 +325,7 @@ impl Builder {
             name,
             request_ns,
             backend_ns,
+            response_ns: rule.response_timeout.map(|span| span.0),
             weighted_backends,
             limits,
             filters,

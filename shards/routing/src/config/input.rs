@@ -80,6 +80,8 @@ pub struct Rule {
     pub request_timeout: Option<Nanos>,
     /// Timeout of each attempt. Zero means no limit.
     pub backend_timeout: Option<Nanos>,
+    /// Maximum silence of the backend, in place of `responseTimeout` of the ProxySettings.
+    pub response_timeout: Option<Nanos>,
     /// Indices of the rate limits that apply.
     pub limits: Vec<usize>,
     /// Whether the rule belongs to a GRPCRoute, whose backends always get HTTP/2.

@@ -272,6 +272,12 @@ impl<'a> RuleView<'a> {
         Timeouts { request: nanos(&self.row.request_ns), backend: nanos(&self.row.backend_ns) }
     }
 
+    /// The rule's own limit on the silence of a backend, if any.
+    #[must_use]
+    pub fn response_timeout(self) -> Option<Nanos> {
+        self.row.response_ns.as_ref().map(|ns| Nanos(ns.to_native()))
+    }
+
     /// The rate limits that apply to the rule.
     pub fn limits(self) -> impl ExactSizeIterator<Item = LimitId> + 'a {
         self.row.limits.of(&self.config.rule_limits).iter().map(|row| LimitId(row.to_native()))

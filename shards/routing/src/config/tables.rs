@@ -190,6 +190,7 @@ pub(crate) struct Rule {
     pub(crate) name: Range,
     pub(crate) request_ns: Option<u64>,
     pub(crate) backend_ns: Option<u64>,
+    pub(crate) response_ns: Option<u64>,
     pub(crate) weighted_backends: Range,
     pub(crate) limits: Range,
     /// Index of the rule's filters in the configuration's `filters` table, or [`NONE`].

@@ -62,6 +62,7 @@ fn input() -> ConfigInput {
         backends: vec![(1, Some(0)), (2, Some(1)), (1, None)],
         request_timeout: Some(Nanos(5)),
         backend_timeout: None,
+        response_timeout: None,
         limits: vec![1, 0],
         filters: Some(filters()),
     };

@@ -8,6 +8,7 @@ mod annotations;
 mod auth;
 mod rule;
 
+use base::time::Nanos;
 use routing::config::access::Access;
 use routing::config::auth::Auth;
 use routing::config::input::{Match, Path};
@@ -35,6 +36,8 @@ pub(in crate::kubernetes) struct Ingress {
     pub(in crate::kubernetes) default_backend: Option<IngressPath>,
     pub(in crate::kubernetes) tls: Vec<IngressTls>,
     pub(in crate::kubernetes) transport: BackendTransport,
+    /// The maximum silence of a backend, if an annotation sets one.
+    pub(in crate::kubernetes) response_timeout: Option<Nanos>,
     pub(in crate::kubernetes) canary: Option<Canary>,
     /// The path to which requests for `/` are redirected.
     pub(in crate::kubernetes) app_root: Option<String>,
@@ -58,7 +61,7 @@ pub(in crate::kubernetes) struct IngressPath {
     pub(in crate::kubernetes) path: Path,
     /// The name and port of the Service; `None` for another kind of backend.
     pub(in crate::kubernetes) service: Option<(String, TargetPort)>,
-    /// The HTTPRoute rule (filters and timeouts) built from the Ingress's annotations; `None` if an
+    /// The HTTPRoute rule (filters and affinity) built from the Ingress's annotations; `None` if an
     /// annotation is invalid.
     pub(in crate::kubernetes) rule: Option<RouteRule>,
     pub(in crate::kubernetes) access: Option<Access>,
@@ -130,6 +133,7 @@ impl Ingress {
             paths,
             default_backend,
             transport: annotations.transport(),
+            response_timeout: rule::response_timeout(&annotations),
             canary: annotations.canary(),
             app_root: annotations.app_root(),
             warnings: annotations.into_warnings(),

@@ -1,5 +1,6 @@
-//! Translates the annotations of an Ingress into the filters and timeouts of an HTTPRoute's rule.
+//! Translates the annotations of an Ingress into the filters of an HTTPRoute's rule.
 
+use base::time::Nanos;
 use hyper::Uri;
 use serde_json::{Value, json};
 
@@ -21,6 +22,8 @@ const CORS_HEADERS: [&str; 9] = [
 ];
 const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
+/// The default `proxy-read-timeout` of ingress-nginx.
+const READ_TIMEOUT_SECONDS: u32 = 60;
 
 /// Builds the HTTPRoute rule for an Ingress path from the annotations. `start` is the path as a
 /// prefix regex, for `rewrite-target`; it is `None` for the default backend, which is not
@@ -58,15 +61,19 @@ pub(super) fn route_rule(
         filters.push(filter("RequestOptions", "requestOptions", json!({"maxBodySize": bytes})));
     }
     let mut rule = json!({"filters": filters});
-    let timeouts =
-        ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(annotations, name));
-    if let [Some(timeout), _] | [None, Some(timeout)] = timeouts {
-        rule["timeouts"] = json!({"backendRequest": duration(timeout)});
-    }
     if annotations.parse("affinity", "cookie", |kind| (kind == "cookie").then_some(())).is_some() {
         rule["sessionPersistence"] = session(annotations);
     }
     Ok(rule)
+}
+
+/// The maximum silence of a backend. nginx limits the pauses between reads and between writes
+/// separately. The proxy has one timer for both, which must not end a request that nginx allows.
+pub(super) fn response_timeout(annotations: &Annotations<'_>) -> Option<Nanos> {
+    let [read, send] =
+        ["proxy-read-timeout", "proxy-send-timeout"].map(|name| seconds(annotations, name));
+    let longer = read.max(send.filter(|send| read.is_some() || *send > READ_TIMEOUT_SECONDS));
+    longer.map(|seconds| Nanos(u64::from(seconds) * Nanos::SECOND.0))
 }
 
 fn filter(kind: &str, field: &str, settings: Value) -> Value {
