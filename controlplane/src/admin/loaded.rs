@@ -274,6 +274,7 @@ impl Route {
         let path = match (self.protocol, self.path_type) {
             ("tcp", _) => "-".into(),
             (_, "Exact") => format!("{} (exact)", self.path),
+            (_, "StringPrefix") => format!("{}*", self.path),
             _ => self.path.clone(),
         };
         let mut matches: Vec<String> = self.method.iter().cloned().collect();

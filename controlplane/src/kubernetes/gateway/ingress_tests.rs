@@ -125,6 +125,33 @@ fn paths_and_default_backends() {
 }
 
 #[test]
+fn implementation_specific_paths_are_string_prefixes() {
+    let mut fixture = fixture();
+    let mut segments = spec("shop.test", &["/api a", "/api/v1beta/x a", "/img a"]);
+    for path in segments["rules"][0]["http"]["paths"].as_array_mut().unwrap() {
+        path["pathType"] = "Prefix".into();
+    }
+    fixture.ingress("older", &[], segments);
+    let paths = ["/api/v b", "/api/v1 c", "/img b", "/static/ c"];
+    assert!(fixture.ingress("shop", &[], spec("shop.test", &paths)).is_empty());
+    fixture.expect(&[
+        ("http://shop.test/api.json", "404"),
+        ("http://shop.test/api/x", "a"),
+        ("http://shop.test/api/v2", "b"),
+        ("http://shop.test/api/v1beta", "c"),
+        ("http://shop.test/api/v1beta/x/y", "a"),
+        ("http://shop.test/img/x", "a"),
+        ("http://shop.test/img.png", "b"),
+        ("http://shop.test/IMG.png", "404"),
+        ("http://shop.test/static2", "404"),
+    ]);
+    fixture.ingress("shop", &[("force-ssl-redirect", "true")], spec("shop.test", &paths));
+    fixture.expect(&[("http://shop.test/img.png", "308")]);
+    let forwarded: [(&[u8], &[u8]); 1] = [(b"x-forwarded-proto", b"https")];
+    assert_eq!(fixture.request("http://shop.test/img.png", &forwarded), "b");
+}
+
+#[test]
 fn hosts_with_tls_are_redirected_except_for_acme_challenges() {
     let mut fixture = fixture();
     let mut shop = spec("shop.test", &["/ a"]);

@@ -126,8 +126,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             let host = path.host.as_deref();
             match claims.check_routes(&object.id.namespace, host) {
                 Ok(()) => {
-                    let matched = path.to_match(self.hosts_with_patterns.contains(&host));
-                    self.add_path(ingress, (host, path), matched, hosts.entry(host).or_default());
+                    let matches = path.to_matches(self.hosts_with_patterns.contains(&host));
+                    self.add_path(ingress, (host, path), matches, hosts.entry(host).or_default());
                 }
                 Err(problem) => ingress.warn(problem),
             }
@@ -137,7 +137,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             let delay = DEFAULT_BACKEND_DELAY_US * if hosts.is_empty() { 1 } else { 2 };
             for host in hosts.keys().copied().filter(Option::is_some).chain([None]) {
                 let mut rules = HostRules::default();
-                self.add_path(ingress, (host, path), Match::default(), &mut rules);
+                self.add_path(ingress, (host, path), vec![Match::default()], &mut rules);
                 self.add_host(ingress, host, object.created_us + delay, rules);
             }
         }
@@ -146,7 +146,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 let path = Some(PathChange::Full(root.clone()));
                 let to_root = Redirect { https: None, path, status: 302, ..to_https() };
                 let matched = Match { path: Path::Exact("/".into()), ..Match::default() };
-                rules.http.insert(0, redirect(matched, to_root));
+                rules.http.insert(0, redirect(vec![matched], to_root));
                 rules.https.insert(0, rules.http[0].clone());
             }
             self.add_host(ingress, host, object.created_us, rules);
@@ -178,10 +178,10 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         &mut self,
         ingress: &mut IngressState<'s>,
         (host, path): (Option<&str>, &'s IngressPath),
-        matched: Match,
+        matches: Vec<Match>,
         all: &mut HostRules,
     ) {
-        let rules = self.forwarding_rules(ingress, path, &matched);
+        let rules = self.forwarding_rules(ingress, path, &matches);
         all.https.extend(rules.iter().cloned());
         let is_redirected = match path.https_redirect {
             HttpsRedirect::Never => false,
@@ -193,10 +193,12 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         }
         // A trusted load balancer has terminated TLS. The proxy drops this header of other clients.
         for mut rule in rules {
-            rule.matches[0].headers.push(("x-forwarded-proto".into(), "https".into()));
+            for one in &mut rule.matches {
+                one.headers.push(("x-forwarded-proto".into(), "https".into()));
+            }
             all.http.push(rule);
         }
-        all.http.push(redirect(matched, to_https()));
+        all.http.push(redirect(matches, to_https()));
     }
 
     /// Builds the rules of an Ingress path: one for each canary header or cookie selector, then the
@@ -205,11 +207,11 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         &mut self,
         ingress: &mut IngressState<'s>,
         path: &'s IngressPath,
-        matched: &Match,
+        matches: &[Match],
     ) -> Vec<Rule> {
         let IngressState { object, spec, .. } = *ingress;
         let laid_out = path.rule.as_ref().map(|it| lay_out_rule(RouteKind::Http, it, |_| None));
-        let mut rule = Rule { matches: vec![matched.clone()], ..laid_out.unwrap_or_default() };
+        let mut rule = Rule { matches: matches.to_vec(), ..laid_out.unwrap_or_default() };
         (rule.is_grpc, rule.response_timeout) = (spec.transport.is_grpc, spec.response_timeout);
         if let Some(access) = &path.access {
             rule.filters.get_or_insert_default().access.push(access.clone());
@@ -233,7 +235,10 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             return vec![Rule { backends: vec![(1, main)], ..rule }];
         };
         let selected = canary.selectors.iter().map(|(selector, is_canary)| Rule {
-            matches: vec![Match { path: matched.path.clone(), ..selector.clone() }],
+            matches: matches
+                .iter()
+                .map(|it| Match { path: it.path.clone(), ..selector.clone() })
+                .collect(),
             backends: vec![(1, if *is_canary { Some(second) } else { main })],
             ..rule.clone()
         });
@@ -282,7 +287,7 @@ fn to_https() -> Redirect {
     Redirect { https: Some(true), hostname: None, port: None, path: None, status: 308 }
 }
 
-fn redirect(matched: Match, redirect: Redirect) -> Rule {
+fn redirect(matches: Vec<Match>, redirect: Redirect) -> Rule {
     let filters = Some(Filters { list: vec![Filter::Redirect(redirect)], ..Filters::default() });
-    Rule { matches: vec![matched], filters, ..Rule::default() }
+    Rule { matches, filters, ..Rule::default() }
 }

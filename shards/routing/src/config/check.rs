@@ -54,6 +54,7 @@ impl ArchivedConfig {
             row(place.pattern.to_native(), self.patterns.len(), "place")?;
         }
         for route_match in self.matches.iter() {
+            self.text_at(&route_match.string_prefix)?;
             self.text_at(&route_match.method)?;
             within(&route_match.headers, self.field_matches.len(), "candidate")?;
             within(&route_match.params, self.field_matches.len(), "candidate")?;

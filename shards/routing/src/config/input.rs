@@ -112,6 +112,9 @@ pub enum Path {
     Exact(String),
     /// Matches a prefix of whole segments. A trailing slash is ignored.
     Prefix(String),
+    /// Matches all paths that begin with this text, which may end within a segment. It ranks among
+    /// the other prefixes by its length.
+    StringPrefix(String),
     /// A regular expression that the whole path has to match.
     Pattern(String),
     /// Matches the path against a regular expression, with lower precedence than all path prefixes

@@ -21,7 +21,8 @@ pub struct RouteRow<'a> {
     pub host: String,
     /// The path, prefix or regular expression to match.
     pub path: &'a str,
-    /// Gateway API's path type: `Exact`, `PathPrefix` or `RegularExpression`.
+    /// Gateway API's path type: `Exact`, `PathPrefix` or `RegularExpression`. Ingresses also have
+    /// `StringPrefix`.
     pub path_type: &'static str,
     /// The required method, if any.
     pub method: Option<&'a str>,
@@ -62,7 +63,7 @@ impl ArchivedConfig {
             path.matches.of(&self.matches).iter().filter_map(move |one| {
                 let mut fields = self.fields(one);
                 fields.iter_mut().for_each(|pairs| pairs.sort_unstable());
-                match first.entry((self.name(&one.method), fields)) {
+                match first.entry((self.name(&one.string_prefix), self.name(&one.method), fields)) {
                     Entry::Vacant(free) => {
                         free.insert(one.rule.to_native());
                         None
@@ -134,6 +135,7 @@ impl ArchivedConfig {
         let name = self.name(&host.pattern);
         let [mut headers, patterns, params] = self.fields(one);
         headers.extend(patterns);
+        let texts = [&one.string_prefix, &path.path].map(|text| self.name(text));
         RouteRow {
             port,
             host: match host.kind {
@@ -141,10 +143,11 @@ impl ArchivedConfig {
                 ArchivedHostKind::Wildcard => format!("*.{name}"),
                 ArchivedHostKind::Any => "*".into(),
             },
-            path: Some(self.name(&path.path)).filter(|text| !text.is_empty()).unwrap_or("/"),
+            path: texts.into_iter().find(|text| !text.is_empty()).unwrap_or("/"),
             path_type: match path.kind {
                 ArchivedPathKind::Exact => "Exact",
-                ArchivedPathKind::Prefix => "PathPrefix",
+                ArchivedPathKind::Prefix if texts[0].is_empty() => "PathPrefix",
+                ArchivedPathKind::Prefix => "StringPrefix",
                 ArchivedPathKind::Pattern => "RegularExpression",
             },
             method: Some(self.name(&one.method)).filter(|method| !method.is_empty()),

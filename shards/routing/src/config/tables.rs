@@ -159,6 +159,9 @@ pub(crate) struct PathEntry {
 /// The conditions of a match besides host and path.
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct RouteMatch {
+    /// The text of a string prefix, which is filed under the prefix of its whole segments. Empty for
+    /// other kinds of paths.
+    pub(crate) string_prefix: Range,
     /// The method to match; empty for any.
     pub(crate) method: Range,
     pub(crate) headers: Range,

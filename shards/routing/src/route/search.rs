@@ -212,7 +212,9 @@ fn meets<H: Headers + ?Sized>(
 ) -> bool {
     let method = config.bytes(&route_match.method);
     let bytes = |range| config.bytes(range);
-    (method.is_empty() || method == request.method)
+    (route_match.string_prefix.len.to_native() == 0
+        || request.path.starts_with(bytes(&route_match.string_prefix)))
+        && (method.is_empty() || method == request.method)
         && route_match
             .headers
             .of(&config.field_matches)

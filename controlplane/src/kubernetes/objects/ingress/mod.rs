@@ -57,7 +57,7 @@ pub(in crate::kubernetes) struct IngressPath {
     pub(in crate::kubernetes) host: Option<String>,
     /// The path as it is written; empty for the default backend.
     pub(in crate::kubernetes) text: String,
-    /// An exact path, a prefix or a regular expression.
+    /// An exact path, a prefix of segments, a string prefix or a regular expression.
     pub(in crate::kubernetes) path: Path,
     /// The name and port of the Service; `None` for another kind of backend.
     pub(in crate::kubernetes) service: Option<(String, TargetPort)>,
@@ -70,12 +70,13 @@ pub(in crate::kubernetes) struct IngressPath {
 }
 
 impl IngressPath {
-    /// Builds the route match for this path. As in ingress-nginx, if the host has regex paths, its
+    /// Builds the route matches for this path. As in ingress-nginx, if the host has regex paths, its
     /// prefixes become regexes too, so that the longest wins. On a host shared with Gateway API
     /// routes, regexes rank after those routes' prefixes instead.
-    pub(in crate::kubernetes) fn to_match(&self, host_has_patterns: bool) -> Match {
+    pub(in crate::kubernetes) fn to_matches(&self, host_has_patterns: bool) -> Vec<Match> {
+        let to_match = |path| Match { path, ..Match::default() };
         let path = match &self.path {
-            Path::Prefix(prefix) if host_has_patterns => {
+            Path::Prefix(prefix) | Path::StringPrefix(prefix) if host_has_patterns => {
                 let written = (!self.text.is_empty()).then(|| self.text.clone());
                 let starts = written.into_iter().chain([escape(prefix)]);
                 let mut patterns =
@@ -85,9 +86,13 @@ impl IngressPath {
                     .map_or_else(|| self.path.clone(), Path::Pattern)
             }
             Path::Pattern(pattern) if !host_has_patterns => Path::FallbackPattern(pattern.clone()),
+            // As a prefix of segments, the path ties with an equal one of the type `Prefix`.
+            Path::StringPrefix(prefix) => {
+                return [Path::Prefix(prefix.clone()), self.path.clone()].map(to_match).into();
+            }
             path => path.clone(),
         };
-        Match { path, ..Match::default() }
+        vec![to_match(path)]
     }
 }
 
@@ -157,6 +162,11 @@ fn read_path(
             .map(|()| Path::Pattern(pattern(given)))
             .map_err(|error| error.to_string()),
         (false, Ok(path)) if is_exact => Ok(Path::Exact(path.into())),
+        (false, Ok(path))
+            if entry["pathType"] == "ImplementationSpecific" && !path.ends_with('/') =>
+        {
+            Ok(Path::StringPrefix(path.into()))
+        }
         (false, Ok(path)) => Ok(Path::Prefix(path.into())),
         (false, Err(_)) => {
             Err("no valid path; an expression needs the annotation use-regex".into())

@@ -44,8 +44,9 @@ struct PathKey {
     is_fallback: bool,
 }
 
-/// Specificity of a match's method, header and query conditions. The smallest value is tried first.
-type Specificity = (bool, Reverse<u32>, Reverse<u32>);
+/// Specificity of a match's string prefix, method, header and query conditions. The smallest value
+/// is tried first.
+type Specificity = (Reverse<u32>, bool, Reverse<u32>, Reverse<u32>);
 
 /// One route match under one hostname and path, with the data that determines its precedence.
 #[derive(Clone, Copy)]
@@ -124,12 +125,13 @@ impl OrderedMatches {
             for (one, match_at) in matches.iter().zip(0..) {
                 let headers = one.headers.len() + one.header_patterns.len();
                 let (headers, params) = (headers as u32, one.params.len() as u32);
-                let (path, row) = (path_key(builder, &one.path)?, self.rows.len() as u32);
-                self.rows.push(route_match(builder, one, first_rule + rule_at));
+                let (path, string_prefix) = path_key(builder, &one.path)?;
+                let (row, length) = (self.rows.len() as u32, Reverse(string_prefix.len));
+                self.rows.push(route_match(builder, one, string_prefix, first_rule + rule_at));
                 self.candidates.extend(hosts.iter().map(|host| Candidate {
                     host: *host,
                     path,
-                    specificity: (one.method.is_none(), Reverse(headers), Reverse(params)),
+                    specificity: (length, one.method.is_none(), Reverse(headers), Reverse(params)),
                     position: [route_at as u32, rule_at, match_at],
                     seniority: self.seniorities[route_at],
                     row,
@@ -223,33 +225,41 @@ fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
     if hosts[0].kind == HostKind::Any { first as u32 } else { NONE }
 }
 
-/// Normalizes a route path. Prefixes lose their trailing slash.
-fn path_key(builder: &mut Builder, path: &Path) -> Result<PathKey, BuildError> {
+/// Normalizes a route path. Prefixes lose their trailing slash. A string prefix gets the key of its
+/// whole segments, and its text is the second result.
+fn path_key(builder: &mut Builder, path: &Path) -> Result<(PathKey, Range), BuildError> {
     let written = match path {
         Path::Pattern(text) | Path::FallbackPattern(text) => {
             let is_fallback = matches!(path, Path::FallbackPattern(_));
-            return Ok(PathKey { kind: PathKind::Pattern, text: builder.text(text), is_fallback });
+            let key = PathKey { kind: PathKind::Pattern, text: builder.text(text), is_fallback };
+            return Ok((key, Range::default()));
         }
-        Path::Exact(written) | Path::Prefix(written) => written,
+        Path::Exact(written) | Path::Prefix(written) | Path::StringPrefix(written) => written,
     };
     let normal = match written.as_str() {
         "/" => Cow::Borrowed("/"), // the common case
         _ => route_path(written).map_err(|reason| BuildError::Path(written.clone(), reason))?,
     };
+    let mut string_prefix = Range::default();
     let (kind, text) = match path {
+        Path::StringPrefix(_) => {
+            string_prefix = builder.text(&normal);
+            (PathKind::Prefix, normal.rsplit_once('/').unwrap_or_default().0)
+        }
         Path::Prefix(_) => (PathKind::Prefix, normal.strip_suffix('/').unwrap_or(&normal)),
         _ => (PathKind::Exact, &*normal),
     };
-    Ok(PathKey { kind, text: builder.text(text), is_fallback: false })
+    Ok((PathKey { kind, text: builder.text(text), is_fallback: false }, string_prefix))
 }
 
-fn route_match(builder: &mut Builder, one: &Match, rule: u32) -> RouteMatch {
+fn route_match(builder: &mut Builder, one: &Match, string_prefix: Range, rule: u32) -> RouteMatch {
     let method = one.method.as_deref().map_or(Range::default(), |method| builder.text(method));
     let headers = one.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
     let headers = builder.conditions(headers);
     let header_patterns = builder.field_patterns(&one.header_patterns);
     let params = one.params.iter().map(|(name, value)| (name.clone(), value));
-    RouteMatch { method, headers, header_patterns, params: builder.conditions(params), rule }
+    let params = builder.conditions(params);
+    RouteMatch { string_prefix, method, headers, header_patterns, params, rule }
 }
 
 /// Adds a hostname pattern, as yet without paths, to the host table and returns its index.

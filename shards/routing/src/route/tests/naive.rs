@@ -38,7 +38,7 @@ fn path_fits(path: &Path, request_path: &str) -> Option<(bool, usize)> {
             let below = request_path.starts_with(&format!("{path}/"));
             (below || (request_path == path && !path.is_empty())).then_some((false, path.len()))
         }
-        Path::Pattern(_) | Path::FallbackPattern(_) => None, // none is made here
+        Path::StringPrefix(_) | Path::Pattern(_) | Path::FallbackPattern(_) => None, // none is made here
     }
 }
 
