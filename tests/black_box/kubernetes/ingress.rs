@@ -58,6 +58,7 @@ fn ingresses_are_served_with_their_annotations() {
         add_service(&api, "shop", "a", "a");
         rewrites_and_limits_requests(&api);
         denies_and_reports_authentication(&api);
+        redirects_as_a_snippet_says(&api);
         authenticates(&api);
         limits_only_the_pauses_of_a_response(&api);
         uses_tls_on_both_sides(&api);
@@ -117,6 +118,19 @@ fn denies_and_reports_authentication(api: &ApiServer) {
     await_outcome(on_machine(0, 80), "admin.test/", "a");
 }
 
+fn redirects_as_a_snippet_says(api: &ApiServer) {
+    let snippets = [
+        "server-snippet=location = /old/dav { return 302 $scheme://$host/remote.php; }",
+        "configuration-snippet=return 301 https://www.$host$request_uri;",
+    ];
+    add_ingress(api, "moved", ("/old", "a"), &snippets);
+    let location = |url| response_header(url, &[], "location");
+    await_result("the redirect", "https://www.moved.test/older?a=1&b", || {
+        location("moved.test/older?a=1&b")
+    });
+    assert_eq!(location("moved.test/old/dav?a=1"), "http://moved.test/remote.php");
+}
+
 fn authenticates(api: &ApiServer) {
     let hash = tools::must(Command::new("openssl").args(["passwd", "-apr1", "secret"]), LIMIT);
     api.apply("Secret", "shop/users", &format!("stringData: {{auth: 'ada:{}'}}", hash.trim()));
@@ -139,24 +153,24 @@ fn authenticates(api: &ApiServer) {
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
         let is_known = head.iter().any(|line| line.ends_with("session=old"));
-        let status = if is_known && head[0].starts_with("POST /check ") { 202 } else { 401 };
+        let status = if is_known && head[0].starts_with("POST /check/x?a=1 ") { 202 } else { 401 };
         let headers = "Set-Cookie: session=new\r\nContent-Length: 0\r\nConnection: close";
         let _ = write!(stream, "HTTP/1.1 {status} X\r\n{headers}\r\n\r\n");
     });
-    let url = format!("auth-url=http://{}/check", service.at);
+    let url = format!("auth-url=$scheme://{}/check$request_uri", service.at);
     add_ingress(
         api,
         "sso",
         ("/", "a"),
-        &[&url, "auth-method=POST", "auth-signin=https://$host/start"],
+        &[&url, "auth-method=POST", "auth-signin=https://$host/start?rm=$request_method"],
     );
     await_result(
         "the sign-in page",
-        "https://sso.test/start?rd=http://sso.test%2Fx%3Fa%3D1",
+        "https://sso.test/start?rm=GET&rd=http://sso.test%2Fx%3Fa%3D1",
         || response_header("sso.test/x?a=1", &[], "location"),
     );
     let accepted =
-        get(on_machine(0, 80), "sso.test/", &["Cookie:session=old"]).expect("a response");
+        get(on_machine(0, 80), "sso.test/x?a=1", &["Cookie:session=old"]).expect("a response");
     assert_eq!((accepted.status, accepted.field("set-cookie")), (200, Some("session=new")));
 }
 

@@ -1,6 +1,7 @@
 //! Tests that requests match the expected rules of Ingress objects.
 
 use routing::config::access::Caller;
+use routing::config::extension_filters::RegexRewrite;
 use routing::config::filters::Filter;
 use routing::route::{self, Patterns, Request};
 use serde_json::{Value, json};
@@ -78,13 +79,19 @@ impl Fixture {
             return "403".into();
         }
         if let Some(auth) = filters.auth.last() {
-            let service = auth.forward.as_ref().map(|it| format!("{}{}", it.host, it.target));
+            let service = auth.forward.as_ref().map(|it| {
+                let rest = it.target_rest.iter().map(|part| format!("<{part:?}>"));
+                [it.host.clone(), it.target.clone()].into_iter().chain(rest).collect::<String>()
+            });
             return format!("ask {}", service.or(auth.secrets().next().cloned()).unwrap());
         }
         let weighted = config.rule(rule).weights().filter(|(weight, _)| *weight > 0);
         let names: Vec<_> = weighted.filter_map(|it| Some(config.backend(it.1?).name())).collect();
         match filters.list.first() {
             Some(Filter::Redirect(redirect)) => redirect.status.to_string(),
+            Some(Filter::RegexRewrite(RegexRewrite { redirect: Some(status), .. })) => {
+                status.to_string()
+            }
             _ if names.is_empty() => "500".into(),
             _ => names.join(" ").replace("ns/", "").replace(":80", ""),
         }
@@ -212,6 +219,19 @@ fn authentication_covers_all_paths_but_acme_challenges() {
             "ask shop.test/oauth2/auth",
             None,
         ),
+        (
+            [url, ("auth-signin", "https://sso?rm=$request_method")],
+            "ask shop.test/oauth2/auth",
+            None,
+        ),
+        ([("auth-url", "$scheme://${host}/auth"), snippet], "ask shop.test/auth", None),
+        ([("auth-url", "http://sso:81$request_uri"), snippet], "ask sso:81<Target>", None),
+        (
+            [("auth-url", "http://sso/a?b=$escaped_request_uri"), snippet],
+            "ask sso/a?b=<EscapedTarget>",
+            None,
+        ),
+        ([("auth-url", "http://sso$args"), snippet], "403", Some("AccessDenied")),
         ([url, snippet], "ask shop.test/oauth2/auth", None),
         (
             [url, ("auth-cache-key", "$remote_user")],
@@ -232,7 +252,10 @@ fn authentication_covers_all_paths_but_acme_challenges() {
             ("http://shop.test/.well-known/acme-challenge/x", "b"),
         ]);
     }
-    assert_eq!(fixture.ingress("shop", &[url], spec("*.shop.test", &["/ a"])), ["AccessDenied"]);
+    let wildcard = || spec("*.shop.test", &["/ a"]);
+    assert_eq!(fixture.ingress("shop", &[url], wildcard()), ["AccessDenied"]);
+    assert!(fixture.ingress("shop", &[("auth-url", "http://sso/$host")], wildcard()).is_empty());
+    fixture.expect(&[("http://a.shop.test/", "ask sso/<Host>")]);
 }
 
 #[test]
@@ -262,7 +285,17 @@ fn an_unsupported_access_restriction_denies() {
         (("cert-manager.io/cluster-issuer", "acme"), "a", None),
         (("proxy-read-timeout", "long"), "a", Some("InvalidAnnotation")),
         (("permanent-redirect", "https://new.test$request_uri"), "301", None),
-        (("temporal-redirect", "https://$host/x"), "500", Some("InvalidAnnotation")),
+        (("temporal-redirect", "https://$host/x?a=1"), "302", None),
+        (("temporal-redirect", "https://$cookie_a/x"), "500", Some("InvalidAnnotation")),
+        (("server-snippet", "return 301 https://new.test$request_uri;"), "301", None),
+        (
+            ("configuration-snippet", "expires 1h; return 308 /;"),
+            "308",
+            Some("UnsupportedAnnotation"),
+        ),
+        (("configuration-snippet", "return 301 /$cookie_a;"), "403", Some("AccessDenied")),
+        (("configuration-snippet", "if ($arg_a) { return 302 /in; }"), "403", Some("AccessDenied")),
+        (("nginx.org/server-snippets", "return 301 /;"), "403", Some("AccessDenied")),
         (("backend-protocol", "HTTPS"), "a+tls", None),
         (("enable-cors", "true"), "a", None),
         (("rewrite-target", "/v1/$2"), "a", None),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use routing::config::auth::Auth;
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
@@ -181,7 +182,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         matches: Vec<Match>,
         all: &mut HostRules,
     ) {
-        let rules = self.forwarding_rules(ingress, path, &matches);
+        let rules = self.forwarding_rules(ingress, path, &matches, &path.auth.https);
         all.https.extend(rules.iter().cloned());
         let is_redirected = match path.https_redirect {
             HttpsRedirect::Never => false,
@@ -189,7 +190,10 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             HttpsRedirect::Always => true,
         };
         if !is_redirected {
-            return all.http.extend(rules);
+            return all.http.extend(match path.auth.http == path.auth.https {
+                true => rules,
+                false => self.forwarding_rules(ingress, path, &matches, &path.auth.http),
+            });
         }
         // A trusted load balancer has terminated TLS. The proxy drops this header of other clients.
         for mut rule in rules {
@@ -208,6 +212,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         ingress: &mut IngressState<'s>,
         path: &'s IngressPath,
         matches: &[Match],
+        policies: &[Auth],
     ) -> Vec<Rule> {
         let IngressState { object, spec, .. } = *ingress;
         let laid_out = path.rule.as_ref().map(|it| lay_out_rule(RouteKind::Http, it, |_| None));
@@ -216,7 +221,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         if let Some(access) = &path.access {
             rule.filters.get_or_insert_default().access.push(access.clone());
         }
-        for auth in &path.auth {
+        for auth in policies {
             rule.filters.get_or_insert_default().auth.push(auth.clone());
             auth.secrets()
                 .filter_map(|it| self.check_users(it).err())

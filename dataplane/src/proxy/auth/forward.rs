@@ -7,7 +7,7 @@ use routing::config::auth::Forward;
 use routing::identity::Pairs;
 use shards::time::Nanos;
 
-use super::sign_in::sign_in_url;
+use super::url::write_url;
 use super::{Authentication, Outcome, Rejection, RuleAuth};
 use crate::http::write::is_same_name;
 use crate::http::{Fields, KnownHeader};
@@ -127,7 +127,9 @@ fn write_subrequest(
     let Request { bytes, head, fields, .. } = *request;
     let (verb, length) =
         if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
-    for part in [verb, &forward.target, " HTTP/1.1\r\nHost: ", &forward.host, "\r\n", length] {
+    [verb, &forward.target].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    write_url(&forward.target_rest, request, out);
+    for part in [" HTTP/1.1\r\nHost: ", &forward.host, "\r\n", length] {
         out.extend_from_slice(part.as_bytes());
     }
     for field in fields.iter() {
@@ -194,7 +196,11 @@ impl HttpProxy {
             policy.config.forward.as_ref().zip(policy.forward_backend).ok_or(failed)?;
         let request = routed.for_filters(served, &self.scratch.fields, exchange);
         write_subrequest(self.subrequests.begin_head(), forward, &request, routed);
-        let sign_in_url = forward.sign_in.as_ref().map(|parts| sign_in_url(parts, &request));
+        let sign_in_url = forward.sign_in.as_ref().map(|parts| {
+            let mut url = Vec::new();
+            write_url(parts, &request, &mut url);
+            url
+        });
         let subrequest = self.open_subrequest(id, backend, Nanos(forward.timeout_ns));
         let plan = self.served.get().rule_plans[routed.rule.0 as usize].filters.clone();
         let auth = self.authentication(id).ok_or(failed)?;

@@ -16,8 +16,8 @@ mod methods;
 mod phase;
 mod plan;
 mod queue;
-mod sign_in;
 mod token_cache;
+mod url;
 mod workers;
 
 use std::sync::Arc;

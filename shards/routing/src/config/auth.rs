@@ -74,8 +74,10 @@ pub struct Forward {
     pub origin: String,
     /// The subrequest's `Host`.
     pub host: String,
-    /// The subrequest's path and query.
+    /// The subrequest's path and query, up to their first value from the request.
     pub target: String,
+    /// The rest of the subrequest's path and query.
+    pub target_rest: Vec<UrlPart>,
     /// The headers that are copied from the authentication service's response to the original
     /// request.
     pub response_headers: Vec<String>,
@@ -106,6 +108,16 @@ pub enum UrlPart {
     Target,
     /// The request's path and query, percent-encoded as the value of a query parameter.
     EscapedTarget,
+    /// The request's path.
+    Path,
+    /// The request's query, without the question mark.
+    Query,
+    /// A question mark if the request has a query.
+    QueryMark,
+    /// The request's method.
+    Method,
+    /// The client's IP address.
+    ClientAddress,
 }
 
 impl Auth {

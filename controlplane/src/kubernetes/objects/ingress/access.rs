@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use routing::config::access::{Access, AccessRule, Network};
 
 use super::annotations::{Annotations, NGINX};
-use super::auth;
+use super::snippets::{self, SNIPPETS};
+use super::{auth, rule};
 use crate::resources::model::Id;
 
 const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
@@ -44,9 +45,9 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
-/// nginx directives that only set response headers. A word such as `deny` in their values is no
-/// access restriction.
-const HEADER_DIRECTIVES: [&str; 2] = ["add_header", "more_set_headers"];
+/// nginx directives that only set response headers or configure the log. A word such as `deny` in
+/// their values is no access restriction.
+const HARMLESS_DIRECTIVES: [&str; 3] = ["add_header", "more_set_headers", "access_log"];
 
 /// Builds the access policy of an Ingress path. An unsupported access restriction denies all
 /// requests, except on ACME challenge paths. `auth_error` describes an invalid authentication
@@ -102,13 +103,21 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
     if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
         return false;
     }
-    let statements = value.split([';', '{', '}', '\n']).filter(|statement| {
-        statement.split_whitespace().next().is_none_or(|it| !HEADER_DIRECTIVES.contains(&it))
-    });
-    let words = statements.flat_map(str::split_whitespace);
-    let mut directives = words.filter(|_| name.contains("snippet"));
+    let serves_redirects = key.strip_prefix(NGINX).is_some_and(|name| SNIPPETS.contains(&name));
+    let is_served =
+        |statement: &str| serves_redirects && rule::snippet_redirect(statement).is_some();
     RESTRICTIONS.iter().any(|it| name.contains(it))
-        || directives.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
+        || name.contains("snippet")
+            && snippets::statements(value).iter().any(|it| !is_served(it) && may_reject(it))
+}
+
+/// Whether a directive or block of a snippet may reject requests.
+fn may_reject(statement: &str) -> bool {
+    let directives = statement.split([';', '{', '}', '\n']).filter(|directive| {
+        directive.split_whitespace().next().is_none_or(|it| !HARMLESS_DIRECTIVES.contains(&it))
+    });
+    let mut words = directives.flat_map(str::split_whitespace);
+    words.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
 }
 
 /// Parses a network. Like nginx, it ignores the address's bits beyond the prefix.

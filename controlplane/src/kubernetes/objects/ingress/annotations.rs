@@ -58,9 +58,15 @@ impl<'a> Annotations<'a> {
 
     /// The value of an annotation of ingress-nginx.
     pub(super) fn get(&self, name: &str) -> Option<&'a str> {
-        let (key, value) = self.all.get_key_value(&format!("{NGINX}{name}"))?;
-        self.used.borrow_mut().insert(key);
+        let (key, value) = self.peek(name)?;
+        self.mark_used(key);
         Some(value.trim()).filter(|value| !value.is_empty())
+    }
+
+    /// The key and value of an annotation of ingress-nginx, without marking it as used.
+    pub(super) fn peek(&self, name: &str) -> Option<(&'a str, &'a str)> {
+        let (key, value) = self.all.get_key_value(&format!("{NGINX}{name}"))?;
+        Some((key, value))
     }
 
     /// The comma-separated elements of an annotation.

@@ -3,6 +3,7 @@
 use routing::config::auth::{Auth, Basic, Forward, UrlPart};
 
 use super::annotations::Annotations;
+use super::variables::url_parts;
 use crate::resources::formats::{HEADER, HEADER_VALUE};
 use crate::resources::model::{self, Id};
 
@@ -34,17 +35,45 @@ pub(super) fn is_supported(annotations: &Annotations<'_>, name: &str) -> bool {
         || is_forward && annotations.get("auth-url").is_some()
 }
 
-/// The authentication policies for the paths of `host`, all of which must accept a request. An
-/// error describes an annotation that cannot be served as written.
-pub(super) fn policies(
+/// The authentication policies of an Ingress path, all of which must accept a request. They differ
+/// by scheme if `auth-url` has `$scheme`.
+#[derive(Default)]
+pub(in crate::kubernetes) struct PathAuth {
+    pub(in crate::kubernetes) http: Vec<Auth>,
+    pub(in crate::kubernetes) https: Vec<Auth>,
+}
+
+impl PathAuth {
+    /// Reads the policies for the paths of `host`. An error describes an annotation that cannot be
+    /// served as written.
+    pub(super) fn read(
+        id: &Id,
+        host: Option<&str>,
+        annotations: &Annotations<'_>,
+    ) -> Result<Self, String> {
+        let host = host.filter(|host| !host.starts_with('*'));
+        let with_scheme = |scheme| policies(id, Origin { scheme, host }, annotations);
+        Ok(Self { http: with_scheme("http")?, https: with_scheme("https")? })
+    }
+}
+
+/// The scheme and host that all requests of a rule have.
+#[derive(Clone, Copy)]
+struct Origin<'a> {
+    scheme: &'a str,
+    /// `None` if the rule serves several hosts.
+    host: Option<&'a str>,
+}
+
+fn policies(
     id: &Id,
-    host: Option<&str>,
+    origin: Origin<'_>,
     annotations: &Annotations<'_>,
 ) -> Result<Vec<Auth>, String> {
     let policy = || Auth::denying(id.to_string());
     let basic = annotations.get("auth-type").map(|kind| basic(id, kind, annotations)).transpose();
     let forward =
-        annotations.get("auth-url").map(|url| forward(url, host, annotations)).transpose();
+        annotations.get("auth-url").map(|url| forward(url, origin, annotations)).transpose();
     let basic = basic?.map(|basic| Auth { basic: Some(basic), ..policy() });
     let forward = forward?.map(|forward| Auth { forward: Some(forward), ..policy() });
     Ok(basic.into_iter().chain(forward).collect())
@@ -70,7 +99,7 @@ fn basic(id: &Id, kind: &str, annotations: &Annotations<'_>) -> Result<Basic, St
 
 fn forward(
     url: &str,
-    host: Option<&str>,
+    origin: Origin<'_>,
     annotations: &Annotations<'_>,
 ) -> Result<Forward, String> {
     let [_, method, _, sign_in, parameter, _, snippet] = FORWARD.map(|name| annotations.get(name));
@@ -87,19 +116,42 @@ fn forward(
     if !headers.iter().all(|name| (HEADER.accepts)(name)) {
         return Err(format!("auth-response-headers: expected {}", HEADER.expect));
     }
-    // The client must not choose the server that authenticates it.
-    let fixed = |part| match part {
-        UrlPart::Text(text) => Some(text),
-        UrlPart::Host => host.filter(|host| !host.starts_with('*')).map(String::from),
-        _ => None,
-    };
-    let url =
-        url_parts(url).and_then(|parts| parts.into_iter().map(fixed).collect::<Option<String>>());
-    let url = url.ok_or("auth-url: the only variable is $host, in a rule with an exact host")?;
     let sign_in = sign_in.map(|url| sign_in_url(url, parameter.unwrap_or("rd"))).transpose()?;
-    let forward = model::forward(&url, headers.into_iter().map(String::from).collect());
-    let forward = forward.map_err(|error| format!("auth-url: {error}"))?;
-    Ok(Forward { is_post, sign_in, passes_cookies: true, ..forward })
+    let service = service(url, origin, headers.into_iter().map(String::from).collect());
+    let service = service.map_err(|error| format!("auth-url: {error}"))?;
+    Ok(Forward { is_post, sign_in, passes_cookies: true, ..service })
+}
+
+/// Parses `auth-url`. Values from the request may appear only in its path and query, since a client
+/// must not choose the server that authenticates it.
+fn service(
+    url: &str,
+    origin: Origin<'_>,
+    response_headers: Vec<String>,
+) -> Result<Forward, String> {
+    let mut target_rest = url_parts(url)?;
+    let known = target_rest.iter().map_while(|part| match part {
+        UrlPart::Text(text) => Some(text.as_str()),
+        UrlPart::Scheme => Some(origin.scheme),
+        UrlPart::Host => origin.host,
+        _ => None,
+    });
+    let known: Vec<_> = known.collect();
+    let (start, count) = (known.concat(), known.len());
+    target_rest.drain(..count);
+    let has_target = start.split_once("://").is_some_and(|(_, rest)| rest.contains(['/', '?']));
+    let begins_with_path = match target_rest.first() {
+        Some(UrlPart::Target | UrlPart::Path) => !has_target,
+        Some(_) if !has_target => {
+            return Err(
+                "the only variable in the host is $host, in a rule with an exact host".into()
+            );
+        }
+        _ => false,
+    };
+    let forward = model::forward(&start, response_headers)?;
+    let target = if begins_with_path { String::new() } else { forward.target.clone() };
+    Ok(Forward { target, target_rest, ..forward })
 }
 
 /// Parses `auth-signin`. If the query lacks `parameter`, the parameter is added with the request's
@@ -112,26 +164,5 @@ fn sign_in_url(url: &str, parameter: &str) -> Result<Vec<UrlPart>, String> {
         Some(_) => format!("{url}&{parameter}=$scheme://$host$escaped_request_uri"),
         None => format!("{url}?{parameter}=$scheme://$host$escaped_request_uri"),
     };
-    url_parts(&url).ok_or_else(|| {
-        "auth-signin: expected a URL, with at most $scheme, $host, $request_uri and $escaped_request_uri".into()
-    })
-}
-
-/// Splits a URL at the variables of nginx. `None` if one is unknown, or a character cannot be in a URL.
-fn url_parts(url: &str) -> Option<Vec<UrlPart>> {
-    let mut pieces = url.bytes().all(|byte| byte.is_ascii_graphic()).then(|| url.split('$'))?;
-    let mut parts = vec![UrlPart::Text(pieces.next()?.into())];
-    for piece in pieces {
-        let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-        let (variable, text) = piece.split_at(end.unwrap_or(piece.len()));
-        let value = match variable {
-            "scheme" | "pass_access_scheme" => UrlPart::Scheme,
-            "host" | "http_host" | "best_http_host" => UrlPart::Host,
-            "request_uri" => UrlPart::Target,
-            "escaped_request_uri" => UrlPart::EscapedTarget,
-            _ => return None,
-        };
-        parts.extend([value, UrlPart::Text(text.into())]);
-    }
-    Some(parts)
+    url_parts(&url).map_err(|error| format!("auth-signin: {error}"))
 }

@@ -7,10 +7,11 @@ mod access;
 mod annotations;
 mod auth;
 mod rule;
+mod snippets;
+mod variables;
 
 use base::time::Nanos;
 use routing::config::access::Access;
-use routing::config::auth::Auth;
 use routing::config::input::{Match, Path};
 use routing::config::route_path;
 use routing::route::check_pattern;
@@ -24,6 +25,7 @@ use crate::resources::formats::HOSTNAME;
 use crate::resources::model::{Id, RouteRule};
 use annotations::Annotations;
 pub(in crate::kubernetes) use annotations::{BackendTransport, Canary, HttpsRedirect};
+use auth::PathAuth;
 
 /// Path prefix of ACME HTTP-01 challenges, which are never redirected, rewritten or authenticated.
 const ACME_PATH: &str = "/.well-known/acme-challenge/";
@@ -65,7 +67,7 @@ pub(in crate::kubernetes) struct IngressPath {
     /// annotation is invalid.
     pub(in crate::kubernetes) rule: Option<RouteRule>,
     pub(in crate::kubernetes) access: Option<Access>,
-    pub(in crate::kubernetes) auth: Vec<Auth>,
+    pub(in crate::kubernetes) auth: PathAuth,
     pub(in crate::kubernetes) https_redirect: HttpsRedirect,
 }
 
@@ -193,8 +195,8 @@ fn read_path(
         TargetPort::Number,
     );
     let https_redirect = annotations.https_redirect();
-    let auth = auth::policies(id, host, annotations);
-    let auth = if is_challenge { Ok(Vec::new()) } else { auth };
+    let auth = PathAuth::read(id, host, annotations);
+    let auth = if is_challenge { Ok(PathAuth::default()) } else { auth };
     IngressPath {
         host: host.map(String::from),
         text: text(&entry["path"]).into(),

@@ -5,6 +5,9 @@ use hyper::Uri;
 use serde_json::{Value, json};
 
 use super::annotations::{Annotations, NGINX};
+use super::escape;
+use super::snippets::{self, Return, SNIPPETS};
+use super::variables::redirect_replacement;
 use crate::kubernetes::objects::Invalid;
 
 /// The default CORS methods of ingress-nginx.
@@ -33,8 +36,9 @@ pub(super) fn route_rule(
     start: Option<&str>,
 ) -> Result<Value, Invalid> {
     let mut filters = Vec::from_iter(cors(annotations));
+    filters.extend(snippet_redirects(annotations));
     if let Some(redirect) = redirect(annotations)? {
-        filters.push(filter("RequestRedirect", "requestRedirect", redirect));
+        filters.push(redirect);
         return Ok(json!({"filters": filters}));
     }
     if let Some((target, start)) = annotations.get("rewrite-target").zip(start) {
@@ -113,20 +117,56 @@ fn redirect(annotations: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
     };
     let kinds = [("temporal-redirect", 302), ("permanent-redirect", 301)];
     let Some((name, url, status)) = kinds.into_iter().find_map(given) else { return Ok(None) };
+    let filter = plain_redirect(url, status)
+        .map_or_else(|| redirect_filter(&Return { path: None, status, url }), Ok);
+    filter.map(Some).map_err(|error| Invalid(format!("{NGINX}{name}: {error}")))
+}
+
+/// A RequestRedirect filter, which keeps the request's query. `None` if the URL needs a template.
+fn plain_redirect(url: &str, status: u32) -> Option<Value> {
     let origin = url.strip_suffix("$request_uri");
-    let uri = literal(name, origin.unwrap_or(url))?.parse::<Uri>().ok();
+    let uri =
+        Some(origin.unwrap_or(url)).filter(|it| !it.contains(['$', '#']))?.parse::<Uri>().ok();
     let is_supported = |uri: &Uri| uri.query().is_none() && (origin.is_none() || uri.path() == "/");
-    let error = || Invalid(format!("{NGINX}{name}: expected a URL without a query"));
-    let uri = uri.filter(is_supported).ok_or_else(error)?;
+    let uri = uri.filter(is_supported)?;
     let path =
         origin.is_none().then(|| json!({"type": "ReplaceFullPath", "replaceFullPath": uri.path()}));
-    Ok(Some(json!({
+    let settings = json!({
         "scheme": uri.scheme_str(),
         "hostname": uri.host(),
         "port": uri.port_u16(),
         "path": path,
         "statusCode": status,
-    })))
+    });
+    Some(filter("RequestRedirect", "requestRedirect", settings))
+}
+
+/// The filter for a redirect whose URL may have variables, a query or a fragment.
+fn redirect_filter(redirect: &Return<'_>) -> Result<Value, String> {
+    let pattern = format!("(?s)^{}$", redirect.path.map_or_else(|| ".*".into(), escape));
+    let replacement = redirect_replacement(redirect.url)?;
+    let settings =
+        json!({"pattern": pattern, "replacement": replacement, "redirect": redirect.status});
+    Ok(filter("RegexRewrite", "regexRewrite", settings))
+}
+
+/// The filter for a statement of a snippet, if that is a redirect which can be served.
+pub(super) fn snippet_redirect(statement: &str) -> Option<Value> {
+    redirect_filter(&Return::parse(statement)?).ok()
+}
+
+/// The filters for the redirects in snippets. A snippet with other directives stays marked as unused.
+fn snippet_redirects(annotations: &Annotations<'_>) -> Vec<Value> {
+    let mut filters = Vec::new();
+    for (key, snippet) in SNIPPETS.into_iter().filter_map(|name| annotations.peek(name)) {
+        let statements = snippets::statements(snippet);
+        let redirects: Vec<_> = statements.iter().filter_map(|it| snippet_redirect(it)).collect();
+        if redirects.len() == statements.len() {
+            annotations.mark_used(key);
+        }
+        filters.extend(redirects);
+    }
+    filters
 }
 
 fn session(annotations: &Annotations<'_>) -> Value {

@@ -1,0 +1,90 @@
+//! Translates the variables of nginx in the values of annotations.
+
+use routing::config::auth::UrlPart;
+
+/// Splits a URL at its variables. The error names an unknown variable or an invalid character.
+pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
+    if let Some(invalid) = url.chars().find(|it| !it.is_ascii_graphic()) {
+        return Err(format!("a URL cannot contain {invalid:?}"));
+    }
+    let mut pieces = url.split('$');
+    let mut parts = vec![UrlPart::Text(pieces.next().unwrap_or_default().into())];
+    for piece in pieces {
+        let (name, text) = split_name(piece);
+        let value = match name {
+            "scheme" | "pass_access_scheme" => UrlPart::Scheme,
+            "host" | "http_host" | "best_http_host" | "server_name" => UrlPart::Host,
+            "request_uri" => UrlPart::Target,
+            "escaped_request_uri" => UrlPart::EscapedTarget,
+            "uri" => UrlPart::Path,
+            "args" | "query_string" => UrlPart::Query,
+            "is_args" => UrlPart::QueryMark,
+            "request_method" => UrlPart::Method,
+            "remote_addr" => UrlPart::ClientAddress,
+            _ => return Err(format!("the variable ${name} is not supported")),
+        };
+        parts.push(value);
+        parts.extend((!text.is_empty()).then(|| UrlPart::Text(text.into())));
+    }
+    Ok(parts)
+}
+
+/// Splits the text after a dollar sign into the variable's name and the rest.
+fn split_name(piece: &str) -> (&str, &str) {
+    let in_braces = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
+    let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+    in_braces.unwrap_or_else(|| piece.split_at(end.unwrap_or(piece.len())))
+}
+
+/// Translates the URL of a redirect into the `replacement` of a RegexRewrite filter. Like nginx, the
+/// result keeps the request's query only if the URL ends with it.
+pub(super) fn redirect_replacement(url: &str) -> Result<String, String> {
+    let parts = url_parts(url)?;
+    let (parts, end) = match &parts[..] {
+        [start @ .., UrlPart::Target] => (start, "${path}"),
+        [start @ .., UrlPart::QueryMark, UrlPart::Query] => (start, ""),
+        all => (all, "?"),
+    };
+    let mut replacement = String::new();
+    for part in parts {
+        replacement += match part {
+            UrlPart::Text(text) => text.as_str(),
+            UrlPart::Scheme => "${scheme}",
+            UrlPart::Host => "${host}",
+            UrlPart::Path => "${path}",
+            UrlPart::Query => "${query}",
+            UrlPart::Method => "${method}",
+            UrlPart::ClientAddress => "${client.address}",
+            UrlPart::EscapedTarget => return Err("$escaped_request_uri is not supported".into()),
+            UrlPart::Target | UrlPart::QueryMark => {
+                return Err("$request_uri and $is_args$args must end the URL".into());
+            }
+        };
+    }
+    if end != "?" && replacement.contains(['?', '#']) {
+        return Err("the request's query cannot follow another query or a fragment".into());
+    }
+    Ok(replacement + end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_keeps_the_query_only_if_its_url_ends_with_it() {
+        for (url, expected) in [
+            ("https://new.test$request_uri", Some("https://new.test${path}")),
+            (
+                "$scheme://www.${host}/v2$uri$is_args$args",
+                Some("${scheme}://www.${host}/v2${path}"),
+            ),
+            ("/login?from=$uri", Some("/login?from=${path}?")),
+            ("/login?from=$request_uri", None),
+            ("https://new.test$request_uri/x", None),
+            ("https://$cookie_site/", None),
+        ] {
+            assert_eq!(redirect_replacement(url).ok().as_deref(), expected, "{url}");
+        }
+    }
+}
