@@ -25,7 +25,7 @@ fn an_ingress_asks_for_a_password_and_then_its_service() {
         ]);
         let url = |password| format!("{GATEWAY} --header Host:login.test --user ada:{password}");
         namespace.await_get("app", &url("secret"), "app corelane");
-        assert_eq!(namespace.get("app", &url("wrong")), "401");
+        namespace.await_get("app", &url("wrong"), "401");
         namespace.apply(&[access_policy("closed", ("Service", "sso"), json!({}))]);
         namespace.await_get("app", &url("secret"), "403");
     });

@@ -26,13 +26,15 @@ fn the_cache_survives_a_rolling_restart() {
              --set cluster.resources.requests.cpu=10m,cluster.resources.requests.memory=64Mi",
         );
         must(helm.arg(directory().join("corelane")));
-        let ready = || namespace.field("statefulset/cache-cluster", ".status.readyReplicas");
-        await_result("ready pods", "3", ready);
-        let password =
-            namespace.kubectl("exec cache-cluster-0 -- cat /etc/corelane/secret/password");
+        namespace.await_field("statefulset/cache-cluster", ".status.readyReplicas", "3");
+        let password = namespace.kubectl(
+            "get secret/cache-cluster --output=go-template={{.data.password|base64decode}}",
+        );
         let host = namespace.field("service/cache-cluster", ".spec.clusterIP");
         let redis = |command: &str| {
-            stdout_of(&mut on_node(&format!("redis-cli -h {host} -a {password} {command}")))
+            stdout_of(&mut on_node(&format!(
+                "timeout 10 redis-cli -h {host} -a {password} {command}"
+            )))
         };
         await_result("SET", "OK", || redis("SET key kept"));
         namespace.kubectl("rollout restart statefulset/cache-cluster");

@@ -3,7 +3,9 @@
 
 use serde_json::{Value, json};
 
-use crate::namespace::{Namespace, access_policy, await_result, must, object, on_node, service};
+use crate::namespace::{
+    Namespace, access_policy, await_result, object, on_node, service, stdout_of,
+};
 
 /// A pod that meets the `baseline` Pod Security Standard, so it cannot mount programs from the
 /// Kubernetes node.
@@ -27,8 +29,8 @@ fn a_namespace_with_the_level_baseline_is_meshed() {
         let pods = [unprivileged_pod("app", server), unprivileged_pod("web", "sleep 600")];
         namespace.start(&[&[service("app", "app"), only("web")], &pods[..]].concat());
         // The server has no routes, so it responds with 404.
-        let script = r"exec 3<>/dev/tcp/app/80 && printf 'GET / HTTP/1.1\r\nHost: app\r\n\r\n' >&3 && timeout 20 head -c 12 <&3";
-        let status = || namespace.exec("web", &["bash", "-c", script]);
+        let script = r"exec 3<>/dev/tcp/app/80 && printf 'GET / HTTP/1.1\r\nHost: app\r\n\r\n' >&3 && head -c 12 <&3";
+        let status = || namespace.exec("web", &["timeout", "10", "bash", "-c", script]);
         await_result("the caller has its identity", "HTTP/1.1 404", status);
         namespace.apply(&[only("other")]);
         await_result("the callee applies its policy", "HTTP/1.1 403", status);
@@ -36,10 +38,11 @@ fn a_namespace_with_the_level_baseline_is_meshed() {
         // A container cannot replace the rules of its pod.
         let bypass =
             "corelane intercept --cni --no-dns --user=1337 --all-ports --skip-inbound-ports=8080";
-        assert_eq!(namespace.exec("app", &["bash", "-c", bypass]), "the rules are installed");
+        let request = || namespace.exec("app", &["bash", "-c", bypass]);
+        await_result("the agent's response", "the rules are installed", request);
         let plain = script
             .replace("app/80", &format!("{}/8080", namespace.field("pod/app", ".status.podIP")));
-        let from_node = must(on_node("bash -c").arg(plain));
-        assert_eq!(from_node, "HTTP/1.1 403");
+        let from_node = || stdout_of(on_node("timeout 10 bash -c").arg(&plain));
+        await_result("the port is still intercepted", "HTTP/1.1 403", from_node);
     });
 }

@@ -55,9 +55,8 @@ fn a_route_redirects_the_calls_to_a_service() {
             client(),
         ]);
         namespace.await_get("web", "old", "new web");
-        await_result("the conditions of the route", "True True", || {
-            namespace.field("httproute/detour", ".status.parents[0].conditions[*].status")
-        });
+        let conditions = ".status.parents[0].conditions[*].status";
+        namespace.await_field("httproute/detour", conditions, "True True");
         namespace.kubectl("delete httproute/detour");
     });
 }

@@ -4,13 +4,17 @@
 use serde_json::{Value, json};
 
 use crate::namespace::{
-    GATEWAY, Namespace, access_policy, await_result, client, ingress, object, on_node, pod,
-    pod_without_sidecar, service, stdout_of,
+    GATEWAY, Namespace, access_policy, await_result, client, ingress, object, pod,
+    pod_without_sidecar, service,
 };
 
-/// Connects from the pod `from` to port 7000 of `ip`, and returns the first line received.
-fn greeting(namespace: &Namespace, from: &str, ip: &str) -> String {
-    namespace.exec(from, &["bash", "-c", &format!("timeout 20 head -1 </dev/tcp/{ip}/7000")])
+/// Waits until the pod `from` gets `expected` as the first line from port 7000 of `ip`, or `closed`
+/// if the connection ends without one.
+#[track_caller]
+fn await_greeting(namespace: &Namespace, from: &str, ip: &str, expected: &str) {
+    let script = format!("head -1 </dev/tcp/{ip}/7000 | grep . || echo closed");
+    let greeting = || namespace.exec(from, &["timeout", "10", "bash", "-c", &script]);
+    await_result(&format!("port 7000 from {from}"), expected, greeting);
 }
 
 #[test]
@@ -36,7 +40,7 @@ fn policies_hold_on_every_way_to_a_pod() {
         let deny = json!({"rules": rules, "defaultAction": "Allow"});
         namespace.apply(&[access_policy("db", ("Service", "db"), deny)]);
         urls.iter().for_each(|url| namespace.await_get("web", url, "403"));
-        assert_eq!(greeting(namespace, "plain", &ip), "hello");
+        await_greeting(namespace, "plain", &ip, "hello");
 
         namespace.kubectl("delete accesspolicy db");
         let strict = json!({"rules": [{"workloads": ["*/*"]}]});
@@ -46,14 +50,14 @@ fn policies_hold_on_every_way_to_a_pod() {
             namespace.await_get("web", url, "db web");
         }
         let probe = format!("{ip}:8080/healthz");
-        assert_eq!(namespace.get("plain", &probe), "db anonymous");
+        namespace.await_get("plain", &probe, "db anonymous");
         for other in ["/below", " --header X-Forwarded-For:192.0.2.1"] {
-            assert_eq!(namespace.get("plain", &format!("{probe}{other}")), "403");
+            namespace.await_get("plain", &format!("{probe}{other}"), "403");
         }
-        assert_eq!(greeting(namespace, "plain", &ip), "");
-        assert_eq!(greeting(namespace, "web", &ip), "hello");
-        assert_eq!(namespace.get("plain", &through_gateway), "db corelane");
-        let log = || namespace.kubectl("logs db --container corelane-sidecar");
+        await_greeting(namespace, "plain", &ip, "closed");
+        await_greeting(namespace, "web", &ip, "hello");
+        namespace.await_get("plain", &through_gateway, "db corelane");
+        let log = || namespace.sidecar_log("db");
         await_result("the access log", "true", || log().contains("ways/strict").to_string());
 
         let fallback = access_policy("default", ("Namespace", "ways"), json!({"fallback": true}));
@@ -62,8 +66,8 @@ fn policies_hold_on_every_way_to_a_pod() {
         let allow = json!({"rules": [{"workloads": ["web"]}]});
         namespace.apply(&[access_policy("db", ("Service", "db"), allow)]);
         namespace.await_get("web", "db", "db web");
-        assert_eq!(namespace.get("plain", &through_gateway), "403");
-        assert_eq!(greeting(namespace, "web", &ip), "");
+        namespace.await_get("plain", &through_gateway, "403");
+        await_greeting(namespace, "web", &ip, "closed");
     });
 }
 
@@ -81,7 +85,7 @@ fn probes_and_skipped_ports_pass_a_policy_that_denies_everything() {
         let deny = access_policy("all", ("Namespace", "closed"), json!({}));
         namespace.start(&[deny, client(), db]);
         let ip = namespace.field("pod/db", ".status.podIP");
-        await_result("the skipped port", "hello", || greeting(namespace, "web", &ip));
+        await_greeting(namespace, "web", &ip, "hello");
         namespace.await_get("web", &format!("{ip}:8080"), "000");
 
         // The copy has the containers of the pod, but not its labels.
@@ -102,13 +106,8 @@ fn a_token_for_another_audience_gives_no_identity() {
         impostor["metadata"]["labels"] = json!({"corelane.dev/inject": "false"});
         namespace.apply(&[impostor]);
         await_result("the token is rejected", "true", || {
-            let mut logs =
-                on_node("kubectl --namespace audience logs impostor --container corelane-sidecar");
-            stdout_of(&mut logs).contains("the token is not accepted").to_string()
+            namespace.sidecar_log("impostor").contains("the token is not accepted").to_string()
         });
-        assert_eq!(
-            namespace.field("pod/impostor", ".status.initContainerStatuses[1].ready"),
-            "false"
-        );
+        namespace.await_field("pod/impostor", ".status.initContainerStatuses[1].ready", "false");
     });
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
@@ -16,6 +16,10 @@ const LIMIT: Duration = Duration::from_secs(30);
 pub(crate) const SYSTEM: &str = "corelane-system";
 /// The host name of the gateway's Service.
 pub(crate) const GATEWAY: &str = "corelane.corelane-system";
+
+/// A connection to a Service that kube-proxy does not know yet is never answered, so connecting has
+/// a short timeout.
+const CURL: &str = "curl --silent --connect-timeout 3 --max-time 20 --header Connection:close";
 
 /// A lock on the shared Corelane installation. Tests that stop, restart or scale one of its components hold
 /// it for writing, and all others for reading.
@@ -55,6 +59,20 @@ pub(crate) fn system_pods(component: &str, path: &str) -> Vec<String> {
     let selector = format!("--selector=app.kubernetes.io/component={component}");
     let values = in_system(&format!("get pods {selector} --output=jsonpath={{.items[*]{path}}}"));
     values.split_whitespace().map(String::from).collect()
+}
+
+/// Scales a Deployment of the release, and waits until the pods that it no longer needs have ended.
+#[track_caller]
+pub(crate) fn scale(deployment: &str, component: &str, replicas: usize) {
+    in_system(&format!("scale deployment/{deployment} --replicas={replicas}"));
+    in_system(&format!("rollout status deployment/{deployment}"));
+    let count = || system_pods(component, ".metadata.name").len().to_string();
+    await_result(deployment, &replicas.to_string(), count);
+}
+
+/// The HTTP status of a GET from the Kubernetes node, or 000. `url` may be followed by options of curl.
+pub(crate) fn status_from_node(url: &str) -> String {
+    stdout_of(&mut on_node(&format!("{CURL} --output /dev/null --write-out %{{http_code}} {url}")))
 }
 
 /// Repeats `attempt` until it gives `expected`.
@@ -126,7 +144,13 @@ impl Namespace {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         std::fs::write(&file, list.to_string()).expect("write the objects");
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).expect("chmod");
-        must(self.command("apply --validate=false --filename").arg(file));
+        // The API server may still try a replica of the webhook that has ended.
+        await_result("the errors of kubectl apply", "", || {
+            let mut kubectl = self.command("apply --validate=false --filename");
+            let Output { status, stderr, .. } = tools::run(kubectl.arg(&file), LIMIT);
+            let error = || format!("{status}: {}", String::from_utf8_lossy(&stderr));
+            if status.success() { String::new() } else { error() }
+        });
     }
 
     /// Creates objects, and waits until all pods of the namespace are ready.
@@ -142,6 +166,18 @@ impl Namespace {
         self.kubectl(&format!("get {object} --output=jsonpath={{{path}}}"))
     }
 
+    /// Waits until a JSONPath expression has the value `expected`.
+    #[track_caller]
+    pub(crate) fn await_field(&self, object: &str, path: &str, expected: &str) {
+        let get = format!("get {object} --output=jsonpath={{{path}}}");
+        await_result(&get, expected, || stdout_of(&mut self.command(&get)));
+    }
+
+    /// The log of a pod's sidecar; empty until the sidecar has started.
+    pub(crate) fn sidecar_log(&self, pod: &str) -> String {
+        stdout_of(&mut self.command(&format!("logs {pod} --container corelane-sidecar")))
+    }
+
     /// The standard output of a command in a pod, even if the command fails.
     pub(crate) fn exec(&self, pod: &str, command: &[&str]) -> String {
         let mut kubectl = self.command(&format!("exec {pod} --container app --"));
@@ -152,10 +188,8 @@ impl Namespace {
     /// returns the distinct outcomes. An outcome names the responding pod and the caller identity
     /// that it saw, or else is the HTTP status (000 without a response).
     pub(crate) fn get(&self, pod: &str, url: &str) -> String {
-        let curl = "curl --silent --fail --max-time 20 --header Connection:close --write-out";
-        let words: Vec<_> =
-            curl.split(' ').chain(["%{http_code}\\n"]).chain(url.split(' ')).collect();
-        let output = self.exec(pod, &words);
+        let curl = format!(r"{CURL} --fail --write-out %{{http_code}}\n {url}");
+        let output = self.exec(pod, &Vec::from_iter(curl.split(' ')));
         let outcomes: BTreeSet<_> = output.lines().filter(|line| *line != "200").collect();
         Vec::from_iter(outcomes).join(", ")
     }
@@ -169,9 +203,14 @@ impl Namespace {
 impl Drop for Namespace {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for words in ["get pods --output=wide", "get events --field-selector=type=Warning"] {
-                let output = tools::run(&mut self.command(words), LIMIT);
-                eprintln!("{}", String::from_utf8_lossy(&output.stdout));
+            let logs = "logs --selector=!none --all-containers --prefix --ignore-errors --tail=15";
+            for words in
+                ["get pods --output=wide", "get events --field-selector=type=Warning", logs]
+            {
+                for namespace in [self.0, SYSTEM] {
+                    let mut kubectl = on_node(&format!("kubectl --namespace {namespace} {words}"));
+                    eprintln!("{}", stdout_of(&mut kubectl));
+                }
             }
         }
         let all = "delete deployments,statefulsets,pods --all --wait=false --grace-period=1";

@@ -3,7 +3,9 @@
 
 use serde_json::json;
 
-use crate::namespace::{Namespace, await_result, client, pod, pod_without_sidecar, service};
+use crate::namespace::{
+    Namespace, await_result, client, pod, pod_without_sidecar, service, status_from_node,
+};
 
 #[test]
 fn sidecars_choose_endpoints_as_kube_proxy_does() {
@@ -43,12 +45,11 @@ fn a_tcp_probe_fails_without_a_listener_and_the_qos_class_stays() {
         let limits = json!({"limits": {"cpu": "50m", "memory": "64Mi"}});
         silent["spec"]["containers"][0]["resources"] = limits.clone();
         namespace.apply(&[service("silent", "silent"), silent.clone()]);
-        await_result("the probe has failed", "true", || {
-            let events = namespace.kubectl("get events --field-selector=reason=Unhealthy");
-            events
-                .contains("Readiness probe failed: HTTP probe failed with statuscode: 503")
-                .to_string()
-        });
+        namespace.await_field("pod/silent", ".status.containerStatuses[0].started", "true");
+        let probe =
+            namespace.field("pod/silent", ".spec.containers[0].readinessProbe.httpGet.path");
+        let url = format!("{}:15020{probe}", namespace.field("pod/silent", ".status.podIP"));
+        await_result("the kubelet's probe", "503", || status_from_node(&url));
         assert_eq!(namespace.field("pod/silent", ".status.containerStatuses[0].ready"), "false");
         assert_eq!(namespace.field("pod/silent", ".status.qosClass"), "Guaranteed");
 

@@ -7,17 +7,9 @@ use serde_json::{Value, json};
 
 use crate::gateway_api::{self, GATEWAY_API};
 use crate::namespace::{
-    GATEWAY, Namespace, await_result, client, in_system, ingress, must, object, on_node, pod,
-    pod_without_sidecar, service, system_pods,
+    GATEWAY, Namespace, SYSTEM, await_result, client, in_system, ingress, object, on_node, pod,
+    pod_without_sidecar, scale, service, stdout_of, system_pods,
 };
-
-/// Scales a Deployment of the release, and waits until the pods that it no longer needs have ended.
-fn scale(deployment: &str, component: &str, replicas: usize) {
-    in_system(&format!("scale deployment/{deployment} --replicas={replicas}"));
-    in_system(&format!("rollout status deployment/{deployment}"));
-    let count = || system_pods(component, ".metadata.name").len().to_string();
-    await_result(deployment, &replicas.to_string(), count);
-}
 
 /// Serves the Service `shop` on port 8081 of the gateway, with one request a day for each path.
 fn add_route_with_quota(namespace: &Namespace) {
@@ -72,36 +64,44 @@ fn a_quota_holds_across_replicas_and_outlives_them() {
 }
 
 /// Fetches `path` as JSON from a pod's admin port, which listens on the pod's loopback address.
+/// Returns null if the request fails.
 fn admin_api(pod: &str, path: &str) -> Value {
     let request = format!(r"GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
     let script = format!("exec 3<>/dev/tcp/127.0.0.1/9901 && printf '{request}' >&3 && cat <&3");
-    let exec = format!("kubectl --namespace corelane-system exec {pod} -- bash -c");
-    let response = must(on_node(&exec).arg(script));
-    serde_json::from_str(response.split_once("\r\n\r\n").expect("a head").1).expect("JSON")
+    let exec = format!("kubectl --namespace {SYSTEM} exec {pod} -- bash -c");
+    let response = stdout_of(on_node(&exec).arg(script));
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap_or_default().1).unwrap_or_default()
 }
 
 #[test]
 fn each_replica_of_the_control_plane_shows_the_whole_service_graph() {
-    Namespace::exclusive("graph", |namespace| {
+    Namespace::shared("graph", |namespace| {
         namespace.start(&[service("cart", "cart"), ingress(GATEWAY, "cart"), pod("cart")]);
         let mut load = client();
         load["spec"]["containers"][0]["args"] =
             json!(["http://cart/", format!("http://{GATEWAY}/")]);
         namespace.start(&[service("front", "web"), load]);
-        // All sidecars and the gateway poll the first replica, so the second one has no reports.
-        scale("corelane-mesh", "mesh", 2);
-        for replica in system_pods("mesh", ".metadata.name") {
+        // Each caller reports to only one of the two replicas.
+        let replicas = system_pods("mesh", ".metadata.name");
+        assert_eq!(replicas.len(), 2);
+        for replica in replicas {
             await_result("the callers of cart", "corelane/gateway graph/front", || {
                 let graph = admin_api(&replica, "edges");
-                let edges = graph["edges"].as_array().expect("edges").iter();
+                let edges = graph["edges"].as_array().into_iter().flatten();
                 let busy =
                     edges.filter(|it| it["destination"] == "graph/cart" && it["requests"] != 0.0);
                 let callers: BTreeSet<_> = busy.filter_map(|it| it["source"].as_str()).collect();
                 Vec::from_iter(callers).join(" ")
             });
-            let instances = admin_api(&replica, "instances").to_string();
-            assert!(instances.contains("spiffe://cluster.local/ns/graph/sa/app"), "{instances}");
+            await_result("the identity of cart", "true", || {
+                let instances = admin_api(&replica, "instances").to_string();
+                instances.contains("spiffe://cluster.local/ns/graph/sa/app").to_string()
+            });
+            await_result("a tapped request", "true", || {
+                let tap = "corelane tap --service graph/cart --count 1 --duration 10s -o json";
+                let exec = format!("kubectl --namespace {SYSTEM} exec {replica} -- {tap}");
+                stdout_of(&mut on_node(&exec)).contains("sidecar graph/").to_string()
+            });
         }
-        scale("corelane-mesh", "mesh", 1);
     });
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::namespace::{
     Namespace, access_policy, await_result, client, in_system, ingress, must, object, on_node, pod,
-    service, stdout_of,
+    scale, service, status_from_node,
 };
 
 /// The host under which the gateway serves the application. It resolves to the gateway's Service.
@@ -32,26 +32,20 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
             ingress(HOST, "shop"),
         ]);
         namespace.kubectl("rollout status deployment/shop");
-        await_result("the gateway", "200", || {
-            let ip = in_system("get service corelane --output=jsonpath={.spec.clusterIP}");
-            stdout_of(
-                on_node("curl --max-time 20 --silent --output /dev/null --write-out %{http_code}")
-                    .args([&ip, "--header", &format!("Host:{HOST}")]),
-            )
-        });
+        let gateway = in_system("get service corelane --output=jsonpath={.spec.clusterIP}");
+        let url = format!("{gateway} --header Host:{HOST}");
+        await_result("the gateway", "200", || status_from_node(&url));
         let mut load = client();
         load["spec"]["containers"][0]["args"] = json!(["http://shop/", format!("http://{HOST}/")]);
         namespace.start(&[load]);
 
         in_system("annotate secret corelane-mesh corelane.dev/rotate=true");
         await_result("the old CA is gone", "true", || {
-            in_system("logs deployment/corelane-mesh").contains("no longer trusted").to_string()
+            let logs = in_system("logs --selector=app.kubernetes.io/component=mesh --tail=-1");
+            logs.contains("no longer trusted").to_string()
         });
         await_result("the caller has a new certificate", "true", || {
-            namespace
-                .kubectl("logs web --container corelane-sidecar")
-                .contains("is renewed")
-                .to_string()
+            namespace.sidecar_log("web").contains("is renewed").to_string()
         });
 
         namespace.kubectl("rollout restart deployment/shop");
@@ -62,18 +56,20 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         in_system(
             "rollout status deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
         );
-        await_result("the old pods have ended", "2 3", || {
+        await_result("the old pods have ended", "2 4", || {
             let (own, system) =
                 (namespace.kubectl("get pods -l app=shop -o name"), in_system("get pods -o name"));
             format!("{} {}", own.lines().count(), system.lines().count())
         });
-        let outcomes = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
-        let outcomes: BTreeMap<String, u64> = serde_json::from_str(&outcomes).expect("JSON");
-        eprintln!("{outcomes:#?}");
-        assert!(outcomes.keys().all(|outcome| outcome.starts_with("ok ")));
+        let mut outcomes = BTreeMap::<String, u64>::new();
+        await_result("the outcomes of the load", "true", || {
+            let json = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
+            serde_json::from_str(&json).map(|all| outcomes = all).is_ok().to_string()
+        });
+        assert!(outcomes.keys().all(|outcome| outcome.starts_with("ok ")), "{outcomes:#?}");
         for caller in [" web", " corelane"] {
             let pods = outcomes.keys().filter(|outcome| outcome.ends_with(caller));
-            assert!(pods.count() > 2, "old and new pods have served{caller}");
+            assert!(pods.count() > 2, "old and new pods have served{caller}: {outcomes:#?}");
         }
     });
 }
@@ -84,16 +80,18 @@ fn a_sidecar_restarts_while_the_control_plane_is_down() {
         namespace.start(&[service("cart", "cart"), pod("cart"), client()]);
         namespace.await_get("web", "cart", "cart web");
         in_system("scale deployment/corelane-mesh --replicas=0");
+        in_system("rollout status deployment/corelane-mesh");
         in_system("delete pod --grace-period=1 --selector=app.kubernetes.io/component=mesh");
         let status = ".status.initContainerStatuses[1]";
         let container = namespace.field("pod/web", &format!("{status}.containerID"));
         let id = container.rsplit('/').next().expect("an ID");
         must(&mut on_node(&format!("ctr --namespace k8s.io task kill --signal KILL {id}")));
-        await_result("restarts", "1", || {
-            namespace.field("pod/web", &format!("{status}.restartCount"))
-        });
+        namespace.await_field(
+            "pod/web",
+            &format!("{status}.lastState.terminated.containerID"),
+            &container,
+        );
         namespace.await_get("web", "cart", "cart web");
-        in_system("scale deployment/corelane-mesh --replicas=1");
-        in_system("rollout status deployment/corelane-mesh");
+        scale("corelane-mesh", "mesh", 2);
     });
 }
