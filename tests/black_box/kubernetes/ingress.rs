@@ -68,7 +68,7 @@ fn ingresses_are_served_with_their_annotations() {
 fn rewrites_and_limits_requests(api: &ApiServer) {
     let annotations = [
         "rewrite-target=/v1/$2",
-        "upstream-vhost=internal",
+        "upstream-vhost=$service_name.$namespace.svc",
         "x-forwarded-prefix=/api",
         "proxy-body-size=1k",
         "proxy-read-timeout=120",
@@ -80,7 +80,7 @@ fn rewrites_and_limits_requests(api: &ApiServer) {
     await_outcome(on_machine(0, 80), "api.test/api", "a");
     let head = get(on_machine(0, 80), "api.test/API/items?page=2", &[]).expect("a response").text();
     assert!(head.starts_with("GET /v1/items?page=2 "), "{head}");
-    assert_eq!(http::header(&head, "host"), Some("internal"));
+    assert_eq!(http::header(&head, "host"), Some("a.shop.svc"));
     assert_eq!(http::header(&head, "x-forwarded-prefix"), Some("/api"));
     assert!(response_header("api.test/api", &[], "set-cookie").starts_with("route="));
     let from_page = |name| response_header("api.test/api", &["Origin:https://page.test"], name);

@@ -176,20 +176,21 @@ fn read_path(
     };
     let path =
         path.inspect_err(|error| annotations.warn("InvalidPath", format!("{given}: {error}")));
-    let start = if is_regex { given.into() } else { escape(given) };
-    let rule = rule::route_rule(annotations, entry["pathType"].is_string().then_some(&*start))
-        .and_then(|rule| {
-            let rule = if is_challenge { json!({}) } else { rule };
-            let mut reader =
-                DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
-            let mut model = reader.read(&json!({"rules": [rule]}))?;
-            Ok(model.routes.pop().and_then(|route| route.rules.first().cloned()))
-        });
+    let start: String = if is_regex { given.into() } else { escape(given) };
+    let start = entry["pathType"].is_string().then_some(&*start);
+    let service = &entry["backend"]["service"];
+    let constants = [("namespace", &*id.namespace), ("service_name", text(&service["name"]))];
+    let rule = rule::route_rule(annotations, start, &constants).and_then(|rule| {
+        let rule = if is_challenge { json!({}) } else { rule };
+        let mut reader =
+            DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
+        let mut model = reader.read(&json!({"rules": [rule]}))?;
+        Ok(model.routes.pop().and_then(|route| route.rules.first().cloned()))
+    });
     let rule = rule.unwrap_or_else(|Invalid(reason)| {
         annotations.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
         None
     });
-    let service = &entry["backend"]["service"];
     let port = port_number(&service["port"]["number"]).map_or_else(
         || TargetPort::Name(text(&service["port"]["name"]).into()),
         TargetPort::Number,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::annotations::{Annotations, NGINX};
 use super::escape;
 use super::snippets::{self, Return, SNIPPETS};
-use super::variables::redirect_replacement;
+use super::variables::{host_template, redirect_replacement};
 use crate::kubernetes::objects::Invalid;
 
 /// The default CORS methods of ingress-nginx.
@@ -30,10 +30,11 @@ const READ_TIMEOUT_SECONDS: u32 = 60;
 
 /// Builds the HTTPRoute rule for an Ingress path from the annotations. `start` is the path as a
 /// prefix regex, for `rewrite-target`; it is `None` for the default backend, which is not
-/// rewritten.
+/// rewritten. `constants` are the variables of ingress-nginx that describe the path.
 pub(super) fn route_rule(
     annotations: &Annotations<'_>,
     start: Option<&str>,
+    constants: &[(&str, &str)],
 ) -> Result<Value, Invalid> {
     let mut filters = Vec::from_iter(cors(annotations));
     filters.extend(snippet_redirects(annotations));
@@ -53,7 +54,9 @@ pub(super) fn route_rule(
         filters.push(filter("RegexRewrite", "regexRewrite", rewrite));
     }
     if let Some(host) = annotations.get("upstream-vhost") {
-        let set = json!({"request": [{"name": "Host", "value": literal("upstream-vhost", host)?}]});
+        let host = host_template(host, constants)
+            .map_err(|error| Invalid(format!("{NGINX}upstream-vhost: {error}")))?;
+        let set = json!({"request": [{"name": "Host", "value": host}]});
         filters.push(filter("HeaderTemplate", "headerTemplate", set));
     }
     if let Some(prefix) = annotations.get("x-forwarded-prefix") {

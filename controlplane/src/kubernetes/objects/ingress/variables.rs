@@ -2,6 +2,8 @@
 
 use routing::config::auth::UrlPart;
 
+const HOST_VARIABLES: [&str; 4] = ["host", "http_host", "best_http_host", "server_name"];
+
 /// Splits a URL at its variables. The error names an unknown variable or an invalid character.
 pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
     if let Some(invalid) = url.chars().find(|it| !it.is_ascii_graphic()) {
@@ -13,7 +15,7 @@ pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
         let (name, text) = split_name(piece);
         let value = match name {
             "scheme" | "pass_access_scheme" => UrlPart::Scheme,
-            "host" | "http_host" | "best_http_host" | "server_name" => UrlPart::Host,
+            _ if HOST_VARIABLES.contains(&name) => UrlPart::Host,
             "request_uri" => UrlPart::Target,
             "escaped_request_uri" => UrlPart::EscapedTarget,
             "uri" => UrlPart::Path,
@@ -67,9 +69,32 @@ pub(super) fn redirect_replacement(url: &str) -> Result<String, String> {
     Ok(replacement + end)
 }
 
+/// Translates `upstream-vhost` into a header template. `constants` are the variables that have the
+/// same value for all requests of an Ingress path.
+pub(super) fn host_template(host: &str, constants: &[(&str, &str)]) -> Result<String, String> {
+    let mut pieces = host.split('$');
+    let mut template = pieces.next().unwrap_or_default().to_owned();
+    for (name, text) in pieces.map(split_name) {
+        template += match constants.iter().find(|(own, _)| *own == name) {
+            Some((_, value)) => *value,
+            None if HOST_VARIABLES.contains(&name) => "${host}",
+            None => return Err(format!("the variable ${name} is not supported")),
+        };
+        template += text;
+    }
+    Ok(template)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_gets_its_constants() {
+        let template = |host| host_template(host, &[("namespace", "shop")]).ok();
+        assert_eq!(template("a.${namespace}.$host:81").unwrap(), "a.shop.${host}:81");
+        assert_eq!(template("$namespaces"), None);
+    }
 
     #[test]
     fn a_redirect_keeps_the_query_only_if_its_url_ends_with_it() {
