@@ -50,7 +50,10 @@ pub enum SharedLink {
     /// The reads of a replica, which has checked their permissions.
     ReplicaReads,
     /// The commands of the proxy port.
-    Proxy,
+    Proxy {
+        /// Whether the proxy understands the notice that ends a link before a handover.
+        can_drain: bool,
+    },
 }
 
 /// Commands queued between MULTI and EXEC.
@@ -231,6 +234,11 @@ impl Session {
         (self.id, self.protocol, self.db, self.no_touch) = (client, protocol, db, no_touch);
         self.mode = ServerMode::Standalone;
         self.watched.clear();
+    }
+
+    /// Whether the connection carries the commands of a proxy port.
+    pub fn is_proxy_link(&self) -> bool {
+        matches!(self.link, Some(SharedLink::Proxy { .. }))
     }
 
     /// Whether commands can take the fast path: authenticated, replies on, and no transaction or

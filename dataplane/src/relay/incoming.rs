@@ -43,16 +43,20 @@ pub(crate) enum ClientKind {
     /// their ACL permissions. A primary of an older release treats it as an ordinary Redis client.
     ReplicaReads,
     /// The commands of a proxy port. An older primary takes them for those of one Redis client.
-    Proxy,
+    /// `can_drain` is whether the proxy understands [`super::LINK_DRAINED`].
+    Proxy {
+        can_drain: bool,
+    },
 }
 
 impl ClientKind {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Definitions,
         Self::Memcached { skips_auth: false },
         Self::Memcached { skips_auth: true },
         Self::ReplicaReads,
-        Self::Proxy,
+        Self::Proxy { can_drain: true },
+        Self::Proxy { can_drain: false },
         Self::Redis,
     ];
 
@@ -63,7 +67,9 @@ impl ClientKind {
             Self::Redis => "\n",
             Self::Definitions => " definitions\n",
             Self::ReplicaReads => " replica-reads\n",
-            Self::Proxy => " proxy\n",
+            // An older primary ignores the first word, as a part of the empty addresses.
+            Self::Proxy { can_drain: true } => " drainable proxy\n",
+            Self::Proxy { can_drain: false } => " proxy\n",
             Self::Memcached { skips_auth: false } => " memcached\n",
             Self::Memcached { skips_auth: true } => " memcached-no-auth\n",
         }
@@ -110,7 +116,9 @@ impl Relay {
                         .and_then(|text| text.split_once(' '))
                         .unwrap_or_default();
                     let addresses = (client.parse().ok(), local.parse().ok());
-                    return self.admit(cx, key, addresses, kind);
+                    if kind != (ClientKind::Proxy { can_drain: true }) || !cx.drains_proxy_links() {
+                        return self.admit(cx, key, addresses, kind);
+                    }
                 } else if header.len() < MAX_HEADER_BYTES {
                     return None;
                 }

@@ -38,6 +38,9 @@ pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, v
 pub(crate) const DEFINITIONS_PREFACE: Preface = Preface { kind: LinkKind::DEFINITIONS, version: 1 };
 /// The byte with which the primary accepts a connection that relays a client from another node.
 pub(crate) const ACCEPTED: u8 = b'+';
+/// The last frame on a proxy port's link before a handover: no request without a reply has been
+/// executed, or will be. It is a blob error, which no script can return.
+pub(crate) const LINK_DRAINED: &[u8] = b"!7\r\nDRAINED\r\n";
 const TOO_MANY_CLIENTS: u8 = b'-';
 
 /// How long a new Redis client waits for a reachable cache primary.

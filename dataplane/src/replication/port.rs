@@ -170,6 +170,9 @@ pub(crate) struct ShardFlags {
     pub(crate) import_has_failed: AtomicBool,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) has_dumps: AtomicBool,
+    /// Whether the shard has had no link of a proxy port since [`Shared::drains_proxy_links`] was
+    /// set.
+    pub(crate) has_drained_proxy_links: AtomicBool,
 }
 
 /// State shared by all shards and the replication thread.
@@ -184,6 +187,8 @@ pub(crate) struct Shared {
     /// Whether the replicas, or the target of a slot migration, lag so far behind that clients
     /// which write must pause.
     pub(crate) is_behind: AtomicBool,
+    /// Whether the primary is about to hand over, and waits for the links of proxy ports to end.
+    pub(crate) drains_proxy_links: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
     pub(crate) failover: Arc<FailoverRequest>,
     /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
@@ -264,6 +269,7 @@ impl ThreadPorts {
             lease_until: AtomicU64::new(0),
             first_unconfirmed: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
+            drains_proxy_links: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
             failover: Arc::default(),
             has_new_records: Arc::default(),

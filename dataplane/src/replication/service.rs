@@ -307,6 +307,7 @@ impl Service {
             session.flush(&mut self.node);
         }
         self.direct_shards(session, now.mono);
+        self.node.stores.drain_proxy_links(session.replicator.is_draining());
 
         let awaits_disk = always && local.mode == Some(StoreMode::Replica);
         let awaits_slots = session.replicator.wanted_slots() != local.slots;

@@ -256,6 +256,7 @@ impl Session {
             confirmed: self.confirmed,
             durable,
             is_congested,
+            has_proxy_links: !node.stores.has_drained_proxy_links(),
             has_waiting_reads: node.stores.reads.has_waiting_reads(now),
             successor: self.failover.poll(
                 &node.stores.shared.failover,

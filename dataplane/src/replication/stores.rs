@@ -229,6 +229,22 @@ impl Stores {
         self.running().all(|flags| flags.settled.load(Ordering::Acquire) >= self.mode_generation)
     }
 
+    /// Starts or stops draining the links of proxy ports.
+    pub(super) fn drain_proxy_links(&self, is_on: bool) {
+        if self.shared.drains_proxy_links.load(Ordering::Relaxed) != is_on {
+            self.running()
+                .for_each(|it| it.has_drained_proxy_links.store(false, Ordering::Release));
+            self.shared.drains_proxy_links.store(is_on, Ordering::Release);
+            self.channels.iter().for_each(|channel| channel.waker.wake());
+        }
+    }
+
+    /// Whether all shards have drained the links of proxy ports.
+    pub(super) fn has_drained_proxy_links(&self) -> bool {
+        self.shared.drains_proxy_links.load(Ordering::Relaxed)
+            && self.running().all(|flags| flags.has_drained_proxy_links.load(Ordering::Acquire))
+    }
+
     pub(super) fn keys(&self) -> u64 {
         self.running().map(|flags| flags.keys.load(Ordering::Relaxed)).sum()
     }

@@ -17,7 +17,7 @@ use super::output::{SendBuffer, recycle};
 use super::routes::Node;
 use crate::conn::Keyed;
 use crate::driver::{ConnKey, Driver};
-use crate::relay::{ACCEPTED, ClientKind};
+use crate::relay::{ACCEPTED, ClientKind, LINK_DRAINED};
 use crate::resp::ReplyScanner;
 
 /// Maximum size of one reply from a primary to the Redis proxy. A larger one closes the connection
@@ -65,7 +65,10 @@ pub(super) enum LinkRole {
 
 impl LinkRole {
     pub(super) fn client_kind(&self) -> ClientKind {
-        if *self == Self::Definitions { ClientKind::Definitions } else { ClientKind::Proxy }
+        match self {
+            Self::Definitions => ClientKind::Definitions,
+            _ => ClientKind::Proxy { can_drain: true },
+        }
     }
 }
 
@@ -82,7 +85,7 @@ pub(super) enum Requester {
 /// Why a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestFailure {
-    /// The request was never sent to the primary, and so was not executed.
+    /// The request was not executed: it was never sent, or the primary has drained the connection.
     NotSent,
     /// The request was never sent, because the primary rejected the credentials of the proxy's
     /// connection.
@@ -128,7 +131,8 @@ pub(super) struct Link {
     /// The originators of the requests that await replies on this connection, oldest first, each
     /// with its number of outstanding replies.
     pending: VecDeque<(Requester, usize)>,
-    /// Number of entries at the end of `pending` that have not been handed to the driver.
+    /// Number of entries at the end of `pending` that the primary cannot execute, since they have
+    /// not been handed to the driver, or the primary has drained the connection.
     unsent: usize,
     /// The first error reply so far to the oldest pending request, which may consist of several
     /// commands.
@@ -269,6 +273,10 @@ impl Link {
         {
             let frame = &input[used..used + len];
             used += len;
+            if frame == LINK_DRAINED {
+                self.unsent = self.pending.len();
+                return Err(RequestFailure::NotSent);
+            }
             match (self.phase, self.subscriber()) {
                 (LinkPhase::LoggingIn(count), _) if is_logged_in(frame) => {
                     self.await_login_replies(count - 1)
@@ -326,4 +334,35 @@ impl Link {
 /// check.
 pub(super) fn is_logged_in(reply: &[u8]) -> bool {
     !is_error(reply) || reply.starts_with(b"-NOPERM") || reply.starts_with(b"-BUSY")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends a write, a transaction and another write, receives `input`, and closes the link.
+    /// Returns the number of replies, and the failures of the other requests.
+    fn outcomes(input: &[u8]) -> (usize, Vec<RequestFailure>) {
+        let key = ConnKey { index: 0, generation: 0 };
+        let mut link = Link::new(key, Node::Local, LinkRole::Logins, None, Nanos(0));
+        link.receive(&[ACCEPTED], &mut |_| {}).unwrap();
+        for (index, replies) in [1, 3, 1].into_iter().enumerate() {
+            link.send(b"", replies, Requester::Client(key, index));
+        }
+        link.unsent = 0;
+        let mut replies = 0;
+        let _ = input.chunks(3).try_for_each(|bytes| link.receive(bytes, &mut |_| replies += 1));
+        (replies, link.into_failures(RequestFailure::NotSent).map(|(_, it)| it).collect())
+    }
+
+    #[test]
+    fn only_a_drained_link_leaves_no_request_in_doubt() {
+        let (lost, begun) = (RequestFailure::Lost(Node::Local), &b":1\r\n+OK\r\n+QUEUED\r\n"[..]);
+        assert_eq!(outcomes(begun), (1, vec![lost; 2]));
+        assert_eq!(
+            outcomes(&[begun, LINK_DRAINED].concat()),
+            (1, vec![RequestFailure::NotSent; 2])
+        );
+        assert_eq!(outcomes(&[begun, b"-DRAINED\r\n"].concat()), (2, vec![lost]));
+    }
 }

@@ -85,7 +85,7 @@ impl Links {
         cx: &mut Context<'_, D>,
         role: &LinkRole,
     ) -> Option<ConnKey> {
-        if cx.route() != Route::Local || cx.node[0].is_leaving() {
+        if cx.route() != Route::Local || cx.node[0].is_leaving() || cx.drains_proxy_links() {
             return None;
         }
         let (near, far) = UnixStream::pair().ok()?;

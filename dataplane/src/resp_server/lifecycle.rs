@@ -188,8 +188,9 @@ impl RespServer {
 
     /// Closes all idle connections, while draining.
     pub(super) fn close_idle_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let keys: Vec<ConnKey> =
-            self.conns.iter().filter(|conn| conn.closing.is_none()).map(|c| c.key).collect();
+        let is_draining = cx.drains_proxy_links();
+        let is_open = |conn: &&Conn| conn.closing.is_none() && !(is_draining && conn.can_drain());
+        let keys: Vec<ConnKey> = self.conns.iter().filter(is_open).map(|conn| conn.key).collect();
         for key in keys {
             // The driver may have left bytes in the socket. Closing with unread bytes sends a
             // reset, which would discard earlier replies.

@@ -18,6 +18,7 @@ mod blocking;
 mod conn;
 mod cross_shard;
 mod execute;
+mod handover;
 mod input;
 mod lifecycle;
 mod lock_timer;

@@ -44,7 +44,7 @@ impl RespServer {
             ClientKind::ReplicaReads => {
                 (session.authenticated, session.link) = (true, Some(SharedLink::ReplicaReads))
             }
-            ClientKind::Proxy => session.link = Some(SharedLink::Proxy),
+            ClientKind::Proxy { can_drain } => session.link = Some(SharedLink::Proxy { can_drain }),
             ClientKind::Definitions => {
                 (session.authenticated, session.user) = (true, Some(BACKUP_USER.into()))
             }

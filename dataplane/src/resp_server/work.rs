@@ -82,6 +82,9 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         let parsed = self.stage_end(cx, cx.now.mono);
         self.run_batch(cx);
+        if cx.drains_proxy_links() && !self.is_rebalancing() {
+            self.drain_proxy_links(cx);
+        }
         self.step_long(cx);
         self.step_scripts(cx);
         self.step_exports(cx);

@@ -165,6 +165,25 @@ impl<D: Driver> Context<'_, D> {
         replicas.any(|member| member.state.is_in_sync && member.state.is_connected)
     }
 
+    /// Whether this primary is about to hand over, and so must drain the links of proxy ports.
+    #[inline]
+    pub(crate) fn drains_proxy_links(&self) -> bool {
+        self.commit.member.as_ref().is_some_and(|member| {
+            member.mode == Mode::Primary
+                && (member.port.shared.drains_proxy_links.load(Ordering::Acquire)
+                    || self.node[0].is_leaving() && self.has_successor())
+        })
+    }
+
+    /// Tells the replication thread that this shard has no link of a proxy port left to drain.
+    pub(crate) fn report_proxy_links_drained(&self) {
+        if let Some(member) = &self.commit.member
+            && !member.port.flags().has_drained_proxy_links.swap(true, Ordering::AcqRel)
+        {
+            member.port.shared.notify_thread();
+        }
+    }
+
     /// Whether this node is the primary of a replicated cache.
     pub(crate) fn is_primary(&self) -> bool {
         self.commit.member.as_ref().is_some_and(|member| member.mode == Mode::Primary)

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use crate::ids::{ShardId, SlotId};
 use crate::reply::Reply;
-use crate::session::{ServerMode, Session, SharedLink, Transaction};
+use crate::session::{ServerMode, Session, Transaction};
 use crate::slot::slot_of;
 
 use super::connection::transaction;
@@ -164,7 +164,7 @@ pub(super) fn reply_redirect(
     let is_marked = matches!(redirect, Redirect::OtherNode(_))
         && spec.request_policy == RequestPolicy::Script
         && session.transaction.is_none()
-        && (session.is_remote || session.link == Some(SharedLink::Proxy));
+        && (session.is_remote || session.is_proxy_link());
     if is_marked {
         reply.bytes.extend_from_slice(format!("!{}\r\n{text}\r\n", text.len()).as_bytes());
     } else {

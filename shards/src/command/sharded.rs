@@ -14,7 +14,7 @@ use crate::pubsub::{Publication, Topic};
 use crate::replication::SlotRouting;
 use crate::reply::Reply;
 use crate::script::Reach;
-use crate::session::{ServerMode, Session, SharedLink};
+use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
 use crate::time::Now;
@@ -150,7 +150,7 @@ fn is_unsplit_by_proxy(
     spec: &CommandSpec,
     args: &Args<'_>,
 ) -> bool {
-    session.link == Some(SharedLink::Proxy)
+    session.is_proxy_link()
         && session.transaction.is_none()
         && matches!(spec.name, "mget" | "mset" | "del" | "unlink" | "exists" | "touch")
         && spec.takes(args.len())

@@ -44,7 +44,7 @@ pub use read_gate::{GateLease, PendingRead, ReadGate, ReadOutcome, ReadTicket};
 pub use read_lease::ReadLease;
 pub use replicator::{Counters, Progress, ReplicaState, Replicator, Role};
 pub(crate) use routing::port_index;
-pub use routing::{ClusterTopology, KnownNode, SlotRouting};
+pub use routing::{ClusterTopology, KnownNode, SLOT_HAS_NO_PRIMARY, SlotRouting};
 pub use topology::{
     ConfirmedPositions, Endpoint, FailoverRequest, IncompatibleNode, ReplicaInfo, ReplicaPositions,
     ShardReplica, ShardReplication, Topology, Upstream,

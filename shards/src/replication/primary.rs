@@ -21,6 +21,8 @@ const FETCH_TIMEOUT: Nanos = millis(500);
 /// Timeout of the primary's planned handover to a successor. After it, the replicas fail over by
 /// themselves.
 const HANDOVER_TIMEOUT: Nanos = millis(3_000);
+/// How long a planned handover waits for the links of proxy ports to be drained.
+const DRAIN_TIMEOUT: Nanos = millis(1_000);
 /// How often the primary reconsiders its replica set's members. Which of them are in sync is
 /// checked more often.
 const MEMBERSHIP_INTERVAL: Nanos = millis(20);
@@ -67,6 +69,8 @@ pub(super) struct Primary {
     next_membership_check: Nanos,
     last_heartbeat: Option<Heartbeat>,
     last_served: Option<Nanos>,
+    /// Since when a handover has been due, while this primary still serves.
+    draining_since: Option<Nanos>,
     walk: Option<u64>,
 }
 
@@ -97,6 +101,7 @@ impl Primary {
             last_heartbeat: None,
             // The first primary keeps the clients that it had before.
             last_served: (set.epoch == 1).then_some(cx.now),
+            draining_since: None,
             walk: None,
         }
     }
@@ -120,6 +125,11 @@ impl Primary {
     /// Whether this primary has finished its recovery and its shards accept writes.
     pub(super) fn is_active(&self, cx: &Context) -> bool {
         matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
+    }
+
+    /// Whether a handover is due or has begun, so that proxy ports must send no more commands.
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining_since.is_some() || matches!(self.phase, Phase::HandingOver { .. })
     }
 
     /// Whether the shards are scanning their stores for a full resync.
@@ -184,9 +194,13 @@ impl Primary {
             self.recover(cx, leases_expire, fetch_until);
         }
         let requested = self.requested_successor(cx);
+        let is_due = matches!(self.phase, Phase::Active(_))
+            && (requested.is_some() || self.should_hand_over(cx));
+        self.draining_since = is_due.then(|| self.draining_since.unwrap_or(cx.now));
+        let is_drained = |since| !cx.local.has_proxy_links || cx.now.since(since) >= DRAIN_TIMEOUT;
         match self.phase {
             Phase::Recovering { .. } => {}
-            Phase::Active(_) if requested.is_some() || self.should_hand_over(cx) => {
+            Phase::Active(_) if self.draining_since.is_some_and(is_drained) => {
                 let to = requested.unwrap_or(Successor::Any);
                 self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT), to };
                 self.last_served = None;

@@ -353,6 +353,13 @@ impl Replicator {
         }
     }
 
+    /// Whether this primary is about to hand over. The caller must reply to the commands that proxy
+    /// ports have in progress, execute no further ones, and then clear
+    /// [`LocalState::has_proxy_links`].
+    pub fn is_draining(&self) -> bool {
+        matches!(&self.state, State::Primary(primary) if primary.is_draining())
+    }
+
     /// The conditions under which this node may send replies to clients.
     pub fn gate(&self) -> Gate {
         match &self.state {

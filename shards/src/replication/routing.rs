@@ -11,6 +11,10 @@ use crate::replica_map::ReplicaMap;
 use crate::session::{ServerMode, Session};
 use crate::stripes::StripeSet;
 
+/// The error for a command that was not executed, because no node is known to serve its slot.
+pub const SLOT_HAS_NO_PRIMARY: &str =
+    "CLUSTERDOWN The slot has no primary; `corelane status` shows why";
+
 /// A node of the cluster whose address for Redis clients is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownNode {
@@ -96,7 +100,7 @@ impl ClusterTopology {
             primaries.map(|set| self.map.sets[set].primary).filter(|node| *node != self.me);
         match others.next().and_then(|node| self.nodes.get(&node)) {
             Some(node) => node.endpoint.moved(slot, self.port_kind(session)),
-            None => "CLUSTERDOWN The slot has no primary; `corelane status` shows why".into(),
+            None => SLOT_HAS_NO_PRIMARY.into(),
         }
     }
 

@@ -15,6 +15,7 @@ use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_block
 use shards::ids::{ClientId, DbId};
 use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::ReservationId;
+use shards::replication::SLOT_HAS_NO_PRIMARY;
 use shards::reply::{Protocol, Reply};
 use shards::reply_queue::{EncodedReply, Seq};
 use shards::session::Session;
@@ -44,6 +45,8 @@ pub enum WaitEnd {
     PeerEnded,
     /// The connection has been closed.
     Gone,
+    /// The client is a proxy port, which is to repeat the command on the next primary.
+    Handover,
 }
 
 impl WaitEnd {
@@ -54,6 +57,7 @@ impl WaitEnd {
             Self::PeerEnded => {}
             Self::TimedOut | Self::Gone => reply.null_array(),
             Self::Unblocked => reply.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+            Self::Handover => reply.error(SLOT_HAS_NO_PRIMARY.as_bytes()),
         }
         reply
     }

@@ -9,10 +9,12 @@
 use shards::command::{Args, CommandSpec, Span, lookup};
 use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
+use shards::reply::Reply;
 use shards::slow_log::SlowCommand;
 use shards::store::{Blob, EntryHint, KeyHash};
 
 use crate::driver::{ConnKey, Driver, RecvBuffer};
+use crate::relay::LINK_DRAINED;
 use crate::resp::ProtocolError;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 
@@ -73,7 +75,7 @@ impl BatchEntry {
 
 const _: () = assert!(size_of::<BatchEntry>() <= 64, "one cache line");
 
-/// An input error that closes the connection.
+/// An input error or other event that closes the connection after its earlier requests.
 #[derive(Clone, Debug)]
 pub(in crate::resp_server) enum Fault {
     /// The request is malformed or exceeds a parser limit.
@@ -82,18 +84,22 @@ pub(in crate::resp_server) enum Fault {
     OutOfMemory,
     /// The unexecuted input exceeds `client-query-buffer-limit`.
     TooLong,
+    /// The connection is the link of a proxy port, and this primary is about to hand over.
+    Handover,
 }
 
 impl Fault {
-    /// The error reply for the client.
-    pub(in crate::resp_server) fn text(&self) -> String {
-        match self {
+    /// Appends the client's last reply.
+    pub(in crate::resp_server) fn write(&self, reply: &mut Reply) {
+        let text: String = match self {
+            Self::Handover => return reply.bytes.extend_from_slice(LINK_DRAINED),
             Self::Protocol(error) => format!("ERR {error}"),
             Self::OutOfMemory => "OOM the system has no memory left for this value".into(),
             Self::TooLong => "ERR the request is too long: more waits to be executed than \
                               client-query-buffer-limit allows"
                 .into(),
-        }
+        };
+        reply.error(text.as_bytes());
     }
 
     /// The close reason, for metrics.
@@ -102,6 +108,7 @@ impl Fault {
             Self::Protocol(_) => Reason::Protocol,
             Self::OutOfMemory => Reason::Memory,
             Self::TooLong => Reason::Query,
+            Self::Handover => Reason::Failover,
         }
     }
 }

@@ -299,7 +299,7 @@ impl RespServer {
 
     /// Replies with a fatal input error and starts closing the connection.
     pub(super) fn fault(&mut self, conn: &mut Conn, fault: &Fault) {
-        conn.reply.error(fault.text().as_bytes());
+        fault.write(&mut conn.reply);
         conn.closing = Some(fault.reason());
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use shards::command::script_redirect;
 use shards::lock_table::{OpId, SlotSet};
 use shards::replication::{ClusterTopology, SlotPlan};
-use shards::session::{Session, SharedLink};
+use shards::session::Session;
 use shards::stripes::StripeSet;
 
 use crate::driver::{ConnKey, Driver};
@@ -52,7 +52,7 @@ impl SlotChange {
         error: &[u8],
         session: &Session,
     ) -> Option<Vec<u8>> {
-        let marked = script_redirect(error).filter(|_| session.link != Some(SharedLink::Proxy));
+        let marked = script_redirect(error).filter(|_| !session.is_proxy_link());
         let plain = marked.map(|text| [b"-", text, b"\r\n"].concat());
         let error = plain.as_deref().unwrap_or(error);
         self.topology.as_ref().and_then(|topology| topology.readdress(error, session)).or(plain)

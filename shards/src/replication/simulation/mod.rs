@@ -31,6 +31,7 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
     let (mut replies, mut reads, mut promotions, mut full, mut partial) = (0, 0, 0, 0, 0);
     for seed in seeds(0..30) {
         let mut world = World::new(seed);
+        world.is_proxied = seed % 2 == 1;
         if let Err(violation) = world.run() {
             panic!("seed {seed} failed: {violation}\n{}", world.trace());
         }

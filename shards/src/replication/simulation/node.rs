@@ -46,6 +46,10 @@ pub(super) struct Process {
     /// The next primary that the simulated operator has requested through this node, if any.
     pub(super) successor: Option<Successor>,
     pub(super) reads: Reads,
+    /// Whether the node's clients come through proxy ports, whose links a handover drains.
+    pub(super) is_proxied: bool,
+    /// Number of executed commands whose clients were disconnected without a reply.
+    pub(super) dropped_replies: usize,
     store: Store,
     mode: Option<StoreMode>,
     /// The ID of the running resync, and the key scans of its remaining slot ranges in reverse
@@ -84,6 +88,8 @@ impl Process {
             health: Health::Good,
             successor: None,
             reads: Reads::default(),
+            is_proxied: false,
+            dropped_replies: 0,
             store: Store::new(StoreConfig { databases: 1, seed, stats: Default::default() }),
             mode: None,
             walk: None,
@@ -208,7 +214,8 @@ impl Process {
             return Ok(());
         };
         // Held slots are still executed, as for a command that was admitted earlier.
-        if !self.executes(key) || self.replicator.gate().is_behind {
+        let is_drained = self.is_proxied && self.replicator.is_draining();
+        if !self.executes(key) || self.replicator.gate().is_behind || is_drained {
             return Ok(());
         }
         if let Some(element) = element {
@@ -276,6 +283,8 @@ impl Process {
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),
             successor: self.successor,
+            has_proxy_links: self.is_proxied
+                && !(self.replicator.is_draining() && self.held.is_empty()),
             ..LocalState::default()
         };
         self.replicator.tick(local, now);
@@ -283,7 +292,7 @@ impl Process {
         let serving = self.replicator.serving_primary().filter(|(node, _)| *node == self.id);
         let epoch = serving.map(|(_, epoch)| epoch);
         if std::mem::replace(&mut self.clients_of, epoch) != epoch {
-            self.held.clear();
+            self.dropped_replies += std::mem::take(&mut self.held).len();
         }
         Ok(outgoing)
     }

@@ -60,6 +60,8 @@ pub(super) struct World {
     /// Whether the simulated followers request read leases and planned primary handovers. False
     /// simulates older releases, which do neither.
     pub(super) has_read_leases: bool,
+    /// Whether the clients come through proxy ports.
+    pub(super) is_proxied: bool,
     machines: Vec<Machine>,
     channels: BTreeMap<(usize, usize), Channel>,
     maps: Vec<Arc<ReplicaMap>>,
@@ -93,6 +95,7 @@ impl World {
             focus: 0,
             always,
             has_read_leases: true,
+            is_proxied: false,
             machines,
             channels: BTreeMap::new(),
             maps: vec![Arc::new(ReplicaMap::new(0, spec, ReplicaSet::new(0, 0)))],
@@ -177,6 +180,7 @@ impl World {
                 Process::start(id, &mut self.machines[node].disk, view.clone(), now)?
             }
         };
+        process.is_proxied = self.is_proxied;
         // Clients come first: after a pause the node does not know yet that it has been replaced.
         if has_clients && self.rng.chance(70) {
             self.next_element += 1;

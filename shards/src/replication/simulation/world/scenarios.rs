@@ -112,6 +112,27 @@ fn any_node_can_ask_for_a_handover_to_a_replica() {
     }
 }
 
+#[test]
+fn a_planned_handover_replies_to_all_commands_of_proxy_ports() {
+    let dropped_replies = |is_proxied| {
+        let mut world = World::formed(2, Acknowledge::Replicas, 3);
+        world.is_proxied = is_proxied;
+        for to in (1..12).map(|round| round % 3) {
+            let primary = world.map().sets[0].primary as usize;
+            let machine = &mut world.machines[primary];
+            machine.unhealthy_until = world.time + 2_000;
+            machine.process.as_mut().unwrap().successor = Some(Successor::Node(to));
+            world.run_until(true, |world| world.map().sets[0].primary == to);
+            world.run_for(true, 2_000);
+            world.run_until(true, |world| world.map().missing_copies() == 0);
+        }
+        let processes = world.machines.iter().filter_map(|machine| machine.process.as_ref());
+        processes.map(|process| process.dropped_replies).sum::<usize>()
+    };
+    assert_eq!(dropped_replies(true), 0);
+    assert!(dropped_replies(false) > 0, "other clients have commands in progress");
+}
+
 /// Injects `fault` into a new simulated cluster up to `rounds` times. Returns whether any client
 /// reply was inconsistent.
 fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World)) -> bool {
