@@ -2,6 +2,8 @@
 //! client. Handles the link until the Redis server takes it over as a client.
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 
 use shards::ids::ClientId;
 
@@ -74,6 +76,25 @@ impl ClientKind {
             Self::Memcached { skips_auth: true } => " memcached-no-auth\n",
         }
     }
+}
+
+/// Connects `owner` to this shard's Redis server through a socket pair, which needs no TLS. Returns
+/// the owner's end, and the client that the server must adopt.
+pub(crate) fn open_local_link<D: Driver>(
+    cx: &mut Context<'_, D>,
+    owner: Owner,
+    kind: ClientKind,
+) -> Option<(ConnKey, RelayedClient)> {
+    let (near, far) = UnixStream::pair().ok()?;
+    near.set_nonblocking(true).and(far.set_nonblocking(true)).ok()?;
+    let near = cx.open(OwnedFd::from(near).into(), owner).ok()?;
+    let Ok(key) = cx.open(OwnedFd::from(far).into(), Owner::Resp) else {
+        cx.driver.close(near);
+        return None;
+    };
+    let id = cx.node[0].clients(Owner::Resp).admit(u64::MAX)?;
+    cx.loop_stats().relay_links.add(1);
+    Some((near, RelayedClient { key, id, addresses: (None, None), kind }))
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {

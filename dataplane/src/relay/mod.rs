@@ -1,7 +1,8 @@
 //! The relay: a node that is not the primary forwards each Redis client to it as raw bytes.
 //!
 //! Each client gets its own data link. Nothing is read from the client until the primary has
-//! accepted the link, so dialling can be repeated and no command is ever sent twice.
+//! accepted the link, so dialling can be repeated and no command is ever sent twice. After
+//! READONLY, the client's reads go to this node's own copy of the keys instead.
 //!
 //! ```text
 //! relay --> primary   "CLIENT-ADDRESS LOCAL-ADDRESS[ memcached[-no-auth]]\n"
@@ -10,8 +11,11 @@
 
 #![forbid(unsafe_code)]
 
+mod client_session;
 mod incoming;
 mod pipe;
+mod read_splitter;
+mod split_client;
 
 use std::collections::VecDeque;
 
@@ -26,8 +30,10 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Wait};
 use crate::replication::port::Route;
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Owner, Service};
-pub(crate) use incoming::{ClientKind, RelayedClient};
+pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
 use pipe::Pipe;
+use read_splitter::SplitOutput;
+use split_client::SplitClient;
 
 pub(crate) const PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 1 };
 /// The preface of a node-to-node connection that relays a memcached client. A primary of an older
@@ -108,6 +114,11 @@ pub(crate) struct Relay {
     timers: TimerWheel<ConnKey>,
     /// Connections with bytes to send.
     dirty: Vec<ConnKey>,
+    split_clients: Table<SplitClient>,
+    /// Empty buffers that all split clients share.
+    split_output: SplitOutput,
+    /// The server ends of new links to this node's replica, which the Redis server is to adopt.
+    pub(crate) local_ends: Vec<RelayedClient>,
 }
 
 impl Relay {
@@ -119,6 +130,9 @@ impl Relay {
             next_dial: Nanos(0),
             timers,
             dirty: Vec::new(),
+            split_clients: Table::default(),
+            split_output: SplitOutput::default(),
+            local_ends: Vec::new(),
         }
     }
 
@@ -166,6 +180,9 @@ impl Relay {
         key: ConnKey,
         event: Event,
     ) -> Option<RelayedClient> {
+        if self.split_event(cx, key, &event) {
+            return None;
+        }
         match (&mut self.conns.get(key)?.state, event) {
             (State::Incoming(_), event) => return self.incoming_event(cx, key, event),
             (_, Event::Reset(..) | Event::SendFailed(..)) => self.close(cx, key),
@@ -213,7 +230,11 @@ impl Relay {
             cx.driver.close(link);
             return self.reject(cx, waiting.conn, MAX_CLIENTS);
         }
+        let is_redis = waiting.conn.listener.service != Service::Memcached;
         let Some(client) = open_client(cx, waiting.conn) else { return cx.driver.close(link) };
+        if is_redis {
+            self.split_clients.put(SplitClient::new(client, link));
+        }
         self.add(link, State::Piping(Pipe::to(client)), false, None);
         self.add(client, State::Piping(Pipe::to(link)), true, None);
         cx.loop_stats().relayed_connections.add(1);
@@ -240,6 +261,9 @@ impl Relay {
         cx.driver.close(key);
         if conn.is_client {
             count_departure(cx);
+        }
+        if let Some(mut client) = self.split_clients.take(key) {
+            self.close_replica_link(cx, &mut client);
         }
         match conn.state {
             State::Dialling(waiting) => {
@@ -326,6 +350,9 @@ impl Relay {
         let clients: Vec<ConnKey> =
             self.conns.iter().filter(|conn| conn.is_client).map(|conn| conn.key).collect();
         for key in clients {
+            if let Some(mut client) = self.split_clients.take(key) {
+                self.end_split(cx, &mut client);
+            }
             if cx.driver.recv_pending(key) == 0 {
                 self.end_input(cx, key);
             }

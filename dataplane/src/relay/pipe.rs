@@ -36,6 +36,20 @@ impl Pipe {
         }
     }
 
+    /// Number of bytes that have not been handed to the driver.
+    pub(super) fn unsent(&self) -> usize {
+        self.output.len()
+    }
+
+    /// Pauses the paired connection if too many bytes are unsent. Returns whether it is paused.
+    pub(super) fn limit_input(&mut self, driver: &mut impl Driver) -> bool {
+        if self.output.len() > HIGH_WATER_BYTES && !self.is_other_paused {
+            self.is_other_paused = true;
+            driver.pause(self.other);
+        }
+        self.is_other_paused
+    }
+
     fn recycle(&mut self, payload: Payload) {
         let mut buffer = payload.into_buffer();
         buffer.clear();
@@ -45,10 +59,21 @@ impl Pipe {
 }
 
 impl Relay {
-    fn pipe(&mut self, key: ConnKey) -> Option<&mut Pipe> {
+    pub(super) fn pipe(&mut self, key: ConnKey) -> Option<&mut Pipe> {
         match &mut self.conns.get(key)?.state {
             State::Piping(pipe) => Some(pipe),
             _ => None,
+        }
+    }
+
+    /// Schedules `bytes` to be sent on the connection `key`, unless its input has ended.
+    pub(super) fn queue(&mut self, key: ConnKey, bytes: &[u8]) {
+        if let Some(pipe) = self.pipe(key).filter(|it| !it.has_input_ended && !bytes.is_empty()) {
+            let was_empty = pipe.output.is_empty();
+            pipe.output.extend_from_slice(bytes);
+            if was_empty {
+                self.dirty.push(key);
+            }
         }
     }
 
@@ -62,17 +87,9 @@ impl Relay {
         let other = pipe.other;
         match event {
             Event::Received(_, buffer) => {
-                let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) else {
-                    return;
-                };
-                let was_empty = target.output.is_empty();
-                target.output.extend_from_slice(cx.driver.bytes(buffer));
-                if target.output.len() > HIGH_WATER_BYTES && !target.is_other_paused {
-                    target.is_other_paused = true;
-                    cx.driver.pause(key);
-                }
-                if was_empty {
-                    self.dirty.push(other);
+                self.queue(other, cx.driver.bytes(buffer));
+                if let Some(target) = self.pipe(other).filter(|it| !it.has_input_ended) {
+                    target.limit_input(cx.driver);
                 }
             }
             Event::Sent(_, payload) => {

@@ -194,6 +194,8 @@ pub(crate) struct Shared {
     /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
     /// releases cannot read.
     pub(crate) has_new_records: Arc<AtomicBool>,
+    /// Whether a client that this node relays has ever sent READONLY.
+    pub(crate) has_readonly_clients: AtomicBool,
     /// On a node without a write-ahead log, the replication stream position of the latest batch of
     /// writes, from which new batches are numbered.
     pub(crate) last_batch: AtomicU64,
@@ -273,6 +275,7 @@ impl ThreadPorts {
             confirmed_by_replicas: Arc::default(),
             failover: Arc::default(),
             has_new_records: Arc::default(),
+            has_readonly_clients: AtomicBool::new(false),
             last_batch: AtomicU64::new(0),
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),
             holds_clients: AtomicBool::new(starts_as_replica),

@@ -352,7 +352,8 @@ impl Service {
         let slots =
             self.node.slots.directive(session.replicator.wanted_slots(), route, &self.node.stores);
         let has_clients = is_sharded
-            || self.hello.endpoint.direct_port.or(self.hello.endpoint.sentinel_port).is_some();
+            || self.hello.endpoint.direct_port.or(self.hello.endpoint.sentinel_port).is_some()
+            || self.node.stores.shared.has_readonly_clients.load(Ordering::Relaxed);
         let is_replica = mode == Mode::Replica && has_clients;
         let upstream = is_replica.then(|| report::upstream(session, &self.endpoints)).flatten();
         if self.node.stores.needs_directive(mode, route, &slots, now)

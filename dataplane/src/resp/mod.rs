@@ -7,4 +7,4 @@ mod parser;
 mod reply_scanner;
 
 pub use parser::{Parser, ParserLimits, ProtocolError, Step};
-pub(crate) use reply_scanner::{ReplyScanner, split_header};
+pub(crate) use reply_scanner::{ReplyCounter, ReplyScanner, split_header};

@@ -28,17 +28,7 @@ impl ReplyScanner {
             let Some(newline) = rest.iter().position(|byte| *byte == b'\n') else {
                 return Ok(None);
             };
-            // A negative length is the null of RESP2.
-            let length = || {
-                split_header(rest).map(|(len, _)| usize::try_from(len).ok()).ok_or(MalformedReply)
-            };
-            let (body, children) = match rest[0] {
-                b'$' | b'=' | b'!' => (length()?.map_or(0, |len| len + 2), 0),
-                b'*' | b'~' | b'>' => (0, length()?.unwrap_or(0)),
-                b'%' => (0, 2 * length()?.unwrap_or(0)),
-                b'+' | b'-' | b':' | b',' | b'_' | b'#' | b'(' => (0, 0),
-                _ => return Err(MalformedReply),
-            };
+            let (body, children) = extent(rest)?;
             if rest.len() - newline - 1 < body {
                 return Ok(None);
             }
@@ -47,6 +37,82 @@ impl ReplyScanner {
         }
         Ok(Some(self.offset))
     }
+}
+
+/// Finds the ends of the replies in a stream, without keeping their bytes.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyCounter {
+    /// The beginning of the current value's first line.
+    line: Vec<u8>,
+    /// Bytes that the current string still lacks.
+    body: usize,
+    /// Values that the current reply still lacks.
+    missing: usize,
+    type_byte: u8,
+}
+
+impl ReplyCounter {
+    /// Length of a line's beginning that holds any type and length.
+    const HEADER_BYTES: usize = 24;
+
+    /// Whether the stream so far ends with a complete reply.
+    pub(crate) fn is_between_replies(&self) -> bool {
+        self.line.is_empty() && self.body == 0 && self.missing == 0
+    }
+
+    /// Consumes the next bytes of the stream, and calls `on_reply` with the type byte of each reply
+    /// that they complete.
+    pub(crate) fn advance(
+        &mut self,
+        mut bytes: &[u8],
+        mut on_reply: impl FnMut(u8),
+    ) -> Result<(), MalformedReply> {
+        while !bytes.is_empty() {
+            let mut len = self.body.min(bytes.len());
+            if len > 0 {
+                self.body -= len;
+            } else {
+                let newline = bytes.iter().position(|byte| *byte == b'\n');
+                len = newline.map_or(bytes.len(), |at| at + 1);
+                self.line
+                    .extend_from_slice(&bytes[..len.min(Self::HEADER_BYTES - self.line.len())]);
+                if newline.is_some() {
+                    self.end_line()?;
+                }
+            }
+            bytes = &bytes[len..];
+            if self.is_between_replies() {
+                on_reply(self.type_byte);
+            }
+        }
+        Ok(())
+    }
+
+    fn end_line(&mut self) -> Result<(), MalformedReply> {
+        if self.missing == 0 {
+            (self.missing, self.type_byte) = (1, self.line[0]);
+        }
+        let (body, children) = extent(&self.line)?;
+        self.body = body;
+        self.missing = (self.missing - 1).checked_add(children).ok_or(MalformedReply)?;
+        self.line.clear();
+        Ok(())
+    }
+}
+
+/// The numbers of bytes and of nested values that follow the first line of `value`.
+#[inline]
+fn extent(value: &[u8]) -> Result<(usize, usize), MalformedReply> {
+    // A negative length is the null of RESP2.
+    let length =
+        || split_header(value).map(|(len, _)| usize::try_from(len).ok()).ok_or(MalformedReply);
+    Ok(match value[0] {
+        b'$' | b'=' | b'!' => (length()?.map_or(0, |len| len + 2), 0),
+        b'*' | b'~' | b'>' => (0, length()?.unwrap_or(0)),
+        b'%' => (0, 2 * length()?.unwrap_or(0)),
+        b'+' | b'-' | b':' | b',' | b'_' | b'#' | b'(' => (0, 0),
+        _ => return Err(MalformedReply),
+    })
 }
 
 /// Splits a value into the number on its first line and the bytes after that line.
@@ -61,8 +127,9 @@ mod tests {
 
     #[test]
     fn a_reply_is_complete_with_its_last_byte_and_no_earlier() {
-        let mut scanner = ReplyScanner::default();
+        let (mut scanner, mut counter) = (ReplyScanner::default(), ReplyCounter::default());
         for reply in [
+            "-ERR a line that is longer than any header\r\n",
             "+OK\r\n",
             "$-1\r\n",
             "!3\r\nERR\r\n",
@@ -75,6 +142,14 @@ mod tests {
         ] {
             for len in 0..reply.len() {
                 assert_eq!(scanner.advance(&reply.as_bytes()[..len]), Ok(None), "{reply:?} {len}");
+            }
+            for size in [1, 3, reply.len()] {
+                let mut types = Vec::new();
+                for piece in reply.as_bytes().chunks(size) {
+                    assert!(types.is_empty(), "{reply:?} ended early");
+                    counter.advance(piece, |type_byte| types.push(type_byte)).unwrap();
+                }
+                assert_eq!(types, [reply.as_bytes()[0]], "{reply:?}");
             }
             let followed = format!("{reply}+next\r\n");
             assert_eq!(scanner.advance(followed.as_bytes()), Ok(Some(reply.len())), "{reply:?}");

@@ -2,8 +2,6 @@
 //! timeouts.
 
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 
 use shards::replication::millis;
 use shards::time::Nanos;
@@ -79,7 +77,6 @@ impl Links {
         Some(key)
     }
 
-    /// Connects to this node's Redis server through a socket pair, which needs no TLS.
     fn open_local<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -88,17 +85,8 @@ impl Links {
         if cx.route() != Route::Local || cx.node[0].is_leaving() || cx.drains_proxy_links() {
             return None;
         }
-        let (near, far) = UnixStream::pair().ok()?;
-        near.set_nonblocking(true).and(far.set_nonblocking(true)).ok()?;
-        let near = cx.open(OwnedFd::from(near).into(), Owner::RespProxy).ok()?;
-        let Ok(key) = cx.open(OwnedFd::from(far).into(), Owner::Resp) else {
-            cx.driver.close(near);
-            return None;
-        };
-        let id = cx.node[0].clients(Owner::Resp).admit(u64::MAX)?;
-        cx.loop_stats().relay_links.add(1);
-        let (addresses, kind) = ((None, None), role.client_kind());
-        self.local_ends.push(RelayedClient { key, id, addresses, kind });
+        let (near, server_end) = relay::open_local_link(cx, Owner::RespProxy, role.client_kind())?;
+        self.local_ends.push(server_end);
         Some(near)
     }
 

@@ -56,8 +56,8 @@ impl RespServer {
         self.clients += 1;
     }
 
-    /// Adopts the server end of a socket pair from this node's own Redis proxy (`--resp-proxy`),
-    /// and serves it as a client.
+    /// Adopts the server end of a socket pair from this node's own relay or Redis proxy
+    /// (`--resp-proxy`), and serves it as a client.
     pub(crate) fn adopt_local_link<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -65,7 +65,14 @@ impl RespServer {
     ) {
         let key = link.key;
         self.adopt_relayed(cx, link);
-        self.conns.get(key).into_iter().for_each(|conn| conn.session.is_relayed = false);
+        let Some(conn) = self.conns.get(key) else { return };
+        conn.session.is_relayed = false;
+        if !cx.route().is_here() {
+            conn.mobility = Mobility::Fixed; // another shard may not serve reads yet
+            if cx.shard.replica.is_none() {
+                self.close(cx, key, Reason::Failover);
+            }
+        }
     }
 
     /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked

@@ -528,6 +528,7 @@ impl Protocols {
                 self.resp.adopt(cx, conn);
             }
             relay.work(cx);
+            relay.local_ends.drain(..).for_each(|link| self.resp.adopt_local_link(cx, link));
         }
         if let Some(proxy) = &mut self.resp_proxy {
             proxy.work(cx);

@@ -1,0 +1,101 @@
+//! Follows the state that a relayed client's commands leave on the primary, as far as reads on the
+//! replica depend on it. No I/O.
+
+use shards::command::{Args, CommandSpec, Flags, Group, lookup, resolve};
+
+/// Maximum total size of the commands that the replica's session must repeat.
+const MAX_SETUP_BYTES: usize = 4 << 10;
+
+/// How the relay treats a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// A read that the replica may serve.
+    Read,
+    /// A command for the primary that has one reply.
+    Command,
+    /// A command for the primary whose success [`ClientSession`] assumes.
+    SessionChange,
+    /// A command that may not have exactly one reply, or that leaves state which the replica would
+    /// lack.
+    Opaque,
+}
+
+/// The state of a relayed client's session after the requests that have been passed on.
+#[derive(Default)]
+pub(super) struct ClientSession {
+    /// The AUTH, HELLO, SELECT and READONLY requests that give another connection the same state.
+    pub(super) setup: Vec<Vec<u8>>,
+    pub(super) is_readonly: bool,
+    is_in_multi: bool,
+    is_watching: bool,
+}
+
+/// The command of a request, if the name is known.
+pub(super) fn command_of(args: &Args<'_>) -> Option<&'static CommandSpec> {
+    lookup(args.get(0)?).map(|spec| resolve(spec, args))
+}
+
+impl ClientSession {
+    /// Whether the client's next request, a call of `spec`, is a read that the replica may serve.
+    pub(super) fn is_replica_read(&self, spec: &CommandSpec) -> bool {
+        self.is_readonly
+            && !self.is_in_multi
+            && !self.is_watching
+            && kind_of(spec) == RequestKind::Read
+    }
+
+    /// Records that `request`, a call of `spec`, goes to the primary.
+    pub(super) fn follow(&mut self, spec: &CommandSpec, request: &[u8]) -> RequestKind {
+        match spec.name {
+            "auth" | "hello" | "select" | "readonly" | "readwrite" if self.is_in_multi => {
+                return RequestKind::Opaque;
+            }
+            "auth" | "hello" | "select" | "readonly" => {
+                self.is_readonly |= spec.name == "readonly";
+                // A login keeps its place, since the commands after it depend on it.
+                self.setup.retain(|it| it != request || matches!(spec.name, "auth" | "hello"));
+                self.setup.push(request.to_vec());
+                if self.setup.iter().map(Vec::len).sum::<usize>() > MAX_SETUP_BYTES {
+                    return RequestKind::Opaque;
+                }
+            }
+            "readwrite" => self.is_readonly = false,
+            "discard" if self.is_in_multi => (self.is_in_multi, self.is_watching) = (false, false),
+            "unwatch" if self.is_watching && !self.is_in_multi => self.is_watching = false,
+            name => {
+                // An EXEC that fails ends the transaction, too.
+                let is_ended = name == "exec" && self.is_in_multi;
+                self.is_in_multi = !is_ended && (self.is_in_multi || name == "multi");
+                self.is_watching = !is_ended && (self.is_watching || name == "watch");
+                return kind_of(spec);
+            }
+        }
+        RequestKind::SessionChange
+    }
+}
+
+fn kind_of(spec: &CommandSpec) -> RequestKind {
+    let is_plain = matches!(
+        spec.name,
+        "ping" | "echo" | "info" | "role" | "time" | "dbsize" | "wait" | "publish" | "spublish"
+    ) || matches!(
+        spec.name,
+        "touch" | "sentinel" | "config|get" | "memory|usage" | "acl|whoami"
+    ) || matches!(
+        spec.name.strip_prefix("client|"),
+        Some("id" | "info" | "getname" | "setname" | "setinfo")
+    ) || spec.name.starts_with("command");
+    match spec.group {
+        // A container is what remains of an unknown subcommand, with which clients probe.
+        _ if is_plain || spec.flags.has(Flags::CONTAINER) => RequestKind::Command,
+        Group::Scripting | Group::Transactions | Group::Limits | Group::Cluster => {
+            RequestKind::Command
+        }
+        Group::PubSub | Group::Memcached => RequestKind::Opaque,
+        _ if spec.flags.has(Flags::WRITE) => RequestKind::Command,
+        Group::Server | Group::Connection => RequestKind::Opaque,
+        _ if !spec.flags.has(Flags::READONLY) => RequestKind::Opaque,
+        _ if spec.keys.is_none() || spec.flags.has(Flags::BLOCKING) => RequestKind::Command,
+        _ => RequestKind::Read,
+    }
+}
