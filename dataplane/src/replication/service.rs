@@ -299,12 +299,13 @@ impl Service {
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
-        let is_urgent = always || local.has_waiting_reads;
         if session
             .gathered_since
-            .is_some_and(|since| is_urgent || now.mono.since(since) >= GATHER_TIME)
+            .is_some_and(|since| always || now.mono.since(since) >= GATHER_TIME)
         {
             session.flush(&mut self.node);
+        } else if local.has_waiting_reads {
+            self.node.stores.flush_batches(); // reads do not wait for the journal
         }
         self.direct_shards(session, now.mono);
         self.node.stores.drain_proxy_links(session.replicator.is_draining());

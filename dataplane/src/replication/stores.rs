@@ -379,7 +379,7 @@ impl Stores {
         let mut before = records;
         while let Some(record) = Record::next(&mut records)? {
             let (slots, bytes) = (record.slots(), &before[..before.len() - records.len()]);
-            self.reads.gate.record_change(&slots, position);
+            self.reads.gate.record_change(&record, position);
             for shard in self.partition.receivers(&slots).filter(|_| !is_single) {
                 self.channels[usize::from(shard)].to_apply.records().push_encoded(bytes);
             }

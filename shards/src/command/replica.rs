@@ -196,13 +196,13 @@ impl Shard {
     #[inline]
     pub fn can_read_now(&self, db: DbId, spec: &CommandSpec, args: &Args<'_>, now: Now) -> bool {
         let Some(replica) = &self.replica else { return false };
-        let is_clean = |ticket| replica.gate.is_clean(ticket, replica.applied);
         if !spec.keys.is_single() {
+            let is_clean = |ticket| replica.gate.is_clean(ticket, replica.applied);
             return self.admit_read(spec, args).is_some_and(is_clean)
                 && !self.reads_expired_key(db, spec, args, now);
         }
         let key = args.key(spec.keys.first as usize, &self.hasher);
-        replica.gate.admit([key.at.slot].into_iter(), replica.now).is_some_and(is_clean)
+        replica.gate.can_read_key(key.bytes, key.at.slot, replica.now, replica.applied)
             && !self.store.is_due(db, key, now)
     }
 }

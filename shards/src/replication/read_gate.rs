@@ -3,15 +3,19 @@
 //! The replication thread records the position of each hash slot's last change before it
 //! acknowledges that change to the primary. A read therefore sees every acknowledged write once its
 //! shard has applied the slot's last change. Its reply waits until the primary has committed the
-//! data that was read.
+//! data that was read. A second table, by key, lets reads of a slot's other keys proceed at once.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Mutant;
 use crate::ids::{SLOTS, SlotId};
-use crate::journal::{Position, SlotRange};
+use crate::journal::{Position, Record};
 use crate::stripes::{STRIPES, StripeSet, stripe_of};
 use crate::time::Nanos;
+
+/// Number of groups into which keys are hashed to record their changes. Only recent changes matter,
+/// so the table can be small enough for the CPU's cache.
+const KEY_BUCKETS: usize = 2_048;
 
 /// Decides whether a replica may serve a read, from its read lease and the last change of each hash
 /// slot. The replication thread writes this state, and the shards read it.
@@ -22,6 +26,12 @@ pub struct ReadGate {
     leases: [AtomicU64; STRIPES],
     /// The journal position of each slot's last change.
     changes: Box<[AtomicU64]>,
+    /// The journal position of the last change to any key of each bucket.
+    key_changes: Box<[AtomicU64]>,
+    /// The journal position of the last change that names no key, such as a flush.
+    keyless_change: AtomicU64,
+    /// The journal position of the last change of any kind.
+    last_change: AtomicU64,
     /// The journal position up to which the primary has reported all changes as committed.
     committed: AtomicU64,
     /// Incremented whenever the set of hash slots under the read lease changes. A waiting read then
@@ -40,6 +50,9 @@ impl Default for ReadGate {
         Self {
             leases: std::array::from_fn(|_| AtomicU64::new(0)),
             changes: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
+            key_changes: (0..KEY_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
+            keyless_change: AtomicU64::new(0),
+            last_change: AtomicU64::new(0),
             committed: AtomicU64::new(0),
             term: AtomicU64::new(0),
             is_in_sync: AtomicBool::new(false),
@@ -85,12 +98,27 @@ pub struct ReadTicket {
 }
 
 impl ReadGate {
-    /// Records `position` as the last change of the hash slots `slots`. Must be called before the
+    /// Records `position` as the last change of the keys that `record` affects. Must be called before the
     /// change is acknowledged to the primary, and before a shard applies it.
     #[inline]
-    pub fn record_change(&self, slots: &SlotRange, position: Position) {
+    pub fn record_change(&self, record: &Record<'_>, position: Position) {
+        // The shards read this line for each request, so it is written once for a batch.
+        if self.last_change.load(Ordering::Relaxed) != position.0 {
+            self.last_change.store(position.0, Ordering::Release);
+        }
+        let latest = record.key().map_or(&self.keyless_change, |(_, _, key)| self.key_change(key));
+        latest.store(position.0, Ordering::Release);
+        if let Record::Renamed { from, .. } = record {
+            self.key_change(from).store(position.0, Ordering::Release);
+        }
+        let slots = record.slots();
         let changes = &self.changes[slots.start().get().into()..=slots.end().get().into()];
         changes.iter().for_each(|change| change.store(position.0, Ordering::Release));
+    }
+
+    #[inline]
+    fn key_change(&self, key: &[u8]) -> &AtomicU64 {
+        &self.key_changes[rapidhash::v3::rapidhash_v3(key) as usize % KEY_BUCKETS]
     }
 
     /// Replaces the lease `old` with `new`.
@@ -117,8 +145,7 @@ impl ReadGate {
     pub fn admit(&self, slots: impl Iterator<Item = SlotId>, now: Nanos) -> Option<ReadTicket> {
         let (term, mut position) = (self.term.load(Ordering::Acquire), 0);
         for slot in slots {
-            let until = self.leases[usize::from(stripe_of(slot))].load(Ordering::Acquire);
-            if Mutant::ReadsAfterLease.replace(now.0, 0) >= until {
+            if !self.is_leased(slot, now) {
                 return None;
             }
             position = position.max(self.changes[usize::from(slot.get())].load(Ordering::Acquire));
@@ -133,6 +160,30 @@ impl ReadGate {
     pub fn is_clean(&self, ticket: ReadTicket, applied: Position) -> bool {
         Mutant::ReadsUnappliedSlot.replace(ticket.position <= applied, true)
             && self.is_committed(ticket)
+    }
+
+    /// Whether a read of the single key `key`, which is in `slot`, can be answered at once. `now` is
+    /// as for [`Self::admit`].
+    ///
+    /// Each table bounds the key's last change. The slots' comes last, because it does not stay in
+    /// the CPU's cache: its misses took a tenth of a replica's time for GET.
+    #[inline]
+    pub fn can_read_key(&self, key: &[u8], slot: SlotId, now: Nanos, applied: Position) -> bool {
+        let term = self.term.load(Ordering::Acquire);
+        let is_clean = |change: &AtomicU64| {
+            let position = Position(change.load(Ordering::Acquire));
+            self.is_clean(ReadTicket { term, position }, applied)
+        };
+        self.is_leased(slot, now)
+            && (is_clean(&self.last_change)
+                || is_clean(self.key_change(key)) && is_clean(&self.keyless_change)
+                || is_clean(&self.changes[usize::from(slot.get())]))
+    }
+
+    #[inline]
+    fn is_leased(&self, slot: SlotId, now: Nanos) -> bool {
+        let until = self.leases[usize::from(stripe_of(slot))].load(Ordering::Acquire);
+        Mutant::ReadsAfterLease.replace(now.0, 0) < until
     }
 
     #[inline]
@@ -192,5 +243,35 @@ impl<R> PendingRead<R> {
         }
         let is_committed = gate.is_committed(*ticket);
         self.reply.take_if(|_| is_committed).map_or(ReadOutcome::Waiting, ReadOutcome::Ready)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::DbId;
+
+    #[test]
+    fn a_read_waits_only_for_changes_that_can_affect_its_key() {
+        let (db, slot) = (DbId(0), SlotId::FIRST);
+        for (record, expected) in [
+            (Record::Removed { db, slot, key: b"a" }, [false, true, true]),
+            (Record::Renamed { db, slot, key: b"a", from: b"b" }, [false, false, true]),
+            (Record::Emptied { db, slots: slot..=slot }, [false; 3]),
+        ] {
+            let gate = ReadGate::default();
+            let lease =
+                GateLease { until: Nanos(1), stripes: StripeSet::ALL, committed: Position(1) };
+            gate.set_lease(GateLease::default(), lease);
+            gate.record_change(&record, Position(2));
+            let clean = |applied| {
+                [b"a", b"b", b"c"].map(|key| gate.can_read_key(key, slot, Nanos(0), applied))
+            };
+            assert_eq!(clean(Position(2)), expected, "uncommitted: {record:?}");
+            gate.set_lease(lease, GateLease { committed: Position(2), ..lease });
+            assert_eq!(clean(Position(1)), expected, "unapplied: {record:?}");
+            assert_eq!(clean(Position(2)), [true; 3]);
+            assert!(!gate.can_read_key(b"c", slot, lease.until, Position(2)), "expired lease");
+        }
     }
 }

@@ -24,7 +24,7 @@ impl Reads {
     pub(super) fn receive_batch(&mut self, position: Position, records: &[u8]) {
         let mut rest = records;
         while let Some(record) = Record::next(&mut rest).unwrap() {
-            self.gate.record_change(&record.slots(), position);
+            self.gate.record_change(&record, position);
         }
         self.unapplied.push_back((position, records.to_vec()));
     }
@@ -53,11 +53,10 @@ impl Reads {
         let (gate, applied) = (&self.gate, self.applied);
         let admit = |key: u8| gate.admit([slot_of(&[key])].into_iter(), now);
         let mut replies = Vec::new();
-        match admit(key) {
-            Some(ticket) if gate.is_clean(ticket, applied) => {
-                replies.push((key, checker.known(key, 0).0, list(key)));
-            }
-            ticket => self.waiting.push((key, checker.known(key, 0).0, PendingRead::new(ticket))),
+        if gate.can_read_key(&[key], slot_of(&[key]), now, applied) {
+            replies.push((key, checker.known(key, 0).0, list(key)));
+        } else {
+            self.waiting.push((key, checker.known(key, 0).0, PendingRead::new(admit(key))));
         }
         self.waiting.retain_mut(|(key, known, read)| {
             match read.poll(gate, (admit(*key), applied), || Some(list(*key))) {
