@@ -78,16 +78,16 @@ impl Client {
         }
     }
 
-    pub(super) fn execute(&mut self, sentinel: &Sentinel, args: &Args<'_>) {
+    pub(super) async fn execute(&mut self, sentinel: &Sentinel, args: &Args<'_>) {
         let words: Vec<&[u8]> = args.from(0).collect();
         if let Some((name, rest)) = words.split_first()
-            && let Err(error) = self.dispatch(sentinel, &lowercase(name), rest)
+            && let Err(error) = self.dispatch(sentinel, &lowercase(name), rest).await
         {
             self.reply.error(error.to_string().as_bytes());
         }
     }
 
-    fn dispatch(&mut self, sentinel: &Sentinel, name: &str, args: &[&[u8]]) -> Done {
+    async fn dispatch(&mut self, sentinel: &Sentinel, name: &str, args: &[&[u8]]) -> Done {
         let replica_set = sentinel.replica_set.borrow().clone();
         let replica_set =
             replica_set.as_deref().filter(|replica_set| primary(replica_set).is_some());
@@ -95,12 +95,12 @@ impl Client {
             // A web page could make a browser send commands in the body of an HTTP request.
             ("post" | "host:", _) => self.is_closing = true,
             ("quit", _) => (self.is_closing, ()) = (true, self.reply.ok()),
-            ("hello", _) => self.hello(sentinel, args)?,
+            ("hello", _) => self.hello(sentinel, args).await?,
             ("auth", [password]) => {
-                self.login(sentinel, b"default", password).map(|()| self.reply.ok())?
+                self.login(sentinel, b"default", password).await.map(|()| self.reply.ok())?
             }
             ("auth", [user, password]) => {
-                self.login(sentinel, user, password).map(|()| self.reply.ok())?
+                self.login(sentinel, user, password).await.map(|()| self.reply.ok())?
             }
             _ if !self.is_authenticated => return Err(SentinelError::Unauthenticated),
             ("ping", [] | [_]) => self.ping(args.first().copied()),
@@ -134,11 +134,11 @@ impl Client {
 
     /// Checks the node's Redis password, or that of an ACL user. Without the former, any login
     /// succeeds, since some clients send the Sentinel the credentials of the cache.
-    fn login(&mut self, sentinel: &Sentinel, user: &[u8], password: &[u8]) -> Done {
+    async fn login(&mut self, sentinel: &Sentinel, user: &[u8], password: &[u8]) -> Done {
         let expected = sentinel.settings.subscribe().get().requirepass.clone();
         let is_acl_user = !expected.is_empty() && user != b"default";
         let is_valid = if is_acl_user {
-            sentinel.logins.check(user, password).ok_or(SentinelError::UsersUnavailable)?
+            sentinel.logins.check(user, password).await.ok_or(SentinelError::UsersUnavailable)?
         } else {
             // The time to compare digests reveals nothing about the password.
             expected.is_empty() || Sha256::digest(password) == Sha256::digest(&expected)
@@ -149,7 +149,7 @@ impl Client {
         Ok(())
     }
 
-    fn hello(&mut self, sentinel: &Sentinel, args: &[&[u8]]) -> Done {
+    async fn hello(&mut self, sentinel: &Sentinel, args: &[&[u8]]) -> Done {
         let (protocol, mut options) = match args {
             [] => (self.reply.protocol, args),
             [b"2", options @ ..] => (Protocol::Resp2, options),
@@ -159,7 +159,7 @@ impl Client {
         while let [option, rest @ ..] = options {
             options = match (&*lowercase(option), rest) {
                 ("auth", [user, password, rest @ ..]) => {
-                    self.login(sentinel, user, password).map(|()| rest)?
+                    self.login(sentinel, user, password).await.map(|()| rest)?
                 }
                 ("setname", [name, rest @ ..]) if name.len() <= MAX_NAME_BYTES => {
                     self.name = name.to_vec();

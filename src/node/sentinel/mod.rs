@@ -9,7 +9,7 @@ mod instances;
 pub(crate) mod options;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::driver::Waker;
@@ -22,7 +22,7 @@ use shards::command::Args;
 use shards::settings::Settings;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, broadcast, watch};
+use tokio::sync::{Mutex, Semaphore, broadcast, watch};
 use tokio_rustls::TlsAcceptor;
 
 use crate::node::startup::shard_threads::ShardThreads;
@@ -66,11 +66,17 @@ struct LoginChecker {
 }
 
 impl LoginChecker {
-    /// Whether a login is valid; `None` if the shard cannot tell. The call blocks all clients, so a
-    /// stalled shard is asked only rarely.
-    fn check(&self, user: &[u8], password: &[u8]) -> Option<bool> {
-        let mut next_attempt = self.next_attempt.lock().ok().filter(|at| **at <= Instant::now())?;
-        let is_valid = self.shard.check_login(user, password, &self.waker);
+    /// Whether a login is valid; `None` if the shard cannot tell. Logins are checked one at a time,
+    /// on another thread. A stalled shard is asked only rarely, so that they do not pile up.
+    async fn check(&self, user: &[u8], password: &[u8]) -> Option<bool> {
+        let mut next_attempt = self.next_attempt.lock().await;
+        if Instant::now() < *next_attempt {
+            return None;
+        }
+        let (shard, waker) = (self.shard.clone(), self.waker.clone());
+        let (user, password) = (user.to_vec(), password.to_vec());
+        let check = move || shard.check_login(&user, &password, &waker);
+        let is_valid = tokio::task::spawn_blocking(check).await.ok().flatten();
         if is_valid.is_none() {
             *next_attempt = Instant::now() + LOGIN_BACKOFF;
         }
@@ -166,7 +172,7 @@ async fn serve(
         tokio::select! {
             len = socket.read(&mut buffer) => match len? {
                 0 => break,
-                len => requests.receive(&buffer[..len], &mut client, sentinel),
+                len => requests.receive(&buffer[..len], &mut client, sentinel).await,
             },
             event = events.recv() => client.deliver(&event.map_err(io::Error::other)?),
             () = tokio::time::sleep_until(login_deadline), if !client.is_authenticated => break,
@@ -188,7 +194,7 @@ struct RequestBuffer {
 
 impl RequestBuffer {
     /// Adds received bytes, and executes the complete requests.
-    fn receive(&mut self, bytes: &[u8], client: &mut Client, sentinel: &Sentinel) {
+    async fn receive(&mut self, bytes: &[u8], client: &mut Client, sentinel: &Sentinel) {
         self.input.extend_from_slice(bytes);
         while !client.is_closing && !self.parser.is_at_end(&self.input) {
             let limits = if client.is_authenticated {
@@ -198,11 +204,11 @@ impl RequestBuffer {
             };
             let end = match self.parser.advance(&self.input, limits, &mut self.spans) {
                 Ok(Step::Request { end }) => {
-                    client.execute(sentinel, &Args::new(&self.input, &self.spans, &[]));
+                    client.execute(sentinel, &Args::new(&self.input, &self.spans, &[])).await;
                     end
                 }
                 Ok(Step::Unquoted { end, bytes, spans }) => {
-                    client.execute(sentinel, &Args::new(&bytes, &spans, &[]));
+                    client.execute(sentinel, &Args::new(&bytes, &spans, &[])).await;
                     end
                 }
                 Ok(Step::More | Step::Large { .. }) => return,
