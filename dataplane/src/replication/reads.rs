@@ -24,6 +24,7 @@ impl ReadControl {
     pub(super) fn publish(&mut self, lease: GateLease, is_in_sync: bool) -> bool {
         if self.gate.is_in_sync.load(Ordering::Relaxed) != is_in_sync {
             self.gate.is_in_sync.store(is_in_sync, Ordering::Release);
+            self.gate.has_been_in_sync.fetch_or(is_in_sync, Ordering::AcqRel);
         }
         let old = std::mem::replace(&mut self.lease, lease);
         if old != lease {

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::connection::client::describe;
 use super::{
@@ -18,6 +19,7 @@ use crate::acl::{DEFAULT_USER, Denial, LogEntry, Reason, Request, User};
 use crate::effects::Slow;
 use crate::ids::ShardId;
 use crate::journal::Record;
+use crate::replication::Role;
 use crate::script::{Caller, ScriptEvent};
 use crate::session::{Session, SharedLink};
 use crate::store::Section;
@@ -56,8 +58,18 @@ impl Shard {
 
     /// Whether an ACL user may log in with a password. `None` while the users may be outdated.
     pub fn accepts_login(&self, name: &[u8], password: &[u8]) -> Option<bool> {
-        (self.availability != Availability::Loading)
-            .then(|| self.users.get(name).is_some_and(|user| user.accepts(password)))
+        let is_valid = self.users.get(name).is_some_and(|user| user.accepts(password));
+        let is_unsure = self.doubts_login(is_valid);
+        (self.availability != Availability::Loading && !is_unsure).then_some(is_valid)
+    }
+
+    /// Whether the verdict `is_valid` on a login rests on users from before this node's start. A
+    /// spare gets no newer ones, so its rejections are final.
+    fn doubts_login(&self, is_valid: bool) -> bool {
+        self.replica.as_ref().is_some_and(|replica| {
+            !replica.gate.has_been_in_sync.load(Ordering::Acquire)
+                && (is_valid || replica.upstream.progress.role == Role::Replica)
+        })
     }
 
     /// Whether a client's ACL user has been deleted, or is no longer allowed to use the channels
@@ -270,7 +282,11 @@ pub(super) fn authenticate(
     name: &[u8],
     password: &[u8],
 ) -> Result<(), CommandError> {
-    if let Some(user) = c.shard.users.get(name).filter(|user| user.accepts(password)) {
+    let user = c.shard.users.get(name).filter(|user| user.accepts(password));
+    if name != DEFAULT_USER && c.shard.doubts_login(user.is_some()) {
+        return Err(CommandError::Text("LOADING This replica checks users once it is in sync"));
+    }
+    if let Some(user) = user {
         c.session.user = (name != DEFAULT_USER).then(|| user.name.clone());
         c.session.authenticated = true;
         return Ok(());

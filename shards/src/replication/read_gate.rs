@@ -40,6 +40,9 @@ pub struct ReadGate {
     /// Whether the replica is in sync with its primary, so that its list of ACL users is also
     /// current.
     pub is_in_sync: AtomicBool,
+    /// Whether the node has been in sync since it started. Until then its ACL users can be of any
+    /// age.
+    pub has_been_in_sync: AtomicBool,
     /// Set by a shard on which a read is waiting, so that the replication thread asks the primary
     /// to report commits without delay.
     pub has_waiters: AtomicBool,
@@ -56,6 +59,7 @@ impl Default for ReadGate {
             committed: AtomicU64::new(0),
             term: AtomicU64::new(0),
             is_in_sync: AtomicBool::new(false),
+            has_been_in_sync: AtomicBool::new(false),
             has_waiters: AtomicBool::new(false),
         }
     }

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use support::certificates::Authority;
 use support::commands::run_with;
 use support::{Client, Value, eventually, resp, root, tools};
@@ -104,6 +105,22 @@ fn check_replica(cluster: &Cluster, primary: usize, n: usize) {
     assert_eq!(subscriber.reply().items()[2].text(), "hello");
 }
 
+/// Checks that a node which returns alone does not trust its stored users.
+fn check_outdated_user(cluster: &mut Cluster) {
+    call(cluster.node(0), "ACL SETUSER former on >secret");
+    eventually("the node knows the user", SOON, || {
+        try_call(direct(0), "AUTH former secret").is_some()
+    });
+    cluster.stop(0, Signal::TERM);
+    (1..3).for_each(|n| cluster.stop(n, Signal::KILL));
+    cluster.restart(0);
+    eventually("the node names the reason", SOON, || {
+        let reply = Client::connect(direct(0)).call("AUTH former secret");
+        assert!(reply.is_error(), "{reply:?}");
+        reply.text().contains("in sync")
+    });
+}
+
 /// Repeats a command that returns the counter until `is_done`, and reconnects after failovers. No
 /// reply may be older than one seen before.
 fn follow_counter(address: SocketAddr, command: &str, newest: &AtomicI64, is_done: &AtomicBool) {
@@ -161,7 +178,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
         }
     }
     isolated(|| {
-        let cluster = start();
+        let mut cluster = start();
         cluster.undisturbed(|primary| {
             (1..3).for_each(|n| check_replica(&cluster, primary, (primary + n) % 3))
         });
@@ -194,6 +211,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
         for (_, node) in cluster.running() {
             assert!(!node.output().contains("a command has changed this replica's keys"));
         }
+        check_outdated_user(&mut cluster);
     });
 }
 
