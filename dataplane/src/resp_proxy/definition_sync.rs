@@ -28,6 +28,9 @@ const MIN_RETRY_DELAY: Nanos = millis(20);
 /// Maximum backoff between attempts to send ACL users, functions and scripts to another primary. A
 /// primary of an older release rejects every attempt.
 const MAX_RETRY_DELAY: Nanos = millis(2_000);
+/// Number of attempts before the backoff begins, about 3 s. A new primary rejects them while it
+/// waits for old leases, and serves with outdated users from then until the next attempt.
+const PROMPT_ATTEMPTS: u32 = 150;
 
 #[derive(Default)]
 struct PeerProgress {
@@ -38,7 +41,8 @@ struct PeerProgress {
     in_flight: Option<DefinitionVersions>,
     /// When to check next whether this peer lacks any of the local ACL users, functions or scripts.
     due: Option<Nanos>,
-    retry_delay: Nanos,
+    /// Number of failed attempts since the last success or change of the topology.
+    failures: u32,
     /// Only for the local node: whether the ACL users, functions and scripts that changed before it
     /// became a primary have been assigned versions.
     has_stamped_old_changes: bool,
@@ -99,7 +103,7 @@ impl DefinitionSync {
         if std::mem::replace(&mut self.routes_version, version) != version {
             for peer in self.peers.values_mut() {
                 peer.in_flight.iter_mut().chain([&mut peer.confirmed]).for_each(BTreeMap::clear);
-                (peer.due, peer.retry_delay) = (Some(now), Nanos(0));
+                (peer.due, peer.failures) = (Some(now), 0);
             }
         }
         let is_primary = |node: &Node| routes.primaries().any(|primary| primary == *node);
@@ -123,7 +127,7 @@ impl DefinitionSync {
         let sent = peer.in_flight.take().unwrap_or_default();
         if outcome.is_ok_and(|reply| !is_error(reply)) {
             peer.confirmed.extend(sent);
-            (peer.due, peer.retry_delay) = (Some(now), Nanos(0));
+            (peer.due, peer.failures) = (Some(now), 0);
         } else {
             peer.retry_later(now);
         }
@@ -157,7 +161,26 @@ impl PeerProgress {
     }
 
     fn retry_later(&mut self, now: Nanos) {
-        self.retry_delay = Nanos(2 * self.retry_delay.0).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-        self.due = Some(now.after(self.retry_delay));
+        self.failures = self.failures.saturating_add(1);
+        let doublings = self.failures.saturating_sub(PROMPT_ATTEMPTS).min(16);
+        self.due = Some(now.after(Nanos(MIN_RETRY_DELAY.0 << doublings).min(MAX_RETRY_DELAY)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_begins_only_after_a_new_primary_has_had_time_to_serve() {
+        let (mut peer, mut now) = (PeerProgress::default(), Nanos(0));
+        let mut delays = std::iter::repeat_with(|| {
+            peer.retry_later(now);
+            let before = std::mem::replace(&mut now, peer.due.unwrap());
+            (before, now.since(before))
+        });
+        let first_backoff = delays.find(|(_, delay)| *delay > MIN_RETRY_DELAY).unwrap();
+        assert!(first_backoff.0 >= millis(3_000));
+        assert_eq!(delays.nth(100).unwrap().1, MAX_RETRY_DELAY);
     }
 }
