@@ -71,7 +71,9 @@ pub(crate) fn role(c: &mut Context<'_>) -> Done {
         c.reply.integer(own_offset(c.shard) as i64);
         return Ok(());
     }
-    let topology = topology(c.shard);
+    let port = c.session.local.map(|address| address.port());
+    let topology = topology(c.shard).map(|topology| topology.for_client_of(port));
+    let topology = topology.as_ref();
     c.reply.array(3);
     c.reply.bulk(b"master");
     c.reply.integer(topology.map_or(0, Topology::offset) as i64);
