@@ -119,7 +119,11 @@ fn try_begin_on_all_primaries(
     let (mut exports, mut processes, mut versions) =
         (Vec::new(), BTreeSet::new(), vec![seed.slots_version()?]);
     for (host, port) in ranges.into_iter().map(|range| range.primary).collect::<BTreeSet<_>>() {
-        let mut server = Server::connect(&address.of_peer(&host, port))?;
+        let mut server = Server::connect(&address.of_peer(&host, port)).map_err(|reason| {
+            format!(
+                "cannot reach the primary of a replica set: {reason}; `corelane status` shows why"
+            )
+        })?;
         // Cluster ports list each shard, and each of them exports the whole node.
         if processes.insert(server.info("server")?.field("run_id").map(str::to_owned)) {
             versions.push(server.slots_version()?);

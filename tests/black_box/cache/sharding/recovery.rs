@@ -28,6 +28,22 @@ fn by_role(cluster: &Cluster) -> [usize; 3] {
     [first, second, 3 - first - second]
 }
 
+/// Restores the backup of a survivor, and adds the keys of an `older` one. The survivor's changes of
+/// users and keys must stay.
+fn check_survivor_comes_first(dir: &Folder, survivor: &str, older: &str) {
+    let directory = dir.path("combined").display().to_string();
+    let node = Node::start_with(Options::default().arg("--data-dir").arg(directory));
+    let output = run(&node, &format!("cluster restore --all {survivor}"));
+    assert!(output.good, "{output:?}");
+    let (keys, to) = (format!("{older}/keys.rdb"), node.resp.to_string());
+    transfer::must(&["import", &keys, "--skip", "--to", &to]);
+    let mut client = node.client();
+    assert_eq!(["GET d", "GET b"].map(|command| client.call(command).text()), ["newer", "older"]);
+    assert!(client.call("AUTH former secret").is_error());
+    assert_eq!(client.call("AUTH later secret"), Value::ok());
+    assert!(run(&node, "get ScheduledJob note").good);
+}
+
 #[test]
 #[ignore = "takes up to a minute: ./test soak"]
 fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
@@ -40,22 +56,29 @@ fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
         let samples = data::content(&mut lost.client());
         let [survivor, second, spare] = by_role(&lost);
         let mut client = lost.node(second).client();
+        client.call("SET b older");
         client.call("ACL SETUSER app on >secret ~a* +@read (~b +set)");
         client.command(&["FUNCTION", "LOAD", LIBRARY]);
         let user = client.call("ACL GETUSER app");
+        lost.node(survivor).client().call("ACL SETUSER former on >secret");
         let backup = lost.dir.path("backup").display().to_string();
         let output = run(lost.node(spare), &format!("cluster backup --all {backup}"));
-        assert!(output.good && output.out.contains("2 users, 1 library"), "{output:?}");
+        assert!(output.good && output.out.contains("3 users, 1 library"), "{output:?}");
 
-        lost.client().call("SET d newer");
+        let mut client = lost.node(survivor).client();
+        for command in ["SET d newer", "ACL DELUSER former", "ACL SETUSER later on >secret"] {
+            assert!(!client.call(command).is_error(), "{command}");
+        }
         lost.kill(second);
         lost.kill(spare);
-        let newer = lost.dir.path("newer.rdb").display().to_string();
+        let newer = lost.dir.path("newer").display().to_string();
         lost.stop(survivor);
         let directory = lost.dir.path(&survivor.to_string()).display().to_string();
-        transfer::must(&["cluster", "leave", &directory]);
+        transfer::must(&["cluster", "leave", &directory, "--keep-configuration"]);
         let alone = Node::start_with(Options::default().arg("--data-dir").arg(directory));
-        transfer::must(&["export", &newer, "--from", &alone.resp.to_string()]);
+        let output = run(&alone, &format!("cluster backup --all {newer}"));
+        assert!(output.good, "{output:?}");
+        check_survivor_comes_first(&lost.dir, &newer, &backup);
 
         let (new, restore) = (Cluster::start(3, 6391), format!("cluster restore --all {backup}"));
         for entry in fs::read_dir(&backup).expect("a directory") {
@@ -69,6 +92,7 @@ fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
         let output = run(new.node(1), &restore);
         assert!(output.good, "{output:?}");
         assert!(run(new.node(1), &restore).err.contains("--replace"));
+        let newer = format!("{newer}/keys.rdb");
         transfer::must(&["import", &newer, "--replace", "--to", &new.any().resp.to_string()]);
         assert_eq!(new.client().call("GET d").text(), "newer");
         data::assert_content(&mut new.client(), &samples);
@@ -82,7 +106,7 @@ fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
         );
         let output = run(&single, &restore);
         assert!(
-            output.good && output.out.contains(&format!("{} keys", samples.len())),
+            output.good && output.out.contains(&format!("{} keys", samples.len() + 1)),
             "{output:?}"
         );
         for node in new.primaries().chain([&single]) {
