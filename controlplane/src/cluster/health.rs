@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::member::lock;
 use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats};
 use super::{ByNode, Cluster};
 use crate::jobs::JobHealth;
@@ -114,6 +115,12 @@ pub struct Interval {
 impl Cluster {
     pub(crate) fn health(&self) -> ByNode<NodeHealth> {
         self.collect(HEALTH, self.member.read_source(|source| source.health()))
+    }
+
+    /// Whether this node's certificate has expired, and it has no CA key with which to renew it.
+    pub(crate) fn has_expired_certificate(&self) -> bool {
+        let is_expired = lock(&self.member.saved).identity.until_ms <= raft::now_ms();
+        is_expired && lock(&self.member.authorities).is_empty()
     }
 
     pub(crate) fn history(&self) -> ByNode<Vec<Interval>> {

@@ -24,6 +24,9 @@ const MAX_PER_KIND: usize = 20;
 /// The window, in seconds, over which sidecars average the request rates that they report for the
 /// service graph.
 const EDGE_SECONDS: f64 = 15.0;
+/// The remedy for a node whose certificate for other nodes has expired.
+const REJOIN: &str = "Stop the node, run `corelane cluster remove` for it on another node and \
+    `corelane cluster leave DIR`, and let it join with a new token.";
 
 /// The cluster status, node health reports and mesh traffic from which the problems in
 /// `corelane status` are derived.
@@ -34,6 +37,8 @@ struct Observations {
     health: ByNode<NodeHealth>,
     instances: Vec<InstanceStatus>,
     edges: Vec<Edge>,
+    /// The name of this node, if the other nodes reject its expired certificate.
+    expired_node: Option<String>,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -51,7 +56,9 @@ impl ControlPlane {
                 (self.status(), reports.join().unwrap_or_else(|panic| resume_unwind(panic)))
             }),
         };
+        let expired = self.cluster.get().filter(|cluster| cluster.has_expired_certificate());
         let seen = Observations {
+            expired_node: expired.map(Cluster::own_name),
             status,
             health,
             edges,
@@ -85,6 +92,7 @@ impl Observations {
                 }
             }
         }
+        self.blame_expired_certificate(&mut problems);
         let mut counts = BTreeMap::<String, usize>::new();
         problems.retain(|problem| {
             let count = counts.entry(problem.kind.clone()).or_default();
@@ -93,6 +101,17 @@ impl Observations {
         });
         problems.sort_by_key(|problem| problem.severity);
         problems
+    }
+
+    /// Replaces the outage that a node with an expired certificate sees by its cause.
+    fn blame_expired_certificate(&self, problems: &mut Vec<Problem>) {
+        let Some(name) = self.expired_node.as_ref().filter(|_| self.status.stale.is_some()) else {
+            return;
+        };
+        problems.retain(|it| it.kind != kinds::NO_QUORUM.name && it.kind != kinds::NODE_DOWN.name);
+        let cause = "its certificate has expired, so the other nodes reject it";
+        let problem = kinds::CERTIFICATE_INVALID.problem(format!("Node {name}"), cause);
+        problems.insert(0, Problem { remedy: REJOIN.into(), nodes: vec![name.clone()], ..problem });
     }
 
     fn cluster_problems(&self) -> Vec<Problem> {
