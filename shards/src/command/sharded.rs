@@ -324,21 +324,46 @@ mod tests {
     use crate::command::{OwnedArgs, lookup};
     use crate::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
     use crate::replication::ClusterTopology;
+    use crate::session::SharedLink;
+    use crate::stripes::stripe_of;
 
-    #[test]
-    fn a_replica_redirects_the_buckets_of_clients_but_not_those_of_its_proxy() {
+    /// The routing of a node in a sharded cache that serves the slots `admitted`.
+    fn routing(admitted: StripeSet) -> SlotRouting {
         let spec = ClusterSpec { primaries: 2, ..ClusterSpec::default() };
         let map = Arc::new(ReplicaMap::new(1, spec, ReplicaSet::new(1, 1)));
         let topology = Arc::new(ClusterTopology { map, me: 2, nodes: Default::default() });
-        let [admitted, held, executed] = [StripeSet::EMPTY; 3];
-        let routing = SlotRouting {
+        SlotRouting {
             topology,
             admitted,
-            held,
-            executed,
-            is_primary: false,
+            held: StripeSet::EMPTY,
+            executed: admitted,
+            is_primary: !admitted.is_empty(),
             published: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_proxy_port_may_send_several_slots_while_the_node_has_them_all() {
+        let verdict = |admitted, link, words: &[&[u8]]| {
+            let mut session = Session::new(crate::ids::ClientId(1), true, Now::default());
+            session.link = link;
+            let (spec, args) = (lookup(words[0]).unwrap(), OwnedArgs::of(words));
+            redirect_for(&routing(admitted), &session, spec, &args.as_args())
         };
+        let (all, proxy) = (StripeSet::ALL, Some(SharedLink::Proxy { can_drain: true }));
+        let only_a = [stripe_of(slot_of(b"a"))].into_iter().collect();
+        for name in ["mget", "mset", "del", "unlink", "exists", "touch"] {
+            let words: [&[u8]; 5] = [name.as_bytes(), b"a", b"a", b"b", b"b"];
+            assert_eq!(verdict(all, proxy, &words), None, "{name}");
+            assert_eq!(verdict(all, None, &words), Some(Redirect::CrossSlot), "{name}");
+            assert_eq!(verdict(only_a, proxy, &words), Some(Redirect::CrossSlot), "{name}");
+        }
+        assert_eq!(verdict(all, proxy, &[b"rename", b"a", b"b"]), Some(Redirect::CrossSlot));
+    }
+
+    #[test]
+    fn a_replica_redirects_the_buckets_of_clients_but_not_those_of_its_proxy() {
+        let routing = routing(StripeSet::EMPTY);
         let (spec, args) = (
             lookup(b"cl.throttle").unwrap(),
             OwnedArgs::of(&[b"cl.throttle", b"bucket", b"1", b"1", b"1"]),
