@@ -7,6 +7,7 @@ mod clients;
 mod definitions;
 mod failover;
 pub(crate) mod history;
+mod readonly;
 mod replica_reads;
 mod set_up;
 mod shared_keys;

@@ -130,7 +130,7 @@ fn follow_counter(address: SocketAddr, command: &str, newest: &AtomicI64, is_don
             client.stream.write_all(format!("{command}\r\n").as_bytes()).ok()?;
             client.try_reply().ok()?.filter(|reply| !reply.is_error())
         };
-        let mut is_open = true;
+        let mut is_open = call("READONLY").is_some();
         while is_open && !is_done.load(Ordering::SeqCst) {
             let known = newest.load(Ordering::SeqCst);
             let value = call(command).map(|reply| match reply {
@@ -188,7 +188,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
             (&AtomicI64::new(0), &AtomicBool::new(false), cluster.node(0).resp);
         std::thread::scope(|scope| {
             let _stop = Stop(is_done);
-            for address in (0..3).map(direct) {
+            for address in (0..3).map(direct).chain([cluster.node(1).resp]) {
                 scope.spawn(move || follow_counter(address, "GET counter", newest, is_done));
             }
             scope.spawn(move || follow_counter(any, "INCR counter", newest, is_done));

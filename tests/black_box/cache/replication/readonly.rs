@@ -1,0 +1,65 @@
+//! READONLY on the Redis port of a cache with one primary.
+
+use support::resp::{render, request};
+use support::{Client, Node, Value, eventually};
+
+use super::{Cluster, SOON, call, counter, isolated};
+
+fn local_reads(node: &Node) -> u64 {
+    counter(node, "corelane_replica_reads_total", &[])
+}
+
+/// Sends `commands` in one pipeline, and returns the replies.
+fn pipeline(client: &mut Client, commands: &str) -> String {
+    client.send(format!("{commands};").replace(';', "\r\n").as_bytes());
+    let replies = client.replies(commands.split(';').count());
+    replies.iter().map(render).collect::<Vec<_>>().join(" ")
+}
+
+/// Checks that the replica serves reads with the client's user and database, in order with writes.
+fn check_session(replica: &Node) {
+    let mut client = Client::connect(replica.resp);
+    call(replica, "ACL SETUSER app reset on >secret ~n +@all");
+    let setup = "AUTH app secret;SELECT 2;SET n 1;READONLY";
+    assert_eq!(pipeline(&mut client, setup), "+OK +OK +OK +OK");
+    eventually("the replica serves a read itself", SOON, || {
+        let before = local_reads(replica);
+        assert_eq!(pipeline(&mut client, "GET n;INCR n;GET n;DECR n"), r#""1" :2 "2" :1"#);
+        local_reads(replica) > before
+    });
+    assert!(client.call("GET other").text().starts_with("NOPERM"));
+    assert_eq!(pipeline(&mut client, "SELECT 0"), "+OK");
+    assert_eq!(pipeline(&mut client, "GET n;MULTI;GET n;EXEC"), "$-1 +OK +QUEUED [$-1]");
+}
+
+/// Checks a client that sends more than the sockets hold in both directions before it reads.
+fn check_long_pipeline(replica: &Node) {
+    let (mut client, value) = (Client::connect(replica.resp), "x".repeat(50_000));
+    let (get, append) = (request(&["GET", "long"]), request(&["APPEND", "log", &value]));
+    assert_eq!(client.command(&["SET", "long", &value]), Value::ok());
+    assert_eq!(pipeline(&mut client, "SET log 0;READONLY"), "+OK +OK");
+    eventually("the replica serves a read itself", SOON, || {
+        let before = local_reads(replica);
+        client.call("GET long").text() == value && local_reads(replica) > before
+    });
+    client.send(&[get.repeat(400), append.repeat(400)].concat());
+    assert!(client.replies(400).iter().all(|reply| reply.text() == value));
+    assert_eq!(client.replies(400)[399].int(), 1 + 400 * 50_000);
+
+    // A client that closes its sending side still gets its replies.
+    client.send(b"STRLEN long\r\n");
+    client.stream.shutdown(std::net::Shutdown::Write).expect("a connected socket");
+    assert_eq!(client.until_closed(), b":50000\r\n");
+}
+
+#[test]
+fn a_replica_serves_the_reads_of_a_relayed_client_after_readonly() {
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        cluster.undisturbed(|primary| {
+            (1..3).for_each(|n| check_session(cluster.node((primary + n) % 3)));
+            check_long_pipeline(cluster.node((primary + 1) % 3));
+        });
+    });
+}
