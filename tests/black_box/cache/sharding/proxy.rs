@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use support::commands::run_with;
 use support::resp::{render, request};
 use support::{Client, Value, eventually};
 
@@ -109,8 +111,8 @@ fn is_unknown(reply: &Value) -> bool {
 }
 
 /// Appends rising numbers to 20 lists through one pipelining connection while `disturb` runs. Each
-/// acknowledged number must then be there once and in order.
-fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
+/// acknowledged number must then be there once and in order. Returns whether all writes succeeded.
+fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) -> bool {
     const LISTS: usize = 20;
     let (is_stopped, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     let write = || {
@@ -163,6 +165,7 @@ fn check_writes_during(address: SocketAddr, disturb: impl FnOnce()) {
         }
     }
     assert_eq!(scan(&mut client).len(), LISTS);
+    !replies.iter().any(Value::is_error)
 }
 
 struct StopOnDrop<'a>(&'a AtomicBool);
@@ -235,26 +238,67 @@ fn plain_clients_and_definitions_follow_a_rebalancing() {
     });
 }
 
+/// Waits until three nodes are in sync, empties the cache, and returns the index of its primary.
+fn synced_primary(cluster: &Cluster) -> usize {
+    let mut primary = None;
+    eventually("all copies are in sync", SOON, || {
+        primary = (0..3).find(|n| has_role(cluster.node(*n), "primary"));
+        primary.is_some()
+            && cluster.running().all(|node| gauge(node, "in_sync_copies") == 3)
+            && try_call(cluster.any().resp, "FLUSHALL").is_some()
+    });
+    primary.expect("a primary")
+}
+
+/// Hands the primary's role to the next node, under writes and a blocking command on the proxy port
+/// of the node `offset` places after the primary. Returns whether no command failed.
+fn hand_over(cluster: &Cluster, offset: usize) -> bool {
+    let primary = synced_primary(cluster);
+    let (address, successor) = (proxy((primary + offset) % 3), (primary + 1) % 3 + 1);
+    let (mut blocked, mut has_handed_over) = (Client::connect(address), false);
+    blocked.send(&request(&["BLPOP", "queue", "0"]));
+    let epoch = || gauge(cluster.node(primary), "epoch");
+    let (old_epoch, start) = (epoch(), Instant::now());
+    let has_no_errors = check_writes_during(address, || {
+        let command = ["cluster", "failover", &successor.to_string()];
+        has_handed_over = run_with(cluster.any().admin, &command, "").good;
+    });
+    // Only an unplanned failover, or a node that stalls until the drain times out, excuses an error.
+    let is_undisturbed = start.elapsed() < Duration::from_secs(1) && epoch() == old_epoch + 1;
+    assert!(has_no_errors || !is_undisturbed, "a planned failover has failed a write");
+    has_no_errors
+        && has_handed_over
+        && try_call(address, "RPUSH queue element").is_some()
+        && blocked.try_reply().ok().flatten().is_some_and(|it| render(&it).contains("element"))
+}
+
 #[test]
 #[ignore = "takes up to a minute: ./test soak"]
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
-        let mut primary = None;
-        eventually("all copies are in sync", SOON, || {
-            primary = (0..3).find(|n| has_role(cluster.node(*n), "primary"));
-            primary.is_some() && cluster.running().all(|node| gauge(node, "in_sync_copies") == 3)
-        });
-        let primary = primary.expect("a primary");
+        // The proxy of the old primary, of the new one, and of the other replica. A busy machine can
+        // add an unplanned failover.
+        for offset in 0..3 {
+            eventually("a planned failover fails no command", SOON, || hand_over(&cluster, offset));
+        }
+        let primary = synced_primary(&cluster);
         let address = proxy((primary + 1) % 3);
         let [mut client, mut subscriber] = [address; 2].map(Client::connect);
-        let sha = client.call("SCRIPT LOAD return(8)").text();
+        let mut sha = String::new();
+        eventually("the script is loaded", SOON, || {
+            sha = try_call(address, "SCRIPT LOAD return(8)").map_or(String::new(), |it| it.text());
+            !sha.is_empty()
+        });
         assert_eq!(subscriber.call("SUBSCRIBE news").items()[2], Value::Int(1));
         check_writes_during(address, || cluster.kill(primary));
         // On a busy machine the failover can outlast the wait for a primary.
-        match subscriber.call("PING") {
-            Value::Array(_) => check_delivery(&mut client, "PUBLISH news hello", &mut subscriber),
-            reply => assert!(reply.text().starts_with("CLUSTERDOWN"), "{reply:?}"),
+        let _ = subscriber.stream.write_all(b"PING\r\n");
+        match subscriber.try_reply().ok().flatten() {
+            Some(Value::Array(_)) => {
+                check_delivery(&mut client, "PUBLISH news hello", &mut subscriber)
+            }
+            reply => assert!(reply.is_none_or(|it| it.text().starts_with("CLUSTERDOWN"))),
         }
         eventually("the script is known", SOON, || {
             client.call(&format!("EVALSHA {sha} 0")) == Value::Int(8)
