@@ -168,7 +168,6 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn replicas_serve_current_reads_through_requested_failovers() {
     /// A guard that sets the stop flag on drop, so that the test's threads also end if it panics.
     struct Stop<'a>(&'a AtomicBool);
@@ -216,7 +215,6 @@ fn replicas_serve_current_reads_through_requested_failovers() {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
     isolated(|| {
         let cluster = start();
@@ -240,7 +238,6 @@ fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn the_sentinel_direct_and_proxy_ports_speak_tls_to_acl_users() {
     isolated(|| {
         let authority = Authority::new();

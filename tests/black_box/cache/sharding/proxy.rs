@@ -184,7 +184,6 @@ fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn plain_clients_and_definitions_follow_a_rebalancing() {
     isolated(|| {
         let cluster = start(&unreplicated(2));
@@ -273,7 +272,6 @@ fn hand_over(cluster: &Cluster, offset: usize) -> bool {
 }
 
 #[test]
-#[ignore = "takes up to a minute: ./test soak"]
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");
