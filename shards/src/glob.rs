@@ -21,7 +21,26 @@ pub struct GlobMatcher {
     star: Option<(usize, usize)>,
 }
 
+/// Maximum result of [`literal_prefix`], so that comparing a prefix needs no budget.
+const MAX_PREFIX_BYTES: usize = 64;
+
+/// The bytes at the start of `pattern` that match only themselves.
+pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    let literals = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
+    &pattern[..literals.take(MAX_PREFIX_BYTES).count()]
+}
+
 impl GlobMatcher {
+    /// Starts a case-sensitive match of `text` after the pattern's [`literal_prefix`]. Returns
+    /// `None` if the text does not begin with that prefix.
+    #[inline]
+    pub(crate) fn after_prefix(prefix: &[u8], text: &[u8]) -> Option<Self> {
+        let len = prefix.len();
+        // Most keys differ early, where a call of `memcmp` would cost more than the loop.
+        let fits = text.get(..len)?.iter().zip(prefix).all(|(a, b)| a == b);
+        fits.then_some(Self { pattern_at: len, text_at: len, star: None })
+    }
+
     /// Continues the match, and subtracts one from the budget `work` for each pattern byte
     /// examined. Returns `None` if the budget runs out before the result is known.
     pub fn resume(
@@ -185,6 +204,9 @@ mod tests {
                 reply = left.resume(&pattern, &text, false, &mut 2);
             }
             prop_assert_eq!(reply, Some(expect));
+            let rest = GlobMatcher::after_prefix(literal_prefix(&pattern), &text);
+            let reply = rest.and_then(|mut rest| rest.resume(&pattern, &text, false, &mut 1_000));
+            prop_assert_eq!(reply == Some(true), expect);
         }
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use crate::glob::GlobMatcher;
+use crate::glob::{GlobMatcher, literal_prefix};
 use crate::ids::{DbId, SlotId};
 use crate::reply::{Protocol, Reply};
 use crate::store::{
@@ -31,7 +31,10 @@ pub const STEP_ENTRIES: usize = 256;
 const WORK_PER_ENTRY: usize = 256;
 
 /// Number of keys visited between two checks of the remaining budget for glob matching.
-const PIECE: usize = 16;
+const PIECE: usize = 128;
+
+/// Initial capacity of the buffered reply of KEYS or SCAN, which saves growing it seven times.
+const INITIAL_REPLY_BYTES: usize = 1_000;
 
 /// Size at which the buffered reply of KEYS or SCAN is moved into separate chunks, which are sent
 /// without copying.
@@ -255,12 +258,12 @@ impl IncrementalOp {
         };
         let mut left = StepBudget { entries: budget, work: budget.saturating_mul(WORK_PER_ENTRY) };
         while left.entries > 0 && left.work > 0 {
+            if walk.left.is_empty() && !walk.is_at_end() {
+                walk.continue_visiting(&shard.store, now, &mut left);
+            }
             if walk.continue_comparing(&shard.store, &mut left) && walk.is_at_end() {
                 walk.finish(reply);
                 return true;
-            }
-            if walk.left.is_empty() {
-                walk.continue_visiting(&shard.store, now, &mut left);
             }
         }
         false
@@ -285,6 +288,8 @@ impl Walk {
         options: ScanOptions<'_>,
         protocol: Protocol,
     ) -> Self {
+        let mut tail = Reply::new(protocol);
+        tail.bytes.reserve(INITIAL_REPLY_BYTES);
         Self {
             db,
             slots,
@@ -298,7 +303,7 @@ impl Walk {
             ends_here: options.ends_here,
             kind: options.kind,
             left: VecDeque::new(),
-            found: Found { count: 0, full: Vec::new(), filling: None, tail: Reply::new(protocol) },
+            found: Found { count: 0, full: Vec::new(), filling: None, tail },
         }
     }
 
@@ -336,9 +341,10 @@ impl Walk {
         let (first, last) = self.slots.clone().into_inner();
         let (max, expired, hopeless) = (self.max, self.expired, self.hopeless);
         let Self { found, pattern, kind, left: undone, .. } = self;
+        let prefix = pattern.as_deref().map_or(&[][..], literal_prefix);
         let mut visit = |key: Value<'_>, of: Kind| {
-            let mut matcher = GlobMatcher::default();
-            let fits = match pattern {
+            let Some(mut matcher) = GlobMatcher::after_prefix(prefix, key.bytes()) else { return };
+            let fits = match &*pattern {
                 _ if hopeless || found.count >= max => Some(false),
                 _ if kind.is_some_and(|kind| kind != of) => Some(false),
                 None => Some(true),

@@ -185,9 +185,15 @@ impl Db {
     }
 
     fn key_at(&self, ptr: SlabPtr) -> &[u8] {
-        match Entry::read(&self.slab, ptr).key() {
-            Ok(key) => key,
-            Err(number) => self.large_values.blob(number).map_or(&[], |blob| blob.bytes()),
+        self.key_of(Entry::read(&self.slab, ptr)).bytes()
+    }
+
+    /// The key that `entry` holds or refers to.
+    #[inline]
+    pub(super) fn key_of<'a>(&'a self, entry: Entry<'a>) -> Value<'a> {
+        match entry.key() {
+            Ok(key) => Value::Inline(key),
+            Err(number) => self.large_values.blob(number).map_or(Value::Inline(&[]), Value::Blob),
         }
     }
 
@@ -651,12 +657,7 @@ pub(super) struct ScannedEntry<'a> {
 
 impl<'a> ScannedEntry<'a> {
     pub(super) fn key(&self) -> Value<'a> {
-        match self.entry.key() {
-            Ok(key) => Value::Inline(key),
-            Err(number) => {
-                self.db.large_values.blob(number).map_or(Value::Inline(&[]), Value::Blob)
-            }
-        }
+        self.db.key_of(self.entry)
     }
 
     /// The earliest expiry of a field, if the entry is a large hash.

@@ -275,6 +275,7 @@ pub(super) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
+    #[inline]
     pub(super) fn read(slab: &'a Slab, ptr: SlabPtr) -> Self {
         let header = Header::read(slab, ptr);
         let mut key_at = 8;

@@ -180,6 +180,18 @@ pub(in crate::store) fn words(line: &[u64; LINE_WORDS]) -> impl Iterator<Item = 
     line.iter().map(|bits| IndexEntry(bits & !SPILLED)).filter(|word| word.0 != 0)
 }
 
+/// Copies the slab pointers of a cache line's index entries to the start of `out`, and returns
+/// their number. Branch-free, because the positions of the entries are unpredictable.
+#[inline]
+pub(in crate::store) fn places(line: &[u64; LINE_WORDS], out: &mut [u64; LINE_WORDS]) -> usize {
+    let mut len = 0;
+    for word in line {
+        out[len % LINE_WORDS] = word & SLAB_PTR_MASK;
+        len += usize::from(word & SLAB_PTR_MASK != 0);
+    }
+    len
+}
+
 /// The index entries that hash to the cache line `line`, including those that overflowed into later
 /// lines.
 pub(in crate::store) fn homed_at(

@@ -13,6 +13,7 @@
 //! The table uses extendible hashing (Fagin et al., 1979): a full leaf splits by its next tag bit,
 //! and only the directory doubles.
 
+pub(super) mod batch;
 pub(super) mod leaf;
 pub(super) mod scan;
 pub(super) mod slot_counts;
@@ -310,15 +311,19 @@ impl Index {
     }
 
     fn count(&mut self, slot: SlotId, change: isize) {
-        self.counts.add(slot, change);
-        let number = self.heads[self.position(slot)].table;
+        let position = self.position(slot);
+        let head = self.heads[position];
+        let number = head.table;
+        // An unordered index counts all its keys in its first slot.
+        let counted = SlotId::of_crc(self.slots.start + position as u16);
         if number == 0 {
-            return;
+            return self.counts.add(counted, change, head.words != 0);
         }
         let table = self.table_mut(number);
         table.words = table.words.saturating_add_signed(change);
-        if table.words == 0 {
-            let bytes = table.bytes();
+        let (words, bytes) = (table.words, table.bytes());
+        self.counts.add(counted, change, words != 0);
+        if words == 0 {
             self.charge(bytes, 0);
             self.tables[usize::from(number) - 1] = None;
             *self.slot_head(slot) = LeafHead::default();
@@ -420,11 +425,7 @@ impl Index {
     /// The lowest hash slot at or after `from` that has keys, or 16384 if there is none.
     #[inline]
     pub(super) fn next_occupied(&self, from: u16) -> u16 {
-        let has_keys = |slot: u16| {
-            let head = self.heads.get(usize::from(slot - self.slots.start));
-            head.is_some_and(|head| head.words | head.table != 0)
-        };
-        self.counts.next_occupied(from.max(self.slots.start), has_keys)
+        self.counts.next_occupied(from)
     }
 
     /// Reallocates the slot's hash table at the scan cursor `from`, if defragmentation is emptying

@@ -7,6 +7,8 @@ use crate::time::Now;
 
 use super::TagBound;
 use super::leaf::TAG_BITS;
+use crate::store::db::Db;
+use crate::store::entry::Entry;
 use crate::store::{Kind, OwnedValue, ScanCursor, ScanRange, Store, Value};
 
 /// Maximum cache lines of the key index that RANDOMKEY samples. Valkey also gives up after a
@@ -37,33 +39,53 @@ impl Store {
         let mut slot = cursor.0 >> TAG_BITS;
         let mut bound = TagBound((cursor.0 & ((1 << TAG_BITS) - 1)) as u32);
         let (mut left, mut visited) = (work.saturating_mul(SLOTS_PER_UNIT), 0);
+        let mut visit_entry = |part: &Db, entry: Entry<'_>| {
+            if expired || entry.expiry().is_none_or(|at| at > unix) {
+                visit(part.key_of(entry), entry.header.kind());
+            }
+        };
         while left > 0
             && visited < entries
             && let Some(id) = u16::try_from(slot).ok().and_then(SlotId::new)
             && id <= last
         {
+            let part = self.db(db, id);
+            if bound == TagBound::default() {
+                let (slots, max) =
+                    (id.get()..last.get() + 1, (entries - visited).min(left / SLOTS_PER_UNIT));
+                let batch = part.index.batch(&part.slab, slots, max, |it| self.hidden.contains(it));
+                if batch.end > id.get() {
+                    batch.entries().for_each(|ptr| visit_entry(part, Entry::read(&part.slab, ptr)));
+                    visited += batch.entries().len();
+                    left -= batch.entries().len() * SLOTS_PER_UNIT;
+                    slot = self.next_occupied(db, batch.end, last);
+                    continue;
+                }
+            }
             left = left.saturating_sub(1);
             if self.hidden.contains(id) {
                 (slot, bound) = (slot + 1, TagBound::default());
                 continue;
             }
-            bound = self.db(db, id).walk(id, bound, |seen| {
+            bound = part.walk(id, bound, |seen| {
                 left = left.saturating_sub(SLOTS_PER_UNIT);
                 visited += 1;
-                if expired || seen.entry.expiry().is_none_or(|at| at > unix) {
-                    visit(seen.key(), seen.entry.header.kind());
-                }
+                visit_entry(part, seen.entry);
             });
             if bound >= TagBound::END {
-                // Callers rely on the cursor stopping right after `last`.
-                let next = self.database(db).next_occupied(id.get() + 1).min(last.get() + 1);
-                (slot, bound) = (next.into(), TagBound::default());
+                (slot, bound) = (self.next_occupied(db, id.get() + 1, last), TagBound::default());
             }
         }
         if slot >= u64::from(SLOTS) {
             return (ScanCursor(0), visited);
         }
         (ScanCursor(slot << TAG_BITS | u64::from(bound.0)), visited)
+    }
+
+    /// The first slot from `from` to `last` that has keys. If there is none, the slot right after
+    /// `last`, on which the callers of [`Store::scan`] rely.
+    fn next_occupied(&self, db: DbId, from: u16, last: SlotId) -> u64 {
+        self.database(db).next_occupied(from).min(last.get() + 1).into()
     }
 
     /// Picks a roughly uniform random key, removing the expired keys that it finds. If it finds

@@ -180,16 +180,10 @@ impl Store {
     pub fn stored_entry(&self, db: DbId, key: Key<'_>) -> Option<StoredEntry<'_>> {
         let content = self.db(db, key.at.slot);
         let entry = Entry::read(&content.slab, content.find(key)?.ptr);
-        let stored_key = match entry.key() {
-            Ok(key) => Value::Inline(key),
-            Err(number) => {
-                content.large_values.blob(number).map_or(Value::Inline(&[]), Value::Blob)
-            }
-        };
         Some(StoredEntry {
             db,
             slot: key.at.slot,
-            key: stored_key,
+            key: content.key_of(entry),
             value: content.value_of(entry).unwrap_or(Value::Inline(&[])),
             collection: self.stored_collection(content, entry),
             expires: entry.expiry(),
