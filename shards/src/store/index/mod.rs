@@ -34,6 +34,9 @@ use slot_counts::SlotCounts;
 /// buckets, each a small hash table, hold 70 million keys.
 const MAX_DEPTH: u32 = 16;
 
+/// Number of leaves that are checked for a sparse page whenever one leaf grows.
+const REPACKED_PER_GROWTH: usize = 4;
+
 /// Location and size of an index leaf: the small hash table for one slot, or for part of a large
 /// slot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,6 +98,8 @@ pub(super) struct Index {
     heads: Box<[LeafHead]>,
     tables: Vec<Option<Table>>,
     counts: SlotCounts,
+    /// The position in `heads` at which [`Index::repack_leaves`] continues.
+    next_repacked: usize,
     /// Bytes of the per-slot headers and hash directories. The hash tables themselves are in the
     /// slab, and are counted there.
     bytes: usize,
@@ -122,8 +127,16 @@ impl TagBound {
 
 impl Index {
     pub(super) fn new(slots: Range<u16>, memory: Rc<Memory>) -> Self {
-        let (heads, counts) = (Box::default(), SlotCounts::new());
-        Self { slots, slot_mask: u16::MAX, heads, tables: Vec::new(), counts, bytes: 0, memory }
+        Self {
+            slots,
+            slot_mask: u16::MAX,
+            heads: Box::default(),
+            tables: Vec::new(),
+            counts: SlotCounts::new(),
+            next_repacked: 0,
+            bytes: 0,
+            memory,
+        }
     }
 
     /// Creates an index that keeps the keys of all slots in one hash table. It cannot count or scan
@@ -347,10 +360,23 @@ impl Index {
                 return Ok(());
             }
             if lines < MAX_LINES {
-                return rebuild(slab, head, bits, leaf::lines_for(words));
+                rebuild(slab, head, bits, leaf::lines_for(words))?;
+                self.repack_leaves(slab);
+                return Ok(());
             }
             self.split(slab, slot, tag)?;
         }
+    }
+
+    /// Moves the next few leaves out of sparse pages. All leaves grow through the same size
+    /// classes, and the last few of a class would otherwise keep all its pages in use.
+    fn repack_leaves(&mut self, slab: &mut Slab) {
+        let from = self.next_repacked;
+        let to = self.heads.len().min(from + REPACKED_PER_GROWTH);
+        for head in self.heads[from..to].iter_mut().filter(|head| head.lines != 0) {
+            head.leaf = slab.repack(SlabPtr::from_bits(head.leaf), head.lines.into()).bits();
+        }
+        self.next_repacked = if to == self.heads.len() { 0 } else { to };
     }
 
     /// Splits a full hash table of the key index in two, doubling the slot's extendible hashing

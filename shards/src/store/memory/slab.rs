@@ -1,7 +1,7 @@
 //! The slab allocator of one database: size-classed allocations in the pages of 1 MiB segments.
 //!
 //! An empty page can be reused for any class, and an empty segment returns to the system.
-//! Allocations never move.
+//! Allocations move only at the request of their owner.
 //!
 //! ```text
 //! segment 1 MiB = 16 pages of 64 KiB; a page serves one class
@@ -15,6 +15,7 @@
 #![allow(unsafe_code)]
 
 mod drain;
+mod repack;
 
 use std::collections::BTreeSet;
 use std::ptr::NonNull;
@@ -55,6 +56,10 @@ impl SlabPtr {
 
     const fn segment(self) -> usize {
         (self.0 >> PLACE_BITS) as usize
+    }
+
+    const fn page(self) -> u32 {
+        (self.0 / PAGE_PLACES as u64) as u32
     }
 
     const fn offset(self) -> usize {
@@ -248,7 +253,7 @@ impl Slab {
 
     /// Frees a block that was allocated with `class`.
     pub(in crate::store) fn free(&mut self, ptr: SlabPtr, class: SizeClass) {
-        let number = (ptr.segment() * PAGES + ptr.offset() / PAGE_BYTES) as u32;
+        let number = ptr.page();
         let place = (ptr.offset() % PAGE_BYTES / GRANULE) as u16;
         let step = (class.bytes() / GRANULE) as u16;
         let page = self.page(number);
