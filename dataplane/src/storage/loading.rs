@@ -15,7 +15,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use shards::ids::{ShardId, SlotId};
-use shards::journal::{Batches, LoadError, Loader, Position, Record, RecordError, split_records};
+use shards::journal::{
+    Batches, CrossShardTransfer, LoadError, Loader, Position, Record, TransferredValue,
+    split_records,
+};
 use shards::partition::Partition;
 use shards::snapshot::{ChunkHead, Positions};
 use shards::store::Store;
@@ -42,6 +45,11 @@ enum LoadItem {
     Known(Arc<Positions>),
     /// Batches from the journal.
     Batches(Batches),
+    /// Asks for the value that a RENAME or COPY passes to another shard. The recovery thread waits
+    /// for the response.
+    TakeSource(CrossShardTransfer, flume::Sender<Option<TransferredValue>>),
+    /// The value that a RENAME or COPY passes to this shard.
+    StoreValue(TransferredValue),
     /// All records have been sent.
     End,
 }
@@ -107,6 +115,12 @@ impl LoadPort {
                 let mut each = batches.iter();
                 each.try_for_each(|(at, records)| self.loader.batch(store, at, records, now))
             }
+            LoadItem::TakeSource(transfer, response) => {
+                let value = self.loader.take_source(store, &transfer, now);
+                // The send fails only if recovery has stopped.
+                value.map(|value| drop(response.send(value)))
+            }
+            LoadItem::StoreValue(value) => value.store(store, now),
             LoadItem::Known(known) => {
                 self.loader.after_snapshot(known);
                 Ok(())
@@ -210,32 +224,61 @@ impl LoadRouter {
     pub(super) fn batch(&mut self, at: Position, records: &[u8]) -> Result<(), Stopped> {
         if self.partition.is_single() {
             self.batches[0].records().push_encoded(records);
-        } else if let Err(error) = self.divide(records) {
-            return Err(Stopped::Load(error.into()));
+        } else {
+            self.divide(at, records)?;
         }
-        for shard in 0..self.batches.len() {
-            if self.batches[shard].is_open() {
-                self.batches[shard].end(at);
+        (0..self.partition.shards()).try_for_each(|n| self.end_batch(ShardId(n), at, CHUNK_BYTES))
+    }
+
+    /// Ends a shard's part of the batch `at`, and sends its buffered batches if they have at least
+    /// `min_bytes`.
+    fn end_batch(&mut self, shard: ShardId, at: Position, min_bytes: usize) -> Result<(), Stopped> {
+        let batches = &mut self.batches[usize::from(shard.0)];
+        if batches.is_open() {
+            batches.end(at);
+        }
+        if batches.bytes() < min_bytes {
+            return Ok(());
+        }
+        let batches = std::mem::take(batches);
+        self.send(shard, LoadItem::Batches(batches))
+    }
+
+    fn divide(&mut self, at: Position, mut records: &[u8]) -> Result<(), Stopped> {
+        let mut before = records;
+        while let Some(record) =
+            Record::next(&mut records).map_err(|it| Stopped::Load(it.into()))?
+        {
+            let bytes = &before[..before.len() - records.len()];
+            before = records;
+            if let Some(transfer) = CrossShardTransfer::of(&record, at, self.partition) {
+                self.pass_value(transfer, at)?;
+                continue;
             }
-            if self.batches[shard].bytes() >= CHUNK_BYTES {
-                let batches = std::mem::take(&mut self.batches[shard]);
-                self.send(ShardId(shard as u16), LoadItem::Batches(batches))?;
+            for shard in self.partition.receivers(&record.slots()) {
+                self.batches[usize::from(shard)].records().push_encoded(bytes);
             }
         }
         Ok(())
     }
 
-    fn divide(&mut self, mut records: &[u8]) -> Result<(), RecordError> {
-        let mut before = records;
-        while let Some(record) = Record::next(&mut records)? {
-            let slots = record.slots();
-            let bytes = &before[..before.len() - records.len()];
-            for shard in self.partition.receivers(&slots) {
-                self.batches[usize::from(shard)].records().push_encoded(bytes);
+    /// Passes a value between two shards, after the earlier records of both.
+    fn pass_value(&mut self, transfer: CrossShardTransfer, at: Position) -> Result<(), Stopped> {
+        let (from, to) = (transfer.from, transfer.to);
+        let (response, receiver) = flume::bounded(1);
+        self.end_batch(from, at, 1)?;
+        self.send(from, LoadItem::TakeSource(transfer, response))?;
+        self.end_batch(to, at, 1)?;
+        loop {
+            match receiver.recv_timeout(FULL_RING_POLL) {
+                Ok(Some(value)) => return self.send(to, LoadItem::StoreValue(value)),
+                Ok(None) => return Ok(()),
+                Err(flume::RecvTimeoutError::Timeout) => {}
+                // The shard is about to report its error.
+                Err(flume::RecvTimeoutError::Disconnected) => std::thread::sleep(FULL_RING_POLL),
             }
-            before = records;
+            self.check()?;
         }
-        Ok(())
     }
 
     /// Flushes the buffered batches, and waits until all shards have finished loading.

@@ -197,6 +197,9 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
     run.caller = caller_of(c.shard, c.session);
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
+    // Replication may be turned on while the records of a paused script wait.
+    let recorder = c.shard.store.recorder.as_ref();
+    let _whole_values = recorder.map(|recorder| recorder.require_whole_values_across_slots());
     if let Some(key) = &mut first {
         key.hint = c.shard.store.prefetch_entry(db, key.at);
     }

@@ -19,6 +19,7 @@ use crate::time::Now;
 
 use super::part::{self, ApplyError, Fit};
 use super::record::{RENAMED, SlotRange, SlotRuns, WRITTEN};
+use super::transfer::placed_key;
 use super::{Part, Position, Record, RecordError};
 
 /// Number of records decoded and prefetched together: about the number of cache misses that a CPU
@@ -123,6 +124,16 @@ impl Loader {
         self.load(store, records, Some(at), now)
     }
 
+    /// The time at which records are applied. Nothing may expire during loading: a later record may
+    /// extend a key's TTL.
+    pub(super) fn clock(now: Now) -> Now {
+        Now { wall_us: 0, ..now }
+    }
+
+    pub(super) fn owns(&self, slot: SlotId) -> bool {
+        self.slots.contains(&slot)
+    }
+
     fn load(
         &self,
         store: &mut Store,
@@ -130,8 +141,7 @@ impl Loader {
         at: Option<Position>,
         now: Now,
     ) -> Result<(), LoadError> {
-        // Nothing may expire during loading: a later record may extend a key's TTL.
-        let now = Now { wall_us: 0, ..now };
+        let now = Self::clock(now);
         let mut ahead: Vec<(Record<'_>, Option<Key<'_>>)> = Vec::with_capacity(AHEAD);
         loop {
             while ahead.len() < AHEAD
@@ -161,10 +171,7 @@ impl Loader {
         if !self.slots.contains(&slot) {
             return Ok(None);
         }
-        let key = store.hasher().key(key);
-        if key.at.slot != slot {
-            return Err(RecordError::Misplaced { slot }.into());
-        }
+        let key = placed_key(store, slot, key)?;
         store.prefetch_head(db, key.at);
         Ok(Some(key))
     }
@@ -185,7 +192,7 @@ impl Loader {
 
     /// Whether a change at journal position `at` is newer than the snapshot chunk that covers the
     /// scan cursor `place`, and so must be applied.
-    fn is_newer(&self, at: Option<Position>, place: ScanCursor) -> bool {
+    pub(super) fn is_newer(&self, at: Option<Position>, place: ScanCursor) -> bool {
         at.is_none_or(|at| at > self.known.of(place))
     }
 
@@ -219,9 +226,17 @@ impl Loader {
         if !self.is_newer(at, ScanCursor(key.at.short())) {
             return Ok(());
         }
-        match change_key(store, (db, key), record, self.fit, now) {
+        let changed = match record {
+            Record::Transferred { source, .. } => self.transfer(store, source, (db, key), at, now),
+            _ => change_key(store, (db, key), record, self.fit, now),
+        };
+        match changed {
             // The change does not fit the key, because earlier records are missing.
             Err(LoadError::Record(RecordError::Malformed { .. })) if self.fit == Fit::Nearest => {
+                // The key's old value is outdated, even if the one that replaced it is lost.
+                if matches!(record, Record::Renamed { .. } | Record::Transferred { .. }) {
+                    store.remove(db, key, now);
+                }
                 Ok(())
             }
             changed => changed,
@@ -312,7 +327,7 @@ impl Loader {
 
 /// Returns `db`, after adding that database to the store if it is missing. Stored records can name
 /// such a database if the `databases` setting has been lowered.
-fn known_database(store: &mut Store, db: DbId) -> Result<DbId, LoadError> {
+pub(super) fn known_database(store: &mut Store, db: DbId) -> Result<DbId, LoadError> {
     if db.0 >= store.databases() {
         store.add_databases(db.0.saturating_add(1));
     }
@@ -373,7 +388,7 @@ fn change_key(
                 }
             }
         }
-        Record::Defined { .. } | Record::CatalogCleared => {}
+        Record::Defined { .. } | Record::CatalogCleared | Record::Transferred { .. } => {}
         Record::Removed { .. } | Record::Emptied { .. } | Record::Swapped { .. } => {
             store.remove(db, key, now);
         }

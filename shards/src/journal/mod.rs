@@ -24,6 +24,7 @@ mod recorder;
 mod replay;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 pub use base::file::Bytes;
 pub use base::file::{
@@ -36,6 +37,9 @@ pub(crate) use chunk::{Progress, encode_change, encode_chunk};
 pub use load::{LoadError, Loader};
 pub use part::Part;
 pub(crate) use part::{PartLog, put_string, string_bytes, take_string};
-pub use record::{Record, RecordError, SlotRange, split_records};
-pub use recorder::{Recorder, WholeValues};
+pub use record::{Record, RecordError, SlotRange, TransferSource, split_records};
+pub use recorder::Recorder;
 pub use replay::{Gap, Replay};
+#[cfg(test)]
+pub(crate) use tests::replay_on_shards;
+pub use transfer::{CrossShardTransfer, TransferredValue, WholeValues};

@@ -124,6 +124,17 @@ pub enum Record<'a> {
         /// The key's old name.
         from: &'a [u8],
     },
+    /// A key got the value and expiry of a key in another slot or database, or a copy of them.
+    Transferred {
+        /// The destination's database.
+        db: DbId,
+        /// The destination's slot.
+        slot: SlotId,
+        /// The destination.
+        key: &'a [u8],
+        /// The key that had the value.
+        source: TransferSource<'a>,
+    },
     /// A key's expiry was set or removed.
     Expiry {
         /// The key's database.
@@ -160,6 +171,19 @@ pub enum Record<'a> {
         /// state of the meta commands.
         meta: ItemMeta,
     },
+}
+
+/// The key whose value a [`Record::Transferred`] moves or copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransferSource<'a> {
+    /// The key's database.
+    pub db: DbId,
+    /// The key's slot.
+    pub slot: SlotId,
+    /// The key's name.
+    pub key: &'a [u8],
+    /// Whether the key keeps its value, as in COPY.
+    pub is_kept: bool,
 }
 
 /// Error from decoding or applying a record whose checksum is valid.
@@ -213,12 +237,15 @@ mod kind {
     pub(super) const WRITTEN: u8 = 19;
     pub(super) const RENAMED: u8 = 20;
     pub(super) const META: u8 = 21;
+    pub(super) const TRANSFERRED: u8 = 22;
 }
 
 /// The kind byte that identifies a [`Record::Written`].
 pub(super) const WRITTEN: u8 = kind::WRITTEN;
 /// The kind byte that identifies a [`Record::Renamed`].
 pub(super) const RENAMED: u8 = kind::RENAMED;
+/// The kind byte that identifies a [`Record::Transferred`].
+pub(super) const TRANSFERRED: u8 = kind::TRANSFERRED;
 
 const TYPE_STRING: u8 = 0;
 /// The type byte under which each collection type is stored in journal records.
@@ -376,6 +403,14 @@ impl<'a> Record<'a> {
                 out.extend_from_slice(key);
                 out.extend_from_slice(from);
             }
+            Self::Transferred { db, slot, key, source } => {
+                head(out, kind::TRANSFERRED, *db, *slot, 8 + key.len() + source.key.len());
+                out.extend_from_slice(&(key.len() as u32).to_le_bytes());
+                out.extend_from_slice(&[source.is_kept.into(), source.db.0]);
+                out.extend_from_slice(&source.slot.get().to_le_bytes());
+                out.extend_from_slice(key);
+                out.extend_from_slice(source.key);
+            }
             Self::Expiry { db, slot, key, expires } => {
                 head(out, kind::EXPIRY, *db, *slot, 8 + key.len());
                 out.extend_from_slice(&expires.map_or(0, |at| at.0.max(1)).to_le_bytes());
@@ -428,6 +463,7 @@ impl<'a> Record<'a> {
             | Self::Part { db, slot, key, .. }
             | Self::Removed { db, slot, key }
             | Self::Renamed { db, slot, key, .. }
+            | Self::Transferred { db, slot, key, .. }
             | Self::Expiry { db, slot, key, .. }
             | Self::Meta { db, slot, key, .. }
             | Self::Written { db, slot, key, .. } => Some((*db, *slot, key)),
@@ -444,6 +480,7 @@ impl<'a> Record<'a> {
             | Self::Part { slot, .. }
             | Self::Removed { slot, .. }
             | Self::Renamed { slot, .. }
+            | Self::Transferred { slot, .. }
             | Self::Expiry { slot, .. }
             | Self::Meta { slot, .. }
             | Self::Written { slot, .. } => *slot..=*slot,
@@ -512,6 +549,7 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
             .u32()
             .and_then(|key_len| body.take(key_len as usize))
             .map(|key| Record::Renamed { db, slot, key, from: std::mem::take(&mut body.0) }),
+        kind::TRANSFERRED => transferred(db, slot, &mut body),
         kind::EXPIRY => body.u64().map(|at| {
             let expires = (at != 0).then_some(UnixMs(at));
             Record::Expiry { db, slot, key: std::mem::take(&mut body.0), expires }
@@ -534,6 +572,16 @@ fn decode(kind: u8, db: DbId, slot: SlotId, body: &[u8]) -> Result<Record<'_>, R
         }
     };
     parsed.filter(|_| body.0.is_empty()).ok_or(RecordError::Malformed { kind })
+}
+
+fn transferred<'a>(db: DbId, slot: SlotId, body: &mut Bytes<'a>) -> Option<Record<'a>> {
+    let (key_len, is_kept) = (body.u32()?, body.u8().filter(|flag| *flag <= 1)? == 1);
+    let (source_db, source_slot) = (DbId(body.u8()?), SlotId::new(body.u16()?)?);
+    let key = body.take(key_len as usize)?;
+    let source_key = std::mem::take(&mut body.0);
+    let source = TransferSource { db: source_db, slot: source_slot, key: source_key, is_kept };
+    let is_itself = (source.db, source.key) == (db, key);
+    (!is_itself).then_some(Record::Transferred { db, slot, key, source })
 }
 
 fn slots(first: SlotId, body: &mut Bytes<'_>) -> Option<SlotRange> {

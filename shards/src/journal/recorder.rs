@@ -8,8 +8,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::Arc;
-
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::lock_table::{LockRequest, OpId};
 use crate::persistence::{Changes, Persistence};
@@ -19,7 +17,8 @@ use crate::time::UnixMs;
 use super::followed::FollowedKeys;
 use super::held::HeldSlots;
 use super::record::SetHead;
-use super::{Batches, Position, Record, Records, RecordsMark};
+use super::transfer::TransferRules;
+use super::{Batches, Position, Record, Records, RecordsMark, WholeValues};
 
 /// Maximum buffer capacity that a recorder keeps between batches, on a node without a journal.
 const KEPT_BYTES: usize = 256 << 10;
@@ -39,16 +38,8 @@ pub struct Recorder {
     /// The large collections that a snapshot is writing in several steps, with their changes since
     /// its last step.
     followed: Option<Box<FollowedKeys>>,
-    whole_values: WholeValues,
+    transfers: TransferRules,
 }
-
-/// While this guard exists, RENAME journals the whole value instead of a [`Record::Renamed`].
-///
-/// Replaying a rename record is correct only if the snapshot captured both keys before the rename,
-/// or both after it. So a guard is needed while any snapshot or resync that these records will be
-/// applied to has covered only part of a hash slot.
-#[derive(Clone, Debug, Default)]
-pub struct WholeValues(Arc<()>);
 
 impl Recorder {
     /// Creates the recorder of a shard with a journal.
@@ -61,7 +52,7 @@ impl Recorder {
             lends: true,
             changes: Changes::default(),
             followed: None,
-            whole_values: WholeValues::default(),
+            transfers: TransferRules::default(),
         }
     }
 
@@ -197,15 +188,26 @@ impl Recorder {
         self.batches.clear(KEPT_BYTES);
     }
 
-    /// Makes RENAME journal whole values until the guard is dropped.
+    /// Makes RENAME, MOVE and COPY journal whole values until the guard is dropped.
     pub fn require_whole_values(&self) -> WholeValues {
-        self.whole_values.clone()
+        self.transfers.everywhere.clone()
     }
 
-    /// Whether RENAME may be journaled as a compact [`Record::Renamed`]. If not, because a snapshot
-    /// or resync in progress forbids it, the whole value must be journaled.
+    /// Like [`Recorder::require_whole_values`], except for a RENAME within one slot.
+    pub(crate) fn require_whole_values_across_slots(&self) -> WholeValues {
+        self.transfers.across_slots.clone()
+    }
+
+    /// Whether a RENAME within one slot may be journaled as a [`Record::Renamed`].
     pub(crate) fn accepts_renames(&self) -> bool {
-        Arc::strong_count(&self.whole_values.0) == 1
+        self.transfers.accepts_rename()
+    }
+
+    /// Whether a transfer between two of this shard's `slots` may be journaled as a
+    /// [`Record::Transferred`]. If so, counts the `copied` bytes as work for the next restart.
+    pub(crate) fn try_charge_transfer(&mut self, slots: [SlotId; 2], copied: usize) -> bool {
+        !slots.into_iter().any(|slot| self.is_held(slot))
+            && self.transfers.try_charge_transfer(copied)
     }
 
     /// Returns the current end of the open batch's records.
@@ -298,6 +300,7 @@ impl Recorder {
     /// Records that snapshot `number` starts on this shard.
     pub fn snapshot_begins(&mut self, number: u64, node: &Persistence) {
         self.changes.snapshot_begins(number, node);
+        self.transfers.replay_bytes = 0;
     }
 
     /// Number of changes since the last snapshot.

@@ -4,14 +4,40 @@ mod collections;
 
 use super::*;
 use crate::ids::{DbId, SlotId};
-use crate::store::Kind;
-use crate::time::UnixMs;
+use crate::partition::Partition;
+use crate::store::{Kind, Store};
+use crate::time::{Now, UnixMs};
 use proptest::prelude::*;
 
 const SEED: u64 = 0x5a17;
 
 fn slot(number: u16) -> SlotId {
     SlotId::new(number % crate::ids::SLOTS).unwrap()
+}
+
+/// Applies one batch to all shards of a restarted node.
+pub(crate) fn replay_on_shards(
+    stores: &mut [Store],
+    loaders: &[Loader],
+    at: Position,
+    mut records: &[u8],
+) {
+    let (partition, now) = (Partition::new(stores.len() as u16).unwrap(), Now::default());
+    let mut before = records;
+    while let Some(record) = Record::next(&mut records).unwrap() {
+        let bytes = &before[..before.len() - records.len()];
+        before = records;
+        let Some(transfer) = CrossShardTransfer::of(&record, at, partition) else {
+            for (store, loader) in stores.iter_mut().zip(loaders) {
+                loader.batch(store, at, bytes, now).unwrap();
+            }
+            continue;
+        };
+        let [from, to] = [transfer.from, transfer.to].map(|shard| usize::from(shard.0));
+        if let Some(value) = loaders[from].take_source(&mut stores[from], &transfer, now).unwrap() {
+            value.store(&mut stores[to], now).unwrap();
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -28,7 +54,7 @@ struct Parts {
 fn parts() -> impl Strategy<Value = Parts> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..40);
     let at = prop::option::of(1..u64::MAX);
-    (0..8u8, any::<u8>(), any::<(u16, u16)>(), bytes(), bytes(), at, any::<bool>()).prop_map(
+    (0..9u8, any::<u8>(), any::<(u16, u16)>(), bytes(), bytes(), at, any::<bool>()).prop_map(
         |(kind, db, slots, key, value, at, modified)| Parts {
             kind,
             db,
@@ -59,6 +85,12 @@ impl Parts {
             6 => {
                 let (items, kind) = (&self.value[..], Kind::List);
                 Record::Collection { db, slot, key, kind, items, expires }
+            }
+            7 => {
+                let (source_db, is_kept) = (DbId(self.db ^ 1), self.modified);
+                let source =
+                    TransferSource { db: source_db, slot: other, key: &self.value, is_kept };
+                Record::Transferred { db, slot, key, source }
             }
             _ => Record::Written { db, slot, key, offset: self.db.into(), bytes: &self.value },
         }

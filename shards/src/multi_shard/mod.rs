@@ -38,7 +38,7 @@ pub use participant::{Granted, Participant, RunningTask};
 pub use pipeline::Pipeline;
 pub use reservations::ReservationId;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
-pub use transfer::{FromThread, SendEntry, SendReply, SendTask, SendTaskReply, ToThread};
+pub use transfer::{FromThread, SendReply, SendTask, SendTaskReply, ToThread};
 
 use crate::command::{
     Args, ClusterPort, CommandError, CommandSpec, OwnedArgs, RequestPolicy, ScriptCalls, hello_of,

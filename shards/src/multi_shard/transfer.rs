@@ -13,10 +13,9 @@ use crate::lock_table::{LockRequest, OpId};
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
 use crate::store::{
-    Blob, BlobExports, BlobSource, ExportedBlob, Kind, MovedEntry, MovedValue, Object, OutOfMemory,
-    ReleaseQueue, SendBlob,
+    Blob, BlobExports, BlobSource, ExportedBlob, MovedEntry, OutOfMemory, ReleaseQueue, SendBlob,
+    SendEntry,
 };
-use crate::time::UnixMs;
 
 use super::isolation::Isolation;
 use super::request_list::RequestList;
@@ -54,26 +53,9 @@ enum SendWork {
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
 
-/// A [`MovedEntry`] in transit between threads.
-#[derive(Debug)]
-pub struct SendEntry {
-    value: SendValue,
-    expiry: Option<UnixMs>,
-    kind: Kind,
-    marked: bool,
-    item: crate::store::MovedItem,
-}
-
 /// The name and entry of a key that is temporarily moved to another shard for one command, in
 /// `Send` form.
 type PackedVisitor = (Box<[u8]>, Option<Box<SendEntry>>);
-
-#[derive(Debug)]
-enum SendValue {
-    Bytes(Vec<u8>),
-    Long(SendBlob),
-    Object(Object),
-}
 
 /// A [`Reply`] in transit between threads.
 #[derive(Debug)]
@@ -179,13 +161,7 @@ impl ToThread<'_> {
     }
 
     fn entry(&self, entry: MovedEntry) -> Box<SendEntry> {
-        let value = match entry.value {
-            MovedValue::Bytes(bytes) => SendValue::Bytes(bytes),
-            MovedValue::Blob(blob) => SendValue::Long(self.detach(blob)),
-            MovedValue::Object(object) => SendValue::Object(object),
-        };
-        let MovedEntry { expiry, kind, marked, item, .. } = entry;
-        Box::new(SendEntry { value, expiry, kind, marked, item })
+        Box::new(SendEntry::pack(entry, self.blobs))
     }
 
     fn visitor(&self, Visitor { key, entry }: Visitor) -> PackedVisitor {
@@ -276,13 +252,7 @@ impl FromThread<'_> {
     }
 
     fn entry(self, entry: SendEntry) -> Box<MovedEntry> {
-        let value = match entry.value {
-            SendValue::Bytes(bytes) => MovedValue::Bytes(bytes),
-            SendValue::Long(detached) => MovedValue::Blob(self.blobs.adopt(detached)),
-            SendValue::Object(object) => MovedValue::Object(object),
-        };
-        let SendEntry { expiry, kind, marked, item, .. } = entry;
-        Box::new(MovedEntry { value, expiry, kind, marked, item })
+        Box::new(entry.unpack(self.blobs))
     }
 
     fn visitor(self, (key, entry): PackedVisitor) -> Visitor {

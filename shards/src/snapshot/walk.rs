@@ -42,6 +42,9 @@ pub struct Walk {
     /// value, since the snapshot may capture one of the two keys before the rename and the other
     /// after it.
     within_slot: Option<WholeValues>,
+    /// Held from the first chunk to the last one, since the snapshot may capture the destination of
+    /// a RENAME, MOVE or COPY before the command, and a source in another slot after it.
+    under_way: Option<WholeValues>,
     has_catalog: bool,
 }
 
@@ -57,6 +60,7 @@ impl Walk {
             weights: Vec::new(),
             large: None,
             within_slot: None,
+            under_way: None,
             has_catalog: false,
         }
     }
@@ -98,6 +102,7 @@ impl Walk {
             self.next.slot().is_none_or(|slot| self.next == ScanCursor::within(slot, 0, 1));
         self.within_slot =
             (self.large.is_some() || !is_between_slots).then(|| recorder.require_whole_values());
+        self.under_way = (!self.is_done()).then(|| recorder.require_whole_values_across_slots());
         outcome
     }
 

@@ -18,6 +18,7 @@ mod key_changes;
 pub(crate) mod memory;
 mod partial_write;
 mod persist;
+mod send_entry;
 mod slot_range;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,7 @@ pub use persist::catalog::{Catalog, Section};
 pub use persist::dump::{DumpChunk, DumpError};
 pub(crate) use persist::export::StoredCollection;
 pub use persist::export::StoredEntry;
+pub use send_entry::SendEntry;
 pub(crate) use types::collections::{Change, View};
 pub use types::document::Document;
 pub(crate) use types::document::Edit;

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ids::DbId;
-use crate::journal::Record;
+use crate::journal::{Record, TransferSource};
 use crate::time::{Now, UnixMs};
 
 use super::ItemMeta;
@@ -17,9 +17,9 @@ use super::types::object::Object;
 use super::{BlobSource, Expiry, Key, Kind, OutOfMemory, Store};
 use crate::store::{Blob, BlobBuilder};
 
-/// Minimum size of a value for which a RENAME within one hash slot is journaled as a rename record,
-/// instead of by writing the whole value again.
-const RENAME_RECORD_BYTES: usize = if cfg!(test) { 2 << 10 } else { 1 << 20 };
+/// Minimum size of a value whose move or copy is journaled by the names of the two keys, instead of
+/// by writing the whole value again.
+const BY_NAME_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
 /// A value with its metadata, in transit to another key.
 #[derive(Debug)]
@@ -288,24 +288,28 @@ impl Store {
         now: Now,
     ) -> Result<bool, OutOfMemory> {
         let Some(lifted) = self.lift_here(db, from, lift, now)? else { return Ok(false) };
-        let is_rename = lift == TransferMode::Take && (db, from.at.slot) == (to_db, to.at.slot);
-        let slot = to.at.slot;
-        let by_name = is_rename
-            && lifted.value.bytes() >= RENAME_RECORD_BYTES
-            && self.recorder_of(slot).is_some_and(|recorder| recorder.accepts_renames());
-        let suspended = self.recorder.take_if(|_| by_name);
+        let source = TransferSource {
+            db,
+            slot: from.at.slot,
+            key: from.bytes,
+            is_kept: lift == TransferMode::Copy,
+        };
+        let by_name = self.record_by_name(source, (to_db, to), &lifted);
+        let suspended = self.recorder.take_if(|_| by_name.is_some());
         let outcome = self.put_lifted(to_db, to, lifted, now);
-        if outcome.is_ok() && lift == TransferMode::Take && self.remove(db, from, now) {
-            self.note_moved(from.at.slot, slot);
-        }
-        if let Some(mut recorder) = suspended {
+        if let Some((mut recorder, record)) = suspended.zip(by_name) {
             if outcome.is_ok() {
-                recorder.record(&Record::Renamed { db, slot, key: to.bytes, from: from.bytes });
+                recorder.record(&record);
             }
             self.recorder = Some(recorder);
         }
         match outcome {
-            Ok(()) => Ok(true),
+            Ok(()) => {
+                if lift == TransferMode::Take && self.remove(db, from, now) {
+                    self.note_moved(from.at.slot, to.at.slot);
+                }
+                Ok(true)
+            }
             Err(lifted) => {
                 if lift == TransferMode::Take {
                     self.put_back(db, from, *lifted);
@@ -313,6 +317,30 @@ impl Store {
                 Err(OutOfMemory)
             }
         }
+    }
+
+    /// The record that journals a transfer without the value's contents, if that is allowed.
+    fn record_by_name<'a>(
+        &mut self,
+        source: TransferSource<'a>,
+        (db, key): (DbId, Key<'a>),
+        lifted: &MovedEntry,
+    ) -> Option<Record<'a>> {
+        let (bytes, slot, key) = (lifted.value.bytes(), key.at.slot, key.bytes);
+        // Storing memcached metadata can fail after the value is stored.
+        if bytes < BY_NAME_BYTES || !lifted.item.meta.is_empty() {
+            return None;
+        }
+        let slots = [source.slot, slot];
+        let owns_both = slots.iter().all(|slot| self.own_slots.contains(slot));
+        let recorder = self.recorder_of(slot)?;
+        if !source.is_kept && (source.db, source.slot) == (db, slot) {
+            let record = Record::Renamed { db, slot, key, from: source.key };
+            return recorder.accepts_renames().then_some(record);
+        }
+        let copied = if source.is_kept { bytes } else { 0 };
+        let is_accepted = owns_both && recorder.try_charge_transfer(slots, copied);
+        is_accepted.then_some(Record::Transferred { db, slot, key, source })
     }
 }
 

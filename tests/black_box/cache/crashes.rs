@@ -205,7 +205,10 @@ fn set_up(client: &mut Client) {
         let [number, ball, set, list] =
             ["number", "ball", "set", "list"].map(|what| key(0, n, what));
         let other = key(1, n, "number");
-        assert_eq!(client.command(&["MSET", &number, "0", &other, "0", &ball, "x"]), Value::ok());
+        // The journal has only the names for the RENAME of a long value.
+        let value = "x".repeat(if n < CLIENTS / 2 { 1 } else { 64 << 10 });
+        let set_all = ["MSET", &number, "0", &other, "0", &ball, &value];
+        assert_eq!(client.command(&set_all), Value::ok());
         assert_eq!(client.command(&["SADD", &set, "member"]), Value::Int(1));
         assert_eq!(client.command(&["RPUSH", &list, "element"]), Value::Int(1));
     }

@@ -154,6 +154,40 @@ fn writes_older_than_a_second_survive(driver: &str) {
     assert_eq!(client.call("GET other").text(), "x");
 }
 
+/// RENAME, MOVE and COPY journal only the names, also if other shards own them after a restart.
+#[test]
+fn large_values_are_moved_without_journaling_them() {
+    let data = fresh_dir().join("data").display().to_string();
+    let value = format!("BEGINNING{}", "0123456789".repeat(10_000));
+    let node = start("epoll", &data, "always", 1);
+    let mut client = node.client();
+    client.command(&["SET", "a", &value, "EX", "100000"]);
+    client.command(&["RPUSH", "list", &value]);
+    for _ in 0..100 {
+        for line in ["RENAME a b", "COPY b c REPLACE", "RENAMENX b a", "RENAME list b"] {
+            assert!(!client.call(line).is_error(), "{line}");
+        }
+        client.call("RPUSH b element");
+        client.call("RENAME b list");
+    }
+    client.call("APPEND c !");
+    client.call("MOVE c 1");
+    kill(node);
+    let first_segment = fs::read(Path::new(&data).join("journal/0000000001")).expect("a journal");
+    assert_eq!(String::from_utf8_lossy(&first_segment).matches("BEGINNING").count(), 2);
+    for shards in [3, 1] {
+        let node = start("epoll", &data, "always", shards);
+        let mut client = node.client();
+        assert_eq!(client.call("DBSIZE").int(), 2);
+        assert!(client.call("GET a").text() == value && client.call("TTL a").int() > 0);
+        assert!(client.call("LINDEX list 0").text() == value);
+        assert_eq!(client.call("LLEN list").int(), 101);
+        client.call("SELECT 1");
+        assert!(client.call("GET c").text() == format!("{value}!"));
+        kill(node);
+    }
+}
+
 fn a_directory_belongs_to_one_node(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let first = start(driver, &data, "everysec", 1);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use crate::ids::{DbId, ShardId};
-use crate::journal::{Loader, Position, Recorder};
+use crate::journal::{Loader, Position, Recorder, replay_on_shards};
 use crate::partition::Partition;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
@@ -179,9 +179,7 @@ fn restart(journal: &Journal, shards: u16, snapshot: bool) -> (Content, Result<(
     }
     let (names, mut half) = (Names::new(), Ok(()));
     for (records, at) in journal.batches.iter().zip(1..) {
-        for (store, loader) in stores.iter_mut().zip(&loaders) {
-            loader.batch(store, Position(at), records, NOW).unwrap();
-        }
+        replay_on_shards(&mut stores, &loaders, Position(at), records);
         // A snapshot counts once the journal reaches as far as its last chunk.
         if half.is_ok() && at >= known.latest().0 {
             let get = |db, name: &str| {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use crate::ids::{DbId, ShardId};
-use crate::journal::{Loader, Position, Recorder};
+use crate::journal::{Loader, Position, Recorder, replay_on_shards};
 use crate::partition::Partition;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::stats::ShardStats;
@@ -14,7 +14,7 @@ use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, St
 use crate::store::{Change, Stream};
 use crate::store::{
     End, Expiry, Hash, List, NewValue, Packing, ScanCursor, Set, SortedSet, Store, StoreConfig,
-    StoredCollection,
+    StoredCollection, TransferMode,
 };
 use crate::time::{Nanos, Now, UnixMs};
 
@@ -137,7 +137,7 @@ fn change(store: &mut Store, (what, db, n): (u8, u8, usize)) {
         19.. => {
             let twin = store.hasher().key(b"{key}twin");
             let (from, to) = if n.is_multiple_of(2) { (key, twin) } else { (twin, key) };
-            store.transfer((db, from), (db, to), crate::store::TransferMode::Take, NOW).unwrap();
+            store.transfer((db, from), (db, to), TransferMode::Take, NOW).unwrap();
         }
         _ => {}
     }
@@ -199,21 +199,46 @@ impl Shard {
         }
     }
 
-    fn restart(&self) -> Store {
+    fn finish_snapshot(&mut self) {
+        while !self.walk.is_done() {
+            self.snapshot_step();
+        }
+    }
+
+    /// The keys after a restart with `shards` shards.
+    fn restart(&self, shards: u16) -> Content {
         let heads = self.chunks.iter().map(|(head, _)| *head).collect();
         let known = Arc::new(Positions::new(heads).unwrap());
-        let mut store = store();
-        let mut loader = Loader::new(Partition::SINGLE.slots(ShardId(0)));
-        for (_, records) in &self.chunks {
-            loader.chunk(&mut store, records, NOW).unwrap();
-        }
-        loader.after_snapshot(known);
+        let load_snapshot = |shard| {
+            let slots = Partition::new(shards).unwrap().slots(ShardId(shard));
+            let (mut store, mut loader) = (store(), Loader::new(slots));
+            for (_, records) in &self.chunks {
+                loader.chunk(&mut store, records, NOW).unwrap();
+            }
+            loader.after_snapshot(known.clone());
+            (store, loader)
+        };
+        let (mut stores, loaders): (Vec<_>, Vec<_>) = (0..shards).map(load_snapshot).unzip();
         for (at, records) in &self.journal {
-            loader.batch(&mut store, *at, records, NOW).unwrap();
+            replay_on_shards(&mut stores, &loaders, *at, records);
         }
-        store
+        stores.iter().flat_map(content).collect()
+    }
+
+    /// Moves or copies a value between two of [`PLACES`]. Returns the bytes that this journals.
+    fn transfer(&mut self, from: usize, to: usize, mode: TransferMode) -> usize {
+        let hasher = self.store.hasher();
+        let [from, to] = [PLACES[from], PLACES[to]].map(|(db, key)| (DbId(db), hasher.key(key)));
+        let batches = self.journal.len();
+        self.store.transfer(from, to, mode, NOW).unwrap();
+        self.end_turn();
+        self.journal[batches..].iter().map(|(_, records)| records.len()).sum()
     }
 }
+
+/// Databases and keys: two keys in slot 12539, and one each in the slots 3300 and 7365.
+const PLACES: [(u8, &[u8]); 5] =
+    [(0, b"key"), (0, b"{key}twin"), (1, b"key"), (0, b"b"), (1, b"c")];
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
@@ -240,10 +265,32 @@ proptest! {
                 shard.snapshot_step();
             }
         }
-        while !shard.walk.is_done() {
-            shard.snapshot_step();
+        shard.finish_snapshot();
+        prop_assert_eq!(shard.restart(1), content(&shard.store));
+    }
+
+    #[test]
+    fn recovery_follows_values_that_moved_before_during_and_after_a_snapshot(
+        steps in prop::collection::vec((0..19u8, 0..5usize, 1..5usize, 0..1000usize), 1..30),
+        snapshot_from in 0..30usize,
+        shards in 1..5u16,
+    ) {
+        let mut shard = Shard::new();
+        let (key, long) = (shard.store.hasher().key(b"b"), NewValue::Bytes(&[7; 20_000]));
+        shard.store.set(DbId(0), key, long, Expiry::At(UnixMs(1 << 50)), NOW).unwrap();
+        (0..3).for_each(|n| change(&mut shard.store, (0, 0, n * 40)));
+        for (number, (what, from, distance, n)) in steps.into_iter().enumerate() {
+            change(&mut shard.store, (what, (n % 2) as u8, n));
+            let mode = if n.is_multiple_of(3) { TransferMode::Copy } else { TransferMode::Take };
+            shard.transfer(from, (from + distance) % PLACES.len(), mode);
+            for _ in 0..n % 20 {
+                if number >= snapshot_from && !shard.walk.is_done() {
+                    shard.snapshot_step();
+                }
+            }
         }
-        prop_assert_eq!(content(&shard.restart()), content(&shard.store));
+        shard.finish_snapshot();
+        prop_assert_eq!(shard.restart(shards), content(&shard.store));
     }
 }
 
@@ -256,11 +303,9 @@ fn steps_stay_short() {
         change(&mut shard.store, (1, 1, n * 40));
     }
     shard.end_turn();
-    while !shard.walk.is_done() {
-        shard.snapshot_step();
-    }
+    shard.finish_snapshot();
     assert!(shard.longest < 64 << 10, "{} bytes in a step", shard.longest);
-    assert_eq!(content(&shard.restart()), content(&shard.store));
+    assert_eq!(shard.restart(1), content(&shard.store));
 }
 
 /// Clients keep writing while a slow disk stalls the snapshot.
@@ -276,24 +321,30 @@ fn changes_during_a_disk_stall_keep_steps_short() {
         change(&mut shard.store, (1, 0, n * 40));
         shard.end_turn();
     }
-    while !shard.walk.is_done() {
-        shard.snapshot_step();
-    }
+    shard.finish_snapshot();
     assert!(shard.longest < 64 << 10, "{} bytes in a step", shard.longest);
-    assert_eq!(content(&shard.restart()), content(&shard.store));
+    assert_eq!(shard.restart(1), content(&shard.store));
 }
 
 #[test]
-fn renaming_a_large_value_journals_only_the_names() {
+fn moving_a_large_value_journals_only_the_names_where_that_is_safe() {
+    use TransferMode::{Copy, Take};
     let mut shard = Shard::new();
     (0..50).for_each(|n| change(&mut shard.store, (12, 0, n * 40)));
     change(&mut shard.store, (14, 0, 2));
     shard.end_turn();
-    while !shard.walk.is_done() {
-        shard.snapshot_step();
+    assert!(shard.transfer(0, 3, Take) < 64, "before the snapshot");
+    shard.snapshot_step();
+    assert!(shard.transfer(3, 0, Take) > 2_000, "across slots during the snapshot");
+    assert!(shard.transfer(0, 1, Take) < 64, "within a slot");
+    shard.finish_snapshot();
+    for (from, to, mode) in [(1, 0, Take), (0, 2, Take), (2, 3, Copy), (3, 4, Take)] {
+        assert!(shard.transfer(from, to, mode) < 64, "{from} to {to}");
     }
-    change(&mut shard.store, (19, 0, 0));
-    shard.end_turn();
-    assert!(shard.journal[1].1.len() < 64, "{} bytes", shard.journal[1].1.len());
-    assert_eq!(content(&shard.restart()), content(&shard.store));
+    let replicated = shard.store.recorder.as_ref().unwrap().require_whole_values();
+    assert!(shard.transfer(4, 0, Copy) > 2_000 && shard.transfer(0, 1, Take) > 2_000);
+    drop(replicated);
+    for shards in [1, 3] {
+        assert_eq!(shard.restart(shards), content(&shard.store));
+    }
 }
