@@ -297,8 +297,8 @@ impl Db {
         self.put_replacing(key, (kind, marked), value, (expiry, ItemMeta::default()), now)
     }
 
-    /// Stores a small collection inside its key's entry. A hash omits its field names if they are
-    /// interned.
+    /// Stores a small collection or string inside its key's entry. A hash omits its field names if
+    /// they are interned.
     pub(super) fn put_packed(
         &mut self,
         hasher: &Hasher,
@@ -308,6 +308,13 @@ impl Db {
         expiry: Expiry,
         now: Now,
     ) -> Result<Option<UnixMs>, OutOfMemory> {
+        // A string that filled its entry does not fit beside a longer key.
+        if kind == Kind::String
+            && let NewValue::Blob(blob) = self.storable(key, NewValue::Bytes(packed))?
+        {
+            let held = HeldValue::Blob(blob);
+            return self.put_held(key, (kind, marked), held, expiry, now).map_err(|_| OutOfMemory);
+        }
         let short = if kind == Kind::Hash { self.names.shorten(hasher, key, packed) } else { None };
         let Some(short) = short else {
             return self.put(key, (kind, marked), NewEntryValue::Inline(packed), expiry, now);

@@ -273,3 +273,16 @@ fn hashes_with_the_same_fields_share_their_names() {
     assert_eq!(client.run_line("SELECT 1"), "+OK");
     assert_eq!(client.run_line(&format!("HGET copy {field}")), "$2 10");
 }
+
+#[test]
+fn a_string_that_fills_its_entry_can_get_a_longer_name() {
+    let mut client = Client::new(Settings::default());
+    let (value, name) = ("v".repeat(16_300), "k".repeat(200));
+    assert_eq!(client.run_line(&format!("SET k {value} EX 10")), "+OK");
+    assert_eq!(client.run_line(&format!("COPY k {name}1")), ":1");
+    assert_eq!(client.run_line(&format!("RENAME k {name}2")), "+OK");
+    for n in [1, 2] {
+        assert_eq!(client.run_line(&format!("GET {name}{n}")), format!("$16300 {value}"));
+        assert_eq!(client.run_line(&format!("TTL {name}{n}")), ":10");
+    }
+}
