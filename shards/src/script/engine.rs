@@ -24,6 +24,7 @@ use std::sync::Arc;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
+use super::json;
 use super::library::Registration;
 use super::matcher::Failure;
 use super::state::{Registered, State};
@@ -36,6 +37,8 @@ pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
 /// Maximum size of a string that a Lua library function written in Rust may build. Such buffers do
 /// not count against Lua's own memory limit.
 pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
+/// Maximum capacity that [`Exchange::scratch`] keeps between scripts.
+const KEPT_SCRATCH_BYTES: usize = 64 << 10;
 /// Virtual size of a coroutine stack; pages are committed on use. Lua nests up to 200 C calls, and
 /// encoding a table recurses once per level.
 const STACK_BYTES: usize = 16 << 20;
@@ -99,6 +102,8 @@ pub(super) struct Exchange {
     pub(super) errors: Vec<Vec<u8>>,
     /// Buffer for building strings that are passed to Lua.
     pub(super) scratch: Vec<u8>,
+    /// The settings of `cjson`, which last until the script ends.
+    json: json::Options,
     /// The 48-bit state of `math.random`.
     pub(super) random: u64,
     pub(super) registered: Registered,
@@ -129,6 +134,22 @@ thread_local! {
 #[inline]
 pub(super) fn current() -> *mut Exchange {
     CURRENT.get()
+}
+
+/// The `cjson` settings of the running script.
+pub(super) fn json_options() -> json::Options {
+    let exchange = current();
+    // SAFETY: a script runs, so its host is suspended.
+    if exchange.is_null() { json::Options::default() } else { unsafe { (*exchange).json } }
+}
+
+/// Changes the `cjson` settings of the running script.
+pub(super) fn set_json_options(options: json::Options) {
+    let exchange = current();
+    if !exchange.is_null() {
+        // SAFETY: a script runs, so its host is suspended.
+        unsafe { (*exchange).json = options };
+    }
 }
 
 /// Stops the running script until its host resumes it.
@@ -195,6 +216,7 @@ impl Engine {
             log: Vec::new(),
             errors: Vec::new(),
             scratch: Vec::new(),
+            json: json::Options::default(),
             random: seed & ((1 << 48) - 1),
             registered: Registered::default(),
             is_allowed: false,
@@ -273,6 +295,7 @@ impl Engine {
         exchange.keys = keys;
         (exchange.protocol, exchange.client_protocol) = (Protocol::Resp2, protocol);
         exchange.killed = None;
+        exchange.json = json::Options::default();
         exchange.errors.clear();
         self.idle = false;
     }
@@ -322,9 +345,12 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
             (Request::Run, Some(script)) => {
                 // SAFETY: as above.
                 let max_memory = unsafe { (*exchange).max_memory };
-                if let Err(reason) = state.run(&script, max_memory) {
-                    // SAFETY: as above.
-                    let exchange = unsafe { &mut *exchange };
+                let outcome = state.run(&script, max_memory);
+                // SAFETY: as above.
+                let exchange = unsafe { &mut *exchange };
+                exchange.scratch.clear();
+                exchange.scratch.shrink_to(KEPT_SCRATCH_BYTES);
+                if let Err(reason) = outcome {
                     exchange.reply.clear();
                     exchange.reply.error(reason.as_bytes());
                     exchange.errors.push(reason.into_bytes());

@@ -23,6 +23,7 @@ mod key_analysis;
 mod library;
 mod matcher;
 mod msgpack;
+mod native;
 mod packing;
 mod patterns;
 mod run;

@@ -5,11 +5,12 @@
 
 use std::ops::ControlFlow;
 
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::{Lua, Table};
 
-use super::arguments::{Arguments, Failed, finish};
+use super::arguments::Failed;
 use super::engine::MAX_RESULT_BYTES;
-use super::stack::{self, Builder, Item, TableRef};
+use super::native::{self, Body, Call};
+use super::stack::{Builder, Item, TableRef};
 
 /// Maximum nesting when encoding. Deeper tables become nil.
 const DEPTH_WRITTEN: u32 = 16;
@@ -204,13 +205,12 @@ impl<'a> Reader<'a> {
 /// Decodes up to `limit` values from `offset`. With a limit, the first result is the next offset,
 /// or -1 at the end.
 fn unpack(
-    lua: &Lua,
-    arguments: &Arguments<'_>,
+    call: &Call,
+    results: &mut Builder,
     limit: Option<i64>,
     offset: i64,
-) -> Result<MultiValue, Failed> {
-    let text = arguments.text(1)?;
-    let text = text.as_bytes();
+) -> Result<(), Failed> {
+    let text = call.text(1)?;
     let len = text.len();
     if offset < 0 || limit.is_some_and(|limit| limit < 0) {
         return Err(format!(
@@ -222,49 +222,45 @@ fn unpack(
     let rest =
         rest.ok_or_else(|| format!("Start offset {offset} greater than input length {len}."))?;
     let mut reader = Reader { rest, depth: 0 };
-    let mut found = Vec::new();
+    let mut count = 0;
     // As in lua-cmsgpack, a zero limit with a zero offset decodes everything.
     let all = limit.is_none_or(|limit| limit == 0 && offset == 0);
-    while !reader.rest.is_empty() && (all || (found.len() as i64) < limit.unwrap_or(0)) {
-        if found.len() > 7_000 {
+    while !reader.rest.is_empty() && (all || i64::from(count) < limit.unwrap_or(0)) {
+        if count > 7_000 {
             let reason = "too many return values at once; use unpack_one or unpack_limit instead.";
             return Err(format!("stack overflow ({reason})").into());
         }
-        found.push(stack::build(lua, |stack| reader.value(stack))?);
+        reader.value(results)?;
+        results.reserve()?;
+        count += 1;
     }
     if !all {
-        let next = if reader.rest.is_empty() { -1 } else { (len - reader.rest.len()) as i64 };
-        found.insert(0, Value::Integer(next));
+        let next = if reader.rest.is_empty() { -1.0 } else { (len - reader.rest.len()) as f64 };
+        results.push_number(next);
+        results.move_below(count);
     }
-    Ok(MultiValue::from_vec(found))
+    Ok(())
 }
+
+static FUNCTIONS: [(&str, Body); 4] = [
+    ("pack", |call, results, out| {
+        if call.count() == 0 {
+            return Err(call.bad_argument(0, "MessagePack pack needs input."));
+        }
+        (1..=call.count()).try_for_each(|number| write(out, call.get(number), 0))?;
+        results.push_string(out);
+        Ok(())
+    }),
+    ("unpack", |call, results, _| unpack(call, results, None, 0)),
+    ("unpack_one", |call, results, _| unpack(call, results, Some(1), call.integer(2, Some(0))?)),
+    ("unpack_limit", |call, results, _| {
+        unpack(call, results, Some(call.integer(2, None)?), call.integer(3, Some(0))?)
+    }),
+];
 
 /// Builds the `cmsgpack` table.
 pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let pack = lua.create_function(|lua, values: MultiValue| {
-        let mut out = Vec::with_capacity(256);
-        if values.is_empty() {
-            let reason = "bad argument #0 to 'pack' (MessagePack pack needs input.)";
-            return finish(lua, Err::<(), _>(Failed::from(reason)));
-        }
-        let written = values
-            .iter()
-            .try_for_each(|value| stack::read(lua, value, |value| write(&mut out, value, 0)));
-        finish(lua, written.and_then(|()| Ok(lua.create_string(out)?)))
-    })?;
-    table.raw_set("pack", pack)?;
-    type Run = fn(&Lua, &Arguments<'_>) -> Result<MultiValue, Failed>;
-    let all: [(&'static str, Run); 3] = [
-        ("unpack", |lua, a| unpack(lua, a, None, 0)),
-        ("unpack_one", |lua, a| unpack(lua, a, Some(1), a.integer_or(2, 0)?)),
-        ("unpack_limit", |lua, a| unpack(lua, a, Some(a.number(2)? as i64), a.integer_or(3, 0)?)),
-    ];
-    for (name, run) in all {
-        let function = lua.create_function(move |lua, values: MultiValue| {
-            finish(lua, run(lua, &Arguments::new(lua, name, values)))
-        })?;
-        table.raw_set(name, function)?;
-    }
+    native::register(lua, &table, &FUNCTIONS)?;
     Ok(table)
 }

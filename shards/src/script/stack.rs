@@ -1,18 +1,17 @@
 //! Direct access to Lua's stack, for `cjson` and `cmsgpack`.
 //!
 //! mlua's handles cost a reference and a protected call for each value, which tripled the time of
-//! these libraries. Here one protected call surrounds the whole conversion.
+//! these libraries. Their functions are plain C functions instead ([`super::native`]).
 //!
-//! Unsafe because this is Lua's C interface. When Lua runs out of memory it does a `longjmp` back
-//! to that call, which skips destructors, so callers keep their buffers outside of the closure that
-//! they pass.
+//! Unsafe because this is Lua's C interface. When Lua runs out of memory it does a `longjmp`, which
+//! skips destructors, so callers must not own anything that needs `Drop`.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 
-use mlua::{Lua, Value, ffi, lua_State};
+use mlua::{ffi, lua_State};
 
 use super::api::{bytes_at, push_bytes};
 use super::arguments::Failed;
@@ -40,7 +39,7 @@ impl Item<'_> {
     /// # Safety
     ///
     /// `index` is a positive index of the stack, and the value stays there for the item's lifetime.
-    unsafe fn at(state: *mut lua_State, index: c_int) -> Self {
+    pub(super) unsafe fn at(state: *mut lua_State, index: c_int) -> Self {
         // SAFETY: each accessor matches the type, so none converts the value or raises an error.
         unsafe {
             match ffi::lua_type(state, index) {
@@ -136,44 +135,18 @@ impl TableRef<'_> {
 /// Reserves Lua stack slots for one more level of table nesting, and returns the index of the top
 /// of the stack.
 fn reserve_level(state: *mut lua_State) -> Result<c_int, Failed> {
-    // SAFETY: all states in this module come from `exec_raw`, and are used only within it.
+    // SAFETY: all states in this module are those of a running C function.
     match unsafe { (ffi::lua_checkstack(state, LEVEL_SLOTS), ffi::lua_gettop(state)) } {
         (0, _) => Err("stack overflow".into()),
         (_, top) => Ok(top),
     }
 }
 
-/// Pushes a Lua value on the stack, and passes it to `visit` as an [`Item`].
-pub(super) fn read(
-    lua: &Lua,
-    value: &Value,
-    visit: impl FnOnce(Item<'_>) -> Result<(), Failed>,
-) -> Result<(), Failed> {
-    let mut result = Ok(());
-    // SAFETY: the value is the only argument of the protected call, and stays until it ends.
-    unsafe { lua.exec_raw::<()>(value, |state| result = visit(Item::at(state, 1)))? };
-    result
-}
-
-/// Runs `fill`, which must push exactly one value onto the Lua stack, and returns that value.
-pub(super) fn build(
-    lua: &Lua,
-    fill: impl FnOnce(&mut Builder) -> Result<(), Failed>,
-) -> Result<Value, Failed> {
-    let mut result = Ok(());
-    // SAFETY: the builder exists only during the protected call, and keeps within the stack.
-    let value = unsafe {
-        lua.exec_raw::<Value>((), |state| {
-            result = fill(&mut Builder { state, len: 0, capacity: LEVEL_SLOTS });
-            ffi::lua_settop(state, 1);
-        })?
-    };
-    result.map(|()| value)
-}
-
 /// Creates values on the Lua stack. Panics on misuse.
 pub(super) struct Builder {
     state: *mut lua_State,
+    /// Number of the function's arguments, which the builder must leave in place.
+    base: c_int,
     len: c_int,
     /// Number of Lua stack slots that are known to be allocated. Lua guarantees 20 to each C
     /// function.
@@ -181,6 +154,29 @@ pub(super) struct Builder {
 }
 
 impl Builder {
+    /// Starts building above the `len` arguments of a C function.
+    ///
+    /// # Safety
+    ///
+    /// The function runs on `state` for the builder's lifetime, and only the builder changes its
+    /// stack.
+    pub(super) unsafe fn new(state: *mut lua_State, len: c_int) -> Self {
+        Self { state, base: len, len, capacity: len + LEVEL_SLOTS }
+    }
+
+    /// Reserves stack slots for one more value, or for one more table with a key and a value.
+    pub(super) fn reserve(&mut self) -> Result<(), Failed> {
+        self.capacity = self.capacity.max(reserve_level(self.state)? + LEVEL_SLOTS);
+        Ok(())
+    }
+
+    /// Moves the top value below the `count` values that were pushed before it.
+    pub(super) fn move_below(&mut self, count: c_int) {
+        assert!((0..self.len - self.base).contains(&count), "there are that many values");
+        // SAFETY: the index is within the stack.
+        unsafe { ffi::lua_insert(self.state, self.len - count) };
+    }
+
     fn claim_slot(&mut self) -> *mut lua_State {
         assert!(self.len < self.capacity, "each table has reserved its slots");
         self.len += 1;
@@ -213,7 +209,7 @@ impl Builder {
     }
 
     pub(super) fn push_table(&mut self) -> Result<(), Failed> {
-        self.capacity = self.capacity.max(reserve_level(self.state)? + LEVEL_SLOTS);
+        self.reserve()?;
         // SAFETY: as above.
         unsafe { ffi::lua_createtable(self.claim_slot(), 0, 0) };
         Ok(())
@@ -245,6 +241,7 @@ impl Builder {
     fn expect_table(&self, values_above: c_int) {
         let index = self.len - values_above;
         // SAFETY: the index is within the stack.
-        assert!(index > 0 && unsafe { ffi::lua_type(self.state, index) } == ffi::LUA_TTABLE);
+        let is_table = || unsafe { ffi::lua_type(self.state, index) } == ffi::LUA_TTABLE;
+        assert!(index > self.base && is_table());
     }
 }

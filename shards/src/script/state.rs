@@ -4,10 +4,8 @@
 //! ([`super::api`]).
 #![allow(unsafe_code)]
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
-use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, ffi};
@@ -42,7 +40,6 @@ pub(super) struct State {
     /// The global environment that scripts see.
     environment: Table,
     compiled: HashMap<Sha, Function, BuildHasherDefault<FirstBytes>>,
-    json: Rc<Cell<json::Options>>,
     /// Evaluates a library, and returns its callbacks and registrations (`prelude.lua`).
     library_loader: Function,
     /// A Lua function like `pcall`, under which the called function yields periodically like a
@@ -58,8 +55,7 @@ impl State {
     pub(super) fn new() -> mlua::Result<(Self, Registered)> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
-        let json = Rc::default();
-        let natives = natives(&lua, &json)?;
+        let natives = natives(&lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=corelane");
         let (environment, globals, library_loader): (Table, Table, Function) =
             prelude.call(natives)?;
@@ -81,16 +77,8 @@ impl State {
         // SAFETY: a function that expects another one and its arguments.
         let interruptible = unsafe { lua.create_c_function(api::interruptible) }?;
         let libraries = HashMap::default();
-        let state = Self {
-            lua,
-            runner,
-            environment,
-            compiled,
-            json,
-            library_loader,
-            interruptible,
-            libraries,
-        };
+        let state =
+            Self { lua, runner, environment, compiled, library_loader, interruptible, libraries };
         Ok((state, registered))
     }
 
@@ -161,7 +149,6 @@ impl State {
     /// there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
-        self.json.set(json::Options::default());
         let done =
             self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
 
@@ -234,12 +221,12 @@ fn seed(arguments: &Arguments<'_>) -> Result<(), Failed> {
 }
 
 /// Builds the table of Rust functions that is passed to the sandbox setup script, `prelude.lua`.
-fn natives(lua: &Lua, options: &Rc<Cell<json::Options>>) -> mlua::Result<Table> {
+fn natives(lua: &Lua) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let (patterns, match_from) = patterns::functions(lua)?;
     natives.raw_set("patterns", patterns)?;
     natives.raw_set("match_from", match_from)?;
-    natives.raw_set("cjson", json::functions(lua, options)?)?;
+    natives.raw_set("cjson", json::functions(lua)?)?;
     natives.raw_set("cmsgpack", msgpack::functions(lua)?)?;
     natives.raw_set("struct", packing::functions(lua)?)?;
     natives.raw_set("bit", bits::functions(lua)?)?;

@@ -82,6 +82,24 @@ fn tonumber_matches_lua() {
 }
 
 #[test]
+fn libraries_check_their_arguments_and_return_all_results() {
+    let mut scripts = Scripts::new(1);
+    let mut check = |call: &str, expect: &str| {
+        let reply = run(&mut scripts, &format!("return table.concat({{{call}}}, ',')"));
+        assert!(reply.contains(expect), "{call}: {reply}");
+    };
+    check("cjson.decode(12), cjson.encode('a/\\0\\n\"b')", r#" 12,"a\/\u0000\n\"b""#);
+    check("cjson.decode({})", "bad argument #1 to 'decode' (string expected, got table)");
+    check("cjson.encode()", "bad argument #1 to 'encode' (expected 1 argument)");
+    check("cjson.encode_number_precision(3), cjson.encode(1 / 3)", " 3,0.333");
+    check("cjson.encode(1 / 3)", " 0.33333333333333");
+    check("cmsgpack.unpack_limit(cmsgpack.pack(5, 6, 7, 8), '2', 1)", " 3,6,7");
+    check("cmsgpack.unpack_one(cmsgpack.pack(5, 6), 1)", " -1,6");
+    check("select('#', cmsgpack.unpack(string.rep('a', 7000)))", " 7000");
+    check("cmsgpack.unpack_limit('a')", "#2 to 'unpack_limit' (number expected, got no value)");
+}
+
+#[test]
 fn long_running_script_pauses_and_can_be_killed() {
     for text in [
         "while true do end",
@@ -130,6 +148,7 @@ fn memory_is_limited() {
         "local t = {} while true do t[#t + 1] = string.rep('x', 1000000) .. #t end",
         "return string.rep('x', 1000000000)",
         "local s = 'x' while true do s = s .. s end",
+        "return cjson.decode('[' .. string.rep('{},', 3000000) .. '1]')",
         "return string.gsub(string.rep('x', 1000000), 'x', string.rep('y', 1000))",
     ] {
         let reply = run(&mut scripts, text);

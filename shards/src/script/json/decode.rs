@@ -2,26 +2,28 @@
 
 #![forbid(unsafe_code)]
 
-use mlua::{Lua, Value};
-
 use super::{DEPTH_MAX, Options};
 use crate::script::arguments::Failed;
-use crate::script::stack::{self, Builder};
+use crate::script::stack::Builder;
 
-/// Parses `text`, which must hold exactly one JSON value.
-pub(super) fn decode(lua: &Lua, text: &[u8], options: Options) -> Result<Value, Failed> {
+/// Parses `text`, which must hold exactly one JSON value, and pushes that value. `string` is a
+/// buffer.
+pub(super) fn decode(
+    text: &[u8],
+    options: Options,
+    stack: &mut Builder,
+    string: &mut Vec<u8>,
+) -> Result<(), Failed> {
     if text.len() >= 2 && text[..2].contains(&0) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
     }
-    let mut reader = Reader { text, at: 0, depth: 0, options, string: Vec::new() };
-    stack::build(lua, |stack| {
-        let first = reader.next();
-        reader.value(stack, first)?;
-        match reader.next() {
-            (Token::End, _) => Ok(()),
-            found => Err(unexpected("the end", &found)),
-        }
-    })
+    let mut reader = Reader { text, at: 0, depth: 0, options, string };
+    let first = reader.next();
+    reader.value(stack, first)?;
+    match reader.next() {
+        (Token::End, _) => Ok(()),
+        found => Err(unexpected("the end", &found)),
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -62,14 +64,14 @@ struct Reader<'a> {
     at: usize,
     depth: u32,
     options: Options,
-    string: Vec<u8>,
+    string: &'a mut Vec<u8>,
 }
 
 impl Reader<'_> {
     /// Parses the JSON value that begins with the token `first`, and pushes it onto the Lua stack.
     fn value(&mut self, stack: &mut Builder, first: Placed) -> Result<(), Failed> {
         match first.0 {
-            Token::String => stack.push_string(&self.string),
+            Token::String => stack.push_string(self.string),
             Token::Number(number) => stack.push_number(number),
             Token::Boolean(yes) => stack.push_boolean(yes),
             Token::Null => stack.push_null(),
@@ -98,7 +100,7 @@ impl Reader<'_> {
                 let (Token::String, _) = token else {
                     return Err(unexpected("object key string", &token));
                 };
-                stack.push_string(&self.string);
+                stack.push_string(self.string);
                 let colon = self.next();
                 if !matches!(colon.0, Token::Symbol(b':')) {
                     return Err(unexpected("colon", &colon));
@@ -213,9 +215,12 @@ impl Reader<'_> {
                     },
                     _ => return (Token::Error("invalid escape code"), self.at),
                 },
-                byte => {
-                    self.string.push(byte);
-                    self.at += 1;
+                _ => {
+                    let rest = &self.text[self.at..];
+                    let end = rest.iter().position(|byte| matches!(byte, b'"' | b'\\' | 0));
+                    let plain = &rest[..end.unwrap_or(rest.len())];
+                    self.string.extend_from_slice(plain);
+                    self.at += plain.len();
                     continue;
                 }
             };

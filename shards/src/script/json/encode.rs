@@ -5,23 +5,19 @@
 use std::io::Write;
 use std::ops::ControlFlow;
 
-use mlua::{Lua, Value};
-
 use super::{DEPTH_MAX, InvalidNumbers, Options};
 use crate::number::write_general;
 use crate::script::arguments::Failed;
 use crate::script::engine::MAX_RESULT_BYTES;
-use crate::script::stack::{self, Item, TableRef};
+use crate::script::stack::{Item, TableRef};
 
-/// Serializes a Lua value as JSON.
-pub(super) fn encode(lua: &Lua, value: &Value, options: Options) -> Result<Vec<u8>, Failed> {
-    let mut writer = Writer { out: Vec::with_capacity(256), options };
-    stack::read(lua, value, |value| writer.value(value, 0))?;
-    Ok(writer.out)
+/// Appends a Lua value to `out` as JSON.
+pub(super) fn encode(value: Item<'_>, options: Options, out: &mut Vec<u8>) -> Result<(), Failed> {
+    Writer { out, options }.value(value, 0)
 }
 
-struct Writer {
-    out: Vec<u8>,
+struct Writer<'a> {
+    out: &'a mut Vec<u8>,
     options: Options,
 }
 
@@ -29,7 +25,7 @@ fn refused(value: Item<'_>, reason: &str) -> Failed {
     Failed::Message(format!("Cannot serialise {}: {reason}", value.type_name()))
 }
 
-impl Writer {
+impl Writer<'_> {
     fn value(&mut self, value: Item<'_>, depth: u32) -> Result<(), Failed> {
         if self.out.len() > MAX_RESULT_BYTES {
             return Err("not enough memory".into());
@@ -112,7 +108,7 @@ impl Writer {
 
     fn number(&mut self, number: f64) -> Result<(), Failed> {
         match self.options.encode_invalid {
-            _ if number.is_finite() => write_general(&mut self.out, number, self.options.precision),
+            _ if number.is_finite() => write_general(self.out, number, self.options.precision),
             InvalidNumbers::Refused => {
                 return Err(refused(Item::Number(number), "must not be NaN or Inf"));
             }
@@ -124,30 +120,24 @@ impl Writer {
         Ok(())
     }
 
-    fn string(&mut self, text: &[u8]) {
+    fn string(&mut self, mut text: &[u8]) {
+        let is_escaped = |byte: &u8| matches!(byte, 0..32 | b'"' | b'/' | b'\\' | 127);
         self.out.push(b'"');
-        for byte in text {
-            let escaped: &[u8] = match byte {
-                b'"' => b"\\\"",
-                b'\\' => b"\\\\",
-                b'/' => b"\\/",
-                8 => b"\\b",
-                b'\t' => b"\\t",
-                b'\n' => b"\\n",
-                12 => b"\\f",
-                b'\r' => b"\\r",
-                0..32 | 127 => {
-                    // Writing to a vector cannot fail.
-                    let _ = write!(self.out, "\\u{byte:04x}");
-                    continue;
-                }
-                _ => {
-                    self.out.push(*byte);
-                    continue;
-                }
-            };
-            self.out.extend_from_slice(escaped);
+        while let Some(at) = text.iter().position(is_escaped) {
+            self.out.extend_from_slice(&text[..at]);
+            match text[at] {
+                same @ (b'"' | b'\\' | b'/') => self.out.extend([b'\\', same]),
+                8 => self.out.extend(b"\\b"),
+                b'\t' => self.out.extend(b"\\t"),
+                b'\n' => self.out.extend(b"\\n"),
+                12 => self.out.extend(b"\\f"),
+                b'\r' => self.out.extend(b"\\r"),
+                // Writing to a vector cannot fail.
+                byte => _ = write!(self.out, "\\u{byte:04x}"),
+            }
+            text = &text[at + 1..];
         }
+        self.out.extend_from_slice(text);
         self.out.push(b'"');
     }
 }

@@ -8,12 +8,11 @@
 mod decode;
 mod encode;
 
-use std::cell::Cell;
-use std::rc::Rc;
-
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::arguments::{Arguments, Failed, finish};
+use super::engine::{json_options, set_json_options};
+use super::native::{self, Body, Call};
 
 /// Hard limit on nesting, whatever a script configures, to prevent a stack overflow.
 const DEPTH_MAX: u32 = 1_000;
@@ -148,45 +147,40 @@ const SETTERS: [(&str, usize, Set); 7] = [
     }),
 ];
 
-fn one_argument(arguments: &Arguments<'_>) -> Result<Value, Failed> {
-    if arguments.len() == 1 {
-        Ok(arguments.get(1))
-    } else {
-        Err(arguments.wrong(1, "expected 1 argument"))
-    }
+fn expect_one_argument(call: &Call) -> Result<(), Failed> {
+    if call.count() == 1 { Ok(()) } else { Err(call.bad_argument(1, "expected 1 argument")) }
 }
 
-/// Builds the `cjson` table, whose functions share `options`.
-pub(super) fn functions(lua: &Lua, options: &Rc<Cell<Options>>) -> mlua::Result<Table> {
+static CONVERSIONS: [(&str, Body); 2] = [
+    ("encode", |call, results, buffer| {
+        expect_one_argument(call)?;
+        encode::encode(call.get(1), json_options(), buffer)?;
+        results.push_string(buffer);
+        Ok(())
+    }),
+    ("decode", |call, results, buffer| {
+        expect_one_argument(call)?;
+        decode::decode(call.text(1)?, json_options(), results, buffer)
+    }),
+];
+
+/// Builds the `cjson` table.
+pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     for (name, max, set) in SETTERS {
-        let options = options.clone();
         let function = lua.create_function(move |lua, values: MultiValue| {
             let arguments = Arguments::new(lua, name, values);
-            let mut new = options.get();
+            let mut new = json_options();
             let done = if arguments.len() > max {
                 Err(arguments.wrong(max + 1, "found too many arguments"))
             } else {
                 set(&arguments, &mut new)
             };
-            options.set(new);
+            set_json_options(new);
             finish(lua, done.map(MultiValue::from_vec))
         })?;
         table.raw_set(name, function)?;
     }
-    let of_encode = options.clone();
-    let encode = lua.create_function(move |lua, values: MultiValue| {
-        let value = one_argument(&Arguments::new(lua, "encode", values));
-        let text = value.and_then(|value| encode::encode(lua, &value, of_encode.get()));
-        finish(lua, text.and_then(|text| Ok(lua.create_string(text)?)))
-    })?;
-    let of_decode = options.clone();
-    let decode = lua.create_function(move |lua, values: MultiValue| {
-        let arguments = Arguments::new(lua, "decode", values);
-        let text = one_argument(&arguments).and_then(|_| arguments.text(1));
-        finish(lua, text.and_then(|text| decode::decode(lua, &text.as_bytes(), of_decode.get())))
-    })?;
-    table.raw_set("encode", encode)?;
-    table.raw_set("decode", decode)?;
+    native::register(lua, &table, &CONVERSIONS)?;
     Ok(table)
 }
