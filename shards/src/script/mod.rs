@@ -14,6 +14,7 @@
 mod api;
 mod arguments;
 mod bits;
+mod block_cache;
 mod caller;
 mod convert;
 mod engine;

@@ -11,6 +11,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value, ffi};
 
 use super::arguments::{Arguments, Failed, finish};
+use super::block_cache::BlockCache;
 use super::engine::{DEFAULT_MEMORY_LIMIT, current};
 use super::library::Registration;
 use super::sha1::Sha;
@@ -34,6 +35,7 @@ pub(super) struct Registered {
 /// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
+    blocks: BlockCache,
     /// The Lua function through which scripts are run: it takes a compiled script, calls it, and
     /// encodes its result.
     runner: Function,
@@ -72,13 +74,22 @@ impl State {
         // SAFETY: a function that expects another one as its argument.
         let runner = unsafe { lua.create_c_function(api::run) }?;
         lua.set_memory_limit(DEFAULT_MEMORY_LIMIT)?;
+        let blocks = BlockCache::install(&lua)?;
         let compiled = HashMap::default();
         let registered = Registered { globals, describe };
         // SAFETY: a function that expects another one and its arguments.
         let interruptible = unsafe { lua.create_c_function(api::interruptible) }?;
         let libraries = HashMap::default();
-        let state =
-            Self { lua, runner, environment, compiled, library_loader, interruptible, libraries };
+        let state = Self {
+            lua,
+            blocks,
+            runner,
+            environment,
+            compiled,
+            library_loader,
+            interruptible,
+            libraries,
+        };
         Ok((state, registered))
     }
 
@@ -149,14 +160,16 @@ impl State {
     /// there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
-        let done =
-            self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
-
-        if self.lua.used_memory() > KEPT_BYTES {
-            // Cannot fail: scripts cannot define finalizers.
-            let _ = self.lua.gc_collect();
-        }
-        let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
+        let limited = self.blocks.bypass(|lua| lua.set_memory_limit(max_memory));
+        let done = limited.and_then(|_| self.runner.call::<()>(function));
+        let restored = self.blocks.bypass(|lua| {
+            if lua.used_memory() > KEPT_BYTES {
+                // Cannot fail: scripts cannot define finalizers.
+                let _ = lua.gc_collect();
+            }
+            lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop)
+        });
+        let done = done.and(restored);
         done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
     }
 }

@@ -148,6 +148,7 @@ fn memory_is_limited() {
         "local t = {} while true do t[#t + 1] = string.rep('x', 1000000) .. #t end",
         "return string.rep('x', 1000000000)",
         "local s = 'x' while true do s = s .. s end",
+        "local t while true do t = {t} end",
         "return cjson.decode('[' .. string.rep('{},', 3000000) .. '1]')",
         "return string.gsub(string.rep('x', 1000000), 'x', string.rep('y', 1000))",
     ] {

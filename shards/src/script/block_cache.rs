@@ -1,0 +1,155 @@
+//! Keeps the small blocks that a Lua state frees, for its next allocations of the same size.
+//!
+//! Lua's collector frees thousands of blocks at once, far more than the fast path of `malloc`
+//! keeps. The cache stands in front of mlua's allocator, which enforces the memory limit. Cached
+//! blocks count as used there, so they are returned before an allocation fails.
+//!
+//! Unsafe because it implements `lua_Alloc`, and links free blocks through their first bytes.
+#![allow(unsafe_code)]
+
+use std::ffi::c_void;
+use std::ptr;
+
+use mlua::{Lua, ffi, lua_State};
+
+/// Size of the largest cached block: the hash part of a table with eight fields.
+const MAX_BLOCK_BYTES: usize = 320;
+/// Maximum total size of the cached blocks: the garbage of one collection of a small state.
+const MAX_BYTES: usize = 256 << 10;
+
+/// The block cache of one Lua state, which uses it until it is dropped.
+pub(super) struct BlockCache {
+    /// Keeps `state` open.
+    lua: Lua,
+    state: *mut lua_State,
+    /// Owned. A raw pointer, because Lua has a copy of it.
+    lists: *mut FreeLists,
+}
+
+struct FreeLists {
+    /// The first free block of each size, or null.
+    heads: [*mut c_void; MAX_BLOCK_BYTES + 1],
+    bytes: usize,
+    /// mlua's allocator and its user data, from which all blocks come.
+    inner: (ffi::lua_Alloc, *mut c_void),
+}
+
+impl BlockCache {
+    /// Puts a cache in front of the allocator of `lua`, on which no function may be running.
+    pub(super) fn install(lua: &Lua) -> mlua::Result<Self> {
+        let (mut state, mut data) = (ptr::null_mut(), ptr::null_mut());
+        // SAFETY: the closure leaves the stack alone, and sees the main thread.
+        unsafe { lua.exec_raw::<()>((), |main| state = main) }?;
+        // SAFETY: the state is open.
+        let inner = (unsafe { ffi::lua_getallocf(state, &mut data) }, data);
+        let heads = [ptr::null_mut(); MAX_BLOCK_BYTES + 1];
+        let lists = Box::into_raw(Box::new(FreeLists { heads, bytes: 0, inner }));
+        let cache = Self { lua: lua.clone(), state, lists };
+        cache.set_enabled(true);
+        Ok(cache)
+    }
+
+    /// Runs `action` without the cache. mlua can set the memory limit, and exceed it for its own
+    /// calls, only while its allocator is in place.
+    pub(super) fn bypass<T>(&self, action: impl FnOnce(&Lua) -> T) -> T {
+        self.set_enabled(false);
+        let outcome = action(&self.lua);
+        self.set_enabled(true);
+        outcome
+    }
+
+    fn set_enabled(&self, is_enabled: bool) {
+        // SAFETY: the state is open, the lists outlive their use, and either allocator can free
+        // the blocks of the other.
+        unsafe {
+            let (function, data) = match is_enabled {
+                true => (allocate as ffi::lua_Alloc, self.lists.cast()),
+                false => (*self.lists).inner,
+            };
+            ffi::lua_setallocf(self.state, function, data);
+        }
+    }
+}
+
+impl Drop for BlockCache {
+    fn drop(&mut self) {
+        self.set_enabled(false);
+        // SAFETY: from a box, which Lua no longer uses.
+        unsafe { Box::from_raw(self.lists) }.release_all();
+    }
+}
+
+impl FreeLists {
+    /// Returns all cached blocks to mlua's allocator.
+    #[cold]
+    fn release_all(&mut self) {
+        let (inner, data) = self.inner;
+        for (size, head) in self.heads.iter_mut().enumerate() {
+            while !head.is_null() {
+                // SAFETY: a listed block has `size` bytes from `inner`, and begins with its link.
+                unsafe {
+                    let next = head.cast::<*mut c_void>().read();
+                    inner(data, std::mem::replace(head, next), size, 0);
+                }
+            }
+        }
+        self.bytes = 0;
+    }
+}
+
+/// Allocates, resizes or frees a block of `old` bytes, so that it has `new` bytes.
+unsafe extern "C" fn allocate(
+    lists: *mut c_void,
+    block: *mut c_void,
+    old: usize,
+    new: usize,
+) -> *mut c_void {
+    let is_cached = |size| (size_of::<*mut c_void>()..=MAX_BLOCK_BYTES).contains(&size);
+    // SAFETY: only this state's thread uses the lists. Lua passes the true size of a block, which
+    // is 0 for null, and blocks are aligned for a pointer.
+    unsafe {
+        let lists = &mut *lists.cast::<FreeLists>();
+        if new == 0 && is_cached(old) && lists.bytes < MAX_BYTES && !block.is_null() {
+            block.cast::<*mut c_void>().write(std::mem::replace(&mut lists.heads[old], block));
+            lists.bytes += old;
+            return ptr::null_mut();
+        }
+        if block.is_null() && is_cached(new) {
+            let first = lists.heads[new];
+            if !first.is_null() {
+                lists.heads[new] = first.cast::<*mut c_void>().read();
+                lists.bytes -= new;
+                return first;
+            }
+            if lists.bytes >= MAX_BYTES {
+                lists.release_all(); // the cache is full of sizes that are no longer in demand
+            }
+        }
+        let (inner, data) = lists.inner;
+        let resized = inner(data, block, old, new);
+        if resized.is_null() && new > 0 && lists.bytes > 0 {
+            lists.release_all();
+            return inner(data, block, old, new);
+        }
+        resized
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cached_blocks_do_not_count_against_the_memory_limit() {
+        let lua = Lua::new();
+        let cache = BlockCache::install(&lua).unwrap();
+        let garbage = "local t = {} for n = 1, 9000 do t = {t} end t = nil collectgarbage()";
+        lua.load(garbage).exec().unwrap();
+        // SAFETY: no Lua code is running.
+        assert!(unsafe { (*cache.lists).bytes } > MAX_BYTES / 2);
+        let limit = lua.used_memory() + MAX_BYTES / 2;
+        cache.bypass(|lua| lua.set_memory_limit(limit)).unwrap();
+        assert!(lua.create_string(vec![0; MAX_BYTES / 4]).is_ok());
+        assert!(lua.create_string(vec![1; MAX_BYTES]).is_err());
+    }
+}
