@@ -1,21 +1,21 @@
-//! Builds Lua 5.1 with the string hash of `src/script/string_hash.h`.
+//! Builds Lua 5.1 with the changes of `src/script/lua_patches.h`.
 //!
 //! Unsafe because `lua_src` takes compiler flags only from the environment.
 #![allow(unsafe_code)]
 
 use std::{env, fs, io, path::Path};
 
-const HEADER: &str = "src/script/string_hash.h";
+const HEADER: &str = "src/script/lua_patches.h";
 
 fn main() -> io::Result<()> {
     println!("cargo:rerun-if-changed={HEADER}");
     // CFLAGS is split at spaces, so it cannot contain a path. CPATH can.
     let out_dir = env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?;
-    fs::copy(HEADER, Path::new(&out_dir).join("string_hash.h"))?;
+    fs::copy(HEADER, Path::new(&out_dir).join("lua_patches.h"))?;
     let inherited = env::var_os("CPATH");
     let paths = inherited.iter().flat_map(env::split_paths).chain([out_dir.into()]);
     let cpath = env::join_paths(paths).map_err(io::Error::other)?;
-    let cflags = env::var("CFLAGS").unwrap_or_default() + " -DLUA_USER_H=<string_hash.h>";
+    let cflags = env::var("CFLAGS").unwrap_or_default() + " -DLUA_USER_H=<lua_patches.h>";
     // SAFETY: this program has no other thread yet.
     unsafe {
         env::set_var("CPATH", cpath);

@@ -1,4 +1,4 @@
-//! Checks that the build has replaced Lua's string hash (`string_hash.h`).
+//! Checks that the build has replaced Lua's string hash (`lua_patches.h`).
 
 /// Checks that Lua's string hash covers every byte. It builds three tables whose keys differ only
 /// in a byte that the stock hash skips. With that hash all keys would collide, and all three tables

@@ -68,6 +68,8 @@ fn tonumber_matches_lua() {
     check("tonumber('0x10')", " 16");
     check("tonumber('007')", " 7");
     check("tonumber(7)", " 7");
+    check("10 .. ' ' .. 1e14 - 1 .. ' ' .. 1e14", " 10 99999999999999 1e+14");
+    check("0 .. ' ' .. -3 .. ' ' .. 2.5 .. ' ' .. 1 / 0", " 0 -3 2.5 inf");
     check("tonumber('')", " nil");
     check("tonumber('1 2')", " nil");
     check("tonumber({})", " nil");

@@ -1,5 +1,7 @@
+/* Changes to Lua 5.1. lua.h includes this file as LUA_USER_H. */
+
 /*
- * Makes Lua hash all bytes of a string. lua.h includes this file as LUA_USER_H.
+ * Makes Lua hash all bytes of a string.
  *
  * Lua 5.1 hashes at most 32 bytes. Names that differ only in the other bytes share one bucket of the
  * string table, so creating n of them takes O(n^2) time.
@@ -38,5 +40,31 @@ TString *luaS_newlstr(lua_State *L, const char *str, size_t len) {
 
 /* Renames Lua's own definition, which follows in lstring.c. */
 #define luaS_newlstr luaS_newlstr_unused
+
+#endif
+
+/* Converts whole numbers to text without sprintf, which takes ten times as long for 'key:' .. n. */
+
+#if defined(lvm_c)
+
+static void format_number(char *text, LUA_NUMBER number) {
+  /* Lua's format, %.14g, writes a sign for -0 and an exponent from 1e14 on. */
+  if (!(number > 0 && number < 1e14) || (LUA_NUMBER)(long long)number != number) {
+    lua_number2str(text, number);
+    return;
+  }
+  char digits[14];
+  int len = 0;
+  for (long long rest = (long long)number; rest > 0; rest /= 10) {
+    digits[len++] = (char)('0' + rest % 10);
+  }
+  while (len > 0) {
+    *text++ = digits[--len];
+  }
+  *text = '\0';
+}
+
+#undef lua_number2str
+#define lua_number2str format_number
 
 #endif
