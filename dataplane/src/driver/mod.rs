@@ -324,6 +324,10 @@ pub trait Driver {
     /// reap the completions.
     fn hint_sends(&mut self, _connections: usize) {}
 
+    /// Hints that the connection will be shut down or closed as soon as its remaining output has
+    /// been sent. A driver may then hold back the last partial segment, so that it carries the FIN.
+    fn hint_last_send(&mut self, _conn: ConnKey) {}
+
     /// Lets the next poll ([`Driver::turn`]), if it may block, collect events for `delay` instead
     /// of returning with the first one. Only io_uring supports this.
     fn gather_events(&mut self, _delay: Nanos) {}

@@ -32,6 +32,14 @@ impl Socket {
         }
     }
 
+    /// The peer's address.
+    pub fn peer_address(&self) -> Option<SocketAddr> {
+        match self {
+            Self::Kernel(fd) => net::peer_address(fd.as_fd()),
+            Self::Simulated(socket) => socket.addresses().0,
+        }
+    }
+
     /// The peer's address and the local address.
     pub fn addresses(&self) -> (Option<SocketAddr>, Option<SocketAddr>) {
         match self {

@@ -17,6 +17,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
+/// Idle time before the first keep-alive probe to a client of the proxies.
+pub(crate) const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
 /// Idle time before the first keep-alive probe on an outbound connection.
 pub(crate) const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
 /// Bind attempts while the port is in use. The kernel frees an io_uring's listener shortly after
@@ -114,7 +116,7 @@ fn explain(address: SocketAddr, error: &io::Error) -> String {
     }
 }
 
-/// Sets the keep-alive probes of an accepted connection.
+/// Sets the keep-alive probes of a connection, or those that a listener's connections inherit.
 pub fn keep_alive(fd: BorrowedFd<'_>, seconds: u32) {
     if seconds == 0 {
         return;
@@ -127,17 +129,24 @@ pub fn keep_alive(fd: BorrowedFd<'_>, seconds: u32) {
         .and_then(|()| sockopt::set_tcp_keepcnt(fd, 3));
 }
 
-/// The peer's address and the local address. IPv4-mapped addresses (RFC 4291 section 2.5.5.2) are
-/// returned as IPv4.
+/// The peer's address. An IPv4-mapped address is returned as IPv4.
+pub fn peer_address(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+    rustix::net::getpeername(fd).ok().flatten().and_then(canonical)
+}
+
+/// The peer's address and the local address. IPv4-mapped addresses are returned as IPv4.
 pub fn addresses(fd: BorrowedFd<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
-    let plain = |address: rustix::net::SocketAddrAny| {
-        let address = SocketAddr::try_from(address).ok()?;
-        let mapped = |ip: IpAddr| ip.is_ipv6() && ip.to_canonical().is_ipv4();
-        let plain = SocketAddr::new(address.ip().to_canonical(), address.port());
-        Some(if mapped(address.ip()) { plain } else { address }) // IPv6 keeps its scope ID
-    };
-    let peer = rustix::net::getpeername(fd).ok().flatten();
-    (peer.and_then(plain), rustix::net::getsockname(fd).ok().and_then(plain))
+    (peer_address(fd), rustix::net::getsockname(fd).ok().and_then(canonical))
+}
+
+/// Converts an IPv4-mapped address (RFC 4291 section 2.5.5.2) to IPv4. Any other IPv6 address keeps
+/// its scope ID.
+fn canonical(address: rustix::net::SocketAddrAny) -> Option<SocketAddr> {
+    let address = SocketAddr::try_from(address).ok()?;
+    Some(match address.ip().to_canonical() {
+        ip @ IpAddr::V4(_) => SocketAddr::new(ip, address.port()),
+        IpAddr::V6(_) => address,
+    })
 }
 
 /// Raises the open-file limit to its maximum, and returns the resulting limit.

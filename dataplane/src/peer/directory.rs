@@ -82,7 +82,7 @@ impl PeerDirectory {
     pub fn accept(&self, driver: &mut impl Driver, socket: Socket) -> io::Result<ConnKey> {
         let security = self.security.as_ref().ok_or(io::ErrorKind::NotFound)?;
         let config = Arc::new(ServerConfigs::single(security.server.clone()));
-        let peer = socket.addresses().0;
+        let peer = socket.peer_address();
         let key = driver.open(socket)?;
         secure(
             driver,

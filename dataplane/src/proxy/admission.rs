@@ -44,8 +44,7 @@ impl HttpProxy {
         (listener, number): (Listener, u16),
     ) -> bool {
         self.stats.accepted.add(1);
-        socket.keep_alive(super::dead_peers::CLIENT_KEEP_ALIVE_SECONDS);
-        let address = forwarded_for.or_else(|| socket.addresses().0);
+        let address = forwarded_for.or_else(|| socket.peer_address());
         let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
         let Some((address, key)) = opened else {
             self.stats.departed.add(1);

@@ -15,11 +15,9 @@ use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
 use super::timers::MAX_CHECK_INTERVAL;
 use crate::driver::{ConnKey, Driver};
-use crate::net::OUTBOUND_KEEP_ALIVE_SECONDS;
+use crate::net::{CLIENT_KEEP_ALIVE_SECONDS, OUTBOUND_KEEP_ALIVE_SECONDS};
 use crate::shard::Context;
 
-/// Idle time before the first keep-alive probe to a client.
-pub(super) const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
 /// How long a client may leave sent TCP data unacknowledged before it is considered dead. TCP
 /// keep-alive gives up after the same time.
 const CLIENT_TIMEOUT: Nanos = Nanos(2 * CLIENT_KEEP_ALIVE_SECONDS as u64 * Nanos::SECOND.0);

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -185,10 +186,14 @@ impl Acceptor {
             match (open, socket) {
                 // The listener's protocol may have changed.
                 (Some(id), Some(_)) => self.add(*id, *wanted),
-                (None, Some(socket)) => match cx.driver.listen(socket.clone()) {
-                    Ok(id) => self.add(id, *wanted),
-                    Err(error) => outcome = outcome.and(Err(error)),
-                },
+                (None, Some(socket)) => {
+                    // Accepted sockets inherit the options, which saves four system calls each.
+                    net::keep_alive(socket.as_fd(), net::CLIENT_KEEP_ALIVE_SECONDS);
+                    match cx.driver.listen(socket.clone()) {
+                        Ok(id) => self.add(id, *wanted),
+                        Err(error) => outcome = outcome.and(Err(error)),
+                    }
+                }
                 (_, None) => {}
             }
         }
@@ -282,10 +287,9 @@ impl Acceptor {
     /// Whether a new connection must start with a PROXY protocol header.
     fn is_announced(&self, socket: &Socket, listener: Listener) -> bool {
         let is_proxied = listener.service.configured().is_some();
-        let peer = || socket.addresses().0;
         self.trusted.send_header
             && is_proxied
-            && peer().is_some_and(|peer| self.trusted.has(peer.ip()))
+            && socket.peer_address().is_some_and(|peer| self.trusted.has(peer.ip()))
     }
 
     fn refuse_header<D: Driver>(&mut self, cx: &Context<'_, D>) {

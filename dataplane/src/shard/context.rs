@@ -66,7 +66,7 @@ impl<D: Driver> Context<'_, D> {
         let Some(profile) = listener.tls else { return self.open(socket, owner) };
         let config = self.tls.as_ref().and_then(|tls| tls.get().of(profile));
         let config = config.ok_or(io::ErrorKind::NotConnected)?.clone();
-        let peer = socket.addresses().0;
+        let peer = socket.peer_address();
         let key = self.open(socket, owner)?;
         let plaintext_rejection = listener.service.plaintext_rejection();
         let is_awaited = owner == Owner::Tcp;

@@ -124,7 +124,7 @@ impl Dispatcher {
         table: &DispatchTable,
         socket: &Socket,
     ) -> Option<(Listener, ForwardedAddresses)> {
-        let (client, server) = (socket.addresses().0?, socket.original_destination()?);
+        let (client, server) = (socket.peer_address()?, socket.original_destination()?);
         let number = table.by_destination.get(&server).or(table.by_port.get(&server.port()));
         let listener = self.listener(number.copied().or(table.other_destinations)?)?;
         Some((listener, ForwardedAddresses { client, server }))

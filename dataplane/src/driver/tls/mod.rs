@@ -393,6 +393,13 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.hint_sends(connections);
     }
 
+    fn hint_last_send(&mut self, conn: ConnKey) {
+        // A TLS session may still have handshake messages to send, which must not be held back.
+        if !self.sessions.has(conn) {
+            self.inner.hint_last_send(conn);
+        }
+    }
+
     fn gather_events(&mut self, delay: Nanos) {
         self.inner.gather_events(delay);
     }

@@ -32,7 +32,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use io_uring::{cqueue, opcode, squeue};
-use rustix::net::{Shutdown, shutdown};
+use rustix::net::{SendFlags, Shutdown, shutdown};
 
 use super::conn_slots::ConnSlots;
 use super::direct::DirectIo;
@@ -304,6 +304,12 @@ impl Driver for Uring {
 
     fn hint_sends(&mut self, connections: usize) {
         self.sends_now = connections <= FEW_SENDS;
+    }
+
+    fn hint_last_send(&mut self, key: ConnKey) {
+        if let Some(conn) = self.conn(key) {
+            conn.send_flags |= SendFlags::MORE;
+        }
     }
 
     fn gather_events(&mut self, delay: Nanos) {

@@ -55,7 +55,7 @@ impl Uring {
         let Some(conn) = self.conns.get(key) else { return true };
         let sent = match payload.plain() {
             Some(bytes) if bytes.len() > SMALL_BYTES => return true,
-            Some(bytes) => send(&conn.fd, bytes, SendFlags::NOSIGNAL | SendFlags::DONTWAIT),
+            Some(bytes) => send(&conn.fd, bytes, conn.send_flags | SendFlags::DONTWAIT),
             None => self.direct.send_piped(conn.fd.as_fd(), payload).map(|_| 0),
         };
         match sent {
@@ -81,7 +81,8 @@ impl Uring {
             return if has_pipe { self.await_room(key) } else { self.send_vectored(key) };
         };
         let (fd, len) = (types::Fd(conn.fd.as_raw_fd()), bytes.len().min(SEND_CHUNK_BYTES) as u32);
-        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
+        let flags = conn.send_flags.bits().cast_signed();
+        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(flags).build();
         self.in_flight += 1;
         self.push(entry, Op::Send, key);
     }

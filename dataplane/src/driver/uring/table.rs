@@ -5,7 +5,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
-use rustix::net::sockopt;
+use rustix::net::{SendFlags, sockopt};
 
 use super::send::Message;
 use super::{Uring, connect};
@@ -40,6 +40,7 @@ pub(super) struct Conn {
     /// may differ while it is being armed or cancelled.
     pub(super) wanted: bool,
     pub(super) sending: Option<Payload>,
+    pub(super) send_flags: SendFlags,
     pub(super) message: Option<Box<Message>>,
     /// The destination, while the connect is in progress.
     pub(super) connecting_to: Option<Box<connect::Address>>,
@@ -91,6 +92,7 @@ impl Uring {
             pieces: false,
             wanted: true,
             sending: None,
+            send_flags: SendFlags::NOSIGNAL,
             message: None,
             connecting_to,
             watched: false,

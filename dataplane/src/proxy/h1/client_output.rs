@@ -16,6 +16,9 @@ impl HttpProxy {
     ) {
         let Some(client) = self.h1.clients.get(key) else { return };
         client.out.send.unlist();
+        if client.stage == Stage::Closing && !client.close.needs_reset {
+            cx.driver.hint_last_send(key);
+        }
         let sent = client.out.flush(cx.driver, key, self.now.mono);
         client.out.account(&mut self.io.pending);
         if let Some(payload) = sent {

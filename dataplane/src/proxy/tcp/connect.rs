@@ -40,7 +40,6 @@ impl TcpProxy {
         number: u16,
     ) {
         self.stats.accepted.add(1);
-        socket.keep_alive(crate::proxy::dead_peers::CLIENT_KEEP_ALIVE_SECONDS);
         let (peer, local) = match origin {
             Some(origin) => (Some(origin.client), Some(origin.server)),
             None => socket.addresses(),
