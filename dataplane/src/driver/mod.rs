@@ -155,6 +155,15 @@ impl Event {
     }
 }
 
+/// A short wait for several events, which ends at either limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gather {
+    /// The longest wait.
+    pub delay: Nanos,
+    /// The number of events that ends the wait early.
+    pub events: usize,
+}
+
 /// How long polling the driver ([`Driver::turn`]) may block while no event is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
@@ -328,9 +337,9 @@ pub trait Driver {
     /// been sent. A driver may then hold back the last partial segment, so that it carries the FIN.
     fn hint_last_send(&mut self, _conn: ConnKey) {}
 
-    /// Lets the next poll ([`Driver::turn`]), if it may block, collect events for `delay` instead
+    /// Lets the next poll ([`Driver::turn`]), if it may block, collect several events instead
     /// of returning with the first one. Only io_uring supports this.
-    fn gather_events(&mut self, _delay: Nanos) {}
+    fn gather_events(&mut self, _gather: Gather) {}
 
     /// Sends a payload. Returns it if the send completed immediately; otherwise `Sent` or
     /// `SendFailed` follows. No other payload may be in flight on this connection.

@@ -46,8 +46,8 @@ impl<D: Driver> EventLoop<D> {
         } else if self.must_not_park() {
             Some(Wait::Poll)
         } else {
-            if let Some(delay) = self.protocols.batching_delay(self.now.mono) {
-                self.driver.gather_events(delay);
+            if let Some(gather) = self.protocols.batching(self.now.mono) {
+                self.driver.gather_events(gather);
             }
             Some(self.rest_of_wait())
         };

@@ -24,7 +24,7 @@ use shards::time::{Nanos, Now};
 use super::lazy_protocol::LazyProtocol;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
 use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
-use crate::driver::{ConnKey, Driver, Event, RecvBuffer, Socket, Wait};
+use crate::driver::{ConnKey, Driver, Event, Gather, RecvBuffer, Socket, Wait};
 use crate::limits::LimitPort;
 use crate::net::trusted::TrustedProxies;
 use crate::peer::IncomingLink;
@@ -201,6 +201,8 @@ pub(super) struct Protocols {
     /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support. It is created
     /// when its first client connects, and also on the first shard of a sharded cache.
     resp_proxy: Option<Box<RespProxy>>,
+    /// When the shard last executed or forwarded a cache command.
+    last_command: Nanos,
     /// The channel to the node's limit service. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
 }
@@ -231,6 +233,7 @@ impl Protocols {
             resp: RespServer::new(resp, now),
             relay: None,
             resp_proxy: None,
+            last_command: Nanos(0),
             limits: None,
             tcp: tcp.map(|setup| LazyProtocol::new(TcpProxy::new(setup, now))),
             http: http.map(|setup| {
@@ -299,12 +302,14 @@ impl Protocols {
             Some(Owner::Http) => with(&mut self.http, Ok(()), |http| http.event(cx, event)),
             Some(Owner::Tcp) => with(&mut self.tcp, Ok(()), |tcp| tcp.event(cx, event)),
             Some(Owner::Relay) => {
+                self.last_command = cx.now.mono;
                 if let Some(client) = self.relay(cx.now).event(cx, conn, event) {
                     self.resp.adopt_relayed(cx, client);
                 }
                 Ok(())
             }
             Some(Owner::RespProxy) => {
+                self.last_command = cx.now.mono;
                 self.resp_proxy(cx.now).event(cx, conn, event);
                 Ok(())
             }
@@ -601,11 +606,12 @@ impl Protocols {
         http.get_mut().log(tcp.get_mut().lines());
     }
 
-    /// How long the next event loop iteration may wait for more events. Redis commands are never
-    /// delayed.
+    /// How the next event loop iteration may wait for more events. A shard that is serving cache
+    /// commands does not wait.
     #[inline]
-    pub(super) fn batching_delay(&mut self, now: Nanos) -> Option<Nanos> {
-        self.http.as_mut()?.get_mut().batching.delay(now, self.resp.requests())
+    pub(super) fn batching(&mut self, now: Nanos) -> Option<Gather> {
+        let http = self.http.as_mut()?.get_mut().batching.gather(now, self.last_command);
+        http.or(self.tcp.as_mut()?.get_mut().batching.gather(now, self.last_command))
     }
 
     /// Closes some idle backend connections, because file descriptors have run out.
@@ -640,6 +646,9 @@ impl Protocols {
 
     /// Updates the gauges at the end of an event loop iteration.
     pub(super) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
+        if self.resp.requests() > 0 {
+            self.last_command = started;
+        }
         self.resp.end_turn(started, ended);
     }
 

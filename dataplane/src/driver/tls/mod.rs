@@ -32,8 +32,8 @@ use shards::time::{Nanos, Now};
 
 use super::heap_buffers::HeapBuffers;
 use super::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
-    RetainedBuffer, Socket, Wait, Waker,
+    ConnKey, Driver, DriverKind, Event, Gather, ListenerId, PathCounts, Payload, ReceiveMode,
+    RecvBuffer, RetainedBuffer, Socket, Wait, Waker,
 };
 use crate::conn::{Pool, Table};
 use crate::telemetry::TlsStats;
@@ -400,8 +400,8 @@ impl<D: Driver> Driver for Tls<D> {
         }
     }
 
-    fn gather_events(&mut self, delay: Nanos) {
-        self.inner.gather_events(delay);
+    fn gather_events(&mut self, gather: Gather) {
+        self.inner.gather_events(gather);
     }
 
     fn send(&mut self, conn: ConnKey, payload: Payload) -> Option<Payload> {

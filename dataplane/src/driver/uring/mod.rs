@@ -38,9 +38,9 @@ use super::conn_slots::ConnSlots;
 use super::direct::DirectIo;
 use super::waker::EventFd;
 use super::{
-    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts,
-    Payload, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, ReceiveMode, RecvBuffer, RetainedBuffer,
-    Socket, Wait, Waker, clock,
+    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, Driver, DriverKind, Event, Gather, ListenerId,
+    PathCounts, Payload, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, ReceiveMode, RecvBuffer,
+    RetainedBuffer, Socket, Wait, Waker, clock,
 };
 use crate::net;
 use buffers::BufferRing;
@@ -312,8 +312,8 @@ impl Driver for Uring {
         }
     }
 
-    fn gather_events(&mut self, delay: Nanos) {
-        self.ring.gather_for = Some(delay);
+    fn gather_events(&mut self, gather: Gather) {
+        self.ring.gather = Some(gather);
     }
 
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {

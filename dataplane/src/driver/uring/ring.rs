@@ -9,17 +9,13 @@ use std::os::fd::AsRawFd;
 
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
-use shards::time::Nanos;
 
-use super::super::Wait;
+use super::super::{Gather, Wait};
 
 /// Size of the submission queue. A full queue is submitted early.
 const SUBMISSIONS: u32 = 1024;
 /// Size of the completion queue. The kernel keeps any overflow in its own list.
 const COMPLETIONS: u32 = 8192;
-/// Number of io_uring completions at which a wait to batch events ends early, since a larger batch
-/// saves nothing more.
-const FULL_BATCH: usize = 128;
 
 const EINTR: i32 = rustix::io::Errno::INTR.raw_os_error();
 const ETIME: i32 = rustix::io::Errno::TIME.raw_os_error();
@@ -28,8 +24,8 @@ const EAGAIN: i32 = rustix::io::Errno::AGAIN.raw_os_error();
 
 pub(super) struct Ring {
     ring: IoUring,
-    /// How long the next event loop iteration collects completions before it returns with any.
-    pub(super) gather_for: Option<Nanos>,
+    /// How the next event loop iteration collects completions before it returns with any.
+    pub(super) gather: Option<Gather>,
 }
 
 impl Ring {
@@ -63,7 +59,7 @@ impl Ring {
         {
             return Err(rustix::io::Errno::INVAL.into());
         }
-        Ok(Self { ring, gather_for: None })
+        Ok(Self { ring, gather: None })
     }
 
     pub(super) fn submitter(&self) -> io_uring::Submitter<'_> {
@@ -97,8 +93,10 @@ impl Ring {
 
     /// Submits, waits for a completion, and moves all available completions to `into`.
     pub(super) fn turn(&mut self, wait: Wait, into: &mut Vec<cqueue::Entry>) -> io::Result<()> {
-        if let Some(delay) = self.gather_for.take().filter(|_| wait != Wait::Poll) {
-            tolerate(self.wait_for(FULL_BATCH, delay.0))?;
+        if let Some(Gather { delay, events }) = self.gather.take().filter(|_| wait != Wait::Poll) {
+            // The queued sends complete at once, and are no new work.
+            let completions = events + self.ring.submission().len();
+            tolerate(self.wait_for(completions, delay.0))?;
             if !self.ring.completion().is_empty() {
                 into.extend(self.ring.completion());
                 return Ok(());

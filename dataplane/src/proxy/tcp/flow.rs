@@ -56,6 +56,11 @@ impl TcpProxy {
             Side::Server => &self.stats.upstream_bytes,
         };
         counter.add(len as u64);
+        if side == Side::Client {
+            relay.requested = Some(self.now.mono);
+        } else if let Some(requested) = relay.requested.take() {
+            self.batching.note_response(self.now.mono.since(requested), false);
+        }
         let credit = credit_of(self.pending);
         let (from, to) = relay.sides(side);
         from.received += len as u64;

@@ -28,6 +28,7 @@ use shards::timer_wheel::TimerWheel;
 use super::MAX_CLIENTS;
 use super::active_config::ActiveConfig;
 use super::backend::upstream_pool::UpstreamPool;
+use super::batching::Batching;
 use super::buffers::Buffers;
 use super::observe::access_writer::LineBatch;
 use super::observe::request_id::Random;
@@ -72,6 +73,7 @@ pub(crate) struct TcpProxy {
     pending: usize,
     /// Connections with something to send.
     dirty: SendList,
+    pub(crate) batching: Batching,
     /// Relay timers, keyed by client connection.
     wheel: TimerWheel<ConnKey>,
     due: Vec<ConnKey>,
@@ -98,6 +100,7 @@ impl TcpProxy {
             buffers: Buffers::default(),
             pending: 0,
             dirty: SendList::default(),
+            batching: Batching::default(),
             wheel: TimerWheel::new(now.mono.0),
             due: Vec::new(),
             stats: setup.stats,
