@@ -15,6 +15,7 @@ use support::{eventually, http};
 
 use super::{await_status, cluster, instance, try_get};
 use crate::control::control_plane::{in_role, settled, start, status, token};
+use crate::node::alerts::Scrape;
 
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -57,6 +58,8 @@ fn an_instance_follows_its_program_and_ends_with_its_lease() {
     );
     eventually("the instance is down", LIMIT, || instances(&node, "api") == ["down"]);
     assert_eq!(http::get(api.admin(), "/readyz").0, 503);
+    let scrape = Scrape::parse(&http::get(api.admin(), "/metrics").2);
+    scrape.assert_alerts(&dir, &["CorelaneSidecarNotReady"], &[]);
     let program = port.listen();
     eventually("the instance is ready", LIMIT, || instances(&node, "api") == ["ready"]);
     drop(program);

@@ -19,10 +19,10 @@ fn promtool(action: &str, file: &Path) {
 }
 
 /// The samples of a node's `/metrics`, by series.
-pub(super) struct Scrape(BTreeMap<String, f64>);
+pub(crate) struct Scrape(BTreeMap<String, f64>);
 
 impl Scrape {
-    pub(super) fn parse(page: &str) -> Self {
+    pub(crate) fn parse(page: &str) -> Self {
         let samples = page.lines().filter(|line| !line.starts_with('#'));
         let sample = |line: &str| {
             let (series, value) = line.rsplit_once(' ').expect("a sample");
@@ -37,7 +37,7 @@ impl Scrape {
 
     /// Checks which alerts fire after 20 minutes, if gauges keep their values, and counters grow
     /// by their values in each minute. An expected alert is `NAME` or `NAME/KIND`.
-    pub(super) fn assert_alerts(&self, dir: &Folder, firing: &[&str], silent: &[&str]) {
+    pub(crate) fn assert_alerts(&self, dir: &Folder, firing: &[&str], silent: &[&str]) {
         let rules = root().join("packaging/alerts.yaml");
         let text = std::fs::read_to_string(&rules).expect("the rules");
         let series = self.0.iter().filter_map(|(series, value)| {
@@ -107,6 +107,27 @@ fn the_metrics_of_real_faults_fire_their_alerts() {
     let limit = Rlimit { current: max_fds, maximum: max_fds };
     prlimit(Pid::from_raw(node.pid() as i32), Resource::Nofile, limit).expect("a lower limit");
     Scrape::of(&node).assert_alerts(&dir, &alerts, &[]);
+}
+
+#[test]
+fn the_chart_renders_its_monitoring_objects() {
+    let dir = Folder::new();
+    let mut helm = Command::new(tools::kubernetes("helm"));
+    helm.env("HOME", &dir.0).args(["template", "corelane", "--set", "mesh.enabled=true"]);
+    for object in ["serviceMonitor", "prometheusRule", "dashboard"] {
+        helm.args(["--set", &format!("monitoring.{object}.enabled=true")]);
+    }
+    helm.args(["--show-only", "templates/monitoring.yaml"]);
+    let objects = tools::must(helm.arg(root().join("packaging/helm/corelane")), LIMIT);
+    let rest = |kind: &str, field: &str| {
+        let object = objects.split("\n---").find(|it| it.contains(&format!("\nkind: {kind}\n")));
+        object.and_then(|it| it.split_once(field)).expect(kind).1
+    };
+    assert!(rest("ServiceMonitor", "endpoints:").contains("port: metrics"));
+    assert!(rest("PodMonitor", "relabelings:").contains(":15020"));
+    promtool("check", &dir.write("rules.yaml", rest("PrometheusRule", "\nspec:")));
+    let dashboard: Value = serde_json::from_str(rest("ConfigMap", ".json: |")).expect("JSON");
+    assert_eq!(dashboard["uid"], "corelane");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests of the process as a whole: startup, logs, metrics, stored data and the manual.
 
-mod alerts;
+pub(crate) mod alerts;
 pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;
