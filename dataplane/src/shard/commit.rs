@@ -40,6 +40,8 @@ use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
+/// Size of freed journal buffers from which the heap is trimmed.
+const MIN_TRIMMED_BYTES: usize = 2 << 20;
 /// How long new Redis clients are held back at startup while keys load from disk. A node with few
 /// keys is ready within 0.1 s, and scripts that only wait for its port to open expect it to serve.
 const LOADING_GRACE: Nanos = Nanos::SECOND;
@@ -186,10 +188,8 @@ impl Commit {
 
     /// Shortens the shard's sleep `wait` as far as loading, the journal or a snapshot require.
     pub(super) fn wait(&self, wait: Wait, now: Now) -> Wait {
-        let wait = match self.again {
-            Some(at) => wait.at_most(at.since(now.mono).0),
-            None => wait,
-        };
+        let deadlines = [self.again, self.port.as_ref().and_then(JournalPort::spares_expire)];
+        let wait = deadlines.iter().flatten().fold(wait, |it, at| it.at_most(at.since(now.mono).0));
         let member = self.member.as_ref().filter(|_| self.loading.is_none());
         let wait = member.map_or(wait, |member| member.wait(wait));
         match self.snapshot {
@@ -347,6 +347,10 @@ impl<D: Driver> EventLoop<D> {
         let Some(port) = &mut self.commit.port else { return };
         if let Some(recorder) = &mut self.shard.store.recorder {
             port.take_back(recorder);
+        }
+        let recorder = self.shard.store.recorder.as_deref_mut();
+        if port.free_spare_buffers(recorder, self.now.mono) >= MIN_TRIMMED_BYTES {
+            self.shard.stats.heap_trim_requests.add(1);
         }
         let needs_sync =
             self.commit.member.as_ref().is_some_and(|member| member.slots.needs_sync());

@@ -35,6 +35,10 @@ const MAX_SEND_DELAY: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
 /// Unwritten bytes per node above which writes are paused: about a second of an average disk, so
 /// that one slow sync stalls no client.
 const MAX_BACKLOG_BYTES: u64 = 64 << 20;
+/// Unwritten bytes per node that count as a burst of writes, after which a shard has spare buffers.
+const BURST_BYTES: u64 = 512 << 10;
+/// Time without a burst after which a shard frees its spare buffers, which can hold 8 MiB.
+const SPARE_BUFFER_TIMEOUT: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 /// Whether the journal accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,6 +206,8 @@ pub struct JournalPort {
     counted: u64,
     /// The setting last reported to the journal writer thread: whether replies wait for durability.
     always: Option<bool>,
+    /// The time at which [`JournalPort::free_spare_buffers`] frees the buffers of the last burst.
+    spares_expire: Option<Nanos>,
 }
 
 impl std::fmt::Debug for JournalPort {
@@ -228,6 +234,7 @@ impl JournalPort {
             waiting_since: None,
             counted: 0,
             always: None,
+            spares_expire: None,
         }
     }
 
@@ -255,6 +262,37 @@ impl JournalPort {
         }
     }
 
+    /// Frees the empty buffers once a burst of writes is over, and returns their size. A shard that
+    /// has given up its keys in an upgrade has no `recorder`.
+    #[inline]
+    pub fn free_spare_buffers(&mut self, mut recorder: Option<&mut Recorder>, now: Nanos) -> usize {
+        if self.spares_expire.take_if(|at| *at <= now).is_none() || self.note_burst(now) {
+            return 0;
+        }
+        let mut bytes = 0;
+        while let Some(mut blank) = self.blanks.pop().or_else(|| self.back.pop()) {
+            if let Some(recorder) = &mut recorder {
+                recorder.take_returned(&mut blank);
+            }
+            bytes += blank.records().capacity();
+        }
+        bytes
+    }
+
+    /// The time at which [`JournalPort::free_spare_buffers`] has work to do.
+    pub fn spares_expire(&self) -> Option<Nanos> {
+        self.spares_expire
+    }
+
+    /// Keeps the spare buffers for longer if there is a burst of writes, and returns whether so.
+    fn note_burst(&mut self, now: Nanos) -> bool {
+        let is_burst = self.shared.waiting_bytes.load(Ordering::Relaxed) > BURST_BYTES;
+        if is_burst {
+            self.spares_expire = Some(now.after(SPARE_BUFFER_TIMEOUT));
+        }
+        is_burst
+    }
+
     /// Ends the current batch; call this before sending the replies of an event loop iteration.
     /// Sends batches immediately if `urgent`, and otherwise accumulates several iterations. Returns
     /// the deadline by which it must be called again, even without new changes.
@@ -268,6 +306,7 @@ impl JournalPort {
             return Some(due);
         }
         self.count_waiting(recorder);
+        self.note_burst(now);
         if self.to.is_full() {
             return Some(now.after(Nanos::MILLISECOND));
         }

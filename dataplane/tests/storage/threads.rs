@@ -194,6 +194,25 @@ fn put(port: &mut JournalPort, recorder: &mut Recorder, len: usize) {
 }
 
 #[test]
+fn spare_buffers_are_freed_after_a_burst() {
+    let disk = SimDisk::new(1);
+    let (mut port, handle, thread) = simulated(&disk);
+    let mut recorder = Recorder::new(ShardId(0));
+    put(&mut port, &mut recorder, 10);
+    assert_eq!(port.spares_expire(), None);
+    put(&mut port, &mut recorder, 600 << 10);
+    let at = port.spares_expire().expect("a burst");
+    handle.sync().expect("all is well");
+    put(&mut port, &mut recorder, 100_000);
+    handle.sync().expect("all is well");
+    assert_eq!(port.free_spare_buffers(Some(&mut recorder), Nanos(at.0 - 1)), 0);
+    assert!(port.free_spare_buffers(None, at) >= 100_000);
+    assert_eq!(port.spares_expire(), None);
+    handle.close();
+    thread.join().expect("the log thread");
+}
+
+#[test]
 fn a_failed_sync_stops_the_journal_permanently() {
     let disk = SimDisk::new(1);
     let (mut port, handle, thread) = simulated(&disk);
