@@ -2,7 +2,8 @@
 //!
 //! Lua's collector frees thousands of blocks at once, far more than the fast path of `malloc`
 //! keeps. The cache stands in front of mlua's allocator, which enforces the memory limit. Cached
-//! blocks count as used there, so they are returned before an allocation fails.
+//! blocks count as used there, so they are returned before an allocation fails. `lua_patches.h`
+//! hides the cache from mlua.
 //!
 //! Unsafe because it implements `lua_Alloc`, and links free blocks through their first bytes.
 #![allow(unsafe_code)]
@@ -16,66 +17,53 @@ use mlua::{Lua, ffi, lua_State};
 const MAX_BLOCK_BYTES: usize = 320;
 /// Maximum total size of the cached blocks: the garbage of one collection of a small state.
 const MAX_BYTES: usize = 256 << 10;
+/// Added to the address of the lists in the allocator's user data; see `lua_patches.h`.
+const CACHE_MARK: usize = 1;
 
 /// The block cache of one Lua state, which uses it until it is dropped.
 pub(super) struct BlockCache {
     /// Keeps `state` open.
-    lua: Lua,
+    _lua: Lua,
     state: *mut lua_State,
     /// Owned. A raw pointer, because Lua has a copy of it.
     lists: *mut FreeLists,
 }
 
+/// `lua_patches.h` reads the first two fields.
+#[repr(C)]
 struct FreeLists {
+    /// mlua's allocator, from which all blocks come.
+    inner: ffi::lua_Alloc,
+    inner_data: *mut c_void,
     /// The first free block of each size, or null.
     heads: [*mut c_void; MAX_BLOCK_BYTES + 1],
     bytes: usize,
-    /// mlua's allocator and its user data, from which all blocks come.
-    inner: (ffi::lua_Alloc, *mut c_void),
 }
 
 impl BlockCache {
     /// Puts a cache in front of the allocator of `lua`, on which no function may be running.
     pub(super) fn install(lua: &Lua) -> mlua::Result<Self> {
-        let (mut state, mut data) = (ptr::null_mut(), ptr::null_mut());
+        let (mut state, mut inner_data) = (ptr::null_mut(), ptr::null_mut());
         // SAFETY: the closure leaves the stack alone, and sees the main thread.
         unsafe { lua.exec_raw::<()>((), |main| state = main) }?;
         // SAFETY: the state is open.
-        let inner = (unsafe { ffi::lua_getallocf(state, &mut data) }, data);
+        let inner = unsafe { ffi::lua_getallocf(state, &mut inner_data) };
         let heads = [ptr::null_mut(); MAX_BLOCK_BYTES + 1];
-        let lists = Box::into_raw(Box::new(FreeLists { heads, bytes: 0, inner }));
-        let cache = Self { lua: lua.clone(), state, lists };
-        cache.set_enabled(true);
-        Ok(cache)
-    }
-
-    /// Runs `action` without the cache. mlua can set the memory limit, and exceed it for its own
-    /// calls, only while its allocator is in place.
-    pub(super) fn bypass<T>(&self, action: impl FnOnce(&Lua) -> T) -> T {
-        self.set_enabled(false);
-        let outcome = action(&self.lua);
-        self.set_enabled(true);
-        outcome
-    }
-
-    fn set_enabled(&self, is_enabled: bool) {
-        // SAFETY: the state is open, the lists outlive their use, and either allocator can free
-        // the blocks of the other.
-        unsafe {
-            let (function, data) = match is_enabled {
-                true => (allocate as ffi::lua_Alloc, self.lists.cast()),
-                false => (*self.lists).inner,
-            };
-            ffi::lua_setallocf(self.state, function, data);
-        }
+        let lists = Box::into_raw(Box::new(FreeLists { inner, inner_data, heads, bytes: 0 }));
+        // SAFETY: the lists outlive their use, and either allocator can free the other's blocks.
+        unsafe { ffi::lua_setallocf(state, allocate, lists.byte_add(CACHE_MARK).cast()) };
+        Ok(Self { _lua: lua.clone(), state, lists })
     }
 }
 
 impl Drop for BlockCache {
     fn drop(&mut self) {
-        self.set_enabled(false);
-        // SAFETY: from a box, which Lua no longer uses.
-        unsafe { Box::from_raw(self.lists) }.release_all();
+        // SAFETY: the state is open, and stops using the lists, which come from a box.
+        unsafe {
+            let mut lists = Box::from_raw(self.lists);
+            ffi::lua_setallocf(self.state, lists.inner, lists.inner_data);
+            lists.release_all();
+        }
     }
 }
 
@@ -83,7 +71,7 @@ impl FreeLists {
     /// Returns all cached blocks to mlua's allocator.
     #[cold]
     fn release_all(&mut self) {
-        let (inner, data) = self.inner;
+        let (inner, data) = (self.inner, self.inner_data);
         for (size, head) in self.heads.iter_mut().enumerate() {
             while !head.is_null() {
                 // SAFETY: a listed block has `size` bytes from `inner`, and begins with its link.
@@ -108,7 +96,7 @@ unsafe extern "C" fn allocate(
     // SAFETY: only this state's thread uses the lists. Lua passes the true size of a block, which
     // is 0 for null, and blocks are aligned for a pointer.
     unsafe {
-        let lists = &mut *lists.cast::<FreeLists>();
+        let lists = &mut *lists.byte_sub(CACHE_MARK).cast::<FreeLists>();
         if new == 0 && is_cached(old) && lists.bytes < MAX_BYTES && !block.is_null() {
             block.cast::<*mut c_void>().write(std::mem::replace(&mut lists.heads[old], block));
             lists.bytes += old;
@@ -125,7 +113,7 @@ unsafe extern "C" fn allocate(
                 lists.release_all(); // the cache is full of sizes that are no longer in demand
             }
         }
-        let (inner, data) = lists.inner;
+        let (inner, data) = (lists.inner, lists.inner_data);
         let resized = inner(data, block, old, new);
         if resized.is_null() && new > 0 && lists.bytes > 0 {
             lists.release_all();
@@ -147,9 +135,8 @@ mod tests {
         lua.load(garbage).exec().unwrap();
         // SAFETY: no Lua code is running.
         assert!(unsafe { (*cache.lists).bytes } > MAX_BYTES / 2);
-        let limit = lua.used_memory() + MAX_BYTES / 2;
-        cache.bypass(|lua| lua.set_memory_limit(limit)).unwrap();
+        lua.set_memory_limit(lua.used_memory()).unwrap();
         assert!(lua.create_string(vec![0; MAX_BYTES / 4]).is_ok());
-        assert!(lua.create_string(vec![1; MAX_BYTES]).is_err());
+        assert!(lua.create_string(vec![1; 2 * MAX_BYTES]).is_err());
     }
 }

@@ -68,3 +68,34 @@ static void format_number(char *text, LUA_NUMBER number) {
 #define lua_number2str format_number
 
 #endif
+
+/*
+ * Hides the cache of block_cache.rs from mlua, which manages the memory limit only while it sees its
+ * own allocator. The lowest bit of the user data marks a cache, which begins with that allocator.
+ */
+
+#if defined(lapi_c)
+
+struct inner_allocator {
+  lua_Alloc function;
+  void *data;
+};
+
+LUA_API lua_Alloc lua_getallocf_outer(lua_State *L, void **data);
+
+LUA_API lua_Alloc lua_getallocf(lua_State *L, void **data) {
+  struct inner_allocator found;
+  found.function = lua_getallocf_outer(L, &found.data);
+  if ((size_t)found.data & 1) {
+    found = *(struct inner_allocator *)((char *)found.data - 1);
+  }
+  if (data != NULL) {
+    *data = found.data;
+  }
+  return found.function;
+}
+
+/* Renames Lua's own definition, which follows in lapi.c. */
+#define lua_getallocf lua_getallocf_outer
+
+#endif

@@ -35,7 +35,7 @@ pub(super) struct Registered {
 /// A sandboxed Lua state and its cache of compiled scripts.
 pub(super) struct State {
     lua: Lua,
-    blocks: BlockCache,
+    _blocks: BlockCache,
     /// The Lua function through which scripts are run: it takes a compiled script, calls it, and
     /// encodes its result.
     runner: Function,
@@ -74,7 +74,7 @@ impl State {
         // SAFETY: a function that expects another one as its argument.
         let runner = unsafe { lua.create_c_function(api::run) }?;
         lua.set_memory_limit(DEFAULT_MEMORY_LIMIT)?;
-        let blocks = BlockCache::install(&lua)?;
+        let _blocks = BlockCache::install(&lua)?;
         let compiled = HashMap::default();
         let registered = Registered { globals, describe };
         // SAFETY: a function that expects another one and its arguments.
@@ -82,7 +82,7 @@ impl State {
         let libraries = HashMap::default();
         let state = Self {
             lua,
-            blocks,
+            _blocks,
             runner,
             environment,
             compiled,
@@ -160,16 +160,14 @@ impl State {
     /// there.
     pub(super) fn run(&mut self, script: &Script, max_memory: usize) -> Result<(), String> {
         let function = self.function(script)?;
-        let limited = self.blocks.bypass(|lua| lua.set_memory_limit(max_memory));
-        let done = limited.and_then(|_| self.runner.call::<()>(function));
-        let restored = self.blocks.bypass(|lua| {
-            if lua.used_memory() > KEPT_BYTES {
-                // Cannot fail: scripts cannot define finalizers.
-                let _ = lua.gc_collect();
-            }
-            lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop)
-        });
-        let done = done.and(restored);
+        let done =
+            self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
+
+        if self.lua.used_memory() > KEPT_BYTES {
+            // Cannot fail: scripts cannot define finalizers.
+            let _ = self.lua.gc_collect();
+        }
+        let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
         done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
     }
 }
