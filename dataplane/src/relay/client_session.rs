@@ -6,6 +6,29 @@ use shards::command::{Args, CommandSpec, Flags, Group, lookup, resolve};
 /// Maximum total size of the commands that the replica's session must repeat.
 const MAX_SETUP_BYTES: usize = 4 << 10;
 
+/// Commands that the primary serves with one reply, whatever their group and flags suggest.
+const SINGLE_REPLY_COMMANDS: &[&str] = &[
+    "ping",
+    "echo",
+    "info",
+    "role",
+    "time",
+    "dbsize",
+    "wait",
+    "publish",
+    "spublish",
+    "touch",
+    "sentinel",
+    "config|get",
+    "memory|usage",
+    "acl|whoami",
+    "client|id",
+    "client|info",
+    "client|getname",
+    "client|setname",
+    "client|setinfo",
+];
+
 /// How the relay treats a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
@@ -33,6 +56,13 @@ pub(super) struct ClientSession {
 /// The command of a request, if the name is known.
 pub(super) fn command_of(args: &Args<'_>) -> Option<&'static CommandSpec> {
     lookup(args.get(0)?).map(|spec| resolve(spec, args))
+}
+
+/// Whether a command may change keys.
+pub(super) fn may_write(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::WRITE)
+        || spec.name == "exec"
+        || spec.group == Group::Scripting && !spec.flags.has(Flags::READONLY)
 }
 
 impl ClientSession {
@@ -75,19 +105,11 @@ impl ClientSession {
 }
 
 fn kind_of(spec: &CommandSpec) -> RequestKind {
-    let is_plain = matches!(
-        spec.name,
-        "ping" | "echo" | "info" | "role" | "time" | "dbsize" | "wait" | "publish" | "spublish"
-    ) || matches!(
-        spec.name,
-        "touch" | "sentinel" | "config|get" | "memory|usage" | "acl|whoami"
-    ) || matches!(
-        spec.name.strip_prefix("client|"),
-        Some("id" | "info" | "getname" | "setname" | "setinfo")
-    ) || spec.name.starts_with("command");
+    let has_single_reply =
+        SINGLE_REPLY_COMMANDS.contains(&spec.name) || spec.name.starts_with("command");
     match spec.group {
         // A container is what remains of an unknown subcommand, with which clients probe.
-        _ if is_plain || spec.flags.has(Flags::CONTAINER) => RequestKind::Command,
+        _ if has_single_reply || spec.flags.has(Flags::CONTAINER) => RequestKind::Command,
         Group::Scripting | Group::Transactions | Group::Limits | Group::Cluster => {
             RequestKind::Command
         }

@@ -1,7 +1,7 @@
 //! Divides a relayed client's requests after READONLY: reads go to this node's replica, and all other
 //! commands to the primary. No I/O.
 //!
-//! Only one of the two servers has requests at a time, so they take effect in order:
+//! Only one of the two servers has requests at a time, so they run in order:
 //!
 //! - While the primary owes a reply, reads go to the primary, too. So no request waits for the
 //!   primary, whose replies stop when the client does not read.
@@ -13,12 +13,12 @@ use std::collections::VecDeque;
 use shards::command::{Args, CommandSpec, Span};
 
 use super::ACCEPTED;
-use super::client_session::{ClientSession, RequestKind, command_of};
+use super::client_session::{ClientSession, RequestKind, command_of, may_write};
 use crate::resp::{Parser, ParserLimits, ReplyCounter, ReplyScanner, Step};
 
 /// Number of requests after which a client that has not sent READONLY is no longer parsed.
 const MAX_REQUESTS_BEFORE_READONLY: u64 = 1_024;
-/// Maximum number of one client's reads on the replica. It bounds the replies that are buffered.
+/// Maximum number of one client's reads on the replica.
 const MAX_REPLICA_READS: usize = 128;
 /// Size of an argument or an incomplete request that ends the splitter.
 pub(super) const MAX_REQUEST_BYTES: usize = 64 << 10;
@@ -52,14 +52,16 @@ pub(super) fn discard_front(buffer: &mut Vec<u8>, len: usize) {
 struct PrimaryRequests {
     counter: ReplyCounter,
     sent: u64,
-    answered: u64,
+    replied: u64,
     /// The numbers of the session changes that have no reply yet.
     unconfirmed: VecDeque<u64>,
+    /// The number of requests up to the last one that may change keys.
+    writes_end: u64,
 }
 
 impl PrimaryRequests {
     fn is_idle(&self) -> bool {
-        self.answered == self.sent && self.counter.is_between_replies()
+        self.replied == self.sent && self.counter.is_between_replies()
     }
 }
 
@@ -114,8 +116,18 @@ impl ReadSplitter {
         !self.replica.reads.is_empty() && self.input.len() > MAX_REQUEST_BYTES
     }
 
+    /// Whether the primary owes the reply to a command that may change keys.
+    pub(super) fn awaits_write(&self) -> bool {
+        self.primary.replied < self.primary.writes_end
+    }
+
+    /// The size so far of the reply that the replica is sending; `None` if it owes no reply.
+    pub(super) fn partial_reply_bytes(&self) -> Option<usize> {
+        (!self.replica.reads.is_empty()).then_some(self.replica.partial.len())
+    }
+
     /// Returns the bytes for the primary, which gets all further requests. They include the reads
-    /// that the replica has not answered.
+    /// that the replica has not replied to.
     pub(super) fn finish(&self) -> &[u8] {
         &self.input[self.forwarded..]
     }
@@ -132,13 +144,13 @@ impl ReadSplitter {
     /// Counts the replies in bytes of the primary, which the caller passes to the client.
     pub(super) fn observe_primary(&mut self, bytes: &[u8]) {
         self.has_ended |= self.primary.is_idle();
-        let PrimaryRequests { counter, answered, unconfirmed, .. } = &mut self.primary;
+        let PrimaryRequests { counter, replied, unconfirmed, .. } = &mut self.primary;
         let counted = counter.advance(bytes, |type_byte| {
-            let is_change = unconfirmed.front() == Some(&*answered);
+            let is_change = unconfirmed.front() == Some(&*replied);
             if is_change {
                 unconfirmed.pop_front();
             }
-            *answered += 1;
+            *replied += 1;
             self.has_ended |= type_byte == b'>' || is_change && matches!(type_byte, b'-' | b'!');
         });
         self.has_ended |= counted.is_err();
@@ -155,7 +167,7 @@ impl ReadSplitter {
             bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(ReplicaRejection)?;
         }
         replica.partial.extend_from_slice(bytes);
-        let (mut start, mut answered_bytes) = (0, 0);
+        let (mut start, mut replied_bytes) = (0, 0);
         let outcome = loop {
             let reply = match replica.scanner.advance(&replica.partial[start..]) {
                 Ok(Some(len)) => &replica.partial[start..start + len],
@@ -171,13 +183,13 @@ impl ReadSplitter {
                 replica.setup_replies -= 1;
             } else if reply[0] != b'>' {
                 let Some(len) = replica.reads.pop_front() else { break Err(ReplicaRejection) };
-                answered_bytes += len;
+                replied_bytes += len;
                 out.client.extend_from_slice(reply);
             }
         };
-        replica.read_bytes -= answered_bytes;
+        replica.read_bytes -= replied_bytes;
         discard_front(&mut replica.partial, start);
-        discard_front(&mut self.input, answered_bytes);
+        discard_front(&mut self.input, replied_bytes);
         outcome
     }
 
@@ -245,6 +257,9 @@ impl ReadSplitter {
         }
         // A blank line has no reply.
         self.primary.sent += u64::from(!self.spans.is_empty());
+        if spec.is_some_and(may_write) {
+            self.primary.writes_end = self.primary.sent;
+        }
         self.has_ended |= kind == RequestKind::Opaque
             || self.primary.unconfirmed.len() > MAX_UNCONFIRMED
             || !self.session.is_readonly && self.primary.sent >= MAX_REQUESTS_BEFORE_READONLY;

@@ -1,7 +1,10 @@
 //! The connections of a relayed client whose reads may go to this node's replica: its own, the link
 //! to the primary, and a local link to the Redis server.
 
-use shards::replication::millis;
+use std::sync::atomic::Ordering;
+
+use shards::replica_map::Acknowledge;
+use shards::replication::{ShardReplica, millis};
 use shards::time::Nanos;
 
 use super::pipe::Pipe;
@@ -11,9 +14,11 @@ use crate::conn::Keyed;
 use crate::driver::{ConnKey, Driver, Event};
 use crate::shard::{Context, Owner};
 
-/// Size of a client's unsent replies above which its reads go to the primary, whose output limits
-/// then apply.
-const MAX_UNSENT_BYTES: usize = 1 << 20;
+/// Size of a client's buffered replies above which the primary takes over its reads. The link to the
+/// primary can be paused, so that its output limits apply.
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
+/// How long a replica can lack an acknowledged write with `acknowledge: primary`, with a margin.
+const MAX_REPLICA_LAG: Nanos = millis(1_000);
 /// How long a client's reads go to the primary after the replica has failed to serve one.
 const RETRY_DELAY: Nanos = millis(1_000);
 /// Interval of the blank lines that keep the primary's `timeout` from closing a client which only
@@ -28,6 +33,8 @@ pub(super) struct SplitClient {
     splitter: ReadSplitter,
     /// The time from which the replica may be used again.
     retry_at: Nanos,
+    /// The time from which a lagging replica, too, has the client's own writes.
+    writes_replicated_at: Nanos,
     next_keep_alive: Nanos,
     is_paused: bool,
 }
@@ -46,15 +53,23 @@ impl SplitClient {
             replica: None,
             splitter: ReadSplitter::default(),
             retry_at: Nanos(0),
+            writes_replicated_at: Nanos(0),
             next_keep_alive: Nanos(0),
             is_paused: false,
         })
     }
+
+    /// Whether `replica` is in sync, and has all writes of this client.
+    fn may_read_from(&self, replica: &ShardReplica, now: Nanos) -> bool {
+        let is_current = replica.upstream.acknowledge == Acknowledge::Replicas;
+        replica.gate.is_in_sync.load(Ordering::Acquire)
+            && (is_current || now >= self.writes_replicated_at)
+    }
 }
 
 impl Relay {
-    /// Shows an event of the connection `from` to its split client, if it has one. Returns whether
-    /// that has consumed the event.
+    /// Passes an event of the connection `from` to its split client, if it has one. Returns whether
+    /// the event was consumed.
     pub(super) fn split_event<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -78,7 +93,12 @@ impl Relay {
         let mut is_closed = false;
         match bytes {
             Some(bytes) if from == client.key => client.splitter.receive_requests(bytes),
-            Some(bytes) if !is_replica => client.splitter.observe_primary(bytes),
+            Some(bytes) if !is_replica => {
+                if client.splitter.awaits_write() {
+                    client.writes_replicated_at = cx.now.mono.after(MAX_REPLICA_LAG);
+                }
+                client.splitter.observe_primary(bytes);
+            }
             Some(bytes) if client.splitter.receive_from_replica(bytes, &mut out).is_ok() => {}
             _ if is_replica => self.abandon_replica(cx, &mut client),
             _ => is_closed = true,
@@ -106,9 +126,14 @@ impl Relay {
         out: &mut SplitOutput,
     ) {
         self.queue(client.key, &out.client);
+        let unsent = self.pipe(client.key).map_or(0, |pipe| pipe.unsent());
+        if client.splitter.partial_reply_bytes().is_some_and(|it| unsent + it > MAX_BUFFERED_BYTES)
+        {
+            self.abandon_replica(cx, client);
+        }
         let may_use_replica = cx.now.mono >= client.retry_at
-            && cx.is_in_sync_replica()
-            && self.pipe(client.key).is_some_and(|pipe| pipe.unsent() <= MAX_UNSENT_BYTES);
+            && unsent <= MAX_BUFFERED_BYTES
+            && cx.shard.replica.as_deref().is_some_and(|it| client.may_read_from(it, cx.now.mono));
         client.splitter.advance(may_use_replica, out);
         if !out.replica.is_empty() {
             client.replica = client.replica.or_else(|| self.open_replica_link(cx, client.key));
@@ -174,7 +199,7 @@ impl Relay {
         }
     }
 
-    /// Gives the primary a client's unanswered requests. The client must have been taken out of
+    /// Gives the primary a client's pending requests. The client must have been taken out of
     /// `split_clients`, so that its further bytes are passed on unparsed.
     pub(super) fn end_split<D: Driver>(
         &mut self,

@@ -49,6 +49,7 @@ pub(super) fn upstream(session: &Session, endpoints: &KnownEndpoints) -> Option<
         serving,
         primary: endpoints.of(primary).cloned().unwrap_or_default(),
         stripes: index.map_or(StripeSet::EMPTY, |index| map.owned_by(index)),
+        acknowledge: map.spec.acknowledge,
         progress: session.replicator.progress(),
     })
 }

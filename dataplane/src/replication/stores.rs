@@ -319,7 +319,7 @@ impl Stores {
     /// Whether the shards have already been sent the primary, the hash slots and the in-sync status
     /// in `upstream`.
     pub(super) fn has_upstream(&self, upstream: Option<&Upstream>) -> bool {
-        let key = |it: &Upstream| (it.serving, it.stripes, it.progress.is_in_sync);
+        let key = |it: &Upstream| (it.serving, it.stripes, it.acknowledge, it.progress.is_in_sync);
         self.directive.upstream.as_ref().map(|(it, _)| key(it)) == upstream.map(key)
     }
 

@@ -136,11 +136,6 @@ impl<D: Driver> Context<'_, D> {
         self.route().is_here() || is_direct && self.shard.replica.is_some()
     }
 
-    /// Whether this shard serves reads as a replica that is in sync.
-    pub(crate) fn is_in_sync_replica(&self) -> bool {
-        self.shard.replica.as_ref().is_some_and(|it| it.gate.is_in_sync.load(Ordering::Acquire))
-    }
-
     /// Makes this node serve reads whenever it is a replica, although it may have no direct port.
     pub(crate) fn request_replica_reads(&self) {
         let Some(shared) = self.commit.member.as_ref().map(|it| &it.port.shared) else { return };

@@ -164,6 +164,8 @@ pub struct Upstream {
     pub primary: Arc<Endpoint>,
     /// The slots that this node's replica set owns.
     pub stripes: StripeSet,
+    /// The acknowledgement mode (`spec.cluster.acknowledge`).
+    pub acknowledge: Acknowledge,
     /// This replica's own replication state.
     pub progress: Progress,
 }

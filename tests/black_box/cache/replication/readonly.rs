@@ -42,14 +42,30 @@ fn check_long_pipeline(replica: &Node) {
         let before = local_reads(replica);
         client.call("GET long").text() == value && local_reads(replica) > before
     });
-    client.send(&[get.repeat(400), append.repeat(400)].concat());
-    assert!(client.replies(400).iter().all(|reply| reply.text() == value));
+    let before = local_reads(replica);
+    client.send(&[get.repeat(1_000), append.repeat(400)].concat());
+    assert!(local_reads(replica) < before + 800, "the primary takes over from a full buffer");
+    assert!(client.replies(1_000).iter().all(|reply| reply.text() == value));
     assert_eq!(client.replies(400)[399].int(), 1 + 400 * 50_000);
 
     // A client that closes its sending side still gets its replies.
     client.send(b"STRLEN long\r\n");
     client.stream.shutdown(std::net::Shutdown::Write).expect("a connected socket");
     assert_eq!(client.until_closed(), b":50000\r\n");
+}
+
+/// Checks that a client sees its own writes although the replica may lag.
+fn check_own_writes(replica: &Node) {
+    let mut client = Client::connect(replica.resp);
+    assert_eq!(client.call("READONLY"), Value::ok());
+    for _ in 0..200 {
+        let written = client.call("INCR own").int();
+        assert_eq!(client.call("GET own").text(), written.to_string());
+    }
+    let before = local_reads(replica);
+    eventually("reads return to the replica", SOON, || {
+        !client.call("GET own").is_error() && local_reads(replica) > before
+    });
 }
 
 #[test]
@@ -61,5 +77,7 @@ fn a_replica_serves_the_reads_of_a_relayed_client_after_readonly() {
             (1..3).for_each(|n| check_session(cluster.node((primary + n) % 3)));
             check_long_pipeline(cluster.node((primary + 1) % 3));
         });
+        cluster.replicate("acknowledge: primary");
+        cluster.undisturbed(|primary| check_own_writes(cluster.node((primary + 1) % 3)));
     });
 }
