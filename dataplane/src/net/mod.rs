@@ -17,8 +17,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
-/// Idle time before the first keep-alive probe to a client of the proxies.
-pub(crate) const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
+/// Idle time before the first keep-alive probe on an accepted connection. Connections inherit it
+/// from their listener, which saves four system calls each.
+pub const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
 /// Idle time before the first keep-alive probe on an outbound connection.
 pub(crate) const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
 /// Bind attempts while the port is in use. The kernel frees an io_uring's listener shortly after
@@ -26,7 +27,7 @@ pub(crate) const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
 const BIND_TRIES: u32 = 20;
 const BIND_PAUSE: std::time::Duration = std::time::Duration::from_millis(25);
 
-/// Binds and listens. Accepted connections inherit TCP_NODELAY.
+/// Binds and listens. Accepted connections inherit TCP_NODELAY and keep-alive.
 ///
 /// # Errors
 /// A one-line message for the operator, if the address cannot be bound.
@@ -69,6 +70,7 @@ fn try_listen(address: SocketAddr, separate: bool) -> io::Result<OwnedFd> {
     }
     bind(&fd, &address)?;
     sockopt::set_tcp_nodelay(&fd, true)?;
+    keep_alive(fd.as_fd(), CLIENT_KEEP_ALIVE_SECONDS);
     listen(&fd, BACKLOG)?;
     Ok(fd)
 }
@@ -116,9 +118,10 @@ fn explain(address: SocketAddr, error: &io::Error) -> String {
     }
 }
 
-/// Sets the keep-alive probes of a connection, or those that a listener's connections inherit.
+/// Sets the idle time before a socket's keep-alive probes. 0 disables them.
 pub fn keep_alive(fd: BorrowedFd<'_>, seconds: u32) {
     if seconds == 0 {
+        let _ = sockopt::set_socket_keepalive(fd, false);
         return;
     }
     let idle = std::time::Duration::from_secs(seconds.into());

@@ -27,7 +27,16 @@ const WAKE_UP_BATCH: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Batching {
     period: Period,
-    gather: Option<Gather>,
+    /// `None` if the last period had no response.
+    last_period: Option<Limits>,
+}
+
+/// How long one proxy's recent traffic lets the shard wait.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    delay: Nanos,
+    /// The batch size, if the proxy had enough responses to gain from waiting.
+    events: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -47,27 +56,43 @@ impl Batching {
         self.period.response_nanos += duration.min(MAX_SAMPLE).0;
     }
 
-    /// How to wait for more events. `None` if batching would not help, or if the shard's
-    /// `last_command` of the cache is recent, since those take far less time than the delay.
+    /// Ends the measurement period if it is over.
     #[inline]
-    pub(crate) fn gather(&mut self, now: Nanos, last_command: Nanos) -> Option<Gather> {
+    fn advance(&mut self, now: Nanos) {
         if self.period.start.after(PERIOD) <= now {
-            self.gather = self.period.gather(now);
+            self.last_period = self.period.limits(now);
             self.period = Period { start: now, ..Period::default() };
         }
-        self.gather.filter(|_| last_command.after(PERIOD) <= now)
     }
 }
 
+/// How a shard with these two proxies may wait for more events.
+///
+/// The proxy with the faster backends limits the delay. There is none for a period after the shard's
+/// `last_command` to the cache, since a command takes far less time than the delay.
+#[inline]
+pub(crate) fn gather(
+    mut proxies: [&mut Batching; 2],
+    now: Nanos,
+    last_command: Nanos,
+) -> Option<Gather> {
+    proxies.iter_mut().for_each(|proxy| proxy.advance(now));
+    let limits = || proxies.iter().filter_map(|proxy| proxy.last_period);
+    let events = limits().filter_map(|limits| limits.events).max()?;
+    let delay = limits().map(|limits| limits.delay).min()?;
+    (last_command.after(PERIOD) <= now).then_some(Gather { delay, events })
+}
+
 impl Period {
-    fn gather(&self, end: Nanos) -> Option<Gather> {
+    fn limits(&self, end: Nanos) -> Option<Limits> {
         let mean = self.response_nanos.checked_div(self.responses)?;
         let delay = Nanos(mean / RESPONSE_TIME_DIVISOR).min(MAX_DELAY);
-        let pays = |responses: u64| {
+        let are_enough = |responses: u64| {
             responses * delay.0 / end.since(self.start).0 >= MIN_RESPONSES_PER_DELAY
         };
-        let events = if pays(self.http2_responses) { SHARED_SEND_BATCH } else { WAKE_UP_BATCH };
-        pays(self.responses).then_some(Gather { delay, events })
+        let events =
+            if are_enough(self.http2_responses) { SHARED_SEND_BATCH } else { WAKE_UP_BATCH };
+        Some(Limits { delay, events: are_enough(self.responses).then_some(events) })
     }
 }
 
@@ -75,24 +100,33 @@ impl Period {
 mod tests {
     use super::*;
 
-    /// The delay in microseconds and the batch size, after one period with these responses and a
-    /// cache command at the time `command`.
-    fn after(responses: u64, micros: u64, is_http2: bool, command: u64) -> Option<(u64, usize)> {
+    fn proxy(responses: u64, micros: u64, is_http2: bool) -> Batching {
         let mut batching = Batching::default();
         (0..responses).for_each(|_| batching.note_response(Nanos(micros * 1_000), is_http2));
-        let gather = batching.gather(PERIOD, Nanos(command));
-        assert_eq!(batching.gather(PERIOD.after(PERIOD), Nanos(0)), None, "the traffic has ended");
-        gather.map(|gather| (gather.delay.0 / 1_000, gather.events))
+        batching
+    }
+
+    /// The delay in microseconds and the batch size after the first period.
+    fn after(mut proxies: [Batching; 2], last_command: Nanos) -> Option<(u64, usize)> {
+        let first = gather(proxies.each_mut(), PERIOD, last_command);
+        let second = gather(proxies.each_mut(), PERIOD.after(PERIOD), Nanos(0));
+        assert_eq!(second, None, "the traffic has ended");
+        first.map(|gather| (gather.delay.0 / 1_000, gather.events))
     }
 
     #[test]
     fn only_many_concurrent_requests_are_delayed() {
-        assert_eq!(after(1_000, 1_200, true, 0), Some((100, SHARED_SEND_BATCH)));
-        assert_eq!(after(1_000, 400, false, 0), Some((50, WAKE_UP_BATCH)));
-        for is_http2 in [true, false] {
-            assert_eq!(after(1_000, 80, is_http2, 0), None, "8 requests at a time");
-            assert_eq!(after(100, 50_000, is_http2, 0), None, "10,000 requests a second");
-            assert_eq!(after(1_000, 1_200, is_http2, 1), None, "a Redis command");
-        }
+        let alone = |proxy| after([proxy, Batching::default()], Nanos(0));
+        assert_eq!(alone(proxy(1_000, 1_200, true)), Some((100, SHARED_SEND_BATCH)));
+        assert_eq!(alone(proxy(1_000, 400, false)), Some((50, WAKE_UP_BATCH)));
+        assert_eq!(alone(proxy(1_000, 80, true)), None, "8 requests at a time");
+        assert_eq!(alone(proxy(100, 50_000, true)), None, "10,000 requests a second");
+    }
+
+    #[test]
+    fn faster_traffic_of_the_shard_limits_the_delay() {
+        let busy = || proxy(1_000, 1_200, false);
+        assert_eq!(after([busy(), proxy(1, 40, false)], Nanos(0)), Some((5, WAKE_UP_BATCH)));
+        assert_eq!(after([busy(), Batching::default()], Nanos(1)), None, "a cache command");
     }
 }

@@ -18,7 +18,7 @@ mod active_config;
 mod admission;
 mod auth;
 mod backend;
-mod batching;
+pub(crate) mod batching;
 mod body_stream;
 mod buffers;
 mod cache;

@@ -41,11 +41,7 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     fn adopt(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
         let number = match conn.listener.service {
             Service::Http(number) => number,
-            Service::Rls => {
-                // Only the configured listeners pass this option on to their connections.
-                conn.socket.keep_alive(crate::net::CLIENT_KEEP_ALIVE_SECONDS);
-                super::rls::RLS_LISTENER
-            }
+            Service::Rls => super::rls::RLS_LISTENER,
             _ => return,
         };
         self.now = cx.now;

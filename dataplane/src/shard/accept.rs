@@ -8,7 +8,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use rustix::io::Errno;
@@ -186,14 +185,10 @@ impl Acceptor {
             match (open, socket) {
                 // The listener's protocol may have changed.
                 (Some(id), Some(_)) => self.add(*id, *wanted),
-                (None, Some(socket)) => {
-                    // Accepted sockets inherit the options, which saves four system calls each.
-                    net::keep_alive(socket.as_fd(), net::CLIENT_KEEP_ALIVE_SECONDS);
-                    match cx.driver.listen(socket.clone()) {
-                        Ok(id) => self.add(id, *wanted),
-                        Err(error) => outcome = outcome.and(Err(error)),
-                    }
-                }
+                (None, Some(socket)) => match cx.driver.listen(socket.clone()) {
+                    Ok(id) => self.add(id, *wanted),
+                    Err(error) => outcome = outcome.and(Err(error)),
+                },
                 (_, None) => {}
             }
         }

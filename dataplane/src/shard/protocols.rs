@@ -610,8 +610,8 @@ impl Protocols {
     /// commands does not wait.
     #[inline]
     pub(super) fn batching(&mut self, now: Nanos) -> Option<Gather> {
-        let http = self.http.as_mut()?.get_mut().batching.gather(now, self.last_command);
-        http.or(self.tcp.as_mut()?.get_mut().batching.gather(now, self.last_command))
+        let (http, tcp) = (self.http.as_mut()?.get_mut(), self.tcp.as_mut()?.get_mut());
+        proxy::batching::gather([&mut http.batching, &mut tcp.batching], now, self.last_command)
     }
 
     /// Closes some idle backend connections, because file descriptors have run out.

@@ -316,7 +316,10 @@ impl PortRegistry {
             let address = address.and_then(|address| SocketAddr::try_from(address).ok());
             address == Some(at) || at.port() == 0 && socket.label == label
         })?;
-        self.inherited.remove(index).fd.try_clone().ok().map(Into::into)
+        let socket = self.inherited.remove(index).fd.try_clone().ok()?;
+        // Earlier releases set this on each connection instead.
+        net::keep_alive(socket.as_fd(), net::CLIENT_KEEP_ALIVE_SECONDS);
+        Some(socket.into())
     }
 
     /// Removes the entry of a listener that was closed.

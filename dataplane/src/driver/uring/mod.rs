@@ -48,6 +48,7 @@ pub(super) use buffers::RingShare;
 use completion::Op;
 use msg_ring::MsgRing;
 use ring::Ring;
+use send::QueuedSends;
 use shards::time::Nanos;
 use table::{Conn, Receive};
 use zero_copy::ZeroCopySend;
@@ -103,6 +104,7 @@ pub struct Uring {
     /// Whether this event loop iteration has so few sends that they are made as plain system calls
     /// instead of through io_uring.
     sends_now: bool,
+    queued_sends: QueuedSends,
     waker: EventFd,
     wake_armed: bool,
     msg_ring: MsgRing,
@@ -143,6 +145,7 @@ impl Uring {
             completions: Vec::new(),
             pending: Vec::new(),
             sends_now: false,
+            queued_sends: QueuedSends::default(),
             waker: EventFd::new()?,
             wake_armed: false,
             msg_ring: MsgRing::default(),
@@ -313,7 +316,11 @@ impl Driver for Uring {
     }
 
     fn gather_events(&mut self, gather: Gather) {
-        self.ring.gather = Some(gather);
+        if !self.queued_sends.awaits_shutdown {
+            // The queued sends complete at once, and are no new work.
+            let events = gather.events + self.queued_sends.count;
+            self.ring.gather = Some(Gather { events, ..gather });
+        }
     }
 
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
@@ -409,6 +416,7 @@ impl Driver for Uring {
         }
         let mut completions = std::mem::take(&mut self.completions);
         self.ring.turn(wait, &mut completions)?;
+        self.queued_sends = QueuedSends::default();
         for cqe in completions.drain(..) {
             self.complete(&cqe, events);
         }

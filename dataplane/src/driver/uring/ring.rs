@@ -94,9 +94,7 @@ impl Ring {
     /// Submits, waits for a completion, and moves all available completions to `into`.
     pub(super) fn turn(&mut self, wait: Wait, into: &mut Vec<cqueue::Entry>) -> io::Result<()> {
         if let Some(Gather { delay, events }) = self.gather.take().filter(|_| wait != Wait::Poll) {
-            // The queued sends complete at once, and are no new work.
-            let completions = events + self.ring.submission().len();
-            tolerate(self.wait_for(completions, delay.0))?;
+            tolerate(self.wait_for(events, delay.0))?;
             if !self.ring.completion().is_empty() {
                 into.extend(self.ring.completion());
                 return Ok(());

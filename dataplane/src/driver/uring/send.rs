@@ -17,6 +17,15 @@ use crate::driver::{ConnKey, Event, Payload, SEND_CHUNK_BYTES};
 /// Maximum size of a payload that is sent with a plain system call instead of through io_uring.
 const SMALL_BYTES: usize = 16 << 10;
 
+/// The sends that have been queued since the last wait for completions.
+#[derive(Default)]
+pub(super) struct QueuedSends {
+    pub(super) count: usize,
+    /// Whether a send has `MSG_MORE`, so that its last segment leaves only with the shutdown that
+    /// follows its completion.
+    pub(super) awaits_shutdown: bool,
+}
+
 /// The header of a vectored send; boxed, since the kernel reads it by address.
 pub(super) struct Message {
     header: libc::msghdr,
@@ -81,8 +90,10 @@ impl Uring {
             return if has_pipe { self.await_room(key) } else { self.send_vectored(key) };
         };
         let (fd, len) = (types::Fd(conn.fd.as_raw_fd()), bytes.len().min(SEND_CHUNK_BYTES) as u32);
-        let flags = conn.send_flags.bits().cast_signed();
-        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(flags).build();
+        let flags = conn.send_flags;
+        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(flags.bits() as i32).build();
+        self.queued_sends.count += 1;
+        self.queued_sends.awaits_shutdown |= flags.contains(SendFlags::MORE);
         self.in_flight += 1;
         self.push(entry, Op::Send, key);
     }
@@ -95,6 +106,7 @@ impl Uring {
         message.fill(payload);
         let (fd, header) = (types::Fd(conn.fd.as_raw_fd()), &raw const message.header);
         let flags = libc::MSG_NOSIGNAL as u32;
+        self.queued_sends.count += 1;
         self.in_flight += 1;
         match zero_copy {
             Some(entry) => {
@@ -131,9 +143,11 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::time::{Duration, Instant};
 
+    use shards::time::Nanos;
+
     use super::super::FEW_SENDS;
     use super::*;
-    use crate::driver::{Driver, Wait};
+    use crate::driver::{Driver, Gather, Wait};
 
     fn pair(driver: &mut Uring) -> (ConnKey, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -171,6 +185,19 @@ mod tests {
             assert!(await_event(&mut driver, |e| matches!(e, Event::Sent(to, _) if *to == key)));
             peer.read_exact(&mut vec![0; len]).unwrap();
         }
+    }
+
+    #[test]
+    fn a_last_send_arrives_with_the_eof_and_is_not_batched() {
+        let mut driver = Uring::new().unwrap();
+        let (key, mut peer) = pair(&mut driver);
+        driver.hint_last_send(key);
+        assert!(driver.send(key, payload(10)).is_none());
+        driver.gather_events(Gather { delay: Nanos::SECOND, events: 16 });
+        assert_eq!(driver.ring.gather, None);
+        assert!(await_event(&mut driver, |e| matches!(e, Event::Sent(..))));
+        driver.shutdown_write(key);
+        assert_eq!(peer.read_to_end(&mut Vec::new()).unwrap(), 10);
     }
 
     #[test]

@@ -57,9 +57,9 @@ impl TcpProxy {
         };
         counter.add(len as u64);
         if side == Side::Client {
-            relay.requested = Some(self.now.mono);
-        } else if let Some(requested) = relay.requested.take() {
-            self.batching.note_response(self.now.mono.since(requested), false);
+            relay.request_received = Some(self.now.mono);
+        } else if let Some(received) = relay.request_received.take() {
+            self.batching.note_response(self.now.mono.since(received), false);
         }
         let credit = credit_of(self.pending);
         let (from, to) = relay.sides(side);

@@ -58,7 +58,7 @@ pub(super) struct Relay {
     pub(super) is_pinned: bool,
     pub(super) started: Nanos,
     /// When the client last sent data, unless the backend has sent some since.
-    pub(super) requested: Option<Nanos>,
+    pub(super) request_received: Option<Nanos>,
     pub(super) alarm: Deadline,
     /// When the connected relay is reset unless more data arrives.
     pub(super) idle_deadline: Nanos,
@@ -195,7 +195,7 @@ impl Relay {
             tries: 0,
             is_pinned: false,
             started: now,
-            requested: None,
+            request_received: None,
             alarm: Deadline::default(),
             idle_deadline: now,
             record: Vec::new(),
