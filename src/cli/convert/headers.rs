@@ -1,22 +1,9 @@
 //! Adds header changes to an action, omitting changes that Corelane makes by default.
 
+use controlplane::resources::model::FRAMING_HEADERS;
+
 use super::model::{Action, HeaderChange, Piece, Text};
 use super::report::{Unsupported, unsupported};
-
-/// Headers that frame a message, and that the proxy writes itself.
-const FRAMING: [&str; 11] = [
-    "connection",
-    "content-length",
-    "expect",
-    "host",
-    "keep-alive",
-    "max-forwards",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// Headers that Corelane sets by default, each with the template variable that holds its value.
 const DEFAULTS: [(&str, &str); 4] = [
@@ -46,7 +33,7 @@ pub(super) fn request_header(
 ) -> Result<(), Unsupported> {
     let lower = name.to_ascii_lowercase();
     // Upgrades and keep-alive need no configuration.
-    if lower != "host" && FRAMING.contains(&&*lower) {
+    if lower != "host" && FRAMING_HEADERS.contains(&&*lower) {
         return Ok(());
     }
     let value = value?;
@@ -78,7 +65,7 @@ pub(super) fn response_header(
     match &change {
         // The proxy writes the right value, and adds no Via to a response.
         _ if name == "content-length" || name == "connection" => return Ok(()),
-        _ if FRAMING.contains(&&*name) || name == "via" => {
+        _ if FRAMING_HEADERS.contains(&&*name) || name == "via" => {
             return unsupported(format!("the proxy itself writes {name}"));
         }
         HeaderChange::Add(_, value) if value.constant() == Some("") => return Ok(()),

@@ -37,7 +37,7 @@ const FOR_GRPC: [&str; 4] =
     ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"];
 
 /// Headers that frame or route a message, and that no filter may change.
-pub(super) const OWN_HEADERS: [&str; 11] = [
+pub const FRAMING_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
     "expect",
@@ -284,7 +284,7 @@ fn headers(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Vec<HeaderC
 
 pub(super) fn check_name(path: &str, node: &Node, name: &str, reader: &mut ModelReader<'_>) {
     let is_response_via = name.eq_ignore_ascii_case("via") && path.contains(".response");
-    if !is_response_via && !OWN_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+    if !is_response_via && !FRAMING_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         return;
     }
     let instead = if name.eq_ignore_ascii_case("host") { "; URLRewrite changes it" } else { "" };

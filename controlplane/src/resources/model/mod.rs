@@ -38,7 +38,7 @@ pub use auth_policy::{AuthPolicy, SecretRef, forward};
 pub use backend_tls_policy::{BackendTlsPolicy, ConfigMap};
 pub use endpoint_slice::{EndpointSlice, SlicePort};
 pub use extension_filters::HttpFilter;
-pub use filters::{BackendFilters, ExtensionRef};
+pub use filters::{BackendFilters, ExtensionRef, FRAMING_HEADERS};
 pub use gateway::{CertificateFiles, CertificateRef, Gateway, GatewayListener};
 pub use http_route::{BackendRef, HttpRoute, ParentRef, RouteKind, RouteRule};
 pub use job_settings::{JobDefaults, JobPool};

@@ -3,7 +3,7 @@
 use routing::config::filters::{RuleRetry, SessionPersistence};
 
 use super::ModelReader;
-use super::filters::{OWN_HEADERS, statuses, text};
+use super::filters::{FRAMING_HEADERS, statuses, text};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -30,7 +30,7 @@ pub(super) fn session(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> 
         "cookieConfig: only type: Cookie has it"
     } else if session.is_permanent && session.absolute_timeout_ms.is_none() {
         "absoluteTimeout is required with lifetimeType: Permanent"
-    } else if session.is_header && OWN_HEADERS.contains(&name.as_str()) {
+    } else if session.is_header && FRAMING_HEADERS.contains(&name.as_str()) {
         "sessionName: the proxy itself writes this header"
     } else {
         return session;
