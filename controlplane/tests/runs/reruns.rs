@@ -71,6 +71,21 @@ fn a_backfill_repeats_failed_or_all_graph_runs() {
 }
 
 #[test]
+fn many_repeated_days_leave_no_gaps_in_the_finished_ones() {
+    let mut harness =
+        Harness::new(&[job("etl", "schedule: '0 2 * * *', failedJobsHistoryLimit: 50")]);
+    let range = (at("2026-10-01T00:00:00Z"), at("2026-12-19T23:00:00Z"));
+    for (rerun, count) in [(None, 80), (Some(Rerun::Failed), 40), (None, 0)] {
+        let runs = harness.scheduler.backfill("etl", range, rerun, harness.now).expect("a range");
+        assert_eq!(runs.len(), count);
+        harness.after(0);
+        for day in 0..count {
+            harness.end("etl", if rerun.is_none() && day % 2 == 1 { Failed } else { Succeeded });
+        }
+    }
+}
+
+#[test]
 fn a_failed_rerun_still_counts_beyond_the_history_limit() {
     for steps in [&["etl"][..], &["etl", "load"]] {
         let last = steps[steps.len() - 1];

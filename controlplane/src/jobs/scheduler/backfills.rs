@@ -82,8 +82,12 @@ impl Scheduler {
         let due = self.due_instants((spec, &schedule), (from, to), &instants, is_all)?;
         let first = self.state.next_run();
         for (after, at) in due {
+            let failed = instants.failed.remove(&at).unwrap_or_default();
+            // The new run covers the whole period of the failed one, or the finished span would split.
+            let periods = failed.iter().filter_map(|id| self.state.run(*id)?.after);
+            let after = periods.fold(after, Timestamp::min);
             // Dropping a failed run later would mark the instant as missing again.
-            instants.failed.remove(&at).into_iter().flatten().for_each(|id| self.forget(id));
+            failed.into_iter().for_each(|id| self.forget(id));
             self.create(&name, at, Some(after), Cause::Backfill, now);
         }
         Ok(self.runs_since(first))
