@@ -29,7 +29,7 @@ const IN_FLIGHT: SignedDuration = SignedDuration::from_millis(500);
 
 /// Every job run that is due up to this long after the scheduler is killed must reach a worker.
 const CHECKED: SignedDuration = SignedDuration::from_secs(20);
-/// How long the benchmark keeps running after the last job run that it checks was due. It exceeds
+/// How long the benchmark keeps running after the last job run that it checks arrived. It exceeds
 /// `--worker-timeout`, so that retried runs still arrive.
 const MARGIN: SignedDuration = SignedDuration::from_secs(15);
 const RETRIED: &str = "corelane_job_retried_total";
@@ -83,7 +83,7 @@ pub(super) fn measure() {
     let scheduler = (0..NODES).find(|n| metric(*n, "corelane_jobs") > 0.0).expect("a scheduler");
     let killed = Timestamp::now();
     cluster.nodes[scheduler].signal(Signal::KILL);
-    let starts = collect_until(&received, period, killed + CHECKED + MARGIN);
+    let starts = collect_until(&received, period, killed + CHECKED);
     let retried = (0..NODES).filter(|n| *n != scheduler).map(|n| metric(n, RETRIED)).sum::<f64>();
     stop.stop();
     simulation.join().expect("the simulation").expect("an event loop");
@@ -129,19 +129,21 @@ fn due_time(job: usize, scheduled: Timestamp, period: SignedDuration) -> Timesta
     scheduled + jitter(&format!("j{job}"), period)
 }
 
-/// Collects the job starts that workers receive, up to the first one that was due at `end`, however
-/// late it arrives.
+/// Collects the job starts that workers receive, until only runs that were due after `end` have
+/// arrived for [`MARGIN`]. A scheduler that catches up does not start runs in order.
 fn collect_until(
     received: &mpsc::Receiver<Start>,
     period: SignedDuration,
     end: Timestamp,
 ) -> Vec<Start> {
-    let mut starts = Vec::new();
+    let mut starts = Vec::<Start>::new();
     eventually("the next scheduler has caught up", LONG, || {
         // Polling once a second leaves the CPU to the nodes.
         sleep(Duration::from_secs(1));
         starts.extend(received.try_iter());
-        starts.last().is_some_and(|last| due_time(last.job, last.scheduled, period) >= end)
+        let checked = starts.iter().rfind(|it| due_time(it.job, it.scheduled, period) < end);
+        let quiet_until = checked.map_or(end, |it| it.received.max(end)) + MARGIN;
+        starts.last().is_some_and(|last| last.received >= quiet_until)
     });
     starts
 }
