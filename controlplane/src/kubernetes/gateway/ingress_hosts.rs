@@ -208,6 +208,28 @@ impl<'s> SharedListeners<'s> {
     }
 }
 
+/// The hosts whose unmatched requests could reach only the default backend of an Ingress with rules,
+/// which is for its own hosts and for unknown ones.
+pub(super) fn closed_hosts<'s>(
+    ingresses: &[IngressState<'s>],
+    claims: &Claims<'_>,
+) -> HashSet<&'s str> {
+    let specs = || ingresses.iter().map(|it| it.spec).filter(|spec| spec.canary.is_none());
+    let mut with_default = specs().filter(|spec| spec.default_backend.is_some()).peekable();
+    let hosts: Option<HashSet<&'s str>> =
+        specs().flat_map(|spec| &spec.paths).map(|path| path.host.as_deref()).collect();
+    let is_needed =
+        with_default.peek().is_some() && with_default.all(|spec| !spec.paths.is_empty());
+    // Paths without a host are meant for the unmatched requests of all hosts.
+    let hosts = hosts.filter(|_| is_needed).unwrap_or_default();
+    let has_wider = |host: &str| {
+        let mut wildcards = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
+        wildcards.any(|wider| wider != host && hosts.contains(&*wider))
+            || !claims.routes_of(Some(host)).is_empty()
+    };
+    hosts.iter().copied().filter(|host| !has_wider(host)).collect()
+}
+
 /// Whether `hosts` contains `host` or a wildcard that matches it.
 fn covers(hosts: &HashSet<Option<&str>>, host: Option<&str>) -> bool {
     let wildcard = host.and_then(|host| Some(format!("*.{}", host.split_once('.')?.1)));

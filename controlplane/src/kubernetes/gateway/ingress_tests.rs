@@ -92,6 +92,7 @@ impl Fixture {
             Some(Filter::RegexRewrite(RegexRewrite { redirect: Some(status), .. })) => {
                 status.to_string()
             }
+            Some(Filter::DirectResponse(response)) => response.status.to_string(),
             _ if names.is_empty() => "500".into(),
             _ => names.join(" ").replace("ns/", "").replace(":80", ""),
         }
@@ -111,6 +112,12 @@ fn paths_and_default_backends() {
     let mut shop = spec("shop.test", &["/api a", "=/api/v1 b", "/gone missing"]);
     shop["defaultBackend"] = backend("b");
     assert_eq!(fixture.ingress("shop", &[], shop), ["BackendNotFound"]);
+    fixture.ingress("other/blog", &[], spec("blog.test", &["/posts a"]));
+    fixture.expect(&[
+        ("http://blog.test/x", "404"),
+        ("http://shop.test/x", "b"),
+        ("http://else.test/", "b"),
+    ]);
     fixture.ingress(
         "all",
         &[],
@@ -125,6 +132,7 @@ fn paths_and_default_backends() {
         ("http://shop.test/gone", "500"),
         ("http://shop.test/x", "b"),
         ("http://else.test/api", "c"),
+        ("http://blog.test/x", "c"),
         ("https://shop.test/", "refused"),
     ]);
     fixture.ingress("root", &[], spec("shop.test", &["/ c"]));

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use routing::config::auth::Auth;
+use routing::config::extension_filters::DirectResponse;
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
 use super::Settings;
-use super::ingress_hosts::{Claims, IngressState, SharedListeners};
+use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts};
 use super::listeners::Listeners;
 use super::routes::Routes;
 use crate::compile::lay_out_rule;
@@ -69,6 +70,9 @@ struct IngressLayout<'r, 'a, 's> {
     listeners: SharedListeners<'s>,
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
+    /// Hosts whose unmatched requests get 404, instead of the default backend of an Ingress that is
+    /// meant for other hosts.
+    closed_hosts: HashSet<&'s str>,
     main_paths: HashSet<PathKey<'s>>,
     /// The oldest canary Ingress for each namespace, host and path.
     canaries: HashMap<PathKey<'s>, (&'s Ingress, &'s IngressPath)>,
@@ -89,7 +93,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         claims: &Claims<'_>,
     ) -> Self {
         let (hosts_with_patterns, main_paths, canaries) = Default::default();
-        let mut layout = Self { routes, listeners, hosts_with_patterns, main_paths, canaries };
+        let closed_hosts = closed_hosts(ingresses, claims);
+        let mut layout =
+            Self { routes, listeners, hosts_with_patterns, closed_hosts, main_paths, canaries };
         for &IngressState { object, spec, .. } in ingresses {
             for path in spec.paths.iter().chain(&spec.default_backend) {
                 if spec.canary.is_some() {
@@ -143,6 +149,15 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             }
         }
         for (host, mut rules) in hosts {
+            if host.is_some_and(|host| self.closed_hosts.remove(host)) {
+                let rules = HostRules { http: vec![not_found()], https: vec![not_found()] };
+                self.add_host(
+                    ingress,
+                    host,
+                    object.created_us + 3 * DEFAULT_BACKEND_DELAY_US,
+                    rules,
+                );
+            }
             if let Some(root) = &spec.app_root {
                 let path = Some(PathChange::Full(root.clone()));
                 let to_root = Redirect { https: None, path, status: 302, ..to_https() };
@@ -286,6 +301,12 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         let message = || format!("Service {id} needs a valid BackendTLSPolicy");
         position.map(|it| it.0).ok_or_else(|| Problem::new("InvalidBackendTLS", message()))
     }
+}
+
+fn not_found() -> Rule {
+    let response = DirectResponse { status: 404, body: String::new(), content_type: None };
+    let filters = Filters { list: vec![Filter::DirectResponse(response)], ..Filters::default() };
+    Rule { filters: Some(filters), ..Rule::default() }
 }
 
 fn to_https() -> Redirect {
