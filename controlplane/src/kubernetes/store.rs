@@ -182,6 +182,14 @@ impl<'s> Resolver<'s> {
         self.store.get(kind, id).map(|object| &**object)
     }
 
+    /// Whether a Service has an endpoint that serves. The Service is recorded as a target of the
+    /// kind EndpointSlice.
+    pub(super) fn has_endpoints(&self, service: &Id) -> bool {
+        self.targets.borrow_mut().insert((Kind::EndpointSlice, service.clone()));
+        let mut endpoints = self.store.slices_of(service).flat_map(|slice| &slice.endpoints);
+        endpoints.any(|endpoint| endpoint.is_ready || endpoint.is_draining)
+    }
+
     /// The Service behind a `backendRef`.
     pub(super) fn service(&self, id: &Id) -> Result<&'s Service, Problem> {
         match self.get(Kind::Service, id).map(|object| &object.content) {

@@ -339,6 +339,10 @@ fn a_canary_is_chosen_by_header_then_by_cookie_then_by_weight() {
     fixture.ingress("other/next", &annotations, spec("shop.test", &["/ a"]));
     fixture.expect(&[("http://shop.test/", "404")]);
     fixture.ingress("shop", &[], spec("shop.test", &["/ a"]));
+    fixture.expect(&[("http://shop.test/", "a")]);
+    let metadata = json!({"labels": {"kubernetes.io/service-name": "b"}});
+    let slice = json!({"metadata": metadata, "endpoints": [{"addresses": ["10.0.0.2"]}]});
+    fixture.apply(Kind::EndpointSlice, "b", slice);
     let with = |headers: &[(&[u8], &[u8])]| fixture.request("http://shop.test/", headers);
     assert_eq!(with(&[]), "a b");
     assert_eq!(with(&[(b"x-canary", b"always")]), "b");

@@ -248,6 +248,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         }
         let main = self.backend(object, spec, path).map_err(|it| ingress.warn(it)).ok();
         let canary = self.canaries.get(&path_key(object, path)).copied();
+        let canary = canary.filter(|(_, path)| self.has_endpoints(object, path));
         let canary = canary.and_then(|(other, path)| {
             Some((other.canary.as_ref()?, self.backend(object, spec, path).ok()?))
         });
@@ -264,6 +265,13 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         });
         let backends = vec![(canary.weights.0, main), (canary.weights.1, Some(second))];
         selected.chain([Rule { backends, ..rule.clone() }]).collect()
+    }
+
+    fn has_endpoints(&self, object: &Object, path: &IngressPath) -> bool {
+        path.service.as_ref().is_some_and(|(name, _)| {
+            let id = Id { namespace: object.id.namespace.clone(), name: name.clone() };
+            self.routes.resolver.has_endpoints(&id)
+        })
     }
 
     /// Checks that the basic auth Secret `namespace/name` exists, and that all its user entries are

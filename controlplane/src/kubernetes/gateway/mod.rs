@@ -219,7 +219,12 @@ impl Gateways {
                     | Kind::Namespace
             ) || self.served.as_ref().is_none_or(|served| served.targets.contains(key))
         };
-        if changes.objects.iter().any(is_relevant) {
+        // A canary gets requests only while it has endpoints.
+        let is_canary = |service: &Id| {
+            let key = (Kind::EndpointSlice, service.clone());
+            self.served.as_ref().is_some_and(|served| served.targets.contains(&key))
+        };
+        if changes.objects.iter().any(is_relevant) || changes.endpoints.iter().any(is_canary) {
             return true;
         }
         if self.last_attempt.is_some_and(|time| time.elapsed() < RETRY_INTERVAL) {

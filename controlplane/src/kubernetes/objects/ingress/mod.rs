@@ -174,8 +174,10 @@ fn read_path(
             Err("no valid path; an expression needs the annotation use-regex".into())
         }
     };
-    let path =
-        path.inspect_err(|error| annotations.warn("InvalidPath", format!("{given}: {error}")));
+    // A canary only names the path of its main Ingress, which decides whether that is an expression.
+    if let (Err(error), None | Some(false)) = (&path, annotations.flag("canary")) {
+        annotations.warn("InvalidPath", format!("{given}: {error}"));
+    }
     let start: String = if is_regex { given.into() } else { escape(given) };
     let start = entry["pathType"].is_string().then_some(&*start);
     let service = &entry["backend"]["service"];
