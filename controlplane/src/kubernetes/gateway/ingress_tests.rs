@@ -205,6 +205,8 @@ fn the_longest_path_of_a_host_with_expressions_wins() {
     let paths = ["/api(/|$)(.*) a", "/bad/(?!x) a"];
     let events = fixture.ingress("api", &[("use-regex", "true")], spec("shop.test", &paths));
     assert_eq!(events, ["InvalidPath"]);
+    let optional = spec("blog.test", &["/x(?:/(.*))?$ a"]);
+    assert!(fixture.ingress("blog", &[("rewrite-target", "/$1$2")], optional).is_empty());
     fixture.ingress("rest", &[], spec("shop.test", &["/ b", "/api/v1/internal c"]));
     fixture.expect(&[
         ("http://shop.test/API/x", "a"),

@@ -6,12 +6,14 @@
 mod access;
 mod annotations;
 mod auth;
+mod cors;
 mod rule;
 mod snippets;
 mod variables;
 
 use base::time::Nanos;
 use routing::config::access::Access;
+use routing::config::filters::Filter;
 use routing::config::input::{Match, Path};
 use routing::config::route_path;
 use routing::route::check_pattern;
@@ -182,17 +184,8 @@ fn read_path(
     let start = entry["pathType"].is_string().then_some(&*start);
     let service = &entry["backend"]["service"];
     let constants = [("namespace", &*id.namespace), ("service_name", text(&service["name"]))];
-    let rule = rule::route_rule(annotations, start, &constants).and_then(|rule| {
-        let rule = if is_challenge { json!({}) } else { rule };
-        let mut reader =
-            DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
-        let mut model = reader.read(&json!({"rules": [rule]}))?;
-        Ok(model.routes.pop().and_then(|route| route.rules.first().cloned()))
-    });
-    let rule = rule.unwrap_or_else(|Invalid(reason)| {
-        annotations.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
-        None
-    });
+    let rule =
+        read_rule(id, annotations, rule::route_rule(annotations, start, &constants), is_challenge);
     let port = port_number(&service["port"]["number"]).map_or_else(
         || TargetPort::Name(text(&service["port"]["name"]).into()),
         TargetPort::Number,
@@ -210,6 +203,30 @@ fn read_path(
         auth: auth.unwrap_or_default(),
         https_redirect: if is_challenge { HttpsRedirect::Never } else { https_redirect },
     }
+}
+
+/// Validates the HTTPRoute rule of a path, and adds its CORS filter. ACME challenges get no filter.
+fn read_rule(
+    id: &Id,
+    annotations: &Annotations<'_>,
+    spec: Result<Value, Invalid>,
+    is_challenge: bool,
+) -> Option<RouteRule> {
+    let cors = cors::read(annotations).filter(|_| !is_challenge);
+    let model = spec.and_then(|spec| {
+        let spec = if is_challenge { json!({}) } else { spec };
+        let mut reader =
+            DocumentReader { kind: Kind::HttpRoute, id, created_us: 0, document: None };
+        reader.read(&json!({"rules": [spec]}))
+    });
+    let model = model.map_err(|Invalid(reason)| {
+        annotations.warn("InvalidAnnotation", format!("{reason}; requests get 500"));
+    });
+    let mut rule = model.ok()?.routes.pop()?.rules.first()?.clone();
+    if let Some(cors) = cors {
+        rule.filters.get_or_insert_default().list.insert(0, Filter::Cors(cors));
+    }
+    Some(rule)
 }
 
 /// A path prefix that covers all requests that an invalid Ingress path may have been meant to

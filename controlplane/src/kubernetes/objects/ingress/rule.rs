@@ -2,6 +2,7 @@
 
 use base::time::Nanos;
 use hyper::Uri;
+use routing::route::rewrite::CapturePattern;
 use serde_json::{Value, json};
 
 use super::annotations::{Annotations, NGINX};
@@ -10,20 +11,6 @@ use super::snippets::{self, Return, SNIPPETS};
 use super::variables::{host_template, redirect_replacement};
 use crate::kubernetes::objects::Invalid;
 
-/// The default CORS methods of ingress-nginx.
-const CORS_METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
-const CORS_HEADERS: [&str; 9] = [
-    "DNT",
-    "Keep-Alive",
-    "User-Agent",
-    "X-Requested-With",
-    "If-Modified-Since",
-    "Cache-Control",
-    "Content-Type",
-    "Range",
-    "Authorization",
-];
-const CORS_MAX_AGE_SECONDS: u32 = 1_728_000;
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 /// The default `proxy-read-timeout` of ingress-nginx.
 const READ_TIMEOUT_SECONDS: u32 = 60;
@@ -36,17 +23,17 @@ pub(super) fn route_rule(
     start: Option<&str>,
     constants: &[(&str, &str)],
 ) -> Result<Value, Invalid> {
-    let mut filters = Vec::from_iter(cors(annotations));
-    filters.extend(snippet_redirects(annotations));
+    let mut filters = snippet_redirects(annotations);
     if let Some(redirect) = redirect(annotations)? {
         filters.push(redirect);
         return Ok(json!({"filters": filters}));
     }
     if let Some((target, start)) = annotations.get("rewrite-target").zip(start) {
         // One target serves all paths of an Ingress. In nginx, a group that a path lacks is empty.
-        let groups = start.matches('(').count();
-        let target =
-            (groups + 1..=9).fold(target.to_owned(), |it, n| it.replace(&format!("${n}"), ""));
+        let compiled = CapturePattern::new(start).ok();
+        let missing = (1..=9)
+            .filter(|n| compiled.as_ref().and_then(|it| it.group(&format!("{n}"))).is_none());
+        let target = missing.fold(target.to_owned(), |it, n| it.replace(&format!("${n}"), ""));
         let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
         if target.contains("://") {
             rewrite["redirect"] = 302.into();
@@ -91,23 +78,6 @@ fn filter(kind: &str, field: &str, settings: Value) -> Value {
 fn literal<'a>(name: &str, value: &'a str) -> Result<&'a str, Invalid> {
     let error = || Invalid(format!("{NGINX}{name}: variables are not supported"));
     Some(value).filter(|value| !value.contains('$')).ok_or_else(error)
-}
-
-fn cors(annotations: &Annotations<'_>) -> Option<Value> {
-    annotations.flag("enable-cors").filter(|is_enabled| *is_enabled)?;
-    let origins = annotations.list("cors-allow-origin").unwrap_or_else(|| vec!["*"]);
-    // With `*`, nginx sends a response that browsers never use for a request with credentials.
-    let credentials =
-        annotations.flag("cors-allow-credentials") != Some(false) && !origins.contains(&"*");
-    let settings = json!({
-        "allowOrigins": origins,
-        "allowCredentials": credentials,
-        "allowMethods": annotations.list("cors-allow-methods").unwrap_or_else(|| CORS_METHODS.into()),
-        "allowHeaders": annotations.list("cors-allow-headers").unwrap_or_else(|| CORS_HEADERS.into()),
-        "exposeHeaders": annotations.list("cors-expose-headers").unwrap_or_default(),
-        "maxAge": annotations.number("cors-max-age").unwrap_or(CORS_MAX_AGE_SECONDS).max(1),
-    });
-    Some(filter("CORS", "cors", settings))
 }
 
 fn redirect(annotations: &Annotations<'_>) -> Result<Option<Value>, Invalid> {
