@@ -27,7 +27,11 @@ class Http(BaseHTTPRequestHandler):
         text = f"{socket.gethostname()} {identity}"
         if self.path == "/load":
             text = json.dumps(outcomes)
-        self.send_response(200)
+        if self.path == "/moved":
+            self.send_response(302)
+            self.send_header("location", "/")
+        else:
+            self.send_response(200)
         self.send_header("content-length", len(text) + 1)
         self.end_headers()
         self.wfile.write(f"{text}\n".encode())

@@ -83,7 +83,10 @@ fn probes_and_skipped_ports_pass_a_policy_that_denies_everything() {
         db["spec"]["containers"][0]["startupProbe"] =
             json!({"httpGet": {"port": 8080}, "periodSeconds": 1, "failureThreshold": 170});
         let deny = access_policy("all", ("Namespace", "closed"), json!({}));
-        namespace.start(&[deny, client(), db]);
+        // The policy also denies the target of this probe's redirect.
+        let mut web = client();
+        web["spec"]["containers"][0]["readinessProbe"] = json!({"httpGet": {"port": 8080, "path": "/moved"}, "periodSeconds": 1, "timeoutSeconds": 20});
+        namespace.start(&[deny, web, db]);
         let ip = namespace.field("pod/db", ".status.podIP");
         await_greeting(namespace, "web", &ip, "hello");
         namespace.await_get("web", &format!("{ip}:8080"), "000");

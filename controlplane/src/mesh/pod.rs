@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use routing::config::filters::{Filter, Filters, HeaderChange};
 use routing::config::input::{Backend, Match, Path, Protocol, Rule};
 use routing::config::route_path;
 use serde::{Deserialize, Serialize};
@@ -114,6 +115,35 @@ impl Probe {
     }
 }
 
+/// The rules that let the kubelet's probes pass the policies of `guarded`, the rule of their port.
+fn probe_rules(probes: &BTreeSet<Probe>, guarded: &Rule) -> Vec<Rule> {
+    let matches: Vec<_> = probes.iter().filter_map(Probe::to_match).collect();
+    if matches.is_empty() {
+        return Vec::new();
+    }
+    let with_header = |name: &str, pattern: &str| {
+        let header_patterns = vec![(name.to_owned(), pattern.to_owned())];
+        let narrow = |it: &Match| Match { header_patterns: header_patterns.clone(), ..it.clone() };
+        matches.iter().map(narrow).collect::<Vec<_>>()
+    };
+    let open = Rule { backends: guarded.backends.clone(), ..Rule::default() };
+    // A request that has come through a gateway is no probe.
+    let mut rules = vec![Rule { matches: with_header("x-forwarded-for", ".*"), ..guarded.clone() }];
+    // The policies would deny the target of a redirect. Without one, the kubelet counts a success.
+    let enforces = |it: &Filters| !it.auth.is_empty() || it.access.iter().any(|it| !it.is_dry_run);
+    if guarded.filters.as_ref().is_some_and(enforces) {
+        let list = vec![Filter::ResponseHeaders(vec![HeaderChange::Remove("location".into())])];
+        let filters = Some(Filters { list, ..Filters::default() });
+        rules.push(Rule {
+            matches: with_header("user-agent", "kube-probe/.*"),
+            filters,
+            ..open.clone()
+        });
+    }
+    rules.push(Rule { matches, ..open });
+    rules
+}
+
 impl Plan {
     pub(super) fn add_pod_ports(&mut self, pod: &PodView, trust_domain: &str, model: &Model) {
         self.input.limits =
@@ -175,15 +205,8 @@ impl Plan {
         rule.backends = vec![(1, Some(backend))];
 
         let mut plain_rules = vec![rule.clone()];
-        let matches: Vec<_> = port.probes.iter().filter_map(Probe::to_match).collect();
-        if plain_protocol != AppProtocol::Tcp && !matches.is_empty() {
-            // A request that has come through a gateway is no probe.
-            let header_patterns = vec![("x-forwarded-for".into(), ".*".into())];
-            let forwarded = matches
-                .iter()
-                .map(|it| Match { header_patterns: header_patterns.clone(), ..it.clone() });
-            plain_rules.push(Rule { matches: forwarded.collect(), ..rule.clone() });
-            plain_rules.push(Rule { matches, backends: rule.backends.clone(), ..Rule::default() });
+        if plain_protocol != AppProtocol::Tcp {
+            plain_rules.extend(probe_rules(&port.probes, &rule));
         }
         let listener = self.add_listener(PortKey::Redirected(number), plain_protocol.into());
         self.add_route(INBOUND.into(), listener, plain_rules);
