@@ -4,10 +4,11 @@ use std::collections::HashMap;
 
 use base::rate::MAX_BUCKET_NAME_BYTES;
 use routing::config::input::{Limit, Rule};
+use routing::config::limits;
 
 use super::kind::Kind;
 use super::objects::{Content, Object, Policy, PolicyRules, RouteRules, Scope, Target};
-use super::status::{Problem, Report};
+use super::status::{Condition, Problem, Report, Status};
 use super::store::Resolver;
 use crate::compile::{ListenerPolicies, entry_errors};
 use crate::resources::model::Id;
@@ -64,7 +65,12 @@ impl<'s> Policies<'s> {
                     policy.targets.iter().find_map(|it| check_target(resolver, object, it).err())
                 };
                 let problem = invalid.or(conflict).or(unusable).or_else(missing);
-                policies.reports.push(Report::accepted(object, problem));
+                let mut accepted = Condition::new("Accepted", problem);
+                if accepted.is_true && has_unshared_limit(policy) {
+                    accepted.message =
+                        "each pod of a Service counts alone, even with scope: cluster".into();
+                }
+                policies.reports.push(Report::new(object, Status::Conditions(vec![accepted])));
             }
         }
         policies
@@ -178,6 +184,13 @@ impl<'s> Attachment<'s> {
             _ => {}
         }
     }
+}
+
+/// Whether sidecars enforce a limit with `scope: cluster`, which only the gateway's replicas share.
+fn has_unshared_limit(policy: &Policy) -> bool {
+    let Some(PolicyRules::Limits(all)) = &policy.rules else { return false };
+    policy.targets.iter().any(|target| target.kind == Kind::Service)
+        && all.iter().any(|limit| limit.options.scope != limits::Scope::Node)
 }
 
 /// Reports the first Secret of an AuthPolicy that is missing or has an unusable entry.
