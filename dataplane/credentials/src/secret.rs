@@ -75,7 +75,11 @@ impl Credentials {
         }
         match file {
             Some((_, users, errors)) => (read.users, read.user_errors) = (users, errors),
-            None if read.users.is_empty() => read.user_errors.push(EntryError::NoFile),
+            None if read.users.is_empty() => {
+                let errors = entries.get(INGRESS_HTPASSWD).map(|file| Users::parse(file).1);
+                read.user_errors
+                    .push(errors.into_iter().flatten().next().unwrap_or(EntryError::NoFile));
+            }
             None => {}
         }
         read

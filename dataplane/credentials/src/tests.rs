@@ -46,6 +46,7 @@ fn unusable_lines_are_left_out() {
     let [first, third, fourth] = [2, 6, 7].map(EntryError::PasswordHash);
     assert_eq!(credentials.user_errors, [first, EntryError::RepeatedUser(5), third, fourth]);
     assert_eq!(credentials.users.to_file().lines().count(), 1);
+    assert_eq!(read(&[("auth", "ada:{SHA}x")]).user_errors, [EntryError::PasswordHash(1)]);
 }
 
 #[test]
