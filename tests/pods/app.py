@@ -1,7 +1,8 @@
 """The program of test pods: app.py [URL...]
 
 Serves HTTP on port 8080, and a protocol whose server speaks first on port 7000. With URLs, it also
-calls them 20 times a second; /load then returns the count of each outcome.
+calls them, on new connections and on one that it keeps; /load then returns the count
+of each outcome.
 """
 import collections
 import json
@@ -12,6 +13,7 @@ import sys
 import threading
 import time
 import urllib.request
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
@@ -55,9 +57,24 @@ def call(url):
         time.sleep(0.05)
 
 
+def call_with_keep_alive(url):
+    connection = HTTPConnection(url.split("/")[2], timeout=30)
+    while True:
+        try:
+            connection.request("GET", "/")
+            response = connection.getresponse()
+            outcome = ("ok " if response.status == 200 else "failed ") + response.read().decode().strip()
+        except Exception as error:
+            outcome = f"failed {url} {error!r}"
+            connection.close()
+        outcomes[outcome] += 1
+        time.sleep(0.2)
+
+
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 for target in sys.argv[1:]:
-    threading.Thread(target=call, args=[target]).start()
+    for function in (call, call_with_keep_alive):
+        threading.Thread(target=function, args=[target]).start()
 threading.Thread(target=ThreadingTCPServer(("", 7000), Greeter).serve_forever).start()
 ThreadingHTTPServer.request_queue_size = 128
 ThreadingHTTPServer(("", 8080), Http).serve_forever()

@@ -6,11 +6,23 @@ use serde_json::json;
 
 use crate::namespace::{
     Namespace, access_policy, await_result, client, in_system, ingress, must, object, on_node, pod,
-    scale, service, status_from_node,
+    pod_without_sidecar, scale, service, status_from_node,
 };
 
 /// The host under which the gateway serves the application. It resolves to the gateway's Service.
 const HOST: &str = "corelane.corelane-system.svc";
+
+/// Checks that all requests of a load pod have succeeded, and that old and new pods have served them.
+#[track_caller]
+fn assert_no_failures(namespace: &Namespace, pod: &str) {
+    let mut outcomes = BTreeMap::<String, u64>::new();
+    await_result("the outcomes of the load", "true", || {
+        let json = namespace.exec(pod, &["curl", "--silent", "localhost:8080/load"]);
+        serde_json::from_str(&json).map(|all| outcomes = all).is_ok().to_string()
+    });
+    assert!(outcomes.keys().all(|outcome| outcome.starts_with("ok ")), "{outcomes:#?}");
+    assert!(outcomes.len() > 2, "{outcomes:#?}");
+}
 
 #[test]
 fn a_new_ca_and_rolling_updates_fail_no_request() {
@@ -35,9 +47,10 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         let gateway = in_system("get service corelane --output=jsonpath={.spec.clusterIP}");
         let url = format!("{gateway} --header Host:{HOST}");
         await_result("the gateway", "200", || status_from_node(&url));
-        let mut load = client();
-        load["spec"]["containers"][0]["args"] = json!(["http://shop/", format!("http://{HOST}/")]);
-        namespace.start(&[load]);
+        let [mut load, mut outside] = [client(), pod_without_sidecar("outside")];
+        load["spec"]["containers"][0]["args"] = json!(["http://shop/"]);
+        outside["spec"]["containers"][0]["args"] = json!([format!("http://{HOST}/")]);
+        namespace.start(&[load, outside]);
 
         in_system("annotate secret corelane-mesh corelane.dev/rotate=true");
         await_result("the old CA is gone", "true", || {
@@ -61,16 +74,8 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
                 (namespace.kubectl("get pods -l app=shop -o name"), in_system("get pods -o name"));
             format!("{} {}", own.lines().count(), system.lines().count())
         });
-        let mut outcomes = BTreeMap::<String, u64>::new();
-        await_result("the outcomes of the load", "true", || {
-            let json = namespace.exec("web", &["curl", "--silent", "localhost:8080/load"]);
-            serde_json::from_str(&json).map(|all| outcomes = all).is_ok().to_string()
-        });
-        assert!(outcomes.keys().all(|outcome| outcome.starts_with("ok ")), "{outcomes:#?}");
-        for caller in [" web", " corelane"] {
-            let pods = outcomes.keys().filter(|outcome| outcome.ends_with(caller));
-            assert!(pods.count() > 2, "old and new pods have served{caller}: {outcomes:#?}");
-        }
+        assert_no_failures(namespace, "web");
+        assert_no_failures(namespace, "outside");
     });
 }
 

@@ -70,6 +70,8 @@ pub struct ShardHandle {
     /// The time limit for in-flight requests at shutdown, if [`ShardHandle::limit_drain`] has set
     /// one.
     drain_limit: OnceLock<Nanos>,
+    /// Whether idle HTTP/1 clients get time for one more request at shutdown.
+    pub(super) has_keep_alive_grace: AtomicBool,
     /// The node's clients, by protocol. Used only on the first shard's handle.
     clients: [ClientCounter; Owner::COUNT],
     /// The node's CLIENT PAUSE state. Used only on the first shard's handle.
@@ -119,6 +121,11 @@ impl ShardHandle {
     /// Sets how long in-flight requests may take at shutdown. Only the first call has an effect.
     pub fn limit_drain(&self, limit: Nanos) {
         let _ = self.drain_limit.set(limit);
+    }
+
+    /// Gives idle HTTP/1 clients the same time for one more request at shutdown as in an upgrade.
+    pub fn grant_keep_alive_grace(&self) {
+        self.has_keep_alive_grace.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn drain_limit(&self) -> Nanos {

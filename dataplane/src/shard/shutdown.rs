@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::upgrade::KEEP_ALIVE_GRACE;
 use super::{EventLoop, RunState, UpgradePhase};
 use crate::driver::Driver;
 
@@ -35,8 +36,14 @@ impl<D: Driver> EventLoop<D> {
     pub(super) fn drain(&mut self) -> bool {
         let late = self.draining.is_some_and(|end| self.now.mono >= end);
         if !self.upgrade.is_retiring() {
+            let start = self.draining.map(|end| end.since(self.handle.drain_limit()));
+            let is_in_grace = self.handle.has_keep_alive_grace.load(Ordering::Relaxed)
+                && start.is_some_and(|start| self.now.mono < start.after(KEEP_ALIVE_GRACE));
             let (mut cx, protocols, _) = self.split();
-            protocols.drain(&mut cx);
+            match is_in_grace {
+                true => protocols.end_keep_alive(&mut cx),
+                false => protocols.drain(&mut cx),
+            }
         } else if !self.drain_retiring() && !late {
             return false;
         }

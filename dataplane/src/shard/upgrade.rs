@@ -36,7 +36,7 @@ const REDIS_TIMEOUT: Nanos = millis(2_000);
 const MESH_GRACE: Nanos = millis(50);
 /// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
 /// request. Most clients send one within this time, and get `Connection: close`.
-const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
+pub(super) const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
 /// Maximum interval at which the new process re-arms its accept operations. The interval doubles up
 /// to this value.
 const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);

@@ -157,6 +157,10 @@ impl ControlSetup {
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let timeout = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(timeout));
+        // In a rolling update, other pods take over at once, so no request needs to fail.
+        if kubernetes.is_some() {
+            shards.handles.iter().for_each(|shard| shard.grant_keep_alive_grace());
+        }
         signals::spawn(
             shards.handles.clone(),
             shards.wakers.clone(),
