@@ -3,7 +3,7 @@
 mod node_proxy;
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,6 +140,7 @@ fn listen(flag: &str, address: SocketAddr) -> Result<TcpListener, String> {
 /// Returns a one-line error message for the operator.
 pub(crate) fn start(
     options: &ServeOptions,
+    data_dir: Option<&Path>,
     listeners: &Listeners,
     orders: &Orders,
     stats: &Arc<Stats>,
@@ -181,6 +182,7 @@ pub(crate) fn start(
                     service,
                     address,
                     token_file,
+                    data_dir: data_dir.map(|directory| directory.join("mesh")),
                     traffic,
                 },
             ),

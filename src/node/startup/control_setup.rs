@@ -128,6 +128,7 @@ impl ControlSetup {
         let (bridge, peer) = cluster.connect(node, &config, &orders, awaited_revision)?;
         let kubernetes = kubernetes::start(
             options,
+            node.storage.path.as_deref(),
             &config.listeners,
             &orders,
             &config.stats.kubernetes,

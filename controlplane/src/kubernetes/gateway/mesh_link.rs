@@ -27,6 +27,8 @@ pub struct MeshAccess {
     pub address: String,
     /// The file with a token of the pod's service account.
     pub token_file: PathBuf,
+    /// The directory that keeps the certificate and the mesh's pods across a restart of the container.
+    pub data_dir: Option<PathBuf>,
     /// Reads the counters of the gateway's requests to each Service, for the service graph.
     pub traffic: Arc<dyn Fn() -> TrafficByCallee + Send + Sync>,
 }
@@ -53,7 +55,7 @@ pub(in crate::kubernetes) async fn join_mesh(
     access: MeshAccess,
     events: flume::Sender<Event>,
 ) {
-    let MeshAccess { service, address, token_file, .. } = access.clone();
+    let MeshAccess { service, address, token_file, data_dir, .. } = access.clone();
     let anchor = loop {
         match client.get(&webhook_path(service.name())).await {
             Ok(configuration) => match configuration.as_ref().and_then(anchor) {
@@ -81,7 +83,7 @@ pub(in crate::kubernetes) async fn join_mesh(
         AgentEvent::Rejected(reason) => tracing::error!("cannot join the mesh: {reason}"),
         AgentEvent::Registered(..) => {}
     };
-    match Agent::start(&join, &spec, None, Arc::new(access), Box::new(report)) {
+    match Agent::start(&join, &spec, data_dir.as_deref(), Arc::new(access), Box::new(report)) {
         Ok(_agent) => std::future::pending().await,
         Err(error) => tracing::error!("cannot join the mesh: {error}"),
     }

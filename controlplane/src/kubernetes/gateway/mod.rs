@@ -39,8 +39,8 @@ pub(super) use backends::resolve_service;
 pub use mesh_link::MeshAccess;
 pub(super) use mesh_link::join_mesh;
 
-/// Time after which a new replica becomes ready without a certificate of the mesh, so that an outage
-/// of the mesh's control plane does not take the gateway down.
+/// Time after which a new replica becomes ready without a certificate of the mesh, if no other replica
+/// is ready. An outage of the mesh's control plane then does not take the gateway down.
 const MESH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kinds that a gateway watches.
@@ -270,6 +270,16 @@ impl Gateways {
         Ok(services.filter(|id| is_renewed || has_changed(id)).cloned().collect())
     }
 
+    /// Whether a replica of this age must wait for its certificate. Without one it must not replace a
+    /// working replica, since pods that require mutual TLS would deny its requests.
+    fn awaits_mesh(&self, store: &Store, age: Duration) -> bool {
+        let slices = self.settings.service.iter().flat_map(|service| store.slices_of(service));
+        let mut replicas = slices.flat_map(|slice| &slice.endpoints);
+        self.settings.options.mesh.is_some()
+            && self.mesh.is_none()
+            && (age <= MESH_TIMEOUT || replicas.any(|replica| replica.is_ready))
+    }
+
     fn serve_endpoints(&mut self, store: &Store, services: &HashSet<Id>) {
         let Some(served) = &self.served else { return };
         let endpoints = served.backends.endpoints((store, self.mesh.as_ref()), services.iter());
@@ -295,7 +305,6 @@ impl Reconciler for Gateways {
         if self.needs_layout(changes) {
             self.serve_all(store);
         }
-        let awaits_mesh = self.settings.options.mesh.is_some() && self.mesh.is_none();
-        self.served.is_some() && (!awaits_mesh || self.started.elapsed() > MESH_TIMEOUT)
+        self.served.is_some() && !self.awaits_mesh(store, self.started.elapsed())
     }
 }

@@ -386,11 +386,40 @@ fn no_request_passes_an_auth_policy_that_nothing_enforces() {
 
     let (service, (address, token_file)) =
         (MemberName::new("ns", "mesh").unwrap(), Default::default());
-    fixture.gateways.settings.options.mesh =
-        Some(MeshAccess { service, address, token_file, traffic: Arc::new(Default::default) });
+    fixture.gateways.settings.options.mesh = Some(MeshAccess {
+        service,
+        address,
+        token_file,
+        data_dir: None,
+        traffic: Arc::new(Default::default),
+    });
     fixture.gateways.mesh = Some(View::default());
     fixture.apply(Kind::AuthPolicy, "login", policy("Service", "shop"));
     assert_eq!((enforced(&fixture), fixture.endpoints().len()), (0, 0));
+}
+
+#[test]
+fn a_replica_without_a_certificate_replaces_no_working_one() {
+    let mut fixture = Fixture::new();
+    let (service, (address, token_file, data_dir)) =
+        (MemberName::new("ns", "mesh").unwrap(), Default::default());
+    let settings = &mut fixture.gateways.settings;
+    settings.service = Some(Id { namespace: "ns".into(), name: "shop".into() });
+    settings.options.mesh = Some(MeshAccess {
+        service,
+        address,
+        token_file,
+        data_dir,
+        traffic: Arc::new(Default::default),
+    });
+    for (is_other_ready, age, awaits) in [(false, 1, true), (false, 61, false), (true, 61, true)] {
+        // The fixture applies changes only to a replica that is ready.
+        fixture.gateways.mesh = Some(View::default());
+        fixture
+            .slice(json!([{"addresses": ["10.0.0.1"], "conditions": {"ready": is_other_ready}}]));
+        fixture.gateways.mesh = None;
+        assert_eq!(fixture.gateways.awaits_mesh(&fixture.store, Duration::from_secs(age)), awaits);
+    }
 }
 
 #[test]
