@@ -58,7 +58,8 @@ pub struct JobHealth {
     pub failed: BTreeMap<String, String>,
     /// The jobs that no worker can run.
     pub blocked: BTreeMap<String, String>,
-    /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete.
+    /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete. It loads
+    /// them after its keys.
     pub loading: bool,
 }
 

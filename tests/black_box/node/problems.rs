@@ -95,6 +95,15 @@ fn failed_and_blocked_jobs_are_the_same_after_a_restart() {
     must(node.admin, &["job", "pause", "resumed"]);
     await_problems(&node, &[forgotten, blocked]);
     must(node.admin, &["job", "resume", "resumed"]);
+    // A cancelled run takes the place of the failed one in the history.
+    let endless = job(("resumed", "")).replace("/status/500", "/slow/600000/1");
+    assert!(run_with(node.admin, &["apply", "-"], &endless).good);
+    must(node.admin, &["job", "run", "resumed"]);
+    must(node.admin, &["job", "cancel", "resumed"]);
+    eventually("the failed run has left the history", LIMIT, || {
+        let runs = http::get(node.admin, "/api/v1/jobs/runs?job=resumed").2;
+        runs.contains("Cancelled") && !runs.contains("Failed")
+    });
 
     node.signal(Signal::TERM);
     assert!(node.wait(LIMIT).success());

@@ -110,12 +110,9 @@ impl Scheduler {
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
         let job = &incident.job;
         let webhooks = self.webhooks(job, incident.run);
-        // Without a failed run in the history, only this state tells the next scheduler of it.
-        let forgets_failures = || self.known(job).is_some_and(|it| it.spec.history.failed == 0);
-        let alert = match webhooks.is_empty() {
-            true => Alert { failed: alert.failed && forgets_failures(), overdue: false },
-            false => alert,
-        };
+        // A failure is stored also without webhooks: its run can leave the history, and the next
+        // scheduler must still report it.
+        let alert = Alert { overdue: alert.overdue && !webhooks.is_empty(), ..alert };
         if alert != self.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
