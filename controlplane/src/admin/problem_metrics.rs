@@ -70,8 +70,9 @@ impl ProblemMetrics {
         });
         if is_started {
             let listing = self.0.clone();
-            tokio::task::spawn_blocking(move || {
-                let latest = Some((collect(), Instant::now()));
+            let collected = tokio::task::spawn_blocking(collect);
+            tokio::spawn(async move {
+                let latest = collected.await.ok().map(|problems| (problems, Instant::now()));
                 listing.send_replace(Listing { latest, refresh_started: None });
             });
         }
