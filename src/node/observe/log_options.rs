@@ -65,8 +65,8 @@ impl LogFormat {
 
 /// Parses a default level and per-module levels, in the syntax of `RUST_LOG`.
 fn levels(text: &str) -> Result<Targets, String> {
-    // The Raft and DNS libraries log each of their steps. We log what a user has to know.
-    let mut levels = ["openraft", "hickory_"]
+    // The Raft, DNS and Kubernetes libraries log each of their steps. We log what a user has to know.
+    let mut levels = ["openraft", "hickory_", "kube_client"]
         .into_iter()
         .fold(Targets::new(), |levels, library| levels.with_target(library, LevelFilter::ERROR));
     let mut has_default = false;
