@@ -4,6 +4,7 @@
 
 use std::io;
 
+use shards::command::{CommandSpec, Flags};
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
@@ -17,6 +18,10 @@ use crate::telemetry::StageTimes;
 
 /// Polling interval while an incremental operation or a writer waits for another thread.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
+/// Maximum number of times that one event loop iteration continues pipelines after KEYS or SCAN.
+const MAX_SCAN_ROUNDS: usize = 32;
+/// Time after which an event loop iteration stops continuing pipelines after KEYS or SCAN.
+const MAX_SCAN_TIME: Nanos = Nanos(200_000);
 
 impl<D: Driver> Protocol<D> for RespServer {
     type Message = Message;
@@ -82,6 +87,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         let parsed = self.stage_end(cx, cx.now.mono);
         self.run_batch(cx);
+        self.continue_after_scans(cx)?;
         if cx.drains_proxy_links() && !self.is_rebalancing() {
             self.drain_proxy_links(cx);
         }
@@ -169,6 +175,30 @@ impl RespServer {
         self.conns
             .peek(key)
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))
+    }
+
+    /// Continues the pipelines whose parsing waited for a KEYS or SCAN that has finished in its
+    /// first step. Each such command would otherwise cost an event loop iteration and a send.
+    #[inline]
+    fn continue_after_scans<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        let is_scan = |spec: &CommandSpec| {
+            spec.flags.has(Flags::INCREMENTAL) && spec.flags.has(Flags::KEYSPACE)
+        };
+        let is_after_scan =
+            |conn: &Conn| conn.is_open() && conn.session.last_command.is_some_and(is_scan);
+        let mut deadline = None;
+        for _ in 0..MAX_SCAN_ROUNDS {
+            let is_ready = |key: &ConnKey| self.conns.peek(*key).is_some_and(is_after_scan);
+            let Some(at) = self.waiting.iter().position(is_ready) else { break };
+            let now = cx.driver.monotonic();
+            if now > *deadline.get_or_insert(now.after(MAX_SCAN_TIME)) {
+                break;
+            }
+            let key = self.waiting.remove(at);
+            self.parse_unread(cx, key)?;
+            self.run_batch(cx);
+        }
+        Ok(())
     }
 
     /// The end time of a stage of the event loop iteration: the current time if the iteration has
