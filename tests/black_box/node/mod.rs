@@ -12,6 +12,7 @@ mod problems;
 pub(crate) mod released;
 pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
+mod released_moves;
 mod released_switching;
 pub(crate) mod scaling;
 pub(crate) mod startup;
