@@ -47,6 +47,9 @@ pub(super) const RETRY_INTERVAL: Nanos = millis(25);
 /// How long the Redis proxy retries a request whose primary is unavailable before it replies with
 /// CLUSTERDOWN.
 pub(super) const RETRY_TIMEOUT: Nanos = millis(5_000);
+/// Time after which a redirect shows that a blocking command has been waiting on a primary, so that
+/// earlier retries no longer count towards [`RETRY_TIMEOUT`].
+const BLOCKED_TIME: Nanos = millis(250);
 /// How long the Redis proxy retries while a primary rejects a client's credentials, since a newly
 /// created ACL user may not have reached that primary yet.
 const DENIED_TIMEOUT: Nanos = millis(1_000);
@@ -172,6 +175,8 @@ struct Wave {
     writes_end: usize,
     reply_bytes: usize,
     is_denied: bool,
+    /// Whether a primary has redirected a command that may have blocked.
+    has_redirected_blocking: bool,
     has_overflowed: bool,
 }
 
@@ -294,7 +299,10 @@ impl Round {
                 && self.commands.front().is_some_and(|(_, end)| index >= *end)
         };
         self.requests[index].state = match outcome {
-            Ok(reply) if dispatch.is_redirected_by(reply) => RequestState::Bounced,
+            Ok(reply) if dispatch.is_redirected_by(reply) => {
+                self.wave.has_redirected_blocking |= dispatch.lane == LinkKind::Private;
+                RequestState::Bounced
+            }
             Ok(_) if buffered > REREAD_BYTES && may_reread() => RequestState::Unsent,
             Ok(_) if buffered > MAX_REPLY_BYTES => {
                 self.wave.has_overflowed = true;
@@ -369,7 +377,8 @@ impl Round {
         now: Nanos,
     ) -> Result<bool, RoundError> {
         // A blocking command can be redirected again much later.
-        let series = self.failures.filter(|(_, last)| now.since(*last) < RETRY_TIMEOUT);
+        let max_gap = if wave.has_redirected_blocking { BLOCKED_TIME } else { RETRY_TIMEOUT };
+        let series = self.failures.filter(|(_, last)| now.since(*last) < max_gap);
         let since = series.map_or(now, |(first, _)| first);
         self.failures = Some((since, now));
         self.denied_since = wave.is_denied.then(|| self.denied_since.unwrap_or(now));

@@ -114,3 +114,14 @@ fn large_replies_are_fetched_a_few_at_a_time() {
     }
     assert_eq!(total, 40);
 }
+
+#[test]
+fn a_blocking_command_follows_any_number_of_failovers() {
+    let ends_within_100_retries = |interval: u64| {
+        let mut round = round_of(&[(1, false)]);
+        round.requests[0].dispatch.lane = LinkKind::Private;
+        (0..100).any(|n| !wave(&mut round, millis(n * interval), |_| Ok(MOVED)).1.is_empty())
+    };
+    assert!(!ends_within_100_retries(1_000));
+    assert!(ends_within_100_retries(100), "a slot without a primary");
+}
