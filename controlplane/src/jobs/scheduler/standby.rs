@@ -6,8 +6,8 @@ use std::ops::Deref;
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::next_check;
 use super::timetable::Timetable;
+use super::{BACK, next_check};
 use crate::job_index::Jobs;
 use crate::jobs::job_state::Documents;
 use crate::jobs::state::State;
@@ -41,11 +41,23 @@ pub(crate) struct Standby {
     /// For each queue of due times (commands and HTTP jobs), the number of due jobs that the
     /// follower's next update may re-read.
     read_budgets: [usize; 2],
+    /// The latest time that this follower's clock has shown.
+    latest: Timestamp,
 }
 
 impl Standby {
+    /// Starts over if the clock was set back. Entries that were made while it was ahead would be
+    /// too late by the same amount.
+    fn follow_clock(&mut self, now: Timestamp) {
+        if self.latest.duration_since(now) > BACK {
+            *self = Self::default();
+        }
+        self.latest = self.latest.max(now);
+    }
+
     /// Updates the precomputed due times for new and edited jobs.
     pub(crate) fn follow_documents(&mut self, new: Documents, state: &State, now: Timestamp) {
+        self.follow_clock(now);
         let Documents { jobs, revision } = new;
         let mut checks = [Vec::new(), Vec::new()];
         jobs.compare(&self.jobs, |name, difference| {
@@ -67,6 +79,7 @@ impl Standby {
         lock_state: impl Fn() -> S,
         now: Timestamp,
     ) {
+        self.follow_clock(now);
         let before = std::mem::replace(&mut self.next_run, lock_state().next_run().0);
         let earned = self.next_run.saturating_sub(before) as usize + EXTRA_READS;
         let due = now.saturating_sub(DECIDED).unwrap_or(now);
@@ -170,6 +183,21 @@ mod tests {
         standby.follow_runs(|| leader.state(), due);
         standby.follow_runs(|| leader.state(), now);
         assert!(standby.timetables.iter().all(|table| table.first() > Some(due)));
+    }
+
+    #[test]
+    fn a_follower_whose_clock_was_ahead_starts_runs_on_time() {
+        let start: Timestamp = "2027-01-01T00:00:00Z".parse().expect("an instant");
+        let documents = apply(&mut ConfigState::default(), job(0, "* * * * *"));
+        let leader = Scheduler::new(State::default(), documents.jobs.clone(), 1, start);
+        let mut standby = Standby::default();
+        standby.follow_documents(documents.clone(), leader.state(), start);
+        standby.follow_runs(|| leader.state(), start + SignedDuration::from_hours(1));
+        standby.follow_documents(documents, leader.state(), start);
+        let mut next = Scheduler::take_over(leader.state().clone(), standby, start);
+        join(&mut next, start);
+        next.advance(start + SignedDuration::from_mins(1));
+        assert_eq!(next.running(), 1);
     }
 
     /// A scheduler that takes over with precomputed due times makes the same decisions as one that
