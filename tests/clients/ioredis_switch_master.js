@@ -39,8 +39,10 @@ async function main() {
   const [, paused, pid] = nodes.find(([, port]) => port === primary.stream.remotePort);
   process.kill(pid, "SIGSTOP");
   try {
-    assert.strictEqual(await served(() => primary.set("kept", "yes", "GET")), "yes");
-    assert.notStrictEqual(primary.stream.remotePort, paused);
+    // The signal does not stop all threads at once, so the old primary may still reply.
+    do {
+      assert.strictEqual(await served(() => primary.set("kept", "yes", "GET")), "yes");
+    } while (primary.stream.remotePort === paused);
   } finally {
     process.kill(pid, "SIGCONT");
   }
