@@ -99,12 +99,12 @@ export function Time({ at }: { at: number | string | null | undefined }) {
 }
 
 /** Columns whose title begins with `#` hold numbers, and are aligned to the right. */
-export function Table(props: WithChildren & { columns: string[] }) {
+export function Table(props: WithChildren & { columns: string[]; isWide?: boolean }) {
   // On a phone each row is a block, whose cells take their labels from these properties.
   const labels = props.columns.map((column, index) => [`--column-${index + 1}`, JSON.stringify(column.replace(/^#/, ""))]);
   return (
     <div class="scroll">
-      <table class={props.columns.length > MAX_NARROW_COLUMNS ? "stacked" : undefined} style={Object.fromEntries(labels)}>
+      <table class={props.isWide || props.columns.length > MAX_NARROW_COLUMNS ? "stacked" : undefined} style={Object.fromEntries(labels)}>
         <thead>
           <tr>
             {props.columns.map((column) => (

@@ -48,7 +48,9 @@ function NodeRow({ node, stats }: { node: NodeStatus; stats?: NodeStats | null }
   const unreplicated = stats ? <Badge tone="good">Serving</Badge> : <Badge tone="bad">No response</Badge>;
   return (
     <tr>
-      <th scope="row">{nodeLabel(node.name)}</th>
+      <th scope="row" style={{ whiteSpace: "nowrap" }}>
+        {nodeLabel(node.name)}
+      </th>
       <td>
         {cache ? <Badge tone={cache.role === "primary" ? "info" : "neutral"}>{cache.role}</Badge> : UNKNOWN}
         {cache?.share?.set && <span class="muted"> of set {cache.share.set}</span>}

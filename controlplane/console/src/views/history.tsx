@@ -92,7 +92,7 @@ export function History({ canRollBack }: { canRollBack: boolean }) {
               </Empty>
             ) : (
               <>
-                <Table columns={["Revision", "Change", "#Time"]}>
+                <Table columns={["Revision", "Change", "#Time"]} isWide>
                   {revisions.slice(offset, offset + REVISIONS_PER_PAGE).map((entry) => (
                     <tr key={entry.revision} class={entry.revision === selected ? "selected" : undefined}>
                       <th scope="row" class="nowrap">
