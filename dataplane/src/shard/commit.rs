@@ -40,11 +40,6 @@ use crate::storage::snapshots::{SnapshotPort, SnapshotStep};
 const PORTIONS_PER_TURN: usize = 2;
 /// Polling interval while the shard waits for other shards, the disk or a snapshot.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
-/// Sleep between two steps of a snapshot while the shard has clients. A thread that never sleeps
-/// uses up its time slice, and its next request then waits milliseconds for the core.
-const SNAPSHOT_PAUSE_NS: u64 = 100_000;
-/// Time without events after which a snapshot runs at full speed.
-const IDLE_AFTER: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 /// Size of freed journal buffers from which the heap is trimmed.
 const MIN_TRIMMED_BYTES: usize = 2 << 20;
 /// How long new Redis clients are held back at startup while keys load from disk. A node with few
@@ -83,8 +78,6 @@ pub(super) struct Commit {
     snapshots: Option<SnapshotPort>,
     /// The result of the last step of a running snapshot.
     snapshot: Option<SnapshotStep>,
-    /// The start of the last event loop iteration that had events.
-    pub(super) last_event: Nanos,
     /// Whether the shard is shutting down, so that changes go to the write-ahead log without the
     /// usual batching delay.
     closing: bool,
@@ -201,8 +194,7 @@ impl Commit {
         let wait = member.map_or(wait, |member| member.wait(wait));
         match self.snapshot {
             _ if self.has_more_to_load => Wait::Poll,
-            Some(SnapshotStep::More) if now.mono.since(self.last_event) >= IDLE_AFTER => Wait::Poll,
-            Some(SnapshotStep::More) => wait.at_most(SNAPSHOT_PAUSE_NS),
+            Some(SnapshotStep::More) => Wait::Poll,
             Some(SnapshotStep::Waiting | SnapshotStep::Held(_)) => wait.at_most(POLL_INTERVAL_NS),
             _ if self.loading.is_some() || self.behind => wait.at_most(POLL_INTERVAL_NS),
             _ if self.refused_since.is_some() && !self.held.is_empty() => {

@@ -65,9 +65,6 @@ impl<D: Driver> EventLoop<D> {
             proxied: draining && self.handle.upgrade.phase() != UpgradePhase::Retire,
         };
         let mut events = std::mem::take(&mut self.events);
-        if !events.is_empty() {
-            self.commit.last_event = start;
-        }
         self.begin_commit();
         self.begin_placement();
         self.begin_replication();
