@@ -1,9 +1,10 @@
 //! The Helm chart and `serve --kubernetes`, against a real API server. No pod runs: each container is a
-//! process in a network namespace. `tests/pods` covers whatever needs a kubelet, such as the mesh.
+//! process in a network namespace.
 
 mod conformance;
 mod gateway;
 mod ingress;
+mod injection;
 mod stateful_set;
 
 use std::io;
