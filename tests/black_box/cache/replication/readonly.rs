@@ -77,6 +77,13 @@ fn a_replica_serves_the_reads_of_a_relayed_client_after_readonly() {
             (1..3).for_each(|n| check_session(cluster.node((primary + n) % 3)));
             check_long_pipeline(cluster.node((primary + 1) % 3));
         });
+    });
+}
+
+#[test]
+fn a_client_of_a_lagging_replica_reads_its_own_writes() {
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
         cluster.replicate("acknowledge: primary");
         cluster.undisturbed(|primary| check_own_writes(cluster.node((primary + 1) % 3)));
     });
