@@ -129,6 +129,7 @@ fn redirects_as_a_snippet_says(api: &ApiServer) {
         location("moved.test/older?a=1&b")
     });
     assert_eq!(location("moved.test/old/dav?a=1"), "http://moved.test/remote.php");
+    assert_eq!(location("moved.test/old//dav"), "http://moved.test/remote.php");
 }
 
 fn authenticates(api: &ApiServer) {

@@ -242,6 +242,10 @@ fn authentication_covers_all_paths_but_acme_challenges() {
             None,
         ),
         ([("auth-url", "http://sso$args"), snippet], "403", Some("AccessDenied")),
+        ([("auth-url", "http://sso/a?b=$uri&role=c"), snippet], "403", Some("AccessDenied")),
+        ([("auth-url", "http://sso/a?b=$request_uri"), snippet], "403", Some("AccessDenied")),
+        ([("auth-url", "http://sso/$request_method/a"), snippet], "403", Some("AccessDenied")),
+        ([url, ("auth-signin", "$uri/login")], "403", Some("AccessDenied")),
         ([url, snippet], "ask shop.test/oauth2/auth", None),
         (
             [url, ("auth-cache-key", "$remote_user")],
@@ -264,8 +268,8 @@ fn authentication_covers_all_paths_but_acme_challenges() {
     }
     let wildcard = || spec("*.shop.test", &["/ a"]);
     assert_eq!(fixture.ingress("shop", &[url], wildcard()), ["AccessDenied"]);
-    assert!(fixture.ingress("shop", &[("auth-url", "http://sso/$host")], wildcard()).is_empty());
-    fixture.expect(&[("http://a.shop.test/", "ask sso/<Host>")]);
+    let host_in_path = ("auth-url", "http://sso/$host");
+    assert_eq!(fixture.ingress("shop", &[host_in_path], wildcard()), ["AccessDenied"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use routing::config::auth::{Auth, Basic, Forward, UrlPart};
 
 use super::annotations::Annotations;
-use super::variables::url_parts;
+use super::variables::{before_query, url_parts};
 use crate::resources::formats::{HEADER, HEADER_VALUE};
 use crate::resources::model::{self, Id};
 
@@ -149,9 +149,29 @@ fn service(
         }
         _ => false,
     };
+    if !is_unambiguous(&start, &target_rest) {
+        return Err("expected $request_uri only at the end of the path, and $escaped_request_uri \
+            or $remote_addr in the query"
+            .into());
+    }
     let forward = model::forward(&start, response_headers)?;
     let target = if begins_with_path { String::new() } else { forward.target.clone() };
     Ok(Forward { target, target_rest, ..forward })
+}
+
+/// Whether the variables in the `rest` of `auth-url` keep a client from changing what follows or
+/// precedes them. An unescaped path or method could add parameters, and a host could be `..`.
+fn is_unambiguous(start: &str, rest: &[UrlPart]) -> bool {
+    let mut is_in_query = start.contains('?');
+    rest.iter().enumerate().all(|(index, part)| match part {
+        UrlPart::Text(text) => {
+            is_in_query |= text.contains('?');
+            true
+        }
+        UrlPart::Target => !is_in_query && index + 1 == rest.len(),
+        UrlPart::EscapedTarget | UrlPart::ClientAddress | UrlPart::Scheme => is_in_query,
+        _ => false,
+    })
 }
 
 /// Parses `auth-signin`. If the query lacks `parameter`, the parameter is added with the request's
@@ -164,5 +184,11 @@ fn sign_in_url(url: &str, parameter: &str) -> Result<Vec<UrlPart>, String> {
         Some(_) => format!("{url}&{parameter}=$scheme://$host$escaped_request_uri"),
         None => format!("{url}?{parameter}=$scheme://$host$escaped_request_uri"),
     };
-    url_parts(&url).map_err(|error| format!("auth-signin: {error}"))
+    let parts = url_parts(&url).map_err(|error| format!("auth-signin: {error}"))?;
+    // These could make the browser sign in at another host.
+    let is_raw = |part: &UrlPart| matches!(part, UrlPart::Path | UrlPart::Query | UrlPart::Method);
+    if before_query(&parts).any(is_raw) {
+        return Err("auth-signin: $uri, $args and $request_method must be in the query".into());
+    }
+    Ok(parts)
 }

@@ -116,7 +116,9 @@ fn plain_redirect(url: &str, status: u32) -> Option<Value> {
 
 /// The filter for a redirect whose URL may have variables, a query or a fragment.
 fn redirect_filter(redirect: &Return<'_>) -> Result<Value, String> {
-    let pattern = format!("(?s)^{}$", redirect.path.map_or_else(|| ".*".into(), escape));
+    // nginx merges and decodes slashes before it matches, and so may the backend.
+    let any_slashes = |path: &str| escape(path).replace('/', "(?:/|%2[Ff])+");
+    let pattern = format!("(?s)^{}$", redirect.path.map_or_else(|| ".*".into(), any_slashes));
     let replacement = redirect_replacement(redirect.url)?;
     let settings =
         json!({"pattern": pattern, "replacement": replacement, "redirect": redirect.status});

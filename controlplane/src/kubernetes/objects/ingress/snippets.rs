@@ -34,6 +34,13 @@ impl<'a> Return<'a> {
 /// become separate words, and the last semicolon of a directive or block is left out.
 pub(super) fn statements(snippet: &str) -> Vec<String> {
     let lines = snippet.lines().filter(|line| !line.trim_start().starts_with('#'));
+    // A comment after a directive could contain further ones. As one statement, they are no redirect.
+    if lines
+        .clone()
+        .any(|line| line.split([' ', '\t', ';', '{', '}']).any(|it| it.starts_with('#')))
+    {
+        return vec![snippet.into()];
+    }
     let (mut all, mut current) = (Vec::new(), String::new());
     let (mut depth, mut is_in_variable) = (0_usize, false);
     for symbol in lines.flat_map(|line| line.chars().chain(['\n'])) {
@@ -79,5 +86,7 @@ mod tests {
             Some(Return { path: None, status: 302, url: "https://new.test" }),
         ];
         assert_eq!(found, expected);
+        let commented = super::statements("expires 1h; # expires 2h; return 301 /old;");
+        assert!(commented.iter().all(|it| Return::parse(it).is_none()));
     }
 }

@@ -2,7 +2,7 @@
 
 use routing::config::auth::UrlPart;
 
-const HOST_VARIABLES: [&str; 4] = ["host", "http_host", "best_http_host", "server_name"];
+const HOST_VARIABLES: [&str; 3] = ["host", "http_host", "best_http_host"];
 
 /// Splits a URL at its variables. The error names an unknown variable or an invalid character.
 pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
@@ -31,6 +31,11 @@ pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
     Ok(parts)
 }
 
+/// The parts of a URL before the text that starts its query.
+pub(super) fn before_query(parts: &[UrlPart]) -> impl Iterator<Item = &UrlPart> {
+    parts.iter().take_while(|part| !matches!(part, UrlPart::Text(text) if text.contains('?')))
+}
+
 /// Splits the text after a dollar sign into the variable's name and the rest.
 fn split_name(piece: &str) -> (&str, &str) {
     let in_braces = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
@@ -47,6 +52,9 @@ pub(super) fn redirect_replacement(url: &str) -> Result<String, String> {
         [start @ .., UrlPart::QueryMark, UrlPart::Query] => (start, ""),
         all => (all, "?"),
     };
+    if before_query(parts).any(|part| matches!(part, UrlPart::Query | UrlPart::Method)) {
+        return Err("$args and $request_method must be in the query".into());
+    }
     let mut replacement = String::new();
     for part in parts {
         replacement += match part {
@@ -66,7 +74,12 @@ pub(super) fn redirect_replacement(url: &str) -> Result<String, String> {
     if end != "?" && replacement.contains(['?', '#']) {
         return Err("the request's query cannot follow another query or a fragment".into());
     }
-    Ok(replacement + end)
+    replacement += end;
+    let starts = ["http://", "https://", "${scheme}://", "${path}", "/"];
+    if replacement.starts_with("//") || !starts.iter().any(|start| replacement.starts_with(start)) {
+        return Err("expected an HTTP or HTTPS URL, or a path".into());
+    }
+    Ok(replacement)
 }
 
 /// Translates `upstream-vhost` into a header template. `constants` are the variables that have the
@@ -108,6 +121,10 @@ mod tests {
             ("/login?from=$request_uri", None),
             ("https://new.test$request_uri/x", None),
             ("https://$cookie_site/", None),
+            ("https://$server_name/", None),
+            ("https://new.test$args", None),
+            ("//new.test$request_uri", None),
+            ("app://open", None),
         ] {
             assert_eq!(redirect_replacement(url).ok().as_deref(), expected, "{url}");
         }
