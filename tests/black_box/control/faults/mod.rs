@@ -82,7 +82,8 @@ impl Cluster {
         cluster.start(0, None);
         let join = cluster.token();
         (1..NODES).for_each(|n| cluster.start(n, Some(&join)));
-        let others = [4, 5].map(|node| node.to_string());
+        // Any two of them may have got the automatic votes.
+        let others = [2, 3, 4, 5].map(|node| node.to_string());
         eventually("three vote", SOON, || cluster.in_role("voter") == 2);
         for node in &others {
             let promoted = || {
