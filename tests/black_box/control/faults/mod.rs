@@ -130,7 +130,17 @@ impl Cluster {
         ]
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .into();
-        self.nodes[n] = Some(self.machines.on(n, || Node::start_with(options)));
+        if join.is_none() {
+            self.nodes[n] = Some(self.machines.on(n, || Node::start_with(options)));
+            return;
+        }
+        // A join during an election is rejected, with the advice to try again.
+        eventually("the node joins", SOON, || {
+            let started = self.machines.on(n, || Node::try_start(options.clone()));
+            let is_temporary = |message: &String| message.contains("nobody leads just now");
+            self.nodes[n] = started.inspect_err(|it| assert!(is_temporary(it), "{it}")).ok();
+            self.nodes[n].is_some()
+        });
     }
 
     fn node(&self, n: usize) -> &Node {
