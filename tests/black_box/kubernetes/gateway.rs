@@ -1,18 +1,15 @@
 //! Lifecycle tests of the Helm chart's gateway: installation, invalid objects, an outage of the API
 //! server, and a second replica.
 
-use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 
 use rustix::process::Signal;
 use serde_json::json;
-use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM};
-use support::machines::{self, Machines};
+use support::kubernetes::{ApiServer, LIMIT, SYSTEM};
+use support::machines::Machines;
 use support::{commands, http, tools};
 
-use super::{
-    HEALTH_PORT, add_service, await_outcome, await_result, get, on_machine, outcome, start_backends,
-};
+use super::{HEALTH_PORT, add_service, await_outcome, get, on_machine, outcome, start_backends};
 
 const ROUTE_WORKS: &str = "web.Accepted=True web.ResolvedRefs=True";
 
@@ -61,7 +58,7 @@ fn the_chart_serves_gateways_through_faults() {
             await_outcome(on_machine(machine, 80), "cart.test/", "c");
             await_outcome(on_machine(machine, HEALTH_PORT), "pod/readyz", "200");
         }
-        shares_quotas_and_hands_them_over(&api, first);
+        first.terminate();
         add_route(&api, "late", "backendRefs: [{name: cart, port: 80}]");
         api.wait_for("HTTPRoute", "shop/late", ROUTE_WORKS);
         api.delete("Gateway", "shop/web");
@@ -163,49 +160,6 @@ fn applies_policies(api: &ApiServer) {
     api.apply("ProxySettings", &format!("{SYSTEM}/default"), "spec: {responseTimeout: 5m}");
     api.wait_for("ProxySettings", &format!("{SYSTEM}/default"), "Accepted=True");
     assert_eq!(outcome(&get(proxy(), "cart.test/", &[])), "b");
-}
-
-/// Publishes the gateway replicas on both simulated machines as the endpoints of the Helm release's
-/// Service.
-fn list_replicas(api: &ApiServer, is_first_terminating: bool) {
-    let endpoints = json!([
-        {"addresses": [machines::address(0)], "conditions": {"terminating": is_first_terminating}},
-        {"addresses": [machines::address(1)]},
-    ]);
-    let labels = "labels: {kubernetes.io/service-name: corelane}";
-    let slice = format!("{labels}\naddressType: IPv4\nendpoints: {endpoints}");
-    api.apply("EndpointSlice", &format!("{SYSTEM}/corelane"), &slice);
-}
-
-/// Checks that the gateway's replicas share a quota, and that it survives stopping the replica
-/// `first`, which runs on the first machine.
-fn shares_quotas_and_hands_them_over(api: &ApiServer, first: Process) {
-    add_route(api, "quota", "backendRefs: [{name: cart, port: 80}]");
-    let limit =
-        "{name: once, rate: 1, period: 24h, burst: 1, key: ['header:x-key'], scope: cluster}";
-    let spec =
-        format!("spec: {{targetRefs: [{{kind: HTTPRoute, name: quota}}], limits: [{limit}]}}");
-    api.apply("RateLimitPolicy", "shop/quota", &spec);
-    list_replicas(api, false);
-    let call = |machine, keys: &[u32]| {
-        let with_key =
-            |key| get(on_machine(machine, 80), "quota.test/", &[&format!("X-Key:{key}")]);
-        let outcomes = keys.iter().map(|key| outcome(&with_key(key)));
-        Vec::from_iter(outcomes.collect::<BTreeSet<_>>()).join(" ")
-    };
-    // Each replica is the home of some of these keys.
-    let (mut unused, mut keys) = (0.., Vec::new());
-    await_result("the first and the second request", "c, 429", || {
-        keys = unused.by_ref().take(16).collect();
-        format!("{}, {}", call(0, &keys), call(1, &keys))
-    });
-    list_replicas(api, true);
-    support::eventually("the replica hands over", LIMIT, || {
-        first.output().contains("terminating)")
-    });
-    assert_eq!(call(0, &keys), "429");
-    first.terminate();
-    assert_eq!(call(1, &keys), "429");
 }
 
 /// A Gateway's port is opened once it is free. The CRD of the route is installed while the

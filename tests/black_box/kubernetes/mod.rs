@@ -1,10 +1,9 @@
 //! The Helm chart and `serve --kubernetes`, against a real API server. No pod runs: each container is a
-//! process in a network namespace.
+//! process in a network namespace. `tests/pods` covers whatever needs a kubelet, such as the mesh.
 
 mod conformance;
 mod gateway;
 mod ingress;
-mod injection;
 mod stateful_set;
 
 use std::io;

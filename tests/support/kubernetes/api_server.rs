@@ -83,14 +83,6 @@ impl ApiServer {
         file
     }
 
-    /// A directory that every user may write to, like a pod's `emptyDir` volume.
-    pub fn empty_dir(&self, pod: &str) -> PathBuf {
-        let path = self.dir.path(&format!("{pod}.volume"));
-        fs::create_dir_all(&path).expect("a directory");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).expect("chmod");
-        path
-    }
-
     fn kubeconfig(&self, name: &str, token: &str) -> PathBuf {
         let certificate =
             fs::read_to_string(self.dir.path("apiserver.crt")).expect("a certificate");
