@@ -8,13 +8,16 @@ use crate::namespace::{
     pod_without_sidecar, service,
 };
 
-/// Waits until the pod `from` gets `expected` as the first line from port 7000 of `ip`, or `closed`
-/// if the connection ends without one.
+/// The first line that the pod `from` gets from port 7000 of `ip`, or `closed` if the connection
+/// ends without one.
+fn greeting(namespace: &Namespace, from: &str, ip: &str) -> String {
+    let script = format!("head -1 </dev/tcp/{ip}/7000 | grep . || echo closed");
+    namespace.exec(from, &["timeout", "10", "bash", "-c", &script])
+}
+
 #[track_caller]
 fn await_greeting(namespace: &Namespace, from: &str, ip: &str, expected: &str) {
-    let script = format!("head -1 </dev/tcp/{ip}/7000 | grep . || echo closed");
-    let greeting = || namespace.exec(from, &["timeout", "10", "bash", "-c", &script]);
-    await_result(&format!("port 7000 from {from}"), expected, greeting);
+    await_result(&format!("port 7000 from {from}"), expected, || greeting(namespace, from, ip));
 }
 
 #[test]
@@ -39,21 +42,24 @@ fn policies_hold_on_every_way_to_a_pod() {
         let rules = json!([{"action": "Deny", "workloads": ["web"]}]);
         let deny = json!({"rules": rules, "defaultAction": "Allow"});
         namespace.apply(&[access_policy("db", ("Service", "db"), deny)]);
-        urls.iter().for_each(|url| namespace.await_get("web", url, "403"));
+        namespace.await_get("web", "db", "403");
+        urls.iter().for_each(|url| namespace.assert_denied("web", url));
         await_greeting(namespace, "plain", &ip, "hello");
 
         namespace.kubectl("delete accesspolicy db");
         let strict = json!({"rules": [{"workloads": ["*/*"]}]});
         namespace.apply(&[access_policy("strict", ("Namespace", "ways"), strict)]);
+        namespace.await_get("plain", "db", "403");
         for url in urls {
-            namespace.await_get("plain", url, "403");
+            namespace.assert_denied("plain", url);
             namespace.await_get("web", url, "db web");
         }
         let probe = format!("{ip}:8080/healthz");
         namespace.await_get("plain", &probe, "db anonymous");
         for other in ["/below", " --header X-Forwarded-For:192.0.2.1"] {
-            namespace.await_get("plain", &format!("{probe}{other}"), "403");
+            namespace.assert_denied("plain", &format!("{probe}{other}"));
         }
+        assert_ne!(greeting(namespace, "plain", &ip), "hello");
         await_greeting(namespace, "plain", &ip, "closed");
         await_greeting(namespace, "web", &ip, "hello");
         namespace.await_get("plain", &through_gateway, "db corelane");
@@ -66,7 +72,8 @@ fn policies_hold_on_every_way_to_a_pod() {
         let allow = json!({"rules": [{"workloads": ["web"]}]});
         namespace.apply(&[access_policy("db", ("Service", "db"), allow)]);
         namespace.await_get("web", "db", "db web");
-        namespace.await_get("plain", &through_gateway, "403");
+        namespace.assert_denied("plain", &through_gateway);
+        assert_ne!(greeting(namespace, "web", &ip), "hello");
         await_greeting(namespace, "web", &ip, "closed");
     });
 }
@@ -89,7 +96,7 @@ fn probes_and_skipped_ports_pass_a_policy_that_denies_everything() {
         namespace.start(&[deny, web, db]);
         let ip = namespace.field("pod/db", ".status.podIP");
         await_greeting(namespace, "web", &ip, "hello");
-        namespace.await_get("web", &format!("{ip}:8080"), "000");
+        assert_eq!(namespace.get("web", &format!("{ip}:8080")), "000");
 
         // The copy has the containers of the pod, but not its labels.
         namespace.kubectl("debug db --copy-to=copy --set-image=app=localhost/corelane:test");

@@ -189,7 +189,12 @@ impl Namespace {
     /// that it saw, or else is the HTTP status (000 without a response).
     pub(crate) fn get(&self, pod: &str, url: &str) -> String {
         let curl = format!(r"{CURL} --fail --write-out %{{http_code}}\n {url}");
-        let output = self.exec(pod, &Vec::from_iter(curl.split(' ')));
+        // curl always prints a status, so without output `kubectl exec` has failed.
+        let mut output = String::new();
+        await_result("kubectl exec", "true", || {
+            output = self.exec(pod, &Vec::from_iter(curl.split(' ')));
+            (!output.is_empty()).to_string()
+        });
         let outcomes: BTreeSet<_> = output.lines().filter(|line| *line != "200").collect();
         Vec::from_iter(outcomes).join(", ")
     }
@@ -197,6 +202,17 @@ impl Namespace {
     #[track_caller]
     pub(crate) fn await_get(&self, pod: &str, url: &str, expected: &str) {
         await_result(&format!("{url} from {pod}"), expected, || self.get(pod, url));
+    }
+
+    /// Asserts that the first response is 403, once a policy is known to have arrived.
+    #[track_caller]
+    pub(crate) fn assert_denied(&self, pod: &str, url: &str) {
+        let mut outcome = String::new();
+        await_result(&format!("a response of {url}"), "true", || {
+            outcome = self.get(pod, url);
+            (outcome != "000").to_string()
+        });
+        assert_eq!(outcome, "403", "{url} from {pod}");
     }
 }
 

@@ -4,7 +4,8 @@
 use serde_json::json;
 
 use crate::namespace::{
-    Namespace, await_result, client, pod, pod_without_sidecar, service, status_from_node,
+    Namespace, await_result, client, must, on_node, pod, pod_without_sidecar, service,
+    status_from_node,
 };
 
 #[test]
@@ -65,5 +66,8 @@ fn a_tcp_probe_fails_without_a_listener_and_the_qos_class_stays() {
         assert_eq!(namespace.field("pod/budget", ".status.qosClass"), "Guaranteed");
         assert_eq!(namespace.field("pod/none", ".status.qosClass"), "BestEffort");
         assert_eq!(namespace.field("pod/windows", ".spec.initContainers"), "");
+        let unlabelled = "kubectl --namespace default run trial --image=none --dry-run=server \
+                          --output=jsonpath={.metadata.name}{.spec.initContainers}";
+        assert_eq!(must(&mut on_node(unlabelled)).trim(), "trial");
     });
 }
