@@ -289,14 +289,19 @@ fn a_proxied_connection_survives_a_failover() {
             !sha.is_empty()
         });
         assert_eq!(subscriber.call("SUBSCRIBE news").items()[2], Value::Int(1));
-        check_writes_during(address, || cluster.kill(primary));
-        // On a busy machine the failover can outlast the wait for a primary.
+        let mut killed = Instant::now();
+        check_writes_during(address, || {
+            killed = Instant::now();
+            cluster.kill(primary);
+        });
         let _ = subscriber.stream.write_all(b"PING\r\n");
         match subscriber.try_reply().ok().flatten() {
             Some(Value::Array(_)) => {
                 check_delivery(&mut client, "PUBLISH news hello", &mut subscriber)
             }
-            reply => assert!(reply.is_none_or(|it| it.text().starts_with("CLUSTERDOWN"))),
+            // On a busy machine the failover can outlast the 5 s for which subscribers wait.
+            None => assert!(killed.elapsed() >= Duration::from_secs(5), "disconnected early"),
+            Some(reply) => assert!(reply.text().starts_with("CLUSTERDOWN"), "{reply:?}"),
         }
         eventually("the script is known", SOON, || {
             client.call(&format!("EVALSHA {sha} 0")) == Value::Int(8)
