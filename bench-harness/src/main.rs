@@ -25,6 +25,7 @@ mod peers;
 mod plan;
 mod profile;
 mod progress;
+mod rate_search;
 mod record;
 mod report;
 mod requests;

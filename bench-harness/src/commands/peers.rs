@@ -11,7 +11,7 @@ use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::output;
 use crate::peers::{
-    BENCHMARKS, Benchmark, COMMANDS_TITLE, Installed, is_peer, missing, put, table,
+    BENCHMARKS, Benchmark, COMMANDS_TITLE, Curves, Installed, is_peer, missing, put, table,
 };
 use crate::verdict::Verdict;
 
@@ -22,9 +22,9 @@ const COMMANDS: &str = "commands";
 /// Flags of `corelane-bench peers`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
-    /// Comparisons [default: all]: get, set, get-pipelined, set-pipelined, get-many-keys,
-    /// set-many-keys, commands, get-latency, proxy, proxy-latency, proxy-16k, proxy-1m,
-    /// proxy-upload, tcp-1m, http2-backend, http2, grpc.
+    /// Comparisons [default: all]: get-curve, proxy-curve, get, set, get-pipelined, set-pipelined,
+    /// get-many-keys, set-many-keys, commands, get-latency, proxy, proxy-latency, proxy-16k,
+    /// proxy-1m, proxy-upload, tcp-1m, http2-backend, http2, grpc.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program that is not in PATH: valkey-server=/opt/valkey/bin/valkey-server.
@@ -84,6 +84,22 @@ impl PeersOptions {
         for benchmark in BENCHMARKS.iter().filter(wanted) {
             outln!("\n{}", benchmark.title);
             let comparison = self.comparison(benchmark, &installed, calls.is_ok())?;
+            if benchmark.is_curve() {
+                let labels = benchmark.labels(&installed);
+                match Curves::measure(&comparison, labels, &interrupt, &mut |note| {
+                    errln!("# {note}")
+                }) {
+                    Ok(curves) => self.report_curves(benchmark, &curves)?,
+                    Err(reason) => {
+                        outln!("INVALID: {reason}");
+                        verdict = Verdict::Invalid;
+                    }
+                }
+                if interrupt.is_set() {
+                    break;
+                }
+                continue;
+            }
             let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"));
             let results = match results {
                 Ok(results) => results,
@@ -112,6 +128,18 @@ impl PeersOptions {
             self.compare_commands(&installed, &interrupt)?;
         }
         Ok(verdict)
+    }
+
+    /// Prints the table of `curves`. With `--write`, the chart goes into a file beside the page.
+    fn report_curves(&self, benchmark: &Benchmark, curves: &Curves) -> Result<(), String> {
+        let Benchmark { name, title, .. } = *benchmark;
+        let table = curves.table();
+        out!("{table}");
+        let Some(page) = &self.write else { return Ok(()) };
+        let chart = page.with_file_name(format!("{name}.svg"));
+        output::write_file(&chart, curves.chart())
+            .map_err(|error| format!("--write {}: {error}", chart.display()))?;
+        self.write((name, title), &format!("{table}\n![{title}]({name}.svg)\n"), &[])
     }
 
     fn compare_commands(&self, installed: &Installed, interrupt: &Interrupt) -> Result<(), String> {

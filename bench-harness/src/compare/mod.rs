@@ -18,6 +18,7 @@ use shards::time::Nanos;
 
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
+use crate::plan::Plan;
 use session::Session;
 
 pub(crate) use process::cpu_time;
@@ -105,6 +106,13 @@ impl ServerResults {
 }
 
 impl Comparison {
+    /// The load for the server that listens on `port`.
+    pub(crate) fn plan(&self, port: u16) -> Result<Plan, String> {
+        let mut options = self.load.clone();
+        options.url = options.url.map(|url| url.replace("{port}", &port.to_string()));
+        Plan::new(&options)
+    }
+
     /// Runs all rounds, passing progress messages to `note`.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use super::setup::Setup;
 use super::system_calls::SystemCalls;
 use super::{Comparison, Program, Sample, core_distance};
 use crate::interrupt::Interrupt;
-use crate::plan::{Pace, Plan};
+use crate::plan::Pace;
 use crate::run::{self, Outcome};
 use crate::verdict::{self, Fault};
 
@@ -98,9 +98,7 @@ impl<'a> Session<'a> {
     /// Starts a server, fills it, runs the load, and stops it.
     pub(super) fn load(&self, server: &Program, count_calls: bool) -> Result<Sample, String> {
         let (running, port) = self.setup.start(server, &self.comparison.server_cores)?;
-        let mut options = self.comparison.load.clone();
-        options.url = options.url.map(|url| url.replace("{port}", &port.to_string()));
-        let plan = Plan::new(&options)?;
+        let plan = self.comparison.plan(port)?;
         run::prepare(&plan)?;
         let calls = count_calls.then(|| SystemCalls::count(running.pid())).transpose()?;
         let busy =

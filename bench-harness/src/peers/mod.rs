@@ -3,6 +3,7 @@
 //! Each server is configured for one core as its documentation recommends, with logging off.
 
 mod configs;
+mod curves;
 mod find;
 mod page;
 mod servers;
@@ -13,6 +14,7 @@ use std::path::{Path, PathBuf};
 use crate::compare::{CPU, Metric, P50, P99, Program};
 use crate::options::LoadOptions;
 
+pub(crate) use curves::Curves;
 pub(crate) use find::{Installed, version};
 pub(crate) use page::{COMMANDS_TITLE, put};
 use servers::{CORELANE, PEERS, Peer};
@@ -62,7 +64,18 @@ const fn cache(name: &'static str, title: &'static str, load: &'static str) -> B
 }
 
 /// All benchmarks, in the order of `docs/bench/benchmarks.md`.
-pub(crate) const BENCHMARKS: [Benchmark; 16] = [
+pub(crate) const BENCHMARKS: [Benchmark; 18] = [
+    cache(
+        "get-curve",
+        "Highest rate of GET within a latency limit, 50 connections",
+        "{rate: 16k, mix: get, connections: 50, arrivals: poisson}",
+    ),
+    proxy(
+        "proxy-curve",
+        "Highest rate through a proxy within a latency limit, 64 connections",
+        Role::Proxy,
+        "{rate: 4k, connections: 64, arrivals: poisson}",
+    ),
     cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
     cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),
     cache(
@@ -205,6 +218,11 @@ impl Benchmark {
         peers.filter_map(|peer| Some((peer, installed.path(peer.program)?)))
     }
 
+    /// Whether the benchmark searches for each server's highest rate. Its load then has the first rate.
+    pub(crate) fn is_curve(&self) -> bool {
+        self.name.ends_with("-curve")
+    }
+
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
     pub(crate) fn metrics(&self) -> &'static [Metric] {
@@ -248,7 +266,7 @@ impl Benchmark {
         if load.method.as_deref() == Some("POST") {
             load.body = Some("x".repeat(UPLOAD_BYTES));
         }
-        load.duration = Some("2s".into());
+        load.duration = Some(if self.is_curve() { "1s" } else { "2s" }.into());
         load.warmup = Some("200ms".into());
         Ok(load)
     }

@@ -46,7 +46,7 @@ fn digits(value: f64) -> String {
 }
 
 /// Formats a rate with three significant digits and thousands separators, such as `81,300`.
-fn thousands(value: f64) -> String {
+pub(super) fn thousands(value: f64) -> String {
     let unit = 10f64.powi((value.max(1.0).log10().floor() as i32 - 2).max(0));
     let plain = format!("{:.0}", (value / unit).round() * unit);
     let mut out = String::new();

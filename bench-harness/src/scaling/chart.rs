@@ -84,7 +84,8 @@ fn line(series: usize, points: &[(f64, f64)]) -> String {
     svg
 }
 
-fn label(x: f64, y: f64, anchor: &str, text: &str) -> String {
+/// An SVG text element. `anchor` is `start`, `middle` or `end`.
+pub(crate) fn label(x: f64, y: f64, anchor: &str, text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     format!("<text x='{x:.1}' y='{y:.1}' text-anchor='{anchor}'>{text}</text>\n")
 }

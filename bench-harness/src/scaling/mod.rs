@@ -25,7 +25,7 @@ use servers::Product;
 use usage::{Counters, ThreadTimes};
 use workloads::Kind;
 
-pub(crate) use chart::chart;
+pub(crate) use chart::{chart, label};
 pub(crate) use servers::Server;
 pub(crate) use table::table;
 pub(crate) use workloads::{WORKLOADS, Workload};

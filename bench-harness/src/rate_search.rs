@@ -1,0 +1,205 @@
+//! Finds the highest request rate at which a server meets a p99 latency limit.
+//!
+//! Each rate is a separate open-loop run. The rate doubles until it fails, then a binary search
+//! narrows the result.
+
+use std::fmt;
+
+use shards::time::Nanos;
+
+use crate::arrivals::Step;
+use crate::interrupt::Interrupt;
+use crate::plan::{Pace, Plan};
+use crate::run::{self, Outcome};
+use crate::verdict::{self, Fault, Warning};
+
+/// Number of attempts per rate while the machine is disturbed.
+const ATTEMPTS: u32 = 3;
+/// Highest request rate that the search tries, per second.
+const MAX_RATE: u32 = 10_000_000;
+
+/// The parameters of a search.
+pub(crate) struct RateSearch {
+    pub(crate) p99_limit: Nanos,
+    pub(crate) first_rate: u32,
+    /// Accuracy of the result.
+    pub(crate) within_percent: u32,
+    /// Whether runs hide their progress.
+    pub(crate) quiet: bool,
+}
+
+/// The result of a search.
+pub(crate) struct HighestRate {
+    pub(crate) bounds: Bounds,
+    pub(crate) doubt: Option<Doubt>,
+}
+
+/// Why the server might meet the limit at a higher rate than the search has found.
+pub(crate) enum Doubt {
+    /// The load generator was too slow for the next rate.
+    Generator { rate: u32, reason: String },
+    /// Every attempt at a rate was disturbed, or the user interrupted.
+    EndedEarly { rate: u32, reason: String },
+}
+
+impl fmt::Display for Doubt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Generator { rate, reason } => write!(f, "at {rate}/s {reason}"),
+            Self::EndedEarly { rate, reason } => {
+                write!(f, "the search ended early: at {rate}/s {reason}")
+            }
+        }
+    }
+}
+
+/// A callback that gets each run of a search.
+type OnRun<'a> = &'a mut dyn FnMut(&Plan, &Outcome, &[Warning]);
+
+impl RateSearch {
+    /// Runs the search. `plan` must be an open loop with one constant rate, which is replaced.
+    ///
+    /// # Errors
+    /// Returns a one-line message if a run fails.
+    pub(crate) fn run(
+        &self,
+        plan: &mut Plan,
+        interrupt: &Interrupt,
+        on_run: OnRun<'_>,
+    ) -> Result<HighestRate, String> {
+        let (mut bounds, mut doubt) = (Bounds::default(), None);
+        while let Some(rate) = bounds.next(self.first_rate, self.within_percent) {
+            set_rate(plan, rate);
+            let tried = self.attempt(plan, interrupt, on_run)?;
+            bounds.note(rate, matches!(tried, Tried::Holds));
+            match tried {
+                Tried::TooFast(reason) => doubt = Some(Doubt::Generator { rate, reason }),
+                Tried::Fails => doubt = None,
+                Tried::Holds => {}
+                // Lower rates would say nothing about this one.
+                Tried::Unknown(reason) => {
+                    bounds.failed = None;
+                    doubt = Some(Doubt::EndedEarly { rate, reason });
+                    break;
+                }
+            }
+        }
+        Ok(HighestRate { bounds, doubt })
+    }
+
+    /// Tries one rate, repeating the run while it is disturbed.
+    fn attempt(
+        &self,
+        plan: &Plan,
+        interrupt: &Interrupt,
+        on_run: OnRun<'_>,
+    ) -> Result<Tried, String> {
+        let mut tried = Tried::Fails;
+        for _ in 0..ATTEMPTS {
+            let outcome = run::run(plan, None, interrupt, self.quiet)?;
+            let warnings = verdict::warnings(&plan.pace, &outcome);
+            on_run(plan, &outcome, &warnings);
+            let within = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
+            tried = judge(&warnings, within);
+            if outcome.interrupted || matches!(tried, Tried::Holds | Tried::Fails) {
+                break;
+            }
+        }
+        Ok(tried)
+    }
+}
+
+/// Outcome of trying one rate.
+#[derive(Debug, PartialEq, Eq)]
+enum Tried {
+    Holds,
+    Fails,
+    /// The load generator was too slow for the rate.
+    TooFast(String),
+    /// No result: every attempt was disturbed, or the user interrupted.
+    Unknown(String),
+}
+
+/// Bounds of the search: the highest rate that passed, and the lowest that failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Bounds {
+    pub(crate) held: Option<u32>,
+    pub(crate) failed: Option<u32>,
+}
+
+impl Bounds {
+    /// The next rate to try, or `None` once the bounds are within `within` percent.
+    fn next(self, first: u32, within: u32) -> Option<u32> {
+        match (self.held, self.failed) {
+            (None, None) => Some(first),
+            (Some(held), None) => (held < MAX_RATE).then(|| held.saturating_mul(2).min(MAX_RATE)),
+            (None, Some(failed)) => (failed > 1).then_some(failed / 2),
+            (Some(held), Some(failed)) => {
+                let gap = u64::from(failed - held);
+                (gap > 1 && gap * 100 > u64::from(held) * u64::from(within))
+                    .then(|| held + (failed - held) / 2)
+            }
+        }
+    }
+
+    fn note(&mut self, rate: u32, holds: bool) {
+        *(if holds { &mut self.held } else { &mut self.failed }) = Some(rate);
+    }
+}
+
+/// Classifies one attempt at a rate by its warnings and whether it met the latency limit.
+fn judge(warnings: &[Warning], within: bool) -> Tried {
+    let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
+    if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
+        return Tried::Unknown(reason);
+    }
+    match by(Fault::Client) {
+        Some(reason) => Tried::TooFast(reason),
+        None if within && warnings.is_empty() => Tried::Holds,
+        None => Tried::Fails,
+    }
+}
+
+fn set_rate(plan: &mut Plan, rate: u32) {
+    if let Pace::Open(arrivals) = &mut plan.pace {
+        arrivals.steps[0] = Step::constant(rate.into(), arrivals.steps[0].duration);
+        plan.shape = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks the rates tried against a server with a known maximum rate.
+    #[track_caller]
+    fn check(max: u32, first: u32, tried: &[u32], held: Option<u32>) {
+        let (mut bounds, mut rates) = (Bounds::default(), Vec::new());
+        while let Some(rate) = bounds.next(first, 10) {
+            rates.push(rate);
+            bounds.note(rate, rate <= max);
+        }
+        assert_eq!((rates.as_slice(), bounds.held), (tried, held));
+    }
+
+    #[test]
+    fn the_search_ends_near_the_highest_rate() {
+        check(5_000, 1_000, &[1_000, 2_000, 4_000, 8_000, 6_000, 5_000, 5_500], Some(5_000));
+        check(300, 1_000, &[1_000, 500, 250, 375, 312, 281, 296], Some(296));
+        check(0, 4, &[4, 2, 1], None);
+        check(u32::MAX, MAX_RATE / 2, &[MAX_RATE / 2, MAX_RATE], Some(MAX_RATE));
+    }
+    #[test]
+    fn only_server_faults_make_a_rate_unsustainable() {
+        let judge = |faults: &[Fault], within| {
+            let objection = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
+            judge(&faults.iter().map(objection).collect::<Vec<_>>(), within)
+        };
+        assert_eq!(judge(&[], true), Tried::Holds);
+        assert_eq!(judge(&[], false), Tried::Fails);
+        assert_eq!(judge(&[Fault::Server], true), Tried::Fails);
+        assert_eq!(judge(&[Fault::Server, Fault::Client], true), Tried::TooFast("Client".into()));
+        assert_eq!(judge(&[Fault::Client, Fault::Machine], true), Tried::Unknown("Machine".into()));
+        assert_eq!(judge(&[Fault::Interrupted], false), Tried::Unknown("Interrupted".into()));
+    }
+}
