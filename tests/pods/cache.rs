@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use crate::namespace::{Namespace, await_result, directory, must, object, on_node, stdout_of};
+use crate::namespace::{
+    Namespace, await_result, await_rollout, directory, must, object, on_node, stdout_of,
+};
 
 #[test]
 fn the_cache_survives_a_rolling_restart() {
@@ -38,7 +40,7 @@ fn the_cache_survives_a_rolling_restart() {
         };
         await_result("SET", "OK", || redis("SET key kept"));
         namespace.kubectl("rollout restart statefulset/cache-cluster");
-        namespace.kubectl("rollout status statefulset/cache-cluster");
+        await_rollout("cache", "statefulset/cache-cluster");
         await_result("GET", "kept", || redis("GET key"));
     });
 }

@@ -61,6 +61,13 @@ pub(crate) fn system_pods(component: &str, path: &str) -> Vec<String> {
     values.split_whitespace().map(String::from).collect()
 }
 
+/// Waits for rollouts that replace several pods, one after the other.
+#[track_caller]
+pub(crate) fn await_rollout(namespace: &str, objects: &str) {
+    let mut kubectl = on_node(&format!("kubectl --namespace {namespace} rollout status {objects}"));
+    tools::must(&mut kubectl, 3 * LIMIT);
+}
+
 /// Scales a Deployment of the release, and waits until the pods that it no longer needs have ended.
 #[track_caller]
 pub(crate) fn scale(deployment: &str, component: &str, replicas: usize) {

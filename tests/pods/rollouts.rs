@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::json;
 
 use crate::namespace::{
-    Namespace, access_policy, await_result, client, in_system, ingress, must, object, on_node, pod,
-    pod_without_sidecar, scale, service, status_from_node,
+    Namespace, SYSTEM, access_policy, await_result, await_rollout, client, in_system, ingress,
+    must, object, on_node, pod, pod_without_sidecar, scale, service, status_from_node,
 };
 
 /// The host under which the gateway serves the application. It resolves to the gateway's Service.
@@ -29,7 +29,7 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
     Namespace::exclusive("rolling", |namespace| {
         let mut template = pod("shop");
         template["spec"]["containers"][0]["lifecycle"] =
-            json!({"preStop": {"sleep": {"seconds": 5}}});
+            json!({"preStop": {"sleep": {"seconds": 10}}});
         let labels = &template["metadata"]["labels"];
         let spec = json!({
             "replicas": 2,
@@ -65,9 +65,10 @@ fn a_new_ca_and_rolling_updates_fail_no_request() {
         in_system(
             "rollout restart deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
         );
-        namespace.kubectl("rollout status deployment/shop");
-        in_system(
-            "rollout status deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
+        await_rollout("rolling", "deployment/shop");
+        await_rollout(
+            SYSTEM,
+            "deployment/corelane deployment/corelane-mesh daemonset/corelane-cni",
         );
         await_result("the old pods have ended", "2 4", || {
             let (own, system) =
