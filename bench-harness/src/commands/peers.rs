@@ -84,7 +84,7 @@ impl PeersOptions {
         for benchmark in BENCHMARKS.iter().filter(wanted) {
             outln!("\n{}", benchmark.title);
             let comparison = self.comparison(benchmark, &installed, calls.is_ok())?;
-            if benchmark.is_curve() {
+            if benchmark.is_curve {
                 let labels = benchmark.labels(&installed);
                 match Curves::measure(&comparison, labels, &interrupt, &mut |note| {
                     errln!("# {note}")

@@ -28,6 +28,8 @@ pub(crate) struct Benchmark {
     role: Role,
     /// The load generator's options, in the YAML syntax of a scenario file.
     load: &'static str,
+    /// Whether the benchmark searches for each server's highest rate, starting at the rate of `load`.
+    pub(crate) is_curve: bool,
 }
 
 /// The function in which servers are benchmarked against each other: as a cache or as a kind of
@@ -54,28 +56,32 @@ const fn proxy(
     role: Role,
     load: &'static str,
 ) -> Benchmark {
-    Benchmark { name, title, role, load }
+    Benchmark { name, title, role, load, is_curve: false }
 }
 
 /// Defines a cache benchmark. Keys are 16 bytes, values are 64 bytes, and there are 100,000 keys by
 /// default.
 const fn cache(name: &'static str, title: &'static str, load: &'static str) -> Benchmark {
-    Benchmark { name, title, role: Role::Cache, load }
+    Benchmark { name, title, role: Role::Cache, load, is_curve: false }
+}
+
+const fn curve(benchmark: Benchmark) -> Benchmark {
+    Benchmark { is_curve: true, ..benchmark }
 }
 
 /// All benchmarks, in the order of `docs/bench/benchmarks.md`.
 pub(crate) const BENCHMARKS: [Benchmark; 18] = [
-    cache(
+    curve(cache(
         "get-curve",
         "Highest rate of GET within a latency limit, 50 connections",
         "{rate: 16k, mix: get, connections: 50, arrivals: poisson}",
-    ),
-    proxy(
+    )),
+    curve(proxy(
         "proxy-curve",
         "Highest rate through a proxy within a latency limit, 64 connections",
         Role::Proxy,
         "{rate: 4k, connections: 64, arrivals: poisson}",
-    ),
+    )),
     cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
     cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),
     cache(
@@ -103,18 +109,18 @@ pub(crate) const BENCHMARKS: [Benchmark; 18] = [
         "Latency of GET at 20,000 requests a second",
         "{rate: 20k, mix: get, connections: 50, arrivals: poisson}",
     ),
-    Benchmark {
-        name: "proxy",
-        title: "GET through a proxy, 64 connections",
-        role: Role::Proxy,
-        load: "{closed: true, connections: 64}",
-    },
-    Benchmark {
-        name: "proxy-latency",
-        title: "Latency of GET through a proxy at 10,000 requests a second",
-        role: Role::Proxy,
-        load: "{rate: 10k, connections: 64, arrivals: poisson}",
-    },
+    proxy(
+        "proxy",
+        "GET through a proxy, 64 connections",
+        Role::Proxy,
+        "{closed: true, connections: 64}",
+    ),
+    proxy(
+        "proxy-latency",
+        "Latency of GET through a proxy at 10,000 requests a second",
+        Role::Proxy,
+        "{rate: 10k, connections: 64, arrivals: poisson}",
+    ),
     proxy(
         "proxy-16k",
         "Responses of 16 KiB through a proxy, 32 connections",
@@ -218,11 +224,6 @@ impl Benchmark {
         peers.filter_map(|peer| Some((peer, installed.path(peer.program)?)))
     }
 
-    /// Whether the benchmark searches for each server's highest rate. Its load then has the first rate.
-    pub(crate) fn is_curve(&self) -> bool {
-        self.name.ends_with("-curve")
-    }
-
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
     pub(crate) fn metrics(&self) -> &'static [Metric] {
@@ -266,7 +267,7 @@ impl Benchmark {
         if load.method.as_deref() == Some("POST") {
             load.body = Some("x".repeat(UPLOAD_BYTES));
         }
-        load.duration = Some(if self.is_curve() { "1s" } else { "2s" }.into());
+        load.duration = Some(if self.is_curve { "1s" } else { "2s" }.into());
         load.warmup = Some("200ms".into());
         Ok(load)
     }
