@@ -60,6 +60,7 @@ fn ingresses_are_served_with_their_annotations() {
         denies_and_reports_authentication(&api);
         redirects_as_a_snippet_says(&api);
         authenticates(&api);
+        keeps_request_values_in_their_place_in_auth_urls(&api);
         limits_only_the_pauses_of_a_response(&api);
         uses_tls_on_both_sides(&api);
     });
@@ -173,6 +174,36 @@ fn authenticates(api: &ApiServer) {
     let accepted =
         get(on_machine(0, 80), "sso.test/x?a=1", &["Cookie:session=old"]).expect("a response");
     assert_eq!((accepted.status, accepted.field("set-cookie")), (200, Some("session=new")));
+}
+
+fn keeps_request_values_in_their_place_in_auth_urls(api: &ApiServer) {
+    // Rejects each request, and returns its target in a cookie.
+    let service = Server::start(|mut stream| {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let target = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+        let headers = format!("Set-Cookie: {target}\r\nContent-Length: 0\r\nConnection: close");
+        let _ = write!(stream, "HTTP/1.1 401 X\r\n{headers}\r\n\r\n");
+    });
+    let url = format!("auth-url=http://{}/auth?rd=$escaped_request_uri&host=$host", service.at);
+    let sign_in = "auth-signin=https://$host:8443/oauth2/start?rd=$escaped_request_uri";
+    add_ingress(api, "oauth", ("/", "a"), &[&url, sign_in]);
+    let (request, escaped) = ("oauth.test:81/x/../a&b?host=%26", "%2Fa%26b%3Fhost%3D%2526");
+    let expected = format!("/auth?rd={escaped}&host=oauth.test");
+    await_result("the subrequest", &expected, || response_header(request, &[], "set-cookie"));
+    assert_eq!(
+        response_header(request, &[], "location"),
+        format!("https://oauth.test:8443/oauth2/start?rd={escaped}")
+    );
+
+    let url = format!("auth-url=http://{}/check$request_uri", service.at);
+    add_ingress(api, "oauth", ("/", "a"), &[&url]);
+    await_result("the subrequest", "/check/b", || {
+        response_header("oauth.test/a/%2e%2e/b", &[], "set-cookie")
+    });
+    let mut client = HttpClient::connect(on_machine(0, 80));
+    client.send("OPTIONS * HTTP/1.1\r\nHost: oauth.test\r\n\r\n");
+    assert_eq!(client.response().field("set-cookie"), Some("/check/"));
 }
 
 /// Sends `/stream` in short steps that take 1.5 s together, and never responds to other paths.

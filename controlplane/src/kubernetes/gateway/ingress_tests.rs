@@ -245,7 +245,13 @@ fn authentication_covers_all_paths_but_acme_challenges() {
         ([("auth-url", "http://sso/a?b=$uri&role=c"), snippet], "403", Some("AccessDenied")),
         ([("auth-url", "http://sso/a?b=$request_uri"), snippet], "403", Some("AccessDenied")),
         ([("auth-url", "http://sso/$request_method/a"), snippet], "403", Some("AccessDenied")),
+        (
+            [("auth-url", "http://sso/a#?b=$escaped_request_uri"), snippet],
+            "403",
+            Some("AccessDenied"),
+        ),
         ([url, ("auth-signin", "$uri/login")], "403", Some("AccessDenied")),
+        ([url, ("auth-signin", "$request_uri/login")], "403", Some("AccessDenied")),
         ([url, snippet], "ask shop.test/oauth2/auth", None),
         (
             [url, ("auth-cache-key", "$remote_user")],

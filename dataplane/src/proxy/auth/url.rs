@@ -10,17 +10,23 @@ pub(super) fn write_url(parts: &[UrlPart], request: &Request<'_>, out: &mut Vec<
     let Request { bytes, head, .. } = *request;
     let query = request.query();
     let mark: &[u8] = if query.is_some() { b"?" } else { b"" };
-    let target = [request.path, mark, query.unwrap_or_default()];
-    for part in parts {
+    // The target of `OPTIONS *` would extend the host or path segment before it.
+    let path = if request.path.starts_with(b"/") { request.path } else { b"/" };
+    let target = [path, mark, query.unwrap_or_default()];
+    let is_port = |part: &UrlPart| matches!(part, UrlPart::Text(text) if text.starts_with(':'));
+    for (index, part) in parts.iter().enumerate() {
         match part {
             UrlPart::Text(text) => out.extend_from_slice(text.as_bytes()),
             UrlPart::Scheme => out.extend_from_slice(request.scheme.name()),
+            UrlPart::Host if parts.get(index + 1).is_some_and(is_port) => {
+                out.extend_from_slice(head.host.of(bytes));
+            }
             UrlPart::Host => out.extend_from_slice(head.authority.of(bytes)),
             UrlPart::Target => target.iter().for_each(|it| out.extend_from_slice(it)),
             UrlPart::EscapedTarget => {
                 target.into_iter().flatten().for_each(|byte| push_escaped(out, *byte));
             }
-            UrlPart::Path => out.extend_from_slice(request.path),
+            UrlPart::Path => out.extend_from_slice(path),
             UrlPart::Query => out.extend_from_slice(query.unwrap_or_default()),
             UrlPart::QueryMark => out.extend_from_slice(mark),
             UrlPart::Method => out.extend_from_slice(head.name.of(bytes)),

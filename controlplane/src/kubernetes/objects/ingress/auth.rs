@@ -129,11 +129,14 @@ fn service(
     origin: Origin<'_>,
     response_headers: Vec<String>,
 ) -> Result<Forward, String> {
-    let mut target_rest = url_parts(url)?;
+    let with_known_host = |part| match (part, origin.host) {
+        (UrlPart::Host, Some(host)) => UrlPart::Text(host.into()),
+        (part, _) => part,
+    };
+    let mut target_rest: Vec<_> = url_parts(url)?.into_iter().map(with_known_host).collect();
     let known = target_rest.iter().map_while(|part| match part {
         UrlPart::Text(text) => Some(text.as_str()),
         UrlPart::Scheme => Some(origin.scheme),
-        UrlPart::Host => origin.host,
         _ => None,
     });
     let known: Vec<_> = known.collect();
@@ -149,12 +152,12 @@ fn service(
         }
         _ => false,
     };
-    if !is_unambiguous(&start, &target_rest) {
+    let forward = model::forward(&start, response_headers)?;
+    if !is_unambiguous(&forward.target, &target_rest) {
         return Err("expected $request_uri only at the end of the path, and $escaped_request_uri \
             or $remote_addr in the query"
             .into());
     }
-    let forward = model::forward(&start, response_headers)?;
     let target = if begins_with_path { String::new() } else { forward.target.clone() };
     Ok(Forward { target, target_rest, ..forward })
 }
@@ -190,5 +193,17 @@ fn sign_in_url(url: &str, parameter: &str) -> Result<Vec<UrlPart>, String> {
     if before_query(&parts).any(is_raw) {
         return Err("auth-signin: $uri, $args and $request_method must be in the query".into());
     }
+    if parts.iter().find(|part| !is_before_host(part)) == Some(&UrlPart::Target) {
+        return Err("auth-signin: $request_uri must follow a host or a path".into());
+    }
     Ok(parts)
+}
+
+/// Whether a part at the start of a URL leaves its host open, so that a path such as `//other.test`
+/// could supply one.
+fn is_before_host(part: &UrlPart) -> bool {
+    match part {
+        UrlPart::Text(text) => matches!(text.trim_matches([':', '/']), "" | "http" | "https"),
+        _ => *part == UrlPart::Scheme,
+    }
 }
