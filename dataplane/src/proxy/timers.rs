@@ -14,9 +14,6 @@ use super::phases::Resume;
 use crate::driver::Driver;
 use crate::shard::Context;
 
-/// How long a half-closed client is kept while nothing is sent to it. The client may be gone, which
-/// only a write would reveal. (nginx and Envoy close immediately.)
-const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
 /// How long a half-closed client may read nothing.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// How long a tunnel may be silent after one side has ended.
@@ -110,7 +107,8 @@ impl HttpProxy {
             at = at.min(deadlines.attempt);
         }
         if !client.is_blocked && client.is_half_closed {
-            at = at.min(deadlines.last_progress.max(client.last_read).after(HALF_CLOSED_TIMEOUT));
+            let last_activity = deadlines.last_progress.max(client.last_read);
+            at = at.min(last_activity.after(self.half_closed_timeout(id)));
         }
         if let Some(Wait::Delay(until) | Wait::Backoff(until)) = exchange.routing.wait {
             at = at.min(until);
@@ -151,6 +149,12 @@ impl HttpProxy {
         self.poll_send_progress(cx, id);
         let client = self.client_status(id);
         let Some(error) = self.expired_timeout(id, client) else { return self.arm_exchange(id) };
+        if error == ProxyError::ClientGone
+            && !client.is_blocked
+            && self.forward_half_close(cx.driver, id)
+        {
+            return self.arm_exchange(id);
+        }
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let (now, deadlines, downstream) =
             (self.now.mono, &exchange.deadlines, exchange.downstream);
@@ -196,13 +200,12 @@ impl HttpProxy {
 
     /// The error for the timeout that has expired, if any.
     fn expired_timeout(&mut self, id: ExchangeId, client: ClientStatus) -> Option<ProxyError> {
+        let is_watched = client.is_half_closed && !client.is_blocked;
+        let half_closed_timeout = is_watched.then(|| self.half_closed_timeout(id));
         let (now, exchange) = (self.now.mono, self.exchanges.get(id)?);
         let (deadlines, owes_body) = (&exchange.deadlines, exchange.owes_body(client));
         let last_activity = deadlines.last_progress.max(client.last_read);
-        if client.is_half_closed
-            && !client.is_blocked
-            && last_activity.after(HALF_CLOSED_TIMEOUT) <= now
-        {
+        if half_closed_timeout.is_some_and(|timeout| last_activity.after(timeout) <= now) {
             return Some(ProxyError::ClientGone);
         }
         if deadlines.request <= now {

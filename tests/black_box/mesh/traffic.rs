@@ -1,8 +1,10 @@
 //! HTTP and TCP through two sidecars, and from a node's routes to an instance.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use support::certificates::Authority;
 use support::commands::{apply, must, run_with};
@@ -97,7 +99,45 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
     eventually("the policy allows the caller", LIMIT, || greeted().is_some());
 }
 
+fn an_http_server_decides_what_a_half_close_means(driver: &str) {
+    let aborted = Arc::new(AtomicUsize::new(0));
+    let count = aborted.clone();
+    // Except for `/ready`, the server reacts only to the client's EOF.
+    let server = tcp_server::Server::start(move |mut stream| {
+        let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let request = lines.next().unwrap_or_default();
+        if request.starts_with("GET /ready ") {
+            lines.find(String::is_empty);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n");
+            return;
+        }
+        lines.for_each(drop);
+        if request.starts_with("GET /late ") {
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate");
+        } else if request.starts_with("GET /abort ") {
+            count.fetch_add(1, Ordering::SeqCst);
+        }
+    });
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let flags = format!("--port 80:{}/http --driver {driver}", server.at.port());
+    let _api = Sidecar::start(&node, "api", &flags);
+    let web = Sidecar::start(&node, "web", &format!("--upstream 0=api --driver {driver}"));
+    await_status(web.upstream("api"), "/ready", 200);
+    let [mut late, mut abort] = ["/late", "/abort"].map(|path| {
+        let mut client = HttpClient::connect(web.upstream("api"));
+        client.send(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n"));
+        client.stream.shutdown(Shutdown::Write).expect("a half close");
+        client
+    });
+    assert_eq!(late.response().text(), "late");
+    assert!(abort.try_answer(false).is_err(), "no sidecar reports a backend failure");
+    assert_eq!(aborted.load(Ordering::SeqCst), 1, "the aborted request is not retried");
+    await_status(web.upstream("api"), "/ready", 200);
+}
+
 on_each_driver!(
+    an_http_server_decides_what_a_half_close_means,
     http_has_the_identity_of_its_caller,
     a_tcp_server_speaks_first_and_sees_half_closes
 );

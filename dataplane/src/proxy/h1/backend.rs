@@ -50,6 +50,8 @@ pub(in crate::proxy) struct BackendConn {
     /// Whether the client of an upgraded connection has sent EOF, which is to be forwarded to the
     /// backend once the buffered output has been sent.
     pub(super) shutdown_pending: bool,
+    /// Whether a sidecar has forwarded its client's half-close after the current request.
+    pub(super) is_half_closed: bool,
 }
 
 /// The progress of the current response.
@@ -91,6 +93,7 @@ impl BackendConn {
             is_reset: false,
             has_ended: false,
             shutdown_pending: false,
+            is_half_closed: false,
         })
     }
 

@@ -114,6 +114,8 @@ impl HttpProxy {
                 self.forward_response_end(id, &[]);
                 self.response_complete(cx, key, id, false);
             }
+            // The backend has concluded from the half-close that the client is gone.
+            _ if backend.is_half_closed => self.abort_exchange(cx, id, ProxyError::ClientGone),
             Some(_) => self.response_invalid(cx, id, ProxyError::Truncated),
             None => {
                 let (has_started, was_reused) =
@@ -176,8 +178,8 @@ impl HttpProxy {
         let is_served = self.end_attempt_at(&backend.target);
         self.io.buffers.put(&mut backend.response.input);
         let ResponseState { keep_alive, .. } = std::mem::take(&mut backend.response);
-        let is_reusable =
-            is_clean && is_served && backend.out.pending() == 0 && !backend.has_send_failed;
+        let can_send = !backend.has_send_failed && !backend.is_half_closed;
+        let is_reusable = is_clean && is_served && backend.out.pending() == 0 && can_send;
         match keep_alive {
             Some(idle_timeout) if is_reusable => self.add_idle_backend(cx, backend, idle_timeout),
             _ => self.close_backend(cx, backend),

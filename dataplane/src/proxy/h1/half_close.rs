@@ -1,0 +1,55 @@
+//! Clients that shut down their sending side while they wait for a response.
+//!
+//! Such a client may be gone, which only a write would reveal. A gateway soon aborts its request. A
+//! sidecar forwards the half-close instead, so that the application decides, as it would without a
+//! sidecar.
+
+use shards::time::Nanos;
+
+use super::backend::State;
+use crate::driver::Driver;
+use crate::proxy::HttpProxy;
+use crate::proxy::exchange::{ExchangeId, Upstream};
+use crate::proxy::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
+
+/// How long a half-closed client is kept while nothing is sent to it, unless its half-close is
+/// forwarded. (nginx and Envoy close immediately.)
+const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
+
+impl HttpProxy {
+    /// How long the half-closed client of an exchange is kept while nothing is sent to it.
+    #[cold]
+    pub(in crate::proxy) fn half_closed_timeout(&self, id: ExchangeId) -> Nanos {
+        if let Some(Upstream::Http1(key)) =
+            self.exchanges.peek(id).and_then(|exchange| exchange.attempt.upstream)
+            && self.h1.backends.peek(key).is_some_and(|backend| backend.is_half_closed)
+        {
+            return HALF_CLOSED_TUNNEL_TIMEOUT;
+        }
+        HALF_CLOSED_TIMEOUT
+    }
+
+    /// In a sidecar, half-closes the HTTP/1 backend connection that has received the whole request
+    /// of an exchange. Returns `false` if there is none, or if it is already half-closed.
+    #[cold]
+    pub(in crate::proxy) fn forward_half_close(
+        &mut self,
+        driver: &mut impl Driver,
+        id: ExchangeId,
+    ) -> bool {
+        if let Some(exchange) = self.exchanges.peek(id)
+            && exchange.peer.direction.is_some()
+            && exchange.request.is_complete
+            && let Some(Upstream::Http1(key)) = exchange.attempt.upstream
+            && let Some(backend) = self.h1.backends.get(key)
+            && backend.state == State::Busy(id)
+            && backend.out.pending() == 0
+            && !backend.is_half_closed
+        {
+            backend.is_half_closed = true;
+            driver.shutdown_write(key);
+            return true;
+        }
+        false
+    }
+}
