@@ -200,7 +200,7 @@ pub struct ServerIdentity {
 #[derive(Clone, Debug)]
 pub struct UpstreamTls(Arc<UpstreamSettings>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct UpstreamSettings {
     identity: ServerIdentity,
     name: Option<ServerName<'static>>,
@@ -209,6 +209,8 @@ struct UpstreamSettings {
     /// The configuration for TCP routes. It offers no ALPN protocol, since the relayed protocol is
     /// unknown.
     tcp: Arc<ClientConfig>,
+    /// Mutual TLS with the backend's sidecar, which carries the TLS session with the backend.
+    tunnel: Option<UpstreamTls>,
 }
 
 impl UpstreamTls {
@@ -243,7 +245,12 @@ impl UpstreamTls {
             Arc::new(config)
         };
         let (http, http2, tcp) = (offering(b"http/1.1"), offering(b"h2"), Arc::new(tcp));
-        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, http2, tcp })))
+        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, http2, tcp, tunnel: None })))
+    }
+
+    /// Returns these settings for connections that run inside the TLS session of `tunnel`.
+    pub(crate) fn through(&self, tunnel: &Self) -> Self {
+        Self(Arc::new(UpstreamSettings { tunnel: Some(tunnel.clone()), ..(*self.0).clone() }))
     }
 
     pub(crate) fn identity(&self) -> &ServerIdentity {
@@ -257,20 +264,26 @@ impl UpstreamTls {
     }
 
     /// Whether TCP routes also connect to the backend with TLS. That is so only if a TLS policy
-    /// applies, which always sets a server name. Otherwise clients speak TLS to the backend
-    /// themselves.
+    /// applies, which always sets a server name, or if there is a tunnel. Without a policy, clients
+    /// speak TLS to the backend themselves.
     pub(crate) fn secures_tcp(&self) -> bool {
-        self.0.name.is_some()
+        self.0.name.is_some() || self.0.tunnel.is_some()
     }
 
     /// The TLS parameters of a relayed TCP connection to `peer`, or `None` for plain relaying.
     /// `preface` is sent before the handshake.
     pub(crate) fn for_tcp(&self, peer: SocketAddr, preface: Vec<u8>) -> Option<Security> {
-        self.secures_tcp().then(|| self.security(&self.0.tcp, peer, preface))
+        match self.0.name {
+            Some(_) => Some(self.security(&self.0.tcp, peer, preface)),
+            None => self.0.tunnel.as_ref()?.for_tcp(peer, preface),
+        }
     }
 
     fn security(&self, config: &Arc<ClientConfig>, peer: SocketAddr, preface: Vec<u8>) -> Security {
         let name = self.0.name.clone().unwrap_or_else(|| ServerName::IpAddress(peer.ip().into()));
-        Security::Client { config: config.clone(), name, peer, preface }
+        let own = Security::Client { config: config.clone(), name, peer, preface };
+        let Some(tunnel) = &self.0.tunnel else { return own };
+        let tunnel = tunnel.security(&tunnel.0.tcp, peer, Vec::new());
+        Security::Tunneled { tunnel: Box::new(tunnel), inner: Box::new(own) }
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn complete_endpoints(
         };
         let groups = endpoints.entry(backend.name.clone()).or_default();
         let addresses = backend.endpoints.clone();
-        groups.push(EndpointGroup { addresses, tls: None, is_reserve: false });
+        groups.push(EndpointGroup { addresses, tls: None, tunnel: None, is_reserve: false });
         let Some(placement) = &service.placement else { continue };
         let all = groups.iter().flat_map(|group| &group.addresses).map(|it| it.ip()).collect();
         let chosen = affinities.select((&backend.name, placement), pod, all);

@@ -122,7 +122,7 @@ impl MeshTls {
             self.clients.extend(tls.clone().map(|tls| (key, tls)));
             // Without settings the group is empty: it must never be called in the clear.
             let addresses = if tls.is_some() { addresses.to_vec() } else { Vec::new() };
-            EndpointGroup { addresses, tls, is_reserve: domain != local }
+            EndpointGroup { addresses, tls, tunnel: None, is_reserve: domain != local }
         };
         let groups = |backend: &MeshBackend| {
             let instances = backend.instances.as_ref().map(|it| group(backend, &local, it));

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod authentication;
+mod backend_tls;
 mod cache;
 mod cni;
 mod gateway_api;

@@ -30,8 +30,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 pub use gateway::{
-    Endpoint, EndpointSecurity, Endpoints, GatewayOptions, MeshAccess, Proxy, ProxyError,
-    UnavailablePorts,
+    Endpoint, Endpoints, GatewayOptions, MeshAccess, Proxy, ProxyError, UnavailablePorts,
 };
 pub use mesh::{MeshOptions, SidecarTemplate};
 pub use replicas::{Membership, Replica, ReplicaLinks, ReplicaOptions};

@@ -78,6 +78,9 @@ pub struct EndpointGroup {
     pub addresses: Vec<SocketAddr>,
     /// The group's TLS settings. `None` uses the backend's own settings, if it has any.
     pub tls: Option<UpstreamTls>,
+    /// Mutual TLS with the endpoints' sidecars. If the group or its backend has TLS settings, that
+    /// session runs inside this one.
+    pub tunnel: Option<UpstreamTls>,
     /// Whether the group gets requests only while no other endpoint works.
     pub is_reserve: bool,
 }

@@ -30,7 +30,14 @@ impl UpstreamTls {
             config.resumption = rustls::client::Resumption::default();
             Arc::new(config)
         });
-        Ok(Self(Arc::new(UpstreamSettings { identity, name: None, http, http2, tcp })))
+        Ok(Self(Arc::new(UpstreamSettings {
+            identity,
+            name: None,
+            http,
+            http2,
+            tcp,
+            tunnel: None,
+        })))
     }
 
     /// The rustls client configuration without ALPN, for connections that are made outside the

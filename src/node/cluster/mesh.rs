@@ -106,8 +106,12 @@ impl MeshInbox {
             }
         }
         let local = |backend: MeshBackend| {
-            let group =
-                EndpointGroup { addresses: backend.instances?, tls: None, is_reserve: false };
+            let group = EndpointGroup {
+                addresses: backend.instances?,
+                tls: None,
+                tunnel: None,
+                is_reserve: false,
+            };
             Some((backend.service.backend(backend.port), vec![group]))
         };
         let mesh = MeshInputs {

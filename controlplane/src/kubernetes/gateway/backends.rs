@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, Rule};
 
-use super::{Endpoint, EndpointSecurity, Endpoints, GatewayOptions, Proxy};
+use super::{Endpoint, Endpoints, GatewayOptions, Proxy};
 use crate::compile::{BackendTls, ListenerPolicies, backend};
 use crate::kubernetes::kind::{GATEWAY_GROUP, Kind};
 use crate::kubernetes::objects::{
@@ -23,9 +23,8 @@ use crate::resources::model::{BackendRef, Id, ServicePort};
 struct BackendPort {
     backend: String,
     port_name: String,
-    /// Whether the backend uses neither its own TLS settings nor the PROXY protocol, so that the
-    /// mesh's mutual TLS can be used for its connections.
-    is_plain: bool,
+    /// Whether connections may go through the mesh's mutual TLS to endpoints with a sidecar.
+    uses_mesh: bool,
     is_unverified_tls: bool,
     /// Whether requests go only to endpoints with a sidecar, because the Service has an AuthPolicy
     /// that its sidecars enforce.
@@ -54,15 +53,14 @@ impl BackendPorts {
             let peers = mesh.and_then(|view| view.peers.get(&service.namespace));
             for port in self.0.get(service).into_iter().flatten() {
                 let endpoint = |address: SocketAddr| {
-                    let peer = peers.filter(|_| port.is_plain).and_then(|it| it.get(&address.ip()));
+                    let peer =
+                        peers.filter(|_| port.uses_mesh).and_then(|it| it.get(&address.ip()));
                     let peer = peer.filter(|it| !it.skipped_ports.contains(address.port()));
-                    let security = match peer {
-                        Some(peer) => EndpointSecurity::Mesh(peer.identity.clone()),
-                        None if port.is_unverified_tls => EndpointSecurity::UnverifiedTls,
-                        None => EndpointSecurity::OfBackend,
-                    };
-                    (peer.is_some() || !port.needs_sidecar)
-                        .then_some(Endpoint { address, security })
+                    (peer.is_some() || !port.needs_sidecar).then(|| Endpoint {
+                        address,
+                        sidecar: peer.map(|it| it.identity.clone()),
+                        is_unverified_tls: port.is_unverified_tls,
+                    })
                 };
                 let addresses = addresses(store, service, &port.port_name).into_iter();
                 all.insert(port.backend.clone(), addresses.filter_map(endpoint).collect());
@@ -264,13 +262,14 @@ impl<'a, 's> Backends<'a, 's> {
             self.service_auth.insert(self.inputs.len(), auth);
         }
         let ports = self.ports.0.entry(service.model.id.clone()).or_default();
-        let is_plain = !is_unverified_tls
-            && self.tls.last().is_none_or(|tls| tls.backend != name)
-            && traffic.is_none_or(|policy| policy.announces.is_none());
+        let has_tls = is_unverified_tls || self.tls.last().is_some_and(|tls| tls.backend == name);
+        // A sidecar cannot authenticate requests that are encrypted for its application.
+        let uses_mesh =
+            !(has_tls && needs_sidecar) && traffic.is_none_or(|policy| policy.announces.is_none());
         ports.push(BackendPort {
             backend: name.clone(),
             port_name: port.name.clone(),
-            is_plain,
+            uses_mesh,
             is_unverified_tls,
             needs_sidecar,
         });

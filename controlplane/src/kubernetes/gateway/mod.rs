@@ -72,19 +72,12 @@ pub(super) const KINDS: [Kind; 20] = [
 pub struct Endpoint {
     /// The endpoint's IP address and port.
     pub address: SocketAddr,
-    /// The TLS mode of connections to the endpoint.
-    pub security: EndpointSecurity,
-}
-
-/// The TLS mode of connections to a backend endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum EndpointSecurity {
-    /// The endpoint uses its backend's TLS settings, or plaintext if the backend has none.
-    OfBackend,
-    /// TLS without certificate verification, as the Ingress annotation `backend-protocol` implies.
-    UnverifiedTls,
-    /// Mutual TLS with the sidecar of a pod that has this service account.
-    Mesh(MemberName),
+    /// The service account of the endpoint's pod, if connections go through the pod's sidecar with
+    /// mutual TLS.
+    pub sidecar: Option<MemberName>,
+    /// Whether the application speaks TLS and its certificate is not verified, as the Ingress
+    /// annotation `backend-protocol` implies. Otherwise the backend's TLS settings apply, if any.
+    pub is_unverified_tls: bool,
 }
 
 /// The endpoints of backends, by the backend's name.

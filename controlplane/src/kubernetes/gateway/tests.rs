@@ -147,9 +147,9 @@ impl Fixture {
     fn endpoints(&self) -> Vec<String> {
         self.recorded.lock().unwrap().endpoints["ns/shop:80"]
             .iter()
-            .map(|it| match &it.security {
-                EndpointSecurity::Mesh(identity) => format!("{} as {identity}", it.address),
-                _ => it.address.to_string(),
+            .map(|it| match &it.sidecar {
+                Some(identity) => format!("{} as {identity}", it.address),
+                None => it.address.to_string(),
             })
             .collect()
     }
@@ -345,7 +345,7 @@ fn pods_of_the_same_namespace_are_called_through_their_sidecars() {
     assert_eq!(fixture.endpoints(), expected);
     let ports = json!([{"port": 80, "appProtocol": "https"}]);
     fixture.apply(Kind::Service, "shop", json!({"spec": {"ports": ports}}));
-    assert_eq!(fixture.endpoints()[0], "10.0.0.1:9000");
+    assert_eq!(fixture.endpoints(), expected);
 }
 
 #[test]

@@ -75,6 +75,13 @@ pub enum Security {
         /// Plaintext that is sent before the handshake.
         preface: Vec<u8>,
     },
+    /// Run one TLS client session inside another.
+    Tunneled {
+        /// The session with the peer of the TCP connection, which relays its plaintext.
+        tunnel: Box<Self>,
+        /// The session with the server behind that peer.
+        inner: Box<Self>,
+    },
 }
 
 /// A [`Driver`] that adds TLS to selected connections of an inner driver.

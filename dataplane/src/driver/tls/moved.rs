@@ -32,6 +32,7 @@ impl<D: Driver> Tls<D> {
     pub(super) fn is_movable(&self, key: ConnKey) -> bool {
         self.sessions.peek(key).is_none_or(|session| {
             session.can_notify()
+                && session.tunnel.is_none()
                 && !(session.is_waiting || session.is_notified || session.has_ended)
         })
     }

@@ -30,6 +30,8 @@ pub(super) struct Session {
     /// `None` once the ClientHello is complete; until then, `tls` is only a placeholder.
     hello: Option<(Acceptor, Arc<ServerConfigs>)>,
     tls: Connection,
+    /// The outer session that carries the records of `tls`, for [`Security::Tunneled`].
+    pub(super) tunnel: Option<Box<Self>>,
     pub(super) peer: Option<SocketAddr>,
     payload: Option<Payload>,
     /// Plaintext bytes, such as a PROXY protocol header, that are sent before the first TLS record.
@@ -104,6 +106,10 @@ impl Session {
             Security::Client { config, name, peer, preface } => {
                 (ClientConnection::new(config, name)?.into(), Some(peer), preface)
             }
+            Security::Tunneled { tunnel, inner } => {
+                let tunnel = Some(Box::new(Self::new(key, *tunnel)?));
+                return Ok(Self { tunnel, ..Self::new(key, *inner)? });
+            }
         };
         // Bounded by `SEAL_BYTES`: all that is written is taken at once.
         tls.set_buffer_limit(None);
@@ -126,6 +132,7 @@ impl Session {
             key,
             hello: None,
             tls,
+            tunnel: None,
             peer,
             payload: None,
             preface: Vec::new(),
@@ -185,6 +192,9 @@ impl Session {
 
     /// Buffers handshake bytes for later processing, and returns how many were taken.
     pub(super) fn hold(&mut self, bytes: &[u8]) -> usize {
+        if let Some(tunnel) = &mut self.tunnel {
+            return tunnel.hold(bytes);
+        }
         // No TLS record starts with these bytes.
         let is_plain = matches!(bytes, [b'A'..=b'Z' | b'a'..=b'z' | b'*', ..]);
         self.is_plain.get_or_insert(is_plain);
@@ -231,7 +241,16 @@ impl Session {
     }
 
     /// Decrypts the buffered records, followed by `bytes`.
-    pub(super) fn open(&mut self, mut bytes: &[u8], out: &mut impl Output) -> Result<(), Error> {
+    pub(super) fn open(&mut self, bytes: &[u8], out: &mut impl Output) -> Result<(), Error> {
+        let Some(tunnel) = &mut self.tunnel else { return self.decrypt(bytes, out) };
+        let mut records = Vec::new();
+        let outcome = tunnel.decrypt(bytes, &mut records);
+        // The tunnel's close_notify relays the server's EOF, which does not rule out truncation.
+        self.has_ended |= tunnel.is_notified;
+        self.decrypt(&records, out).and(outcome)
+    }
+
+    fn decrypt(&mut self, mut bytes: &[u8], out: &mut impl Output) -> Result<(), Error> {
         let mut had_room = true;
         loop {
             if !bytes.is_empty() {
@@ -308,8 +327,8 @@ impl Session {
         !self.is_broken && !self.has_send_failed
     }
 
-    /// Appends the next encrypted records to `records`: any pending TLS protocol messages, and the
-    /// next part of the payload.
+    /// Fills the empty buffer `records` with the next encrypted records: any pending TLS protocol
+    /// messages, and the next part of the payload.
     pub(super) fn seal(&mut self, records: &mut Vec<u8>) {
         if !self.is_open {
             records.append(&mut self.preface);
@@ -329,6 +348,15 @@ impl Session {
             self.closing = Closing::Notified;
         }
         while self.tls.wants_write() && self.tls.write_tls(records).is_ok() {}
+        if let Some(tunnel) = &mut self.tunnel {
+            // rustls takes all bytes, and holds them until the tunnel's handshake is complete.
+            let _ = tunnel.tls.writer().write_all(records);
+            records.clear();
+            if self.closing == Closing::Notified {
+                tunnel.finish();
+            }
+            tunnel.seal(records);
+        }
     }
 
     /// Takes the payload if it is completely encrypted. Called once all records have been sent.

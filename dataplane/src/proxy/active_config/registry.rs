@@ -21,6 +21,7 @@ use super::unix_sockets::{SocketGuard, UnixSockets};
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
 use crate::driver::clock;
 use crate::net::endpoint::EndpointAddress;
+use crate::proxy::EndpointGroup;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::endpoint_failure::LastFailure;
 use crate::proxy::backend::members::{ActiveInputs, Members};
@@ -60,6 +61,8 @@ pub struct EndpointRegistry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Variant {
     tls: Option<ServerIdentity>,
+    /// The sidecar through which the TLS session of `tls` runs.
+    tunnel: Option<ServerIdentity>,
     /// The name of the endpoint's backend if that backend has a health check, so that the check's
     /// verdict does not apply to other backends with the same address.
     checked_by: Option<String>,
@@ -67,19 +70,32 @@ struct Variant {
 
 /// One backend's upstream TLS settings, and the key that keeps its endpoints apart from those of
 /// other backends at the same address.
-struct Transport<'a> {
+struct Transport {
     variant: Variant,
-    tls: Option<&'a UpstreamTls>,
+    tls: Option<UpstreamTls>,
 }
 
-impl<'a> Transport<'a> {
-    fn of(backend: BackendView<'_>, inputs: &'a ActiveInputs) -> Self {
+impl Transport {
+    fn of(backend: BackendView<'_>, inputs: &ActiveInputs) -> Self {
         Self::with_tls(backend, inputs.tls.get(backend.name()))
     }
 
-    fn with_tls(backend: BackendView<'_>, tls: Option<&'a UpstreamTls>) -> Self {
+    fn with_tls(backend: BackendView<'_>, tls: Option<&UpstreamTls>) -> Self {
         let checked_by = backend.health_check().map(|_| backend.name().to_owned());
-        Self { variant: Variant { tls: tls.map(|tls| tls.identity().clone()), checked_by }, tls }
+        let identity = tls.map(|tls| tls.identity().clone());
+        Self { variant: Variant { tls: identity, tunnel: None, checked_by }, tls: tls.cloned() }
+    }
+
+    /// The transport of a group of endpoints, given the backend's own transport `self`.
+    fn of_group(&self, backend: BackendView<'_>, group: &EndpointGroup) -> Self {
+        match (group.tls.as_ref().or(self.tls.as_ref()), group.tunnel.as_ref()) {
+            (Some(tls), Some(tunnel)) => {
+                let mut transport = Self::with_tls(backend, Some(&tls.through(tunnel)));
+                transport.variant.tunnel = Some(tunnel.identity().clone());
+                transport
+            }
+            (tls, tunnel) => Self::with_tls(backend, tls.or(tunnel)),
+        }
     }
 }
 
@@ -164,10 +180,10 @@ impl EndpointRegistry {
             let transport = Transport::of(view, inputs);
             let socket = view.socket().map(|path| self.unix_sockets.address(path, &inputs.paths));
             let socket = socket.and_then(|it| it.map_err(|error| path_errors.push(error)).ok());
-            let mut place_with = |address: EndpointAddress, transport: &Transport<'_>| {
+            let mut place_with = |address: EndpointAddress, transport: &Transport| {
                 let (slot, shared) = self.register(address, &transport.variant);
                 *places.entry(slot).or_insert_with(|| {
-                    let (text, tls) = (AddressText::of(address), transport.tls.cloned());
+                    let (text, tls) = (AddressText::of(address), transport.tls.clone());
                     endpoints.push(Endpoint { address, text, slot, shared, tls });
                     endpoints.len() as u32 - 1
                 })
@@ -175,7 +191,7 @@ impl EndpointRegistry {
             let groups = inputs.mesh.endpoints.get(view.name()).map_or(&[][..], Vec::as_slice);
             let (mut instances, mut gateways) = (Vec::new(), Vec::new());
             for group in groups {
-                let transport = Transport::with_tls(view, group.tls.as_ref().or(transport.tls));
+                let transport = transport.of_group(view, group);
                 let places =
                     group.addresses.iter().map(|it| (place_with((*it).into(), &transport), 1.0));
                 if group.is_reserve { &mut gateways } else { &mut instances }.extend(places);

@@ -4,9 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
-use controlplane::kubernetes::{
-    Endpoint, EndpointSecurity, Endpoints, Proxy, ProxyError, UnavailablePorts,
-};
+use controlplane::kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
 use controlplane::mesh::{INBOUND_PORT, Snapshot};
 use controlplane::{DocumentSource, Loaded};
 use dataplane::proxy::{ActiveInputs, EndpointGroup};
@@ -46,23 +44,28 @@ impl NodeProxy {
         &self,
         endpoints: Vec<Endpoint>,
     ) -> Result<Vec<EndpointGroup>, ProxyError> {
-        let direct = EndpointGroup { addresses: Vec::new(), tls: None, is_reserve: false };
-        let (mut groups, mut meshed) = (vec![direct], BTreeMap::<_, Vec<_>>::new());
-        for Endpoint { address, security } in endpoints {
-            if let EndpointSecurity::Mesh(identity) = security {
-                let sidecar = SocketAddr::new(address.ip(), INBOUND_PORT);
-                meshed.entry((identity, address.port())).or_default().push(sidecar);
-                continue;
+        let is_unverified_tls = endpoints.iter().any(|it| it.is_unverified_tls);
+        let group = |addresses, tunnel| EndpointGroup {
+            addresses,
+            tls: is_unverified_tls.then(|| self.unverified_tls.clone()),
+            tunnel,
+            is_reserve: false,
+        };
+        let (mut direct, mut meshed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for Endpoint { address, sidecar, .. } in endpoints {
+            match sidecar {
+                Some(identity) => {
+                    let inbound = SocketAddr::new(address.ip(), INBOUND_PORT);
+                    meshed.entry((identity, address.port())).or_default().push(inbound);
+                }
+                None => direct.push(address),
             }
-            groups[0].addresses.push(address);
-            groups[0].tls =
-                (security == EndpointSecurity::UnverifiedTls).then(|| self.unverified_tls.clone());
         }
+        let mut groups = vec![group(direct, None)];
         let mut mesh_tls = self.mesh_tls.borrow_mut();
         for ((identity, port), addresses) in meshed {
             let own = mesh_tls.as_mut().ok_or_else(|| failed("the gateway has no certificate"))?;
-            let tls = Some(own.pod_client(&identity, port).map_err(failed)?);
-            groups.push(EndpointGroup { addresses, tls, is_reserve: false });
+            groups.push(group(addresses, Some(own.pod_client(&identity, port).map_err(failed)?)));
         }
         Ok(groups)
     }
