@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 
 use support::certificates::Authority;
 use support::commands::{apply, must, run_with};
@@ -101,7 +101,7 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
 
 fn an_http_server_decides_what_a_half_close_means(driver: &str) {
     let aborted = Arc::new(AtomicUsize::new(0));
-    let count = aborted.clone();
+    let (count, (on_request, requests)) = (aborted.clone(), mpsc::channel());
     // Except for `/ready`, the server reacts only to the client's EOF.
     let server = tcp_server::Server::start(move |mut stream| {
         let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -110,6 +110,9 @@ fn an_http_server_decides_what_a_half_close_means(driver: &str) {
             lines.find(String::is_empty);
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n");
             return;
+        }
+        if request.starts_with("GET ") {
+            let _ = on_request.send(());
         }
         lines.for_each(drop);
         if request.starts_with("GET /late ") {
@@ -127,6 +130,8 @@ fn an_http_server_decides_what_a_half_close_means(driver: &str) {
     let [mut late, mut abort] = ["/late", "/abort"].map(|path| {
         let mut client = HttpClient::connect(web.upstream("api"));
         client.send(format!("GET {path} HTTP/1.1\r\nHost: api\r\n\r\n"));
+        // A request that is still on its way 1 s after the half-close is aborted.
+        eventually("the server has the request", LIMIT, || requests.try_recv().is_ok());
         client.stream.shutdown(Shutdown::Write).expect("a half close");
         client
     });

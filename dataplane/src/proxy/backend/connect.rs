@@ -244,6 +244,10 @@ impl HttpProxy {
     /// idempotent request gets one retry after a lost connection, which is never charged to a retry
     /// budget.
     fn take_retry(&mut self, id: ExchangeId, failed: &Target, reason: RetryReason) -> bool {
+        // The client has probably given up, and retries would multiply the load of a slow backend.
+        if self.is_half_close_forwarded(id) {
+            return false;
+        }
         let Some(exchange) = self.exchanges.get(id) else { return false };
         if !exchange.attempt.replay.is_kept() || exchange.is_health_check() {
             return false;

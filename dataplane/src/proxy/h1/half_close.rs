@@ -10,23 +10,25 @@ use super::backend::State;
 use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{ExchangeId, Upstream};
-use crate::proxy::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
 
 /// How long a half-closed client is kept while nothing is sent to it, unless its half-close is
 /// forwarded. (nginx and Envoy close immediately.)
 const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
+/// How long a backend may be silent after a forwarded half-close.
+const FORWARDED_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 
 impl HttpProxy {
     /// How long the half-closed client of an exchange is kept while nothing is sent to it.
     #[cold]
     pub(in crate::proxy) fn half_closed_timeout(&self, id: ExchangeId) -> Nanos {
-        if let Some(Upstream::Http1(key)) =
-            self.exchanges.peek(id).and_then(|exchange| exchange.attempt.upstream)
-            && self.h1.backends.peek(key).is_some_and(|backend| backend.is_half_closed)
-        {
-            return HALF_CLOSED_TUNNEL_TIMEOUT;
-        }
-        HALF_CLOSED_TIMEOUT
+        if self.is_half_close_forwarded(id) { FORWARDED_TIMEOUT } else { HALF_CLOSED_TIMEOUT }
+    }
+
+    /// Whether the backend of an exchange has been told of its client's half-close.
+    pub(in crate::proxy) fn is_half_close_forwarded(&self, id: ExchangeId) -> bool {
+        let upstream = self.exchanges.peek(id).and_then(|exchange| exchange.attempt.upstream);
+        let Some(Upstream::Http1(key)) = upstream else { return false };
+        self.h1.backends.peek(key).is_some_and(|backend| backend.is_half_closed)
     }
 
     /// In a sidecar, half-closes the HTTP/1 backend connection that has received the whole request
