@@ -53,7 +53,10 @@ fn the_tls_of_an_application_runs_inside_mutual_tls() {
             namespace.apply(&[access_policy("strict", ("Namespace", "nested"), spec)]);
         };
         allow("corelane-system/corelane");
-        await_download(&direct, "failed");
+        await_result("the policy denies a caller without an identity", "true", || {
+            await_download(&direct, "failed");
+            namespace.sidecar_log("vault").contains("nested/strict").to_string()
+        });
         await_download(&format!("{GATEWAY}/bash --header Host:nested.test"), "ok");
         allow("web");
         namespace.await_get("plain", &format!("{GATEWAY} --header Host:nested.test"), "502");

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
 use std::rc::Rc;
 
-use rustls::{ClientConnection, HandshakeKind, NamedGroup, RootCertStore};
+use rustls::{ClientConnection, HandshakeKind, NamedGroup, RootCertStore, ServerConnection};
 
 use super::*;
 use crate::driver::sim::{Direction, FaultRates, Net, Rng, SimDriver};
@@ -388,4 +388,76 @@ fn a_response_is_delivered_after_a_failed_send() {
         }
     }
     assert_eq!((&seen[..], &response[..]), (&["send failed", "reset"][..], &b"too long"[..]));
+}
+
+/// Gives `records` to a server, and returns their plaintext.
+fn receive(server: &mut ServerConnection, mut records: &[u8]) -> Vec<u8> {
+    while !records.is_empty() {
+        server.read_tls(&mut records).unwrap();
+        server.process_new_packets().unwrap();
+    }
+    let mut text = Vec::new();
+    // `WouldBlock` ends the read.
+    let _ = server.reader().read_to_end(&mut text);
+    text
+}
+
+fn pending_records(server: &mut ServerConnection) -> Vec<u8> {
+    let mut records = Vec::new();
+    while server.wants_write() {
+        server.write_tls(&mut records).unwrap();
+    }
+    records
+}
+
+/// Connects through a tunnel to a server that greets, and then lets the tunnel end. The names are
+/// those that the client expects. Returns the client's session and its plaintext.
+fn connect_tunneled(
+    tunnel_name: &'static str,
+    inner_name: &'static str,
+) -> Result<(Session, Vec<u8>), rustls::Error> {
+    let (server, client) = configs();
+    let [tunnel, inner] = [tunnel_name, inner_name].map(|name| {
+        Box::new(Security::Client {
+            config: client.clone(),
+            name: name.try_into().unwrap(),
+            peer: ([127, 0, 0, 1], 443).into(),
+            preface: Vec::new(),
+        })
+    });
+    let key = accept(&Net::new(1, KIND, 0), server.clone()).0.key;
+    let mut session = Session::new(key, Security::Tunneled { tunnel, inner })?;
+    let [mut relay, mut origin] =
+        [(); 2].map(|()| ServerConnection::new(server.any().clone()).unwrap());
+    origin.writer().write_all(b"hello").unwrap();
+    let mut text = Vec::new();
+    // Enough round trips for both handshakes.
+    for _ in 0..6 {
+        let mut records = Vec::new();
+        session.seal(&mut records);
+        receive(&mut origin, &receive(&mut relay, &records));
+        relay.writer().write_all(&pending_records(&mut origin)).unwrap();
+        for piece in pending_records(&mut relay).chunks(7) {
+            session.open(piece, &mut text)?;
+        }
+    }
+    relay.send_close_notify();
+    session.open(&pending_records(&mut relay), &mut text)?;
+    Ok((session, text))
+}
+
+#[test]
+fn a_tunneled_session_verifies_both_certificates() {
+    for (tunnel, inner) in [("other.test", "localhost"), ("localhost", "other.test")] {
+        let error = connect_tunneled(tunnel, inner).err();
+        assert!(matches!(error, Some(rustls::Error::InvalidCertificate(_))), "{error:?}");
+    }
+}
+
+#[test]
+fn the_end_of_a_tunnel_is_no_close_notify_of_its_inner_session() {
+    let (session, text) = connect_tunneled("localhost", "localhost").unwrap();
+    assert_eq!(text, b"hello");
+    assert!(session.has_ended);
+    assert!(!session.is_notified);
 }
