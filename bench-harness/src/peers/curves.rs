@@ -7,7 +7,7 @@ use crate::compare::{
     CONFIDENCE, Comparison, Program, Ratio, Setup, markdown, median, round_order, show,
 };
 use crate::interrupt::Interrupt;
-use crate::plan::{Pace, Plan};
+use crate::plan::Pace;
 use crate::rate_search::{Doubt, HighestRate, RateSearch};
 use crate::run;
 use crate::scaling::label;
