@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::compare::{REPEATS, ROUNDS};
-use crate::compare::{Comparison, check_counting, sweep};
+use crate::compare::{Comparison, Program, check_counting, sweep};
 use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::output;
@@ -23,8 +23,9 @@ const COMMANDS: &str = "commands";
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Comparisons [default: all]: get-curve, proxy-curve, get, set, get-pipelined, set-pipelined,
-    /// get-many-keys, set-many-keys, commands, get-latency, proxy, proxy-latency, proxy-16k,
-    /// proxy-1m, proxy-upload, tcp-1m, http2-backend, http2, grpc.
+    /// get-many-keys, set-many-keys, commands, get-latency, proxy, proxy-latency, proxy-log,
+    /// proxy-close, proxy-16k, proxy-1m, proxy-upload, tcp, tcp-1m, http2-tls, http2-backend, http2,
+    /// grpc.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program that is not in PATH: valkey-server=/opt/valkey/bin/valkey-server.
@@ -36,6 +37,9 @@ pub(crate) struct PeersOptions {
     /// Maximum number of repeated runs of each comparison after disturbances by other programs.
     #[arg(long, value_name = "N", default_value_t = REPEATS)]
     repeats: u32,
+    /// Also measure Corelane with this number of shards, which share the one core. Not for `commands`.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..=8))]
+    shards: Option<u32>,
     /// With `commands`: only the workloads that contain this text, such as ZUNIONSTORE.
     #[arg(
         long,
@@ -83,9 +87,11 @@ impl PeersOptions {
         let mut verdict = Verdict::Valid;
         for benchmark in BENCHMARKS.iter().filter(wanted) {
             outln!("\n{}", benchmark.title);
-            let comparison = self.comparison(benchmark, &installed, calls.is_ok())?;
+            let servers = benchmark.servers(&installed, self.shards).into_iter();
+            let (servers, labels): (_, Vec<_>) =
+                servers.map(|server| (server.program, server.label)).unzip();
+            let comparison = self.comparison(benchmark, servers, &installed, calls.is_ok())?;
             if benchmark.is_curve {
-                let labels = benchmark.labels(&installed);
                 match Curves::measure(&comparison, labels, &interrupt, &mut |note| {
                     errln!("# {note}")
                 }) {
@@ -119,7 +125,7 @@ impl PeersOptions {
             if results.interrupted {
                 break;
             }
-            let metrics = table(&results, &benchmark.labels(&installed), benchmark.metrics());
+            let metrics = table(&results, &labels, benchmark.metrics());
             self.write((benchmark.name, benchmark.title), &metrics, &warnings)?;
         }
         if !interrupt.is_set()
@@ -143,9 +149,9 @@ impl PeersOptions {
     }
 
     fn compare_commands(&self, installed: &Installed, interrupt: &Interrupt) -> Result<(), String> {
-        let cache = &BENCHMARKS[0];
-        let mut servers = cache.servers(installed);
-        servers.iter_mut().zip(cache.labels(installed)).for_each(|(it, label)| it.name = label);
+        let caches = BENCHMARKS[0].servers(installed, None).into_iter();
+        let servers: Vec<_> =
+            caches.map(|cache| Program { name: cache.label, ..cache.program }).collect();
         let [corelane, .., peer, _null_server] = &servers[..] else {
             return Err(format!("`{COMMANDS}` needs valkey-server or redis-server"));
         };
@@ -177,7 +183,9 @@ impl PeersOptions {
             ROUNDS => String::new(),
             other => format!(" --rounds {other}"),
         };
-        let command = format!("corelane-bench peers {name}{rounds}");
+        let shards = self.shards.filter(|_| name != COMMANDS);
+        let shards = shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
+        let command = format!("corelane-bench peers {name}{rounds}{shards}");
         let mut section = format!("`{command}` on {}\n\n{metrics}", machine::name());
         warnings.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
         output::write_file(path, put(&page, title, &section)).map_err(failed)
@@ -186,11 +194,12 @@ impl PeersOptions {
     fn comparison(
         &self,
         benchmark: &Benchmark,
+        servers: Vec<Program>,
         installed: &Installed,
         calls: bool,
     ) -> Result<Comparison, String> {
         Ok(Comparison {
-            servers: benchmark.servers(installed),
+            servers,
             helpers: benchmark.helpers(installed),
             load: benchmark.load()?,
             rounds: self.rounds,

@@ -21,7 +21,8 @@ impl Installed {
         let configs = std::env::temp_dir().join(format!("corelane-peers-{}", std::process::id()));
         let failed = |error: std::io::Error| format!("{}: {error}", configs.display());
         fs::create_dir_all(&configs).map_err(failed)?;
-        for (name, content) in super::configs::files() {
+        let files = super::configs::files(&configs);
+        for (name, content) in files.map_err(|error| format!("test certificate: {error}"))? {
             fs::write(configs.join(name), content).map_err(failed)?;
         }
         Ok(Self { named, configs })

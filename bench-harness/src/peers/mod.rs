@@ -1,6 +1,7 @@
 //! Benchmarks that compare Corelane with other servers: the servers, their commands and the loads.
 //!
-//! Each server is configured for one core as its documentation recommends, with logging off.
+//! Each server is configured for one core as its documentation recommends, and logs no requests
+//! unless that is the subject.
 
 mod configs;
 mod curves;
@@ -37,11 +38,14 @@ pub(crate) struct Benchmark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Cache,
-    /// HTTP/1.1 proxy in front of a minimal server with canned responses. The other proxy roles use
-    /// nginx as the backend.
+    /// HTTP/1.1 proxy.
     Proxy,
     /// HTTP/1.1 proxy tuned for large bodies.
     BulkProxy,
+    /// HTTP/1.1 proxy that writes an access log.
+    LoggingProxy,
+    /// Proxy that accepts HTTP/2 with TLS, and speaks HTTP/1.1 to the backend.
+    TlsProxy,
     TcpProxy,
     /// Proxy that speaks HTTP/2 to the backend.
     Http2Proxy,
@@ -70,7 +74,7 @@ const fn curve(benchmark: Benchmark) -> Benchmark {
 }
 
 /// All benchmarks, in the order of `docs/bench/benchmarks.md`.
-pub(crate) const BENCHMARKS: [Benchmark; 18] = [
+pub(crate) const BENCHMARKS: [Benchmark; 22] = [
     curve(cache(
         "get-curve",
         "Highest rate of GET within a latency limit, 50 connections",
@@ -122,6 +126,18 @@ pub(crate) const BENCHMARKS: [Benchmark; 18] = [
         "{rate: 10k, connections: 64, arrivals: poisson}",
     ),
     proxy(
+        "proxy-log",
+        "GET through a proxy with an access log, 64 connections",
+        Role::LoggingProxy,
+        "{closed: true, connections: 64}",
+    ),
+    proxy(
+        "proxy-close",
+        "GET through a proxy, with a new connection for each request",
+        Role::Proxy,
+        "{closed: true, connections: 32, header: ['Connection: close']}",
+    ),
+    proxy(
         "proxy-16k",
         "Responses of 16 KiB through a proxy, 32 connections",
         Role::BulkProxy,
@@ -140,10 +156,22 @@ pub(crate) const BENCHMARKS: [Benchmark; 18] = [
         "{closed: true, connections: 32, path: [/upload], method: POST}",
     ),
     proxy(
+        "tcp",
+        "Responses of 128 bytes through a TCP proxy, 64 connections",
+        Role::TcpProxy,
+        "{closed: true, connections: 64, path: [/128]}",
+    ),
+    proxy(
         "tcp-1m",
         "Responses of 1 MiB through a TCP proxy, 32 connections",
         Role::TcpProxy,
         "{closed: true, connections: 32, path: [/1m]}",
+    ),
+    proxy(
+        "http2-tls",
+        "HTTP/2 with TLS and an HTTP/1.1 backend, 8 connections with 16 streams",
+        Role::TlsProxy,
+        "{closed: true, connections: 8, streams: 16, http2: true, insecure: true}",
     ),
     proxy(
         "http2-backend",
@@ -187,36 +215,54 @@ pub(crate) fn missing(installed: &Installed) -> Result<Vec<&'static str>, String
     Ok(missing)
 }
 
+/// A server of a benchmark.
+pub(crate) struct Server {
+    pub(crate) program: Program,
+    /// Name and version, for tables and charts.
+    pub(crate) label: String,
+}
+
+impl Server {
+    fn new(name: &str, label: String, command: String) -> Self {
+        Self { program: Program { name: name.into(), command }, label }
+    }
+}
+
 impl Benchmark {
-    /// Returns the commands that start Corelane, the installed competing servers, and a server that
-    /// does only socket I/O.
-    pub(crate) fn servers(&self, installed: &Installed) -> Vec<Program> {
-        let mut servers: Vec<Program> = Vec::new();
+    /// Returns Corelane, the installed competing servers, and a server that does only socket I/O.
+    /// With `shards`, the second server is a Corelane with that many shards.
+    pub(crate) fn servers(&self, installed: &Installed, shards: Option<u32>) -> Vec<Server> {
+        let mut servers = Vec::new();
         for (peer, path) in self.peers(installed) {
             let arguments = peer.arguments(self.role).unwrap_or_default();
             let arguments = arguments.replace("{configs}", &installed.configs());
-            let name = peer.program.trim_end_matches("-server").to_owned();
-            servers.push(Program { name, command: format!("{} {arguments}", quote(&path)) });
+            let command = format!("{} {arguments}", quote(&path));
+            let label = match version(&path) {
+                Some(version) => format!("{} {version}", peer.label),
+                None => peer.label.to_owned(),
+            };
+            let name = peer.program.trim_end_matches("-server");
+            if peer.program != CORELANE {
+                servers.push(Server::new(name, label, command));
+                continue;
+            }
+            servers.push(Server::new(name, label, format!("{command} --cpus 0")));
+            servers.extend(shards.map(|shards| {
+                let label = format!("Corelane, {shards} shards");
+                Server::new("shards", label, format!("{command} --shards {shards}"))
+            }));
         }
         let floor = match self.role {
             Role::Cache => "{bench} floor resp --port {port}",
             // The relay translates nothing, so its backend must speak the protocol of the load.
+            Role::TlsProxy => return servers,
             _ if self.load().is_ok_and(|load| load.uses_http2()) => {
                 "{bench} floor relay --port {port} --to 127.0.0.1:{h2}"
             }
             _ => "{bench} floor relay --port {port} --to 127.0.0.1:{backend}",
         };
-        servers.push(Program { name: "floor".into(), command: floor.into() });
+        servers.push(Server::new("floor", "null server".into(), floor.into()));
         servers
-    }
-
-    /// Returns display names with versions, in the order of [`Self::servers`].
-    pub(crate) fn labels(&self, installed: &Installed) -> Vec<String> {
-        let label = |(peer, path): (&Peer, PathBuf)| match version(&path) {
-            Some(version) => format!("{} {version}", peer.label),
-            None => peer.label.to_owned(),
-        };
-        self.peers(installed).map(label).chain(["null server".to_owned()]).collect()
     }
 
     fn peers(&self, installed: &Installed) -> impl Iterator<Item = (&'static Peer, PathBuf)> {
@@ -241,7 +287,7 @@ impl Benchmark {
         };
         match self.role {
             Role::Cache => Vec::new(),
-            Role::Proxy => vec![Program {
+            Role::Proxy | Role::LoggingProxy | Role::TlsProxy => vec![Program {
                 name: "backend".into(),
                 command: "{bench} floor http --port {port}".into(),
             }],
@@ -262,6 +308,7 @@ impl Benchmark {
         load.fill = self.role == Role::Cache;
         load.url = Some(match self.role {
             Role::Cache => "redis://127.0.0.1:{port}".into(),
+            Role::TlsProxy => "https://127.0.0.1:{port}/".into(),
             _ => "http://127.0.0.1:{port}/".into(),
         });
         if load.method.as_deref() == Some("POST") {
@@ -297,12 +344,11 @@ mod tests {
         let installed = Installed::new(PEERS.map(|peer| program(peer.program)).into()).unwrap();
         assert_eq!(missing(&installed), Ok(vec![]));
         for benchmark in &BENCHMARKS {
-            let servers = benchmark.servers(&installed);
-            assert_eq!(
-                (servers[0].name.as_str(), servers.len()),
-                ("corelane", benchmark.labels(&installed).len())
-            );
-            assert!(servers[0].command.starts_with(r"'/opt/it'\''s here' serve "));
+            let servers = benchmark.servers(&installed, Some(4));
+            let [one, four] = [0, 1].map(|place| &servers[place].program.command);
+            assert!(one.starts_with(r"'/opt/it'\''s here' serve "), "{one}");
+            assert_eq!(one.replace("--cpus 0", "--shards 4"), *four);
+            assert_eq!(servers[1].label, "Corelane, 4 shards");
         }
     }
 }

@@ -25,6 +25,17 @@ pub(super) const PEERS: [Peer; 6] = [
             (Role::Proxy, HTTP_PROXY),
             (Role::BulkProxy, HTTP_PROXY),
             (
+                Role::LoggingProxy,
+                "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend} \
+                 --access-log {dir}/access.log",
+            ),
+            (
+                Role::TlsProxy,
+                "--resp 127.0.0.1:0 --resp-tls off --http 127.0.0.1:0 --https 127.0.0.1:{port} \
+                 --tls-cert {configs}/server.pem --tls-key {configs}/server.pem \
+                 --proxy http://127.0.0.1:{backend}",
+            ),
+            (
                 Role::TcpProxy,
                 "--resp 127.0.0.1:0 --http off --proxy :{port}=tcp://127.0.0.1:{backend}",
             ),
@@ -33,7 +44,7 @@ pub(super) const PEERS: [Peer; 6] = [
                 "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy h2c://127.0.0.1:{h2}",
             ),
         ],
-        arguments: "serve --cpus 0 {role} --cluster off --admin off --durability none",
+        arguments: "serve {role} --cluster off --admin off --durability none",
     },
     Peer { label: "Redis", program: "redis-server", roles: &[(Role::Cache, "")], arguments: REDIS },
     Peer {
@@ -45,7 +56,12 @@ pub(super) const PEERS: [Peer; 6] = [
     Peer {
         label: "nginx",
         program: "nginx",
-        roles: &[(Role::Proxy, "nginx.conf"), (Role::BulkProxy, "nginx-bulk.conf")],
+        roles: &[
+            (Role::Proxy, "nginx.conf"),
+            (Role::BulkProxy, "nginx-bulk.conf"),
+            (Role::LoggingProxy, "nginx-log.conf"),
+            (Role::TlsProxy, "nginx-tls.conf"),
+        ],
         arguments: "-e stderr -c {file:{configs}/{role}}",
     },
     Peer {
@@ -54,6 +70,7 @@ pub(super) const PEERS: [Peer; 6] = [
         roles: &[
             (Role::Proxy, "haproxy.cfg"),
             (Role::BulkProxy, "haproxy-bulk.cfg"),
+            (Role::TlsProxy, "haproxy-tls.cfg"),
             (Role::TcpProxy, "haproxy-tcp.cfg"),
             (Role::Http2Proxy, "haproxy-h2.cfg"),
         ],
