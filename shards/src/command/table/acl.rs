@@ -68,6 +68,6 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cl.define", 3, "( STAMP | MERGE ) <definitions>", definitions::define)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI, Flags::SKIP_MONITOR, Flags::SKIP_SLOWLOG], KeySpec::NONE)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Catalog))
-        .doc("0.1.0", "O(N) in the size of the definitions", "Carries users, functions and scripts \
+        .doc("0.2.0", "O(N) in the size of the definitions", "Carries users, functions and scripts \
             between the primaries of a sharded cache. Clients cannot send it."),
 ];

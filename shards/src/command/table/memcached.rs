@@ -59,7 +59,7 @@ const fn entry(
     keys: KeySpec,
 ) -> CommandSpec {
     command(name, -1, "", handler).is(Group::Memcached, flags, keys).doc(
-        "0.1.0",
+        "0.2.0",
         "O(1)",
         "Executes a memcached request.",
     )

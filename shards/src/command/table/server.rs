@@ -28,7 +28,7 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cl.export", 1, "", export::next_chunk)
         .is(Group::Server, EXPORT, KeySpec::NONE)
         .tips(&["nondeterministic_output"])
-        .doc("0.1.0", "O(N) in the size of the chunk", "Returns the next chunk of an RDB file, or null \
+        .doc("0.2.0", "O(N) in the size of the chunk", "Returns the next chunk of an RDB file, or null \
             after the last one. The file has all keys as they were at the first call."),
     command("command", -1, "", introspect::command)
         .is(Group::Server, &[Flags::LOADING, Flags::STALE, Flags::CONTAINER], KeySpec::NONE)

@@ -22,11 +22,11 @@ pub(super) const ALL: &[CommandSpec] = &[
     command("cl.getmeta", 2, "<key>", items::getmeta)
         .is(Group::String, &[Flags::READONLY, Flags::FAST], KeySpec::ONE)
         .key_access(&["RO access"])
-        .doc("0.1.0", "O(1)", "Returns a string with its memcached flags, CAS token and state, for `corelane import`."),
+        .doc("0.2.0", "O(1)", "Returns a string with its memcached flags, CAS token and state, for `corelane import`."),
     command("cl.setmeta", 5, "<key> <flags> <cas> <state>", items::setmeta)
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW update"])
-        .doc("0.1.0", "O(1)", "Sets the memcached flags, CAS token and state of a string, for `corelane import`."),
+        .doc("0.2.0", "O(1)", "Sets the memcached flags, CAS token and state of a string, for `corelane import`."),
     command("decr", 2, "<key>", counters::decr)
         .is(Group::String, &[Flags::WRITE, Flags::DENYOOM, Flags::FAST], KeySpec::ONE)
         .key_access(&["RW access update"])
