@@ -14,7 +14,7 @@ use super::phases::Resume;
 use crate::driver::Driver;
 use crate::shard::Context;
 
-/// How long a half-closed client may read nothing.
+/// How long a half-closed client of a gateway may read nothing. A sidecar allows `sendTimeout`.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// How long a tunnel may be silent after one side has ended.
 pub(super) const HALF_CLOSED_TUNNEL_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
@@ -232,10 +232,10 @@ impl HttpProxy {
             return None;
         }
         let (deadline, error) = match (client.is_blocked, client.is_half_closed) {
-            (true, true) => {
+            (true, true) if exchange.peer.direction.is_none() => {
                 (client.last_read.after(HALF_CLOSED_SEND_TIMEOUT), ProxyError::ClientGone)
             }
-            (true, false) => {
+            (true, _) => {
                 (client.last_read.after(self.settings.send_timeout), ProxyError::SlowReader)
             }
             (false, _) => (exchange.idle_deadline(), late),

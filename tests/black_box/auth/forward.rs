@@ -87,6 +87,10 @@ fn the_service_decides(driver: &str) {
     assert_eq!(consumer(&node, &["Cookie: crash"]), "403");
     assert_eq!(backend.heads().len(), 3);
     assert!(await_log(&dir, "auth_unavailable").contains("auth_denied"));
+
+    assert_eq!(send(node.http[0], "OPTIONS *", &[]).status, 302);
+    let asked = service.heads().pop().unwrap_or_default();
+    assert_eq!(http::header(&asked, "x-original-url"), Some("http://shop.test"), "{asked}");
 }
 
 on_each_driver!(the_service_decides);

@@ -5,6 +5,8 @@ use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
+use std::thread::sleep;
+use std::time::Duration;
 
 use support::certificates::Authority;
 use support::commands::{apply, must, run_with};
@@ -141,7 +143,48 @@ fn an_http_server_decides_what_a_half_close_means(driver: &str) {
     await_status(web.upstream("api"), "/ready", 200);
 }
 
+fn a_half_closed_client_loses_no_data(driver: &str) {
+    // More than the socket buffers of all hops hold.
+    const LENGTH: usize = 48 << 20;
+    let server = tcp_server::Server::start(|stream| {
+        let mut reader = BufReader::new(&stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head = lines.take_while(|line| !line.is_empty()).collect::<String>();
+        if head.starts_with("GET /echo ") {
+            sleep(Duration::from_secs(3));
+            let head = b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n";
+            let _ = std::io::copy(&mut head.chain(reader), &mut &stream);
+            return;
+        }
+        let length = if head.starts_with("GET /large ") { LENGTH } else { 0 };
+        let head =
+            format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
+        let _ = (&stream).write_all(&[head.into_bytes(), vec![b'x'; length]].concat());
+    });
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let flags = format!("--port 80:{}/http --driver {driver}", server.at.port());
+    let _api = Sidecar::start(&node, "api", &flags);
+    let web = Sidecar::start(&node, "web", &format!("--upstream 0=api --driver {driver}"));
+    await_status(web.upstream("api"), "/ready", 200);
+    let [mut large, mut echo] = [(); 2].map(|()| HttpClient::connect(web.upstream("api")));
+    large.send("GET /large HTTP/1.1\r\nHost: api\r\n\r\n");
+    assert_eq!(large.head().expect("a response").status, 200);
+    echo.send(
+        "GET /echo HTTP/1.1\r\nHost: api\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\nearly",
+    );
+    for client in [&large, &echo] {
+        client.stream.shutdown(Shutdown::Write).expect("a half close");
+    }
+    // Longer than a gateway waits for a half-closed client to read.
+    sleep(Duration::from_secs(8));
+    assert_eq!(large.take(LENGTH).expect("the whole body").len(), LENGTH);
+    assert_eq!(echo.head().expect("a response").status, 101);
+    assert_eq!(echo.until_closed(LIMIT), b"early");
+}
+
 on_each_driver!(
+    a_half_closed_client_loses_no_data,
     an_http_server_decides_what_a_half_close_means,
     http_has_the_identity_of_its_caller,
     a_tcp_server_speaks_first_and_sees_half_closes

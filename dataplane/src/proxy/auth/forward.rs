@@ -178,7 +178,12 @@ fn write_subrequest(
     for part in [b"X-Original-URL: ", request.scheme.name(), b"://", authority] {
         out.extend_from_slice(part);
     }
-    write_target(out);
+    // The URL of `OPTIONS *` has no path (RFC 9112 section 3.3).
+    if path == b"*" {
+        out.extend_from_slice(b"\r\n");
+    } else {
+        write_target(out);
+    }
     out.extend_from_slice(b"\r\n");
 }
 

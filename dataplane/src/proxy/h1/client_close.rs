@@ -59,7 +59,9 @@ impl HttpProxy {
         match client.stage {
             Stage::Exchange(_) => {} // the exchange has its own timer
             _ if client.out.send.in_flight() > 0 => {
-                let may_be_gone = client.input.has_ended && !client.close.was_tunnel;
+                let may_be_gone = client.input.has_ended
+                    && !client.close.was_tunnel
+                    && client.peer.direction.is_none();
                 let timeout =
                     if may_be_gone { HALF_CLOSED_SEND_TIMEOUT } else { self.settings.send_timeout };
                 let deadline = client.out.send.look(cx.driver, key, now).after(timeout);

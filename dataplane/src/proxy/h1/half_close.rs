@@ -9,7 +9,7 @@ use shards::time::Nanos;
 use super::backend::State;
 use crate::driver::Driver;
 use crate::proxy::HttpProxy;
-use crate::proxy::exchange::{ExchangeId, Upstream};
+use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
 
 /// How long a half-closed client is kept while nothing is sent to it, unless its half-close is
 /// forwarded. (nginx and Envoy close immediately.)
@@ -21,7 +21,21 @@ impl HttpProxy {
     /// How long the half-closed client of an exchange is kept while nothing is sent to it.
     #[cold]
     pub(in crate::proxy) fn half_closed_timeout(&self, id: ExchangeId) -> Nanos {
-        if self.is_half_close_forwarded(id) { FORWARDED_TIMEOUT } else { HALF_CLOSED_TIMEOUT }
+        if self.is_half_close_forwarded(id) || self.holds_tunnel_data(id) {
+            FORWARDED_TIMEOUT
+        } else {
+            HALF_CLOSED_TIMEOUT
+        }
+    }
+
+    /// Whether a sidecar's client has sent data after an upgrade request. The backend gets that data
+    /// only after its 101, and the half-close must not overtake it.
+    fn holds_tunnel_data(&self, id: ExchangeId) -> bool {
+        let Some(exchange) = self.exchanges.peek(id) else { return false };
+        let Downstream::Http1(key) = exchange.downstream else { return false };
+        exchange.peer.direction.is_some()
+            && exchange.request.head.wants_upgrade
+            && self.h1.clients.peek(key).is_some_and(|client| client.has_input())
     }
 
     /// Whether the backend of an exchange has been told of its client's half-close.
