@@ -63,6 +63,15 @@ fn policies_hold_on_every_way_to_a_pod() {
         await_greeting(namespace, "plain", &ip, "closed");
         await_greeting(namespace, "web", &ip, "hello");
         namespace.await_get("plain", &through_gateway, "db corelane");
+        let mut authenticated = ingress("auth.ways.test", "db");
+        authenticated["metadata"]["annotations"] = json!({"nginx.ingress.kubernetes.io/auth-url": "http://db.ways.svc.cluster.local/check"});
+        authenticated["metadata"]["name"] = "authenticated".into();
+        namespace.apply(&[authenticated]);
+        namespace.await_get(
+            "plain",
+            &format!("{GATEWAY} --header Host:auth.ways.test"),
+            "db corelane",
+        );
         let log = || namespace.sidecar_log("db");
         await_result("the access log", "true", || log().contains("ways/strict").to_string());
 

@@ -1,6 +1,6 @@
 //! HTTP and TCP through two sidecars, and from a node's routes to an instance.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -95,8 +95,16 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
              spec: {{targetRefs: [{{kind: Service, name: db}}], rules: [{{workloads: [{workload}]}}]}}\n"
         )
     };
+    let [mut allowed, mut revoked] = [(); 2].map(|()| greeted().expect("a greeting"));
+    apply(node.admin, &policy("web"));
+    sleep(Duration::from_secs(1));
+    allowed.shutdown(Shutdown::Write).expect("a half close");
+    assert_eq!(std::io::read_to_string(&mut allowed).expect("the response"), "0 bytes");
+
     apply(node.admin, &policy("other/web"));
     eventually("the policy refuses the caller", LIMIT, || greeted().is_none());
+    revoked.set_read_timeout(Some(LIMIT * support::BUSY)).expect("a timeout");
+    assert_eq!(revoked.read(&mut [0]).map_err(|it| it.kind()), Err(ErrorKind::ConnectionReset));
     apply(node.admin, &policy("web"));
     eventually("the policy allows the caller", LIMIT, || greeted().is_some());
 }

@@ -1,5 +1,6 @@
 //! Tests that requests match the expected rules of Ingress objects.
 
+use routing::config::BackendId;
 use routing::config::access::Caller;
 use routing::config::extension_filters::RegexRewrite;
 use routing::config::filters::Filter;
@@ -214,6 +215,29 @@ fn the_longest_path_of_a_host_with_expressions_wins() {
         ("http://shop.test/api/v1/internal/x", "c"),
         ("http://shop.test/bad/y", "500"),
     ]);
+}
+
+#[test]
+fn a_gateway_in_the_mesh_calls_an_auth_service_by_its_backend() {
+    let mut fixture = fixture();
+    fixture.join_mesh();
+    let backend_of = |fixture: &mut Fixture, url: &str| {
+        fixture.ingress("shop", &[("auth-url", url)], spec("shop.test", &["/ a"]));
+        let config = fixture.config();
+        config.backend(BackendId(config.backends() - 1)).name().to_owned()
+    };
+    for url in ["http://b.ns/x", "http://b.ns.svc:80/x", "http://B.ns.svc.cluster.local/x"] {
+        assert_eq!(backend_of(&mut fixture, url), "ns/b:80", "{url}");
+    }
+    let foreign = "http://a.other.svc";
+    for url in [foreign, "https://b.ns", "h2c://b.ns", "http://b.ns:81", "http://b.ns.example.com"]
+    {
+        assert_eq!(backend_of(&mut fixture, url), url);
+    }
+    let from = json!({"group": "networking.k8s.io", "kind": "Ingress", "namespace": "ns"});
+    let grant = json!({"spec": {"from": [from], "to": [{"group": "", "kind": "Service"}]}});
+    fixture.apply(Kind::ReferenceGrant, "other/sso", grant);
+    assert_eq!(backend_of(&mut fixture, foreign), "other/a:80");
 }
 
 #[test]

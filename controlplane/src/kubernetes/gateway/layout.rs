@@ -6,6 +6,7 @@ use std::sync::Arc;
 use routing::config::input::ConfigInput;
 use routing::config::{Protocol, ProxySettings};
 
+use super::auth_services::use_service_backends;
 use super::backends::{BackendPorts, Backends};
 use super::ingresses::add_ingresses;
 use super::listeners::Listeners;
@@ -56,6 +57,9 @@ impl<'s> Layout<'s> {
             let is_tcp =
                 route.listeners.iter().any(|it| listeners.inputs[*it].protocol != Protocol::Http);
             route.rules.iter_mut().for_each(|rule| backends.enforce_service_auth(rule, is_tcp));
+        }
+        if settings.options.mesh.is_some() {
+            use_service_backends(resolver, &mut inputs, &mut backends);
         }
         // Only TCP connections get a PROXY header, so the health checks of other backends send none.
         for (position, backend) in backends.inputs.iter_mut().enumerate() {

@@ -5,6 +5,7 @@
 //! compilation. All Gateways share the node's address: listeners with the same port and hostname
 //! become one.
 
+mod auth_services;
 mod backends;
 mod ingress_hosts;
 #[cfg(test)]

@@ -104,6 +104,19 @@ impl Fixture {
         assert!(self.gateways.reconcile(&self.store, &changes) && !self.gateways.is_behind);
     }
 
+    /// Makes the gateway a member of a mesh without sidecars.
+    pub(super) fn join_mesh(&mut self) {
+        let (address, token_file, data_dir) = Default::default();
+        self.gateways.settings.options.mesh = Some(MeshAccess {
+            service: MemberName::new("ns", "mesh").unwrap(),
+            address,
+            token_file,
+            data_dir,
+            traffic: Arc::new(Default::default),
+        });
+        self.gateways.mesh = Some(View::default());
+    }
+
     pub(super) fn gateway(&mut self, name: &str, listeners: Value) {
         self.apply(
             Kind::Gateway,
@@ -384,16 +397,7 @@ fn no_request_passes_an_auth_policy_that_nothing_enforces() {
     fixture.apply(Kind::AuthPolicy, "login", policy("Gateway", "web"));
     assert_eq!(fixture.accepted(Kind::TcpRoute, "db"), ["NotAllowedByListeners"]);
 
-    let (service, (address, token_file)) =
-        (MemberName::new("ns", "mesh").unwrap(), Default::default());
-    fixture.gateways.settings.options.mesh = Some(MeshAccess {
-        service,
-        address,
-        token_file,
-        data_dir: None,
-        traffic: Arc::new(Default::default),
-    });
-    fixture.gateways.mesh = Some(View::default());
+    fixture.join_mesh();
     fixture.apply(Kind::AuthPolicy, "login", policy("Service", "shop"));
     assert_eq!((enforced(&fixture), fixture.endpoints().len()), (0, 0));
 }
@@ -401,17 +405,8 @@ fn no_request_passes_an_auth_policy_that_nothing_enforces() {
 #[test]
 fn a_replica_without_a_certificate_replaces_no_working_one() {
     let mut fixture = Fixture::new();
-    let (service, (address, token_file, data_dir)) =
-        (MemberName::new("ns", "mesh").unwrap(), Default::default());
-    let settings = &mut fixture.gateways.settings;
-    settings.service = Some(Id { namespace: "ns".into(), name: "shop".into() });
-    settings.options.mesh = Some(MeshAccess {
-        service,
-        address,
-        token_file,
-        data_dir,
-        traffic: Arc::new(Default::default),
-    });
+    fixture.join_mesh();
+    fixture.gateways.settings.service = Some(Id { namespace: "ns".into(), name: "shop".into() });
     for (is_other_ready, age, awaits) in [(false, 1, true), (false, 61, false), (true, 61, true)] {
         // The fixture applies changes only to a replica that is ready.
         fixture.gateways.mesh = Some(View::default());

@@ -49,9 +49,9 @@ impl TcpProxy {
         let opened = peer.and_then(|peer| Some((peer, cx.accept(socket, listener).ok()?)));
         let Some((client, key)) = opened else { return self.count_departure() };
         self.stats.connections.set(self.stats.connections.get() + 1);
-        let mut relay = Box::new(Relay::new(key, number, self.now.mono));
         let wall_us = self.now.wall_us;
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
+        let mut relay = Box::new(Relay::new(key, &accepted, self.now.mono));
         if listener.tls.is_none() {
             return self.find_server(cx, relay, &accepted, peeked_name.as_deref());
         }
@@ -74,7 +74,7 @@ impl TcpProxy {
         self.begin_record(&mut relay, accepted, rule);
         let target = match rule {
             Some(rule) => self
-                .check_access(&mut relay, (rule, accepted), certificate)
+                .check_access(&mut relay, rule, certificate)
                 .and_then(|()| self.first_target(&mut relay, rule, accepted.client.ip()))
                 .map(|target| self.redirect(&mut relay, accepted, target)),
             None => Err(CloseReason::NoRoute),
@@ -126,7 +126,7 @@ impl TcpProxy {
     }
 
     /// The rule for a listener and a TLS server name, which may be empty.
-    fn rule_of(&self, listener: u16, name: &str) -> Option<RuleId> {
+    pub(super) fn rule_of(&self, listener: u16, name: &str) -> Option<RuleId> {
         let served = self.served.get();
         let port = served.ports.get(usize::from(listener)).copied().flatten()?;
         let request = route::Request { host: name.as_bytes(), ..ANYTHING };

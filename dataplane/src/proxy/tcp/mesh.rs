@@ -11,24 +11,25 @@ use super::relay::{AcceptedClient, CloseReason, Relay};
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::backend::dial::connect;
 use crate::proxy::backend::target::Target;
+use crate::proxy::filter::FilterPlan;
 use crate::proxy::observe::access_log;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
 use crate::shard::{Context, Owner, Service};
 
 impl TcpProxy {
-    /// Resets the TCP relays on a sidecar's inbound ports whose protocol has changed from TCP to
-    /// HTTP. A calling sidecar that saw the change first may have pooled such a connection, and its
-    /// HTTP requests would bypass all policies.
-    pub(super) fn reset_relays_of_http_ports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    /// Resets the relays on a sidecar's inbound ports that a new configuration no longer allows. A
+    /// caller's pool would otherwise bypass a new policy for as long as its connections are busy.
+    pub(super) fn recheck_inbound_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let served = self.served.get();
-        let inbound = served.listeners().filter_map(|(listener, _)| match listener.service {
-            Service::Http(n) if served.direction(n) == Some(Direction::Inbound) => Some(n),
-            _ => None,
-        });
-        let http_ports: Vec<_> = inbound.collect();
-        if http_ports.is_empty() {
+        if !served.is_sidecar() {
             return;
         }
+        let http_listeners =
+            served.listeners().filter_map(|(listener, _)| match listener.service {
+                Service::Http(number) => Some(number),
+                _ => None,
+            });
+        let http_listeners: Vec<_> = http_listeners.collect();
         let pod_table = served.roles.iter().find_map(|role| match role {
             Some(ListenerRole::Dispatcher(table)) if table.other_ports.is_some() => Some(table),
             _ => None,
@@ -40,66 +41,66 @@ impl TcpProxy {
                 || table.other_ports.as_ref()?.number == relay.listener;
             table.by_port.get(&port).copied().filter(|_| is_undeclared)
         };
-        let outdated = self
-            .relays
-            .iter()
-            .filter(|relay| http_ports.contains(&port_listener(relay).unwrap_or(relay.listener)));
-        let keys: Vec<_> = outdated.map(|relay| relay.client.key).collect();
-        self.now = cx.now;
-        for key in keys {
-            if let Some(relay) = self.relays.take(key) {
-                self.reset(cx, relay, CloseReason::NoRoute);
+        let objection = |relay: &Relay| {
+            let listener = port_listener(relay).unwrap_or(relay.listener);
+            if served.direction(listener) != Some(Direction::Inbound) {
+                return None;
             }
+            // A caller that saw the port change to HTTP first may have pooled this connection, and
+            // its requests would bypass all policies.
+            if http_listeners.contains(&listener) {
+                return Some((CloseReason::NoRoute, None));
+            }
+            // A client that is still in its TLS handshake is checked at the end of it.
+            relay.target?;
+            let key = relay.client.key;
+            let rule = self.rule_of(listener, cx.driver.server_name(key).unwrap_or_default())?;
+            let plan = served.rule_plans[rule.0 as usize].filters.as_ref()?;
+            let identities = identities(cx.driver.certificate(key));
+            let policy = denying_policy(plan, &caller(relay, &identities))?;
+            Some((CloseReason::Denied, Some(policy.to_owned())))
+        };
+        let outdated =
+            self.relays.iter().filter_map(|relay| Some((relay.client.key, objection(relay)?)));
+        let outdated: Vec<_> = outdated.collect();
+        self.now = cx.now;
+        for (key, (reason, policy)) in outdated {
+            let Some(mut relay) = self.relays.take(key) else { continue };
+            self.log_field(&mut relay, "denied_by", policy.as_deref());
+            self.reset(cx, relay, reason);
         }
     }
 
-    /// Logs a TCP client's certificate identity, and checks the AccessPolicies of its route rule. A
-    /// TCP connection has no HTTP method or path, so policy rules that require one do not match.
+    /// Logs a TCP client's certificate identity, and checks the policies of its route rule.
     pub(super) fn check_access(
         &self,
         relay: &mut Relay,
-        (rule, accepted): (RuleId, &AcceptedClient),
+        rule: RuleId,
         certificate: Option<&[u8]>,
     ) -> Result<(), CloseReason> {
-        let filters = &self.served.get().rule_plans[rule.0 as usize].filters;
-        if filters.is_none() && !self.logs {
+        let plan = &self.served.get().rule_plans[rule.0 as usize].filters;
+        if plan.is_none() && !self.logs {
             return Ok(());
         }
-        let identities: Vec<_> = certificate.into_iter().flat_map(crate::tls::identities).collect();
-        let mut log = |field: &[u8], value: &str| {
-            if self.logs {
-                relay.record.extend_from_slice(field);
-                access_log::text(&mut relay.record, value.as_bytes());
-                relay.record.push(b'"');
-            }
-        };
-        if let Some(identity) = access_log::main_identity(&identities) {
-            log(b",\"identity\":\"", identity);
+        let identities = identities(certificate);
+        self.log_field(relay, "identity", access_log::main_identity(&identities));
+        let Some(plan) = plan else { return Ok(()) };
+        let caller = caller(relay, &identities);
+        let dry_run = plan.access.iter().find(|it| it.is_dry_run && !it.allows(&caller));
+        self.log_field(relay, "dry_run_denied_by", dry_run.map(|it| it.policy.as_str()));
+        let policy = denying_policy(plan, &caller);
+        self.log_field(relay, "denied_by", policy);
+        policy.map_or(Ok(()), |_| Err(CloseReason::Denied))
+    }
+
+    /// Adds a field to the relay's access log line, if there is a log and a value.
+    fn log_field(&self, relay: &mut Relay, name: &str, value: Option<&str>) {
+        let Some(value) = value.filter(|_| self.logs) else { return };
+        for part in [",\"", name, "\":\""] {
+            relay.record.extend_from_slice(part.as_bytes());
         }
-        let ip = accepted.client.ip().to_canonical();
-        // A connection has no credentials.
-        if let Some(policy) =
-            filters.iter().flat_map(|it| &it.auth.policies).find(|it| !it.config.is_optional)
-        {
-            log(b",\"denied_by\":\"", &policy.config.policy);
-            return Err(CloseReason::Denied);
-        }
-        let caller = Caller {
-            ip,
-            identity: &ANONYMOUS,
-            identities: &identities,
-            method: b"",
-            path: b"",
-            original_path: b"",
-        };
-        let denying =
-            || filters.iter().flat_map(|it| &it.access).filter(|access| !access.allows(&caller));
-        if let Some(access) = denying().find(|access| access.is_dry_run) {
-            log(b",\"dry_run_denied_by\":\"", &access.policy);
-        }
-        let Some(access) = denying().find(|access| !access.is_dry_run) else { return Ok(()) };
-        log(b",\"denied_by\":\"", &access.policy);
-        Err(CloseReason::Denied)
+        access_log::text(&mut relay.record, value.as_bytes());
+        relay.record.push(b'"');
     }
 
     /// For a listener that forwards to the original destination, replaces the placeholder endpoint
@@ -132,4 +133,28 @@ impl TcpProxy {
         let (address, security) = tunnels.route(target.address.ip_or_loopback())?;
         Some(connect(cx, (address.into(), None), Owner::Tcp, Some(security)))
     }
+}
+
+fn identities(certificate: Option<&[u8]>) -> Vec<Box<str>> {
+    certificate.into_iter().flat_map(crate::tls::identities).collect()
+}
+
+/// A TCP connection has no HTTP method or path, so policy rules that require one do not match.
+fn caller<'a>(relay: &Relay, identities: &'a [Box<str>]) -> Caller<'a> {
+    Caller {
+        ip: relay.client_ip,
+        identity: &ANONYMOUS,
+        identities,
+        method: b"",
+        path: b"",
+        original_path: b"",
+    }
+}
+
+/// The name of the enforced policy that denies a connection. A connection has no credentials, so an
+/// AuthPolicy denies it unless they are optional.
+fn denying_policy<'a>(plan: &'a FilterPlan, caller: &Caller<'_>) -> Option<&'a str> {
+    let auth = plan.auth.policies.iter().find(|it| !it.config.is_optional);
+    let access = || plan.access.iter().find(|it| !it.is_dry_run && !it.allows(caller));
+    auth.map(|it| it.config.policy.as_str()).or_else(|| Some(access()?.policy.as_str()))
 }

@@ -116,7 +116,7 @@ impl TcpProxy {
     pub(crate) fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if self.served.refresh() {
             self.turns.clear();
-            self.reset_relays_of_http_ports(cx);
+            self.recheck_inbound_relays(cx);
             // Release the slots of removed endpoints that have no connections left.
             let served = self.served.get();
             for slot in self.pool.others(|slot| served.has(slot)) {

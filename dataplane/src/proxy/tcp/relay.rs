@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use shards::time::Nanos;
 
@@ -40,6 +40,7 @@ pub(super) struct Relay {
     pub(super) server: End,
     /// The number of the listener that has accepted the client.
     pub(super) listener: u16,
+    pub(super) client_ip: IpAddr,
     /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
     pub(super) is_connected: bool,
@@ -180,11 +181,12 @@ impl End {
 
 impl Relay {
     /// Creates a relay for a client that has no endpoint yet.
-    pub(super) fn new(client: ConnKey, listener: u16, now: Nanos) -> Self {
+    pub(super) fn new(client: ConnKey, accepted: &AcceptedClient, now: Nanos) -> Self {
         Self {
             client: End::new(client),
             server: End::new(client), // until there is one
-            listener,
+            listener: accepted.listener,
+            client_ip: accepted.client.ip().to_canonical(),
             has_server: false,
             is_connected: false,
             target: None,

@@ -1,0 +1,55 @@
+//! Finds the Services that the URLs of forward authentication name. A gateway in the mesh calls
+//! their endpoints as it does for a route, so that their sidecars see its identity.
+
+use routing::config::input::Route;
+
+use super::backends::Backends;
+use crate::kubernetes::kind::Kind;
+use crate::kubernetes::objects::{BackendTransport, Service};
+use crate::kubernetes::store::Resolver;
+use crate::resources::backend_url::{BackendUrl, Security, Upstream};
+use crate::resources::model::{Id, ServicePort};
+
+/// Replaces each URL of forward authentication that names a Service with the Service's backend.
+/// Other URLs keep a backend of their own, which is resolved by DNS.
+pub(super) fn use_service_backends<'s>(
+    resolver: &Resolver<'s>,
+    routes: &mut [Route],
+    backends: &mut Backends<'_, 's>,
+) {
+    let rules = routes.iter_mut().flat_map(|route| &mut route.rules);
+    for auth in rules.flat_map(|rule| &mut rule.filters).flat_map(|filters| &mut filters.auth) {
+        if let Some(forward) = &mut auth.forward
+            && let Some((service, port)) = service_port(resolver, &forward.origin)
+            && may_call(resolver, &auth.policy, &service.model.id)
+            && let Some((index, _)) = backends.add_port(service, port, BackendTransport::default())
+        {
+            forward.origin = backends.inputs[index].name.clone();
+        }
+    }
+}
+
+/// The Service port of a URL without TLS, if the port has the URL's version of HTTP.
+fn service_port<'s>(resolver: &Resolver<'s>, url: &str) -> Option<(&'s Service, &'s ServicePort)> {
+    let url = BackendUrl::parse(url, false).ok()?;
+    let Upstream::Name(host, Some(number)) = &url.upstream else { return None };
+    let labels: Vec<_> = host.trim_end_matches('.').splitn(3, '.').collect();
+    let ([name, namespace] | [name, namespace, "svc" | "svc.cluster.local"]) = labels[..] else {
+        return None;
+    };
+    let service = resolver.service(&Id { namespace: namespace.into(), name: name.into() }).ok()?;
+    let port = service.model.ports.iter().find(|port| port.port == *number)?;
+    let security = if port.is_http2 { Security::H2c } else { Security::Plain };
+    (url.security == security).then_some((service, port))
+}
+
+/// Whether the Ingress or AuthPolicy `namespace/name` may use the gateway's identity to call a
+/// Service. As for a route, another namespace must allow that with a ReferenceGrant.
+fn may_call(resolver: &Resolver<'_>, caller: &str, service: &Id) -> bool {
+    let (namespace, name) = caller.split_once('/').unwrap_or_default();
+    let id = Id { namespace: namespace.into(), name: name.into() };
+    [Kind::Ingress, Kind::AuthPolicy]
+        .into_iter()
+        .filter_map(|kind| resolver.store.get(kind, &id))
+        .any(|object| resolver.permit(object, Kind::Service, service).is_ok())
+}
