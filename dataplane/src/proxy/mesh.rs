@@ -176,16 +176,21 @@ pub(super) fn write_client_cert(peer: &Peer, out: &mut Vec<u8>) {
 }
 
 impl Exchange {
+    /// Whether the backend may be a sidecar, which can ask for a retry of any method.
+    #[inline]
+    pub(super) fn may_call_sidecar(&self) -> bool {
+        match self.peer.direction {
+            Some(direction) => direction == Direction::Outbound,
+            None => self.attempt.target.as_ref().is_some_and(|target| target.uses_tls),
+        }
+    }
+
     /// Whether a response's `Proxy-Status` says that the destination application was unreachable,
     /// so that another instance may be tried. Removes that header, which an application might pass
     /// on to its own caller.
     #[inline]
     pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
-        let may_call_sidecar = match self.peer.direction {
-            Some(direction) => direction == Direction::Outbound,
-            None => self.attempt.target.as_ref().is_some_and(|target| target.uses_tls),
-        };
-        self.attempt.is_unreached = may_call_sidecar
+        self.attempt.is_unreached = self.may_call_sidecar()
             && fields.named(bytes, UNREACHED.0).any(|value| value.of(bytes) == UNREACHED.1)
             && fields.omit(bytes, UNREACHED.0) > 0
             && self.attempt.count < MAX_UNREACHED_ATTEMPTS

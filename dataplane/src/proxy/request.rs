@@ -272,6 +272,7 @@ impl HttpProxy {
             write(&mut self.mirrors.head);
             self.mirrors.is_chunked = head.body == Framing::Chunked;
         }
+        let may_repeat = request.head.is_idempotent || exchange.may_call_sidecar();
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
@@ -279,8 +280,6 @@ impl HttpProxy {
             return self.open_h2_stream(id);
         };
         if let Some(backend) = self.h1.backends.get(key) {
-            let may_repeat =
-                request.head.is_idempotent || peer.direction == Some(Direction::Outbound);
             backend.write_head(io, may_repeat.then_some(replay), write);
         }
         text.clear();

@@ -199,6 +199,26 @@ on_each_driver!(
 );
 
 #[test]
+fn a_gateway_repeats_a_post_that_no_program_has_accepted() {
+    let dir = Folder::new();
+    let node = cluster(&dir, "home", &[]);
+    let _running = instance(&node, "api", "");
+    apply(
+        node.admin,
+        "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: in}\n\
+         spec: {rules: [{backendRefs: [{name: api, port: 80}]}]}\n",
+    );
+    await_status(node.http[0], "/head", 200);
+    let stopped = Sidecar::start(&node, "api", "--port 80:1/http");
+    eventually("a request has tried the stopped program", LIMIT, || {
+        let mut client = HttpClient::connect(node.http[0]);
+        client.send("POST /echo HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\nhi");
+        assert_eq!(client.response().text(), "hi");
+        stopped.metric("corelane_http_errors_total", &["connect_failed"]) > 0.0
+    });
+}
+
+#[test]
 fn tls_routes_pass_connections_through_by_their_server_name() {
     let (dir, authority) = (Folder::new(), Authority::new());
     let program = super::program();
