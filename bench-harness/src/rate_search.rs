@@ -31,18 +31,18 @@ pub(crate) struct RateSearch {
 /// The result of a search.
 pub(crate) struct HighestRate {
     pub(crate) bounds: Bounds,
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) caveat: Option<Caveat>,
 }
 
 /// Why the server might meet the limit at a higher rate than the search has found.
-pub(crate) enum Doubt {
+pub(crate) enum Caveat {
     /// The load generator was too slow for the next rate.
     Generator { rate: u32, reason: String },
     /// Every attempt at a rate was disturbed, or the user interrupted.
     EndedEarly { rate: u32, reason: String },
 }
 
-impl fmt::Display for Doubt {
+impl fmt::Display for Caveat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Generator { rate, reason } => write!(f, "at {rate}/s {reason}"),
@@ -67,24 +67,24 @@ impl RateSearch {
         interrupt: &Interrupt,
         on_run: OnRun<'_>,
     ) -> Result<HighestRate, String> {
-        let (mut bounds, mut doubt) = (Bounds::default(), None);
+        let (mut bounds, mut caveat) = (Bounds::default(), None);
         while let Some(rate) = bounds.next(self.first_rate, self.within_percent) {
             set_rate(plan, rate);
-            let tried = self.attempt(plan, interrupt, on_run)?;
-            bounds.note(rate, matches!(tried, Tried::Holds));
-            match tried {
-                Tried::TooFast(reason) => doubt = Some(Doubt::Generator { rate, reason }),
-                Tried::Fails => doubt = None,
-                Tried::Holds => {}
+            let trial = self.attempt(plan, interrupt, on_run)?;
+            bounds.note(rate, matches!(trial, Trial::Passed));
+            match trial {
+                Trial::TooFast(reason) => caveat = Some(Caveat::Generator { rate, reason }),
+                Trial::Failed => caveat = None,
+                Trial::Passed => {}
                 // Lower rates would say nothing about this one.
-                Tried::Unknown(reason) => {
+                Trial::Unknown(reason) => {
                     bounds.failed = None;
-                    doubt = Some(Doubt::EndedEarly { rate, reason });
+                    caveat = Some(Caveat::EndedEarly { rate, reason });
                     break;
                 }
             }
         }
-        Ok(HighestRate { bounds, doubt })
+        Ok(HighestRate { bounds, caveat })
     }
 
     /// Tries one rate, repeating the run while it is disturbed.
@@ -93,27 +93,27 @@ impl RateSearch {
         plan: &Plan,
         interrupt: &Interrupt,
         on_run: OnRun<'_>,
-    ) -> Result<Tried, String> {
-        let mut tried = Tried::Fails;
+    ) -> Result<Trial, String> {
+        let mut trial = Trial::Failed;
         for _ in 0..ATTEMPTS {
             let outcome = run::run(plan, None, interrupt, self.quiet)?;
             let warnings = verdict::warnings(&plan.pace, &outcome);
             on_run(plan, &outcome, &warnings);
             let within = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
-            tried = judge(&warnings, within);
-            if outcome.interrupted || matches!(tried, Tried::Holds | Tried::Fails) {
+            trial = judge(&warnings, within);
+            if outcome.interrupted || matches!(trial, Trial::Passed | Trial::Failed) {
                 break;
             }
         }
-        Ok(tried)
+        Ok(trial)
     }
 }
 
 /// Outcome of trying one rate.
 #[derive(Debug, PartialEq, Eq)]
-enum Tried {
-    Holds,
-    Fails,
+enum Trial {
+    Passed,
+    Failed,
     /// The load generator was too slow for the rate.
     TooFast(String),
     /// No result: every attempt was disturbed, or the user interrupted.
@@ -123,40 +123,42 @@ enum Tried {
 /// Bounds of the search: the highest rate that passed, and the lowest that failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    pub(crate) held: Option<u32>,
+    pub(crate) passed: Option<u32>,
     pub(crate) failed: Option<u32>,
 }
 
 impl Bounds {
     /// The next rate to try, or `None` once the bounds are within `within` percent.
     fn next(self, first: u32, within: u32) -> Option<u32> {
-        match (self.held, self.failed) {
+        match (self.passed, self.failed) {
             (None, None) => Some(first),
-            (Some(held), None) => (held < MAX_RATE).then(|| held.saturating_mul(2).min(MAX_RATE)),
+            (Some(passed), None) => {
+                (passed < MAX_RATE).then(|| passed.saturating_mul(2).min(MAX_RATE))
+            }
             (None, Some(failed)) => (failed > 1).then_some(failed / 2),
-            (Some(held), Some(failed)) => {
-                let gap = u64::from(failed - held);
-                (gap > 1 && gap * 100 > u64::from(held) * u64::from(within))
-                    .then(|| held + (failed - held) / 2)
+            (Some(passed), Some(failed)) => {
+                let gap = u64::from(failed - passed);
+                (gap > 1 && gap * 100 > u64::from(passed) * u64::from(within))
+                    .then(|| passed + (failed - passed) / 2)
             }
         }
     }
 
-    fn note(&mut self, rate: u32, holds: bool) {
-        *(if holds { &mut self.held } else { &mut self.failed }) = Some(rate);
+    fn note(&mut self, rate: u32, has_passed: bool) {
+        *(if has_passed { &mut self.passed } else { &mut self.failed }) = Some(rate);
     }
 }
 
 /// Classifies one attempt at a rate by its warnings and whether it met the latency limit.
-fn judge(warnings: &[Warning], within: bool) -> Tried {
+fn judge(warnings: &[Warning], within: bool) -> Trial {
     let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
     if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
-        return Tried::Unknown(reason);
+        return Trial::Unknown(reason);
     }
     match by(Fault::Client) {
-        Some(reason) => Tried::TooFast(reason),
-        None if within && warnings.is_empty() => Tried::Holds,
-        None => Tried::Fails,
+        Some(reason) => Trial::TooFast(reason),
+        None if within && warnings.is_empty() => Trial::Passed,
+        None => Trial::Failed,
     }
 }
 
@@ -173,13 +175,13 @@ mod tests {
 
     /// Checks the rates tried against a server with a known maximum rate.
     #[track_caller]
-    fn check(max: u32, first: u32, tried: &[u32], held: Option<u32>) {
+    fn check(max: u32, first: u32, tried: &[u32], passed: Option<u32>) {
         let (mut bounds, mut rates) = (Bounds::default(), Vec::new());
         while let Some(rate) = bounds.next(first, 10) {
             rates.push(rate);
             bounds.note(rate, rate <= max);
         }
-        assert_eq!((rates.as_slice(), bounds.held), (tried, held));
+        assert_eq!((rates.as_slice(), bounds.passed), (tried, passed));
     }
 
     #[test]
@@ -192,14 +194,14 @@ mod tests {
     #[test]
     fn only_server_faults_make_a_rate_unsustainable() {
         let judge = |faults: &[Fault], within| {
-            let objection = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
-            judge(&faults.iter().map(objection).collect::<Vec<_>>(), within)
+            let warning = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
+            judge(&faults.iter().map(warning).collect::<Vec<_>>(), within)
         };
-        assert_eq!(judge(&[], true), Tried::Holds);
-        assert_eq!(judge(&[], false), Tried::Fails);
-        assert_eq!(judge(&[Fault::Server], true), Tried::Fails);
-        assert_eq!(judge(&[Fault::Server, Fault::Client], true), Tried::TooFast("Client".into()));
-        assert_eq!(judge(&[Fault::Client, Fault::Machine], true), Tried::Unknown("Machine".into()));
-        assert_eq!(judge(&[Fault::Interrupted], false), Tried::Unknown("Interrupted".into()));
+        assert_eq!(judge(&[], true), Trial::Passed);
+        assert_eq!(judge(&[], false), Trial::Failed);
+        assert_eq!(judge(&[Fault::Server], true), Trial::Failed);
+        assert_eq!(judge(&[Fault::Server, Fault::Client], true), Trial::TooFast("Client".into()));
+        assert_eq!(judge(&[Fault::Client, Fault::Machine], true), Trial::Unknown("Machine".into()));
+        assert_eq!(judge(&[Fault::Interrupted], false), Trial::Unknown("Interrupted".into()));
     }
 }

@@ -211,6 +211,8 @@ struct UpstreamSettings {
     tcp: Arc<ClientConfig>,
     /// Mutual TLS with the backend's sidecar, which carries the TLS session with the backend.
     tunnel: Option<UpstreamTls>,
+    /// Whether the server is a member of the mesh: a sidecar, or the gateway of another cluster.
+    is_mesh: bool,
 }
 
 impl UpstreamTls {
@@ -245,12 +247,17 @@ impl UpstreamTls {
             Arc::new(config)
         };
         let (http, http2, tcp) = (offering(b"http/1.1"), offering(b"h2"), Arc::new(tcp));
-        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, http2, tcp, tunnel: None })))
+        let (tunnel, is_mesh) = (None, false);
+        Ok(Self(Arc::new(UpstreamSettings { identity, name, http, http2, tcp, tunnel, is_mesh })))
     }
 
     /// Returns these settings for connections that run inside the TLS session of `tunnel`.
     pub(crate) fn through(&self, tunnel: &Self) -> Self {
         Self(Arc::new(UpstreamSettings { tunnel: Some(tunnel.clone()), ..(*self.0).clone() }))
+    }
+
+    pub(crate) fn is_mesh(&self) -> bool {
+        self.0.is_mesh
     }
 
     pub(crate) fn identity(&self) -> &ServerIdentity {

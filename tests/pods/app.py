@@ -45,6 +45,7 @@ class Http(BaseHTTPRequestHandler):
 class Greeter(StreamRequestHandler):
     def handle(self):
         self.wfile.write(b"hello\n")
+        self.request.recv(1)  # keeps the connection until the client ends it
 
 
 def call(url):

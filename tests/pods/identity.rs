@@ -46,7 +46,15 @@ fn policies_hold_on_every_way_to_a_pod() {
         urls.iter().for_each(|url| namespace.assert_denied("web", url));
         await_greeting(namespace, "plain", &ip, "hello");
 
+        let hold = format!(
+            "exec 3</dev/tcp/{ip}/7000; read -u 3; echo open >/tmp/held; \
+             (cat <&3; echo ended >/tmp/held) &>/dev/null &"
+        );
+        namespace.exec("plain", &["bash", "-c", &hold]);
+        let held_connection = || namespace.exec("plain", &["cat", "/tmp/held"]);
         namespace.kubectl("delete accesspolicy db");
+        namespace.await_get("web", "db", "db web");
+        assert_eq!(held_connection(), "open");
         let strict = json!({"rules": [{"workloads": ["*/*"]}]});
         namespace.apply(&[access_policy("strict", ("Namespace", "ways"), strict)]);
         namespace.await_get("plain", "db", "403");
@@ -61,6 +69,7 @@ fn policies_hold_on_every_way_to_a_pod() {
         }
         assert_ne!(greeting(namespace, "plain", &ip), "hello");
         await_greeting(namespace, "plain", &ip, "closed");
+        await_result("the connection from before the policy", "ended", held_connection);
         await_greeting(namespace, "web", &ip, "hello");
         namespace.await_get("plain", &through_gateway, "db corelane");
         let mut authenticated = ingress("auth.ways.test", "db");

@@ -71,10 +71,10 @@ impl CurveOptions {
             within_percent: self.within,
             quiet: self.outputs.quiet,
         };
-        let HighestRate { bounds, doubt } = search.run(&mut plan, &interrupt, &mut record)?;
+        let HighestRate { bounds, caveat } = search.run(&mut plan, &interrupt, &mut record)?;
         self.report(&self.response(bounds));
         self.outputs.write_documents(&runs, true)?;
-        let Some(reason) = doubt else {
+        let Some(reason) = caveat else {
             self.report("VALID");
             return Ok(Verdict::Valid);
         };
@@ -88,10 +88,10 @@ impl CurveOptions {
     }
 
     fn response(&self, bounds: Bounds) -> String {
-        match (bounds.held, bounds.failed) {
+        match (bounds.passed, bounds.failed) {
             (None, None) => "No rate was found".to_owned(),
-            (Some(held), Some(_)) => format!("Highest rate: {held} requests a second"),
-            (Some(held), None) => format!("Highest rate: at least {held} requests a second"),
+            (Some(passed), Some(_)) => format!("Highest rate: {passed} requests a second"),
+            (Some(passed), None) => format!("Highest rate: at least {passed} requests a second"),
             (None, _) => format!("No rate has its 99th percentile within {}", self.p99),
         }
     }

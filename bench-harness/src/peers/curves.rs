@@ -8,7 +8,7 @@ use crate::compare::{
 };
 use crate::interrupt::Interrupt;
 use crate::plan::Pace;
-use crate::rate_search::{Doubt, HighestRate, RateSearch};
+use crate::rate_search::{Caveat, HighestRate, RateSearch};
 use crate::run;
 use crate::scaling::label;
 
@@ -76,19 +76,19 @@ impl Curves {
                     let (program, server) = (&comparison.servers[place], &mut servers[place]);
                     let found = loop {
                         let found = search(comparison, &setup, program, limit_ms, interrupt)?;
-                        let Some(doubt @ Doubt::EndedEarly { .. }) = &found.doubt else {
+                        let Some(caveat @ Caveat::EndedEarly { .. }) = &found.caveat else {
                             break found;
                         };
                         if repeats == 0 || interrupt.is_set() {
-                            return Err(format!("{}: {doubt}", server.label));
+                            return Err(format!("{}: {caveat}", server.label));
                         }
                         repeats -= 1;
-                        note(&format!("{}: {doubt}: again", server.label));
+                        note(&format!("{}: {caveat}: again", server.label));
                     };
-                    let rate = found.bounds.held.unwrap_or(0);
+                    let rate = found.bounds.passed.unwrap_or(0);
                     note(&format!("{}: {rate}/s within {limit_ms} ms", server.label));
                     server.by_limit[n].rounds.push(rate.into());
-                    server.by_limit[n].is_lower_bound |= found.doubt.is_some();
+                    server.by_limit[n].is_lower_bound |= found.caveat.is_some();
                 }
             }
         }

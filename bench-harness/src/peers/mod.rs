@@ -254,10 +254,11 @@ impl Benchmark {
         }
         let floor = match self.role {
             Role::Cache => "{bench} floor resp --port {port}",
-            // The relay translates nothing, so its backend must speak the protocol of the load.
+            // The relay has no TLS.
             Role::TlsProxy => return servers,
             // Neither the relay nor its backend closes a connection on request.
             _ if self.load.contains("Connection: close") => return servers,
+            // The relay translates nothing, so its backend must speak the protocol of the load.
             _ if self.load().is_ok_and(|load| load.uses_http2()) => {
                 "{bench} floor relay --port {port} --to 127.0.0.1:{h2}"
             }

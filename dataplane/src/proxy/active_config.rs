@@ -310,6 +310,7 @@ impl ActiveConfig {
         Target {
             address: endpoint.address,
             uses_tls: endpoint.tls.is_some(),
+            is_mesh: endpoint.tls.as_ref().is_some_and(UpstreamTls::is_mesh),
             is_http2: self.config.backend(backend).is_http2() || self.is_grpc_rule(rule),
             slot: endpoint.slot,
             index: place,

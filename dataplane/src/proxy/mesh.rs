@@ -181,7 +181,7 @@ impl Exchange {
     pub(super) fn may_call_sidecar(&self) -> bool {
         match self.peer.direction {
             Some(direction) => direction == Direction::Outbound,
-            None => self.attempt.target.as_ref().is_some_and(|target| target.uses_tls),
+            None => self.attempt.target.as_ref().is_some_and(|target| target.is_mesh),
         }
     }
 

@@ -272,7 +272,7 @@ impl HttpProxy {
             write(&mut self.mirrors.head);
             self.mirrors.is_chunked = head.body == Framing::Chunked;
         }
-        let may_repeat = request.head.is_idempotent || exchange.may_call_sidecar();
+        let keeps_replay = request.head.is_idempotent || exchange.may_call_sidecar();
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
@@ -280,7 +280,7 @@ impl HttpProxy {
             return self.open_h2_stream(id);
         };
         if let Some(backend) = self.h1.backends.get(key) {
-            backend.write_head(io, may_repeat.then_some(replay), write);
+            backend.write_head(io, keeps_replay.then_some(replay), write);
         }
         text.clear();
     }

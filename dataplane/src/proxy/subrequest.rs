@@ -93,8 +93,10 @@ impl HttpProxy {
                 self.close_exchange(id); // its parent has ended, or is routed again
                 continue;
             }
+            // A subrequest has no hash key, and one key would put all on the same endpoint.
+            let key = self.random.next();
             match self
-                .choose_endpoint(NO_RULE, backend, 0)
+                .choose_endpoint(NO_RULE, backend, key)
                 .and_then(|it| self.connect(cx, id, it, true))
             {
                 Ok(_) => {

@@ -59,7 +59,9 @@ impl TrustBundle {
         // Without the CAs in the identity, connections and health outlive a rotation.
         let identity =
             ServerIdentity { name: Some(server_name), alternatives: spiffe_ids, authorities: None };
-        UpstreamTls::new(identity, roots, Some(own)).map_err(failed)
+        let mut tls = UpstreamTls::new(identity, roots, Some(own)).map_err(failed)?;
+        Arc::make_mut(&mut tls.0).is_mesh = true;
+        Ok(tls)
     }
 }
 

@@ -37,6 +37,7 @@ impl UpstreamTls {
             http2,
             tcp,
             tunnel: None,
+            is_mesh: false,
         })))
     }
 

@@ -78,10 +78,11 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
     let _db =
         Sidecar::start(&node, "db", &format!("--port 5432:{} --driver {driver}", server.at.port()));
     let web = Sidecar::start(&node, "web", &format!("--upstream 0=db:5432 --driver {driver}"));
-    let greeted = || {
-        let (mut stream, mut greeting) = (TcpStream::connect(web.upstream("db")).ok()?, [0; 5]);
+    let greeting_by = |caller: &Sidecar| {
+        let (mut stream, mut greeting) = (TcpStream::connect(caller.upstream("db")).ok()?, [0; 5]);
         stream.read_exact(&mut greeting).ok().map(|()| stream)
     };
+    let greeted = || greeting_by(&web);
     eventually("the server speaks first", LIMIT, || greeted().is_some());
     let (mut stream, mut rest) = (greeted().expect("a greeting"), String::new());
     stream.write_all(&[7; 1 << 20]).expect("send");
@@ -96,8 +97,10 @@ fn a_tcp_server_speaks_first_and_sees_half_closes(driver: &str) {
         )
     };
     let [mut allowed, mut revoked] = [(); 2].map(|()| greeted().expect("a greeting"));
+    let other = Sidecar::start(&node, "other", "--upstream 0=db:5432");
+    eventually("another caller is allowed", LIMIT, || greeting_by(&other).is_some());
     apply(node.admin, &policy("web"));
-    sleep(Duration::from_secs(1));
+    eventually("the policy refuses that caller", LIMIT, || greeting_by(&other).is_none());
     allowed.shutdown(Shutdown::Write).expect("a half close");
     assert_eq!(std::io::read_to_string(&mut allowed).expect("the response"), "0 bytes");
 
@@ -206,15 +209,28 @@ fn a_gateway_repeats_a_post_that_no_program_has_accepted() {
     apply(
         node.admin,
         "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: in}\n\
-         spec: {rules: [{backendRefs: [{name: api, port: 80}]}]}\n",
+         spec: {rules: [{backendRefs: [{name: api, port: 80}]}]}\n---\n\
+         apiVersion: corelane.dev/v1\nkind: TrafficPolicy\nmetadata: {name: api}\n\
+         spec: {targetRefs: [{kind: Service, name: api}], healthCheck: {type: TCP, interval: 1h}}\n",
     );
     await_status(node.http[0], "/head", 200);
-    let stopped = Sidecar::start(&node, "api", "--port 80:1/http");
-    eventually("a request has tried the stopped program", LIMIT, || {
+    let post = || {
         let mut client = HttpClient::connect(node.http[0]);
         client.send("POST /echo HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\nhi");
-        assert_eq!(client.response().text(), "hi");
-        stopped.metric("corelane_http_errors_total", &["connect_failed"]) > 0.0
+        client.response().text()
+    };
+    let program = tcp_server::Server::start(|mut stream| {
+        let _ = stream.read(&mut [0]);
+        let _ = stream
+            .write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nho");
+        let _ = stream.read_to_end(&mut Vec::new());
+    });
+    let sidecar = Sidecar::start(&node, "api", &format!("--port 80:{}/http", program.at.port()));
+    eventually("the second instance gets requests", LIMIT, || post() == "ho");
+    drop(program);
+    eventually("a request has tried the stopped program", LIMIT, || {
+        assert_eq!(post(), "hi");
+        sidecar.metric("corelane_http_errors_total", &["connect_failed"]) > 0.0
     });
 }
 

@@ -33,8 +33,10 @@ pub(super) fn use_service_backends<'s>(
 fn service_port<'s>(resolver: &Resolver<'s>, url: &str) -> Option<(&'s Service, &'s ServicePort)> {
     let url = BackendUrl::parse(url, false).ok()?;
     let Upstream::Name(host, Some(number)) = &url.upstream else { return None };
-    let labels: Vec<_> = host.trim_end_matches('.').splitn(3, '.').collect();
-    let ([name, namespace] | [name, namespace, "svc" | "svc.cluster.local"]) = labels[..] else {
+    let labels: Vec<_> = host.splitn(3, '.').collect();
+    let ([name, namespace] | [name, namespace, "svc" | "svc.cluster.local" | "svc.cluster.local."]) =
+        labels[..]
+    else {
         return None;
     };
     let service = resolver.service(&Id { namespace: namespace.into(), name: name.into() }).ok()?;
@@ -48,8 +50,11 @@ fn service_port<'s>(resolver: &Resolver<'s>, url: &str) -> Option<(&'s Service, 
 fn may_call(resolver: &Resolver<'_>, caller: &str, service: &Id) -> bool {
     let (namespace, name) = caller.split_once('/').unwrap_or_default();
     let id = Id { namespace: namespace.into(), name: name.into() };
-    [Kind::Ingress, Kind::AuthPolicy]
-        .into_iter()
-        .filter_map(|kind| resolver.store.get(kind, &id))
-        .any(|object| resolver.permit(object, Kind::Service, service).is_ok())
+    // The caller's kind is not known here, so a grant must cover each kind that has this name.
+    let objects = [Kind::Ingress, Kind::AuthPolicy].map(|kind| resolver.store.get(kind, &id));
+    objects.iter().any(Option::is_some)
+        && objects
+            .into_iter()
+            .flatten()
+            .all(|object| resolver.permit(object, Kind::Service, service).is_ok())
 }

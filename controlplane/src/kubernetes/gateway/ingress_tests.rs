@@ -230,8 +230,14 @@ fn a_gateway_in_the_mesh_calls_an_auth_service_by_its_backend() {
         assert_eq!(backend_of(&mut fixture, url), "ns/b:80", "{url}");
     }
     let foreign = "http://a.other.svc";
-    for url in [foreign, "https://b.ns", "h2c://b.ns", "http://b.ns:81", "http://b.ns.example.com"]
-    {
+    for url in [
+        foreign,
+        "https://b.ns",
+        "h2c://b.ns",
+        "http://b.ns:81",
+        "http://b.ns.",
+        "http://b.ns.example.com",
+    ] {
         assert_eq!(backend_of(&mut fixture, url), url);
     }
     let from = json!({"group": "networking.k8s.io", "kind": "Ingress", "namespace": "ns"});

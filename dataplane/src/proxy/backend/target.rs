@@ -12,6 +12,8 @@ pub(crate) struct Target {
     pub(crate) address: EndpointAddress,
     /// Whether the endpoint uses TLS.
     pub(crate) uses_tls: bool,
+    /// Whether the endpoint is reached with the mesh's mutual TLS.
+    pub(crate) is_mesh: bool,
     pub(crate) is_http2: bool,
     /// The endpoint's number on this node, stable across configuration changes.
     pub(crate) slot: u32,

@@ -11,18 +11,18 @@ use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
 
-/// How long a half-closed client is kept while nothing is sent to it, unless its half-close is
-/// forwarded. (nginx and Envoy close immediately.)
+/// How long a half-closed client is kept while nothing is sent to it, unless
+/// [`SIDECAR_TIMEOUT`] applies. (nginx and Envoy close immediately.)
 const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
-/// How long a backend may be silent after a forwarded half-close.
-const FORWARDED_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// How long a backend may be silent once a sidecar has forwarded a half-close, or holds it back.
+const SIDECAR_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 
 impl HttpProxy {
     /// How long the half-closed client of an exchange is kept while nothing is sent to it.
     #[cold]
     pub(in crate::proxy) fn half_closed_timeout(&self, id: ExchangeId) -> Nanos {
         if self.is_half_close_forwarded(id) || self.holds_tunnel_data(id) {
-            FORWARDED_TIMEOUT
+            SIDECAR_TIMEOUT
         } else {
             HALF_CLOSED_TIMEOUT
         }

@@ -19,7 +19,11 @@ use crate::shard::{Context, Owner, Service};
 impl TcpProxy {
     /// Resets the relays on a sidecar's inbound ports that a new configuration no longer allows. A
     /// caller's pool would otherwise bypass a new policy for as long as its connections are busy.
-    pub(super) fn recheck_inbound_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub(super) fn recheck_inbound_relays<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        has_new_policies: bool,
+    ) {
         let served = self.served.get();
         if !served.is_sidecar() {
             return;
@@ -41,18 +45,20 @@ impl TcpProxy {
                 || table.other_ports.as_ref()?.number == relay.listener;
             table.by_port.get(&port).copied().filter(|_| is_undeclared)
         };
-        let objection = |relay: &Relay| {
+        let reset_reason = |relay: &Relay| {
             let listener = port_listener(relay).unwrap_or(relay.listener);
-            if served.direction(listener) != Some(Direction::Inbound) {
+            let (ListenerRole::Sidecar(Direction::Inbound) | ListenerRole::OriginalDestination) =
+                served.role(listener)?
+            else {
                 return None;
-            }
+            };
             // A caller that saw the port change to HTTP first may have pooled this connection, and
             // its requests would bypass all policies.
             if http_listeners.contains(&listener) {
                 return Some((CloseReason::NoRoute, None));
             }
             // A client that is still in its TLS handshake is checked at the end of it.
-            relay.target?;
+            relay.target.filter(|_| has_new_policies)?;
             let key = relay.client.key;
             let rule = self.rule_of(listener, cx.driver.server_name(key).unwrap_or_default())?;
             let plan = served.rule_plans[rule.0 as usize].filters.as_ref()?;
@@ -60,11 +66,11 @@ impl TcpProxy {
             let policy = denying_policy(plan, &caller(relay, &identities))?;
             Some((CloseReason::Denied, Some(policy.to_owned())))
         };
-        let outdated =
-            self.relays.iter().filter_map(|relay| Some((relay.client.key, objection(relay)?)));
-        let outdated: Vec<_> = outdated.collect();
+        let to_reset =
+            self.relays.iter().filter_map(|relay| Some((relay.client.key, reset_reason(relay)?)));
+        let to_reset: Vec<_> = to_reset.collect();
         self.now = cx.now;
-        for (key, (reason, policy)) in outdated {
+        for (key, (reason, policy)) in to_reset {
             let Some(mut relay) = self.relays.take(key) else { continue };
             self.log_field(&mut relay, "denied_by", policy.as_deref());
             self.reset(cx, relay, reason);
@@ -139,7 +145,8 @@ fn identities(certificate: Option<&[u8]>) -> Vec<Box<str>> {
     certificate.into_iter().flat_map(crate::tls::identities).collect()
 }
 
-/// A TCP connection has no HTTP method or path, so policy rules that require one do not match.
+/// The client of a relay, as AccessPolicies see it. A TCP connection has no HTTP method or path, so
+/// rules that require one do not match.
 fn caller<'a>(relay: &Relay, identities: &'a [Box<str>]) -> Caller<'a> {
     Caller {
         ip: relay.client_ip,

@@ -114,9 +114,11 @@ impl TcpProxy {
 
     /// Adopts a new configuration, if one was published.
     pub(crate) fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let generation = self.served.get().config.generation();
         if self.served.refresh() {
             self.turns.clear();
-            self.recheck_inbound_relays(cx);
+            // A change of endpoints keeps the generation.
+            self.recheck_inbound_relays(cx, generation != self.served.get().config.generation());
             // Release the slots of removed endpoints that have no connections left.
             let served = self.served.get();
             for slot in self.pool.others(|slot| served.has(slot)) {
