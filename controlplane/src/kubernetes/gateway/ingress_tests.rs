@@ -240,10 +240,12 @@ fn a_gateway_in_the_mesh_calls_an_auth_service_by_its_backend() {
     ] {
         assert_eq!(backend_of(&mut fixture, url), url);
     }
-    let from = json!({"group": "networking.k8s.io", "kind": "Ingress", "namespace": "ns"});
-    let grant = json!({"spec": {"from": [from], "to": [{"group": "", "kind": "Service"}]}});
-    fixture.apply(Kind::ReferenceGrant, "other/sso", grant);
-    assert_eq!(backend_of(&mut fixture, foreign), "other/a:80");
+    for (group, backend) in [("example.com", foreign), ("networking.k8s.io", "other/a:80")] {
+        let from = json!({"group": group, "kind": "Ingress", "namespace": "ns"});
+        let grant = json!({"spec": {"from": [from], "to": [{"group": "", "kind": "Service"}]}});
+        fixture.apply(Kind::ReferenceGrant, "other/sso", grant);
+        assert_eq!(backend_of(&mut fixture, foreign), backend, "{group}");
+    }
 }
 
 #[test]

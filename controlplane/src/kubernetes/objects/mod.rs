@@ -30,7 +30,7 @@ pub(super) use policy::{Policy, PolicyRules, Scope, Target};
 pub(super) use route::{Route, RouteRules};
 pub(super) use service::{Endpoint, EndpointSlice, Service, TargetPort, infer_protocols};
 
-use super::kind::{GATEWAY_GROUP, Kind};
+use super::kind::Kind;
 use super::status::Observed;
 use crate::mesh::ViewDocument;
 use crate::resources::model::{Id, Model, ReferenceGrant};
@@ -277,7 +277,10 @@ fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {
 /// Reads a ReferenceGrant, ignoring entries for other API groups, which belong to other
 /// controllers.
 fn read_grant(id: Id, spec: &Value) -> ReferenceGrant {
-    let from = items(&spec["from"]).filter(|it| it["group"] == GATEWAY_GROUP);
+    let kinds = Kind::ROUTES.into_iter().chain([Kind::Gateway, Kind::Ingress, Kind::AuthPolicy]);
+    let known: Vec<_> = kinds.map(Kind::resource).collect();
+    let from = items(&spec["from"])
+        .filter(|it| known.iter().any(|kind| it["group"] == kind.group && it["kind"] == kind.name));
     let from = from.map(|it| (text(&it["kind"]).into(), text(&it["namespace"]).into()));
     let to = items(&spec["to"]).filter(|it| matches!(text(&it["group"]), "" | "core"));
     let to = to.map(|it| (text(&it["kind"]).into(), it["name"].as_str().map(String::from)));
