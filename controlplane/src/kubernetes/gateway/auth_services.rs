@@ -1,11 +1,12 @@
 //! Finds the Services that the URLs of forward authentication name. A gateway in the mesh calls
 //! their endpoints as it does for a route, so that their sidecars see its identity.
 
+use routing::config::auth::Auth;
 use routing::config::input::Route;
 
 use super::backends::Backends;
 use crate::kubernetes::kind::Kind;
-use crate::kubernetes::objects::{BackendTransport, Service};
+use crate::kubernetes::objects::{BackendTransport, Content, Object, PolicyRules, Service};
 use crate::kubernetes::store::Resolver;
 use crate::resources::backend_url::{BackendUrl, Security, Upstream};
 use crate::resources::model::{Id, ServicePort};
@@ -21,7 +22,7 @@ pub(super) fn use_service_backends<'s>(
     for auth in rules.flat_map(|rule| &mut rule.filters).flat_map(|filters| &mut filters.auth) {
         if let Some(forward) = &mut auth.forward
             && let Some((service, port)) = service_port(resolver, &forward.origin)
-            && may_call(resolver, &auth.policy, &service.model.id)
+            && may_call(resolver, &auth.policy, &forward.origin, &service.model.id)
             && let Some((index, _)) = backends.add_port(service, port, BackendTransport::default())
         {
             forward.origin = backends.inputs[index].name.clone();
@@ -47,14 +48,27 @@ fn service_port<'s>(resolver: &Resolver<'s>, url: &str) -> Option<(&'s Service, 
 
 /// Whether the Ingress or AuthPolicy `namespace/name` may use the gateway's identity to call a
 /// Service. As for a route, another namespace must allow that with a ReferenceGrant.
-fn may_call(resolver: &Resolver<'_>, caller: &str, service: &Id) -> bool {
+fn may_call(resolver: &Resolver<'_>, caller: &str, origin: &str, service: &Id) -> bool {
     let (namespace, name) = caller.split_once('/').unwrap_or_default();
     let id = Id { namespace: namespace.into(), name: name.into() };
-    // The caller's kind is not known here, so a grant must cover each kind that has this name.
-    let objects = [Kind::Ingress, Kind::AuthPolicy].map(|kind| resolver.store.get(kind, &id));
-    objects.iter().any(Option::is_some)
-        && objects
-            .into_iter()
-            .flatten()
-            .all(|object| resolver.permit(object, Kind::Service, service).is_ok())
+    // The caller's kind is not known here. If both kinds have this name and URL, both need a grant.
+    let named = [Kind::Ingress, Kind::AuthPolicy].map(|kind| resolver.store.get(kind, &id));
+    let mut callers = named.into_iter().flatten().filter(|it| calls(it, origin)).peekable();
+    callers.peek().is_some()
+        && callers.all(|object| resolver.permit(object, Kind::Service, service).is_ok())
+}
+
+/// Whether an Ingress or AuthPolicy has forward authentication with this origin.
+fn calls(object: &Object, origin: &str) -> bool {
+    let has_origin = |auth: &Auth| auth.forward.as_ref().is_some_and(|it| it.origin == origin);
+    match &object.content {
+        Content::Ingress(ingress) => {
+            let paths = ingress.paths.iter().chain(&ingress.default_backend);
+            paths.flat_map(|path| path.auth.http.iter().chain(&path.auth.https)).any(has_origin)
+        }
+        Content::Policy(policy) => {
+            matches!(&policy.rules, Some(PolicyRules::Auth(it)) if has_origin(&it.auth))
+        }
+        _ => false,
+    }
 }

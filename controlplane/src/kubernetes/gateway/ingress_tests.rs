@@ -246,6 +246,10 @@ fn a_gateway_in_the_mesh_calls_an_auth_service_by_its_backend() {
         fixture.apply(Kind::ReferenceGrant, "other/sso", grant);
         assert_eq!(backend_of(&mut fixture, foreign), backend, "{group}");
     }
+    let target = json!({"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "name": "none"});
+    let spec = json!({"targetRefs": [target], "forward": {"url": "http://c.ns"}});
+    fixture.apply(Kind::AuthPolicy, "shop", json!({"spec": spec}));
+    assert_eq!(backend_of(&mut fixture, foreign), "other/a:80", "beside a policy of the same name");
 }
 
 #[test]

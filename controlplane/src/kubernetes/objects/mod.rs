@@ -274,8 +274,7 @@ fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {
     }
 }
 
-/// Reads a ReferenceGrant, ignoring entries for other API groups, which belong to other
-/// controllers.
+/// Reads a ReferenceGrant, ignoring entries for the kinds of other controllers.
 fn read_grant(id: Id, spec: &Value) -> ReferenceGrant {
     let kinds = Kind::ROUTES.into_iter().chain([Kind::Gateway, Kind::Ingress, Kind::AuthPolicy]);
     let known: Vec<_> = kinds.map(Kind::resource).collect();
