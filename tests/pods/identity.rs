@@ -20,6 +20,17 @@ fn await_greeting(namespace: &Namespace, from: &str, ip: &str, expected: &str) {
     await_result(&format!("port 7000 from {from}"), expected, || greeting(namespace, from, ip));
 }
 
+/// Opens a lasting connection from the pod `from` to port 7000 of `ip`. The returned function tells
+/// whether it is `open` or has `ended`.
+fn hold_connection(namespace: &Namespace, from: &str, ip: &str) -> impl Fn() -> String {
+    let script = format!(
+        "exec 3</dev/tcp/{ip}/7000; read -u 3; echo open >/tmp/held; \
+         (cat <&3; echo ended >/tmp/held) &>/dev/null &"
+    );
+    namespace.exec(from, &["bash", "-c", &script]);
+    move || namespace.exec(from, &["cat", "/tmp/held"])
+}
+
 #[test]
 fn policies_hold_on_every_way_to_a_pod() {
     Namespace::shared("ways", |namespace| {
@@ -46,12 +57,7 @@ fn policies_hold_on_every_way_to_a_pod() {
         urls.iter().for_each(|url| namespace.assert_denied("web", url));
         await_greeting(namespace, "plain", &ip, "hello");
 
-        let hold = format!(
-            "exec 3</dev/tcp/{ip}/7000; read -u 3; echo open >/tmp/held; \
-             (cat <&3; echo ended >/tmp/held) &>/dev/null &"
-        );
-        namespace.exec("plain", &["bash", "-c", &hold]);
-        let held_connection = || namespace.exec("plain", &["cat", "/tmp/held"]);
+        let held_connection = hold_connection(namespace, "plain", &ip);
         namespace.kubectl("delete accesspolicy db");
         namespace.await_get("web", "db", "db web");
         assert_eq!(held_connection(), "open");
@@ -93,6 +99,16 @@ fn policies_hold_on_every_way_to_a_pod() {
         namespace.assert_denied("plain", &through_gateway);
         assert_ne!(greeting(namespace, "web", &ip), "hello");
         await_greeting(namespace, "web", &ip, "closed");
+
+        let mut raw = service("raw", "db");
+        raw["spec"]["ports"] = json!([{"port": 7000}]);
+        let allow = json!({"rules": [{"workloads": ["web"]}]});
+        namespace.apply(&[raw, access_policy("raw", ("Service", "raw"), allow)]);
+        await_greeting(namespace, "web", &ip, "hello");
+        let held_connection = hold_connection(namespace, "web", &ip);
+        assert_eq!(held_connection(), "open");
+        namespace.kubectl("delete service raw");
+        await_result("the connection to a port without a Service", "ended", held_connection);
     });
 }
 

@@ -93,7 +93,7 @@ impl HttpProxy {
                 self.close_exchange(id); // its parent has ended, or is routed again
                 continue;
             }
-            // A subrequest has no hash key, and one key would put all on the same endpoint.
+            // A subrequest has no hash key, and one key would send all subrequests to one endpoint.
             let key = self.random.next();
             match self
                 .choose_endpoint(NO_RULE, backend, key)

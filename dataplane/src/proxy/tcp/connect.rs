@@ -19,7 +19,7 @@ use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::policy::circuit_breaker::Rejection;
-use crate::proxy::{ListenerRole, ProxyError};
+use crate::proxy::{Direction, ListenerRole, ProxyError};
 use crate::shard::{Context, Listener, Owner};
 use crate::tls::UpstreamTls;
 
@@ -52,6 +52,7 @@ impl TcpProxy {
         let wall_us = self.now.wall_us;
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
         let mut relay = Box::new(Relay::new(key, &accepted, self.now.mono));
+        relay.is_inbound = self.served.get().direction(number) == Some(Direction::Inbound);
         if listener.tls.is_none() {
             return self.find_server(cx, relay, &accepted, peeked_name.as_deref());
         }

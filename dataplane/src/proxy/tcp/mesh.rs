@@ -22,10 +22,14 @@ impl TcpProxy {
     pub(super) fn recheck_inbound_relays<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        has_new_policies: bool,
+        is_new_generation: bool,
     ) {
         let served = self.served.get();
-        if !served.is_sidecar() {
+        let pod_table = served.roles.iter().find_map(|role| match role {
+            Some(ListenerRole::Dispatcher(table)) if table.other_ports.is_some() => Some(table),
+            _ => None,
+        });
+        if pod_table.is_none() && !served.is_sidecar() {
             return;
         }
         let http_listeners =
@@ -34,16 +38,15 @@ impl TcpProxy {
                 _ => None,
             });
         let http_listeners: Vec<_> = http_listeners.collect();
-        let pod_table = served.roles.iter().find_map(|role| match role {
-            Some(ListenerRole::Dispatcher(table)) if table.other_ports.is_some() => Some(table),
-            _ => None,
-        });
-        // A connection to an undeclared port of a pod counts for the listener that the port has now.
+        // Services declare the ports of a pod, so a port's listener can change under a connection.
         let port_listener = |relay: &Relay| {
             let (table, port) = (pod_table?, relay.target?.address.ip_or_loopback().port());
-            let is_undeclared = table.other_destinations == Some(relay.listener)
+            if relay.is_inbound && served.role(relay.listener).is_none() {
+                return table.by_port.get(&port).copied().or(table.other_destinations);
+            }
+            let was_undeclared = table.other_destinations == Some(relay.listener)
                 || table.other_ports.as_ref()?.number == relay.listener;
-            table.by_port.get(&port).copied().filter(|_| is_undeclared)
+            table.by_port.get(&port).copied().filter(|_| was_undeclared)
         };
         let reset_reason = |relay: &Relay| {
             let listener = port_listener(relay).unwrap_or(relay.listener);
@@ -58,7 +61,10 @@ impl TcpProxy {
                 return Some((CloseReason::NoRoute, None));
             }
             // A client that is still in its TLS handshake is checked at the end of it.
-            relay.target.filter(|_| has_new_policies)?;
+            let is_checked = relay.target.is_some();
+            if !is_new_generation || !is_checked {
+                return None;
+            }
             let key = relay.client.key;
             let rule = self.rule_of(listener, cx.driver.server_name(key).unwrap_or_default())?;
             let plan = served.rule_plans[rule.0 as usize].filters.as_ref()?;

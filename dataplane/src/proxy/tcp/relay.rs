@@ -40,6 +40,8 @@ pub(super) struct Relay {
     pub(super) server: End,
     /// The number of the listener that has accepted the client.
     pub(super) listener: u16,
+    /// Whether that listener was a sidecar's inbound port. A later configuration may not have it.
+    pub(super) is_inbound: bool,
     pub(super) client_ip: IpAddr,
     /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
@@ -186,6 +188,7 @@ impl Relay {
             client: End::new(client),
             server: End::new(client), // until there is one
             listener: accepted.listener,
+            is_inbound: false,
             client_ip: accepted.client.ip().to_canonical(),
             has_server: false,
             is_connected: false,
