@@ -70,7 +70,7 @@ impl RateSearch {
         let (mut bounds, mut caveat) = (Bounds::default(), None);
         while let Some(rate) = bounds.next(self.first_rate, self.within_percent) {
             set_rate(plan, rate);
-            let trial = self.attempt(plan, interrupt, on_run)?;
+            let trial = confirm_failure(|| self.attempt(plan, interrupt, on_run))?;
             bounds.note(rate, matches!(trial, Trial::Passed));
             match trial {
                 Trial::TooFast(reason) => caveat = Some(Caveat::Generator { rate, reason }),
@@ -106,6 +106,20 @@ impl RateSearch {
             }
         }
         Ok(trial)
+    }
+}
+
+/// Tries a rate, and after a failure decides by the majority of three trials.
+///
+/// A pause of the machine that is too short to be detected can fail a trial, and the search never
+/// returns to rates above a failed one.
+fn confirm_failure<E>(mut try_rate: impl FnMut() -> Result<Trial, E>) -> Result<Trial, E> {
+    match try_rate()? {
+        Trial::Failed => match try_rate()? {
+            Trial::Passed => try_rate(),
+            second => Ok(second),
+        },
+        first => Ok(first),
     }
 }
 
@@ -191,6 +205,23 @@ mod tests {
         check(0, 4, &[4, 2, 1], None);
         check(u32::MAX, MAX_RATE / 2, &[MAX_RATE / 2, MAX_RATE], Some(MAX_RATE));
     }
+
+    #[test]
+    fn a_rate_fails_only_in_two_of_three_trials() {
+        use Trial::{Failed, Passed, Unknown};
+        for (trials, expected) in [
+            (vec![Passed], Passed),
+            (vec![Failed, Failed], Failed),
+            (vec![Failed, Passed, Passed], Passed),
+            (vec![Failed, Passed, Failed], Failed),
+            (vec![Failed, Unknown("interrupted".into())], Unknown("interrupted".into())),
+        ] {
+            let mut trials = trials.into_iter();
+            assert_eq!(confirm_failure(|| trials.next().ok_or("too many trials")), Ok(expected));
+            assert_eq!(trials.next(), None);
+        }
+    }
+
     #[test]
     fn only_server_faults_make_a_rate_unsustainable() {
         let judge = |faults: &[Fault], within| {
