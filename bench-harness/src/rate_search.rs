@@ -24,6 +24,8 @@ pub(crate) struct RateSearch {
     pub(crate) first_rate: u32,
     /// Accuracy of the result.
     pub(crate) within_percent: u32,
+    /// Remaining number of disturbed runs that may be repeated beyond [`ATTEMPTS`] per rate.
+    pub(crate) extra_attempts: u32,
     /// Whether runs hide their progress.
     pub(crate) quiet: bool,
 }
@@ -62,7 +64,7 @@ impl RateSearch {
     /// # Errors
     /// Returns a one-line message if a run fails.
     pub(crate) fn run(
-        &self,
+        &mut self,
         plan: &mut Plan,
         interrupt: &Interrupt,
         on_run: OnRun<'_>,
@@ -70,14 +72,16 @@ impl RateSearch {
         let (mut bounds, mut caveat) = (Bounds::default(), None);
         while let Some(rate) = bounds.next(self.first_rate, self.within_percent) {
             set_rate(plan, rate);
-            let trial = confirm_failure(|| self.attempt(plan, interrupt, on_run))?;
+            let trial = try_with_confirmation(|| self.run_trial(plan, interrupt, on_run))?;
             bounds.note(rate, matches!(trial, Trial::Passed));
             match trial {
-                Trial::TooFast(reason) => caveat = Some(Caveat::Generator { rate, reason }),
+                Trial::GeneratorTooSlow(reason) => {
+                    caveat = Some(Caveat::Generator { rate, reason })
+                }
                 Trial::Failed => caveat = None,
                 Trial::Passed => {}
                 // Lower rates would say nothing about this one.
-                Trial::Unknown(reason) => {
+                Trial::Inconclusive(reason) => {
                     bounds.failed = None;
                     caveat = Some(Caveat::EndedEarly { rate, reason });
                     break;
@@ -88,24 +92,26 @@ impl RateSearch {
     }
 
     /// Tries one rate, repeating the run while it is disturbed.
-    fn attempt(
-        &self,
+    fn run_trial(
+        &mut self,
         plan: &Plan,
         interrupt: &Interrupt,
         on_run: OnRun<'_>,
     ) -> Result<Trial, String> {
-        let mut trial = Trial::Failed;
-        for _ in 0..ATTEMPTS {
+        let mut attempts = 1;
+        loop {
             let outcome = run::run(plan, None, interrupt, self.quiet)?;
             let warnings = verdict::warnings(&plan.pace, &outcome);
             on_run(plan, &outcome, &warnings);
-            let within = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
-            trial = judge(&warnings, within);
-            if outcome.interrupted || matches!(trial, Trial::Passed | Trial::Failed) {
-                break;
+            let meets_limit = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
+            match judge(&warnings, meets_limit) {
+                trial @ (Trial::Passed | Trial::Failed) => return Ok(trial),
+                trial if outcome.interrupted => return Ok(trial),
+                _ if attempts < ATTEMPTS => attempts += 1,
+                Trial::Inconclusive(_) if self.extra_attempts > 0 => self.extra_attempts -= 1,
+                trial => return Ok(trial),
             }
         }
-        Ok(trial)
     }
 }
 
@@ -113,7 +119,7 @@ impl RateSearch {
 ///
 /// A pause of the machine that is too short to be detected can fail a trial, and the search never
 /// returns to rates above a failed one.
-fn confirm_failure<E>(mut try_rate: impl FnMut() -> Result<Trial, E>) -> Result<Trial, E> {
+fn try_with_confirmation<E>(mut try_rate: impl FnMut() -> Result<Trial, E>) -> Result<Trial, E> {
     match try_rate()? {
         Trial::Failed => match try_rate()? {
             Trial::Passed => try_rate(),
@@ -129,9 +135,9 @@ enum Trial {
     Passed,
     Failed,
     /// The load generator was too slow for the rate.
-    TooFast(String),
+    GeneratorTooSlow(String),
     /// No result: every attempt was disturbed, or the user interrupted.
-    Unknown(String),
+    Inconclusive(String),
 }
 
 /// Bounds of the search: the highest rate that passed, and the lowest that failed.
@@ -142,8 +148,8 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    /// The next rate to try, or `None` once the bounds are within `within` percent.
-    fn next(self, first: u32, within: u32) -> Option<u32> {
+    /// The next rate to try, or `None` once the bounds are within `within_percent`.
+    fn next(self, first: u32, within_percent: u32) -> Option<u32> {
         match (self.passed, self.failed) {
             (None, None) => Some(first),
             (Some(passed), None) => {
@@ -152,7 +158,7 @@ impl Bounds {
             (None, Some(failed)) => (failed > 1).then_some(failed / 2),
             (Some(passed), Some(failed)) => {
                 let gap = u64::from(failed - passed);
-                (gap > 1 && gap * 100 > u64::from(passed) * u64::from(within))
+                (gap > 1 && gap * 100 > u64::from(passed) * u64::from(within_percent))
                     .then(|| passed + (failed - passed) / 2)
             }
         }
@@ -164,14 +170,14 @@ impl Bounds {
 }
 
 /// Classifies one attempt at a rate by its warnings and whether it met the latency limit.
-fn judge(warnings: &[Warning], within: bool) -> Trial {
+fn judge(warnings: &[Warning], meets_limit: bool) -> Trial {
     let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
     if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
-        return Trial::Unknown(reason);
+        return Trial::Inconclusive(reason);
     }
     match by(Fault::Client) {
-        Some(reason) => Trial::TooFast(reason),
-        None if within && warnings.is_empty() => Trial::Passed,
+        Some(reason) => Trial::GeneratorTooSlow(reason),
+        None if meets_limit && warnings.is_empty() => Trial::Passed,
         None => Trial::Failed,
     }
 }
@@ -208,31 +214,40 @@ mod tests {
 
     #[test]
     fn a_rate_fails_only_in_two_of_three_trials() {
-        use Trial::{Failed, Passed, Unknown};
+        use Trial::{Failed, Inconclusive, Passed};
         for (trials, expected) in [
             (vec![Passed], Passed),
             (vec![Failed, Failed], Failed),
             (vec![Failed, Passed, Passed], Passed),
             (vec![Failed, Passed, Failed], Failed),
-            (vec![Failed, Unknown("interrupted".into())], Unknown("interrupted".into())),
+            (vec![Failed, Inconclusive("interrupted".into())], Inconclusive("interrupted".into())),
         ] {
             let mut trials = trials.into_iter();
-            assert_eq!(confirm_failure(|| trials.next().ok_or("too many trials")), Ok(expected));
+            assert_eq!(
+                try_with_confirmation(|| trials.next().ok_or("too many trials")),
+                Ok(expected)
+            );
             assert_eq!(trials.next(), None);
         }
     }
 
     #[test]
     fn only_server_faults_make_a_rate_unsustainable() {
-        let judge = |faults: &[Fault], within| {
+        let judge = |faults: &[Fault], meets_limit| {
             let warning = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
-            judge(&faults.iter().map(warning).collect::<Vec<_>>(), within)
+            judge(&faults.iter().map(warning).collect::<Vec<_>>(), meets_limit)
         };
         assert_eq!(judge(&[], true), Trial::Passed);
         assert_eq!(judge(&[], false), Trial::Failed);
         assert_eq!(judge(&[Fault::Server], true), Trial::Failed);
-        assert_eq!(judge(&[Fault::Server, Fault::Client], true), Trial::TooFast("Client".into()));
-        assert_eq!(judge(&[Fault::Client, Fault::Machine], true), Trial::Unknown("Machine".into()));
-        assert_eq!(judge(&[Fault::Interrupted], false), Trial::Unknown("Interrupted".into()));
+        assert_eq!(
+            judge(&[Fault::Server, Fault::Client], true),
+            Trial::GeneratorTooSlow("Client".into())
+        );
+        assert_eq!(
+            judge(&[Fault::Client, Fault::Machine], true),
+            Trial::Inconclusive("Machine".into())
+        );
+        assert_eq!(judge(&[Fault::Interrupted], false), Trial::Inconclusive("Interrupted".into()));
     }
 }

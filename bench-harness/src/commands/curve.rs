@@ -65,10 +65,11 @@ impl CurveOptions {
             let remark = warnings.first().map(Warning::to_string).unwrap_or_default();
             self.report(&row(plan, outcome, &remark));
         };
-        let search = RateSearch {
+        let mut search = RateSearch {
             p99_limit: limit,
             first_rate: step.rate.ceil() as u32,
             within_percent: self.within,
+            extra_attempts: 0,
             quiet: self.outputs.quiet,
         };
         let HighestRate { bounds, caveat } = search.run(&mut plan, &interrupt, &mut record)?;

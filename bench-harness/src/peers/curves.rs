@@ -56,10 +56,11 @@ impl Rates {
 }
 
 impl Curves {
-    /// Searches the rates of all servers in turns, and repeats searches that were disturbed.
+    /// Searches the rates of all servers in turns, and repeats runs that were disturbed.
     ///
     /// # Errors
-    /// Fails if a server does not start, if the user interrupts, or if no repeats are left.
+    /// Fails if a server does not start, if the user interrupts, or if a search has no repeats
+    /// left.
     pub(crate) fn measure(
         comparison: &Comparison,
         labels: Vec<String>,
@@ -69,26 +70,18 @@ impl Curves {
         let setup = Setup::new(&comparison.helpers, &comparison.helper_cores)?;
         let new = |label| ServerRates { label, by_limit: Default::default() };
         let mut servers: Vec<_> = labels.into_iter().map(new).collect();
-        let mut repeats = comparison.repeats;
         for round in 0..comparison.rounds as usize {
             for (n, limit_ms) in P99_LIMITS_MS.into_iter().enumerate() {
-                for place in round_order(servers.len(), round) {
-                    let (program, server) = (&comparison.servers[place], &mut servers[place]);
-                    let found = loop {
-                        let found = search(comparison, &setup, program, limit_ms, interrupt)?;
-                        let Some(caveat @ Caveat::EndedEarly { .. }) = &found.caveat else {
-                            break found;
-                        };
-                        if repeats == 0 || interrupt.is_set() {
-                            return Err(format!("{}: {caveat}", server.label));
-                        }
-                        repeats -= 1;
-                        note(&format!("{}: {caveat}: again", server.label));
-                    };
-                    let rate = found.bounds.passed.unwrap_or(0);
+                for index in round_order(servers.len(), round) {
+                    let (program, server) = (&comparison.servers[index], &mut servers[index]);
+                    let highest = search(comparison, &setup, program, limit_ms, interrupt)?;
+                    if let Some(caveat @ Caveat::EndedEarly { .. }) = &highest.caveat {
+                        return Err(format!("{}: {caveat}", server.label));
+                    }
+                    let rate = highest.bounds.passed.unwrap_or(0);
                     note(&format!("{}: {rate}/s within {limit_ms} ms", server.label));
                     server.by_limit[n].rounds.push(rate.into());
-                    server.by_limit[n].is_lower_bound |= found.caveat.is_some();
+                    server.by_limit[n].is_lower_bound |= highest.caveat.is_some();
                 }
             }
         }
@@ -103,11 +96,11 @@ impl Curves {
             head.push("Corelane's rate over this".into());
         }
         let mut rows = vec![head];
-        for (place, server) in self.servers.iter().enumerate() {
+        for (index, server) in self.servers.iter().enumerate() {
             let mut row = vec![server.label.clone()];
             for (rates, corelane) in server.by_limit.iter().zip(&self.servers[0].by_limit) {
                 let has_ratio =
-                    place > 0 && !rates.rounds.contains(&0.0) && !corelane.rounds.contains(&0.0);
+                    index > 0 && !rates.rounds.contains(&0.0) && !corelane.rounds.contains(&0.0);
                 let ratio =
                     has_ratio.then(|| Ratio::of(&rates.rounds, &corelane.rounds, CONFIDENCE));
                 row.push(format!("{} ({})", rates.median_text(), rates.range_text()));
@@ -130,11 +123,11 @@ impl Curves {
             y += 1.5 * ROW_HEIGHT;
             let title = format!("Highest rate with p99 under {limit} ms, in requests a second");
             svg += &label(BARS_LEFT, y, "start", &title);
-            for (place, server) in self.servers.iter().enumerate() {
+            for (index, server) in self.servers.iter().enumerate() {
                 y += ROW_HEIGHT;
                 let rates = &server.by_limit[n];
                 let width = MAX_BAR_WIDTH * rates.median() / max;
-                let colour = if place == 0 { "#0067a5" } else { "#8a94a0" };
+                let colour = if index == 0 { "#0067a5" } else { "#8a94a0" };
                 svg += &label(BARS_LEFT - 8.0, y, "end", &server.label);
                 svg += &format!(
                     "<rect x='{BARS_LEFT}' y='{}' width='{width:.0}' height='16' fill='{colour}'/>\n",
@@ -163,10 +156,11 @@ fn search(
     let mut plan = comparison.plan(port)?;
     run::prepare(&plan)?;
     let Pace::Open(arrivals) = &plan.pace else { return Err("a curve needs an open loop".into()) };
-    let search = RateSearch {
+    let mut search = RateSearch {
         p99_limit: Nanos(limit_ms * 1_000_000),
         first_rate: arrivals.steps[0].rate as u32,
         within_percent: WITHIN_PERCENT,
+        extra_attempts: comparison.repeats,
         quiet: true,
     };
     search.run(&mut plan, interrupt, &mut |_, _, _| {})
