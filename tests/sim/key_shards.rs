@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use dataplane::driver::sim::Rng;
+use shards::command::STEP_ENTRIES;
 use shards::time::Nanos;
 
 use super::cases::{ask, report};
@@ -112,6 +113,23 @@ fn clients_of_the_only_key_shard_wake_no_other_shard() {
     world.run(|_| replies.iter().all(|it| it.borrow().len() == requests.len()), false).unwrap();
     assert!(replies.iter().all(|it| !it.borrow().iter().any(Value::is_error)));
     assert_eq!(world.node.doorbells(), before);
+}
+
+#[test]
+fn keys_on_the_only_key_shard_keeps_its_place_in_a_pipeline() {
+    const KEYS: usize = 4 * STEP_ENTRIES;
+    for seed in 0..4 {
+        let mut trace = Trace::new(false);
+        let mut world = one_key_shard(seed, &mut trace);
+        world.healed = true; // keeps the placement as it is
+        let pairs: String = (0..KEYS).map(|n| format!(" k{n} v")).collect();
+        report(&mut world, 0, &[&format!("MSET{pairs}")]);
+        let replies = ask(&mut world, 0, &["KEYS *", "DEL k0", "KEYS *", "FLUSHALL", "KEYS *"]);
+        world.clients[0].write_all(&mut world.node.net.borrow_mut());
+        world.run(|_| replies.borrow().len() == 5, false).unwrap();
+        let counts = [0, 2, 4].map(|n| replies.borrow()[n].items().len());
+        assert_eq!(counts, [KEYS, KEYS - 1, 0], "seed {seed}");
+    }
 }
 
 #[test]

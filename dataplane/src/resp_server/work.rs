@@ -4,7 +4,7 @@
 
 use std::io;
 
-use shards::command::{CommandSpec, Flags};
+use shards::command::CommandSpec;
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
@@ -181,11 +181,9 @@ impl RespServer {
     /// first step. Each such command would otherwise cost an event loop iteration and a send.
     #[inline]
     fn continue_after_scans<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
-        let is_scan = |spec: &CommandSpec| {
-            spec.flags.has(Flags::INCREMENTAL) && spec.flags.has(Flags::KEYSPACE)
+        let is_after_scan = |conn: &Conn| {
+            conn.is_open() && conn.session.last_command.is_some_and(CommandSpec::scans_keys)
         };
-        let is_after_scan =
-            |conn: &Conn| conn.is_open() && conn.session.last_command.is_some_and(is_scan);
         let mut deadline = None;
         for _ in 0..MAX_SCAN_ROUNDS {
             let is_ready = |key: &ConnKey| self.conns.peek(*key).is_some_and(is_after_scan);

@@ -301,6 +301,12 @@ impl CommandSpec {
             && !self.flags.has(Flags::CONTAINER)
     }
 
+    /// Whether this is KEYS or SCAN.
+    #[inline]
+    pub fn scans_keys(&self) -> bool {
+        self.flags.has(Flags::INCREMENTAL) && self.flags.has(Flags::KEYSPACE)
+    }
+
     /// The slot-to-shard assignment that applies to the command's keys: normally `of_keys`, but the
     /// "key" of a rate limit command names a token bucket, and buckets are spread over all shards.
     #[inline]

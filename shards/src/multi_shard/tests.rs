@@ -47,6 +47,12 @@ fn multi_key_commands_have_a_request_policy() {
     }
 }
 
+#[test]
+fn only_keys_and_scan_count_as_scans() {
+    let scans = COMMANDS.iter().filter(|spec| spec.scans_keys());
+    assert!(scans.map(|spec| spec.name).eq(["keys", "scan"]));
+}
+
 /// Checks the list of commands that may yield to the event loop between steps, such as KEYS and
 /// WAIT.
 #[test]

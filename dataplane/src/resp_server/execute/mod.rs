@@ -144,9 +144,12 @@ impl RespServer {
         {
             return 0;
         }
-        let is_direct = |entry: &&BatchEntry| {
-            entry.origin == origin && entry.spec.is_some_and(CommandSpec::stays_on_only_key_shard)
+        // In a sharded cache, scans run as operations, because a slot move waits for those.
+        let stays_here = |spec: &CommandSpec| {
+            spec.stays_on_only_key_shard() || (spec.scans_keys() && !shard.is_sharded())
         };
+        let is_direct =
+            |entry: &&BatchEntry| entry.origin == origin && entry.spec.is_some_and(stays_here);
         entries.iter().take_while(is_direct).count()
     }
 
