@@ -28,7 +28,7 @@ const WAKE_UP_BATCH: usize = 16;
 pub(crate) struct Batching {
     period: Period,
     /// `None` if the last period had no response.
-    last_period: Option<Limits>,
+    limits: Option<Limits>,
 }
 
 /// How long one proxy's recent traffic lets the shard wait.
@@ -44,7 +44,7 @@ struct Period {
     start: Nanos,
     responses: u64,
     http2_responses: u64,
-    response_nanos: u64,
+    total_response_ns: u64,
 }
 
 impl Batching {
@@ -53,20 +53,20 @@ impl Batching {
     pub(super) fn note_response(&mut self, duration: Nanos, is_http2: bool) {
         self.period.responses += 1;
         self.period.http2_responses += u64::from(is_http2);
-        self.period.response_nanos += duration.min(MAX_SAMPLE).0;
+        self.period.total_response_ns += duration.min(MAX_SAMPLE).0;
     }
 
     /// Ends the measurement period if it is over.
     #[inline]
     fn advance(&mut self, now: Nanos) {
         if self.period.start.after(PERIOD) <= now {
-            self.last_period = self.period.limits(now);
+            self.limits = self.period.limits(now);
             self.period = Period { start: now, ..Period::default() };
         }
     }
 }
 
-/// How a shard with these two proxies may wait for more events.
+/// How a shard may wait for more events, given the traffic of its HTTP and TCP proxies.
 ///
 /// The proxy with the faster backends limits the delay. There is none for a period after the shard's
 /// `last_command` to the cache, since a command takes far less time than the delay.
@@ -77,7 +77,7 @@ pub(crate) fn gather(
     last_command: Nanos,
 ) -> Option<Gather> {
     proxies.iter_mut().for_each(|proxy| proxy.advance(now));
-    let limits = || proxies.iter().filter_map(|proxy| proxy.last_period);
+    let limits = || proxies.iter().filter_map(|proxy| proxy.limits);
     let events = limits().filter_map(|limits| limits.events).max()?;
     let delay = limits().map(|limits| limits.delay).min()?;
     (last_command.after(PERIOD) <= now).then_some(Gather { delay, events })
@@ -85,7 +85,7 @@ pub(crate) fn gather(
 
 impl Period {
     fn limits(&self, end: Nanos) -> Option<Limits> {
-        let mean = self.response_nanos.checked_div(self.responses)?;
+        let mean = self.total_response_ns.checked_div(self.responses)?;
         let delay = Nanos(mean / RESPONSE_TIME_DIVISOR).min(MAX_DELAY);
         let are_enough = |responses: u64| {
             responses * delay.0 / end.since(self.start).0 >= MIN_RESPONSES_PER_DELAY

@@ -20,7 +20,7 @@ const MAX_BYTES: usize = 256 << 10;
 /// Added to the address of the lists in the allocator's user data; see `lua_patches.h`.
 const CACHE_MARK: usize = 1;
 
-/// The block cache of one Lua state, which uses it until it is dropped.
+/// The block cache of one Lua state. The state uses the cache until the cache is dropped.
 pub(super) struct BlockCache {
     /// Keeps `state` open.
     _lua: Lua,
@@ -92,17 +92,17 @@ unsafe extern "C" fn allocate(
     old: usize,
     new: usize,
 ) -> *mut c_void {
-    let is_cached = |size| (size_of::<*mut c_void>()..=MAX_BLOCK_BYTES).contains(&size);
+    let is_cacheable = |size| (size_of::<*mut c_void>()..=MAX_BLOCK_BYTES).contains(&size);
     // SAFETY: only this state's thread uses the lists. Lua passes the true size of a block, which
     // is 0 for null, and blocks are aligned for a pointer.
     unsafe {
         let lists = &mut *lists.byte_sub(CACHE_MARK).cast::<FreeLists>();
-        if new == 0 && is_cached(old) && lists.bytes < MAX_BYTES && !block.is_null() {
+        if new == 0 && is_cacheable(old) && lists.bytes < MAX_BYTES && !block.is_null() {
             block.cast::<*mut c_void>().write(std::mem::replace(&mut lists.heads[old], block));
             lists.bytes += old;
             return ptr::null_mut();
         }
-        if block.is_null() && is_cached(new) {
+        if block.is_null() && is_cacheable(new) {
             let first = lists.heads[new];
             if !first.is_null() {
                 lists.heads[new] = first.cast::<*mut c_void>().read();

@@ -1,7 +1,7 @@
 //! Collects the entries of several whole slots at once, for SCAN and KEYS.
 //!
-//! [`Index::walk`] can stop at any cache line, for which it pays with a lookup and with
-//! unpredictable branches in each. Most slots are small enough to be taken whole, and the cache
+//! [`Index::walk`] can stop at any cache line, which costs a lookup and unpredictable
+//! branches per line. Most slots are small enough to be taken whole, and the cache
 //! misses of their entries then overlap.
 
 #![forbid(unsafe_code)]
@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 128;
 /// The entries of consecutive whole slots.
 pub(in crate::store) struct SlotBatch {
     /// Slab pointers. [`leaf::places`] needs room for a whole line after the last one.
-    places: [u64; MAX_ENTRIES + LINE_WORDS],
+    pointers: [u64; MAX_ENTRIES + LINE_WORDS],
     len: usize,
     /// The slot after the last one in the batch.
     pub(in crate::store) end: u16,
@@ -27,7 +27,7 @@ pub(in crate::store) struct SlotBatch {
 
 impl SlotBatch {
     pub(in crate::store) fn entries(&self) -> impl ExactSizeIterator<Item = SlabPtr> {
-        self.places[..self.len].iter().map(|place| SlabPtr::from_bits(*place))
+        self.pointers[..self.len].iter().map(|bits| SlabPtr::from_bits(*bits))
     }
 }
 
@@ -42,7 +42,7 @@ impl Index {
         is_hidden: impl Fn(SlotId) -> bool,
     ) -> SlotBatch {
         let mut batch =
-            SlotBatch { places: [0; MAX_ENTRIES + LINE_WORDS], len: 0, end: slots.start };
+            SlotBatch { pointers: [0; MAX_ENTRIES + LINE_WORDS], len: 0, end: slots.start };
         if self.slot_mask == 0 || !self.slots.contains(&slots.start) {
             return batch;
         }
@@ -55,7 +55,7 @@ impl Index {
                 break;
             }
             for line in slab.lines(SlabPtr::from_bits(head.leaf), head.lines.into()) {
-                let room = batch.places[len..].first_chunk_mut().expect("the slot fits");
+                let room = batch.pointers[len..].first_chunk_mut().expect("the slot fits");
                 len += leaf::places(line, room);
             }
             slot = self.next_occupied(slot + 1);
