@@ -4,29 +4,29 @@
 //! Unsafe because the system calls have no safe wrapper.
 #![allow(unsafe_code)]
 
-/// The shortest time slice that the kernel allows.
-const SLICE_NS: u64 = 100_000;
 const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
 
-/// Requests short time slices for this thread. Since Linux 6.12 it then preempts threads with
-/// longer slices on wake-up, instead of waiting about 3 ms on a busy core. Older kernels ignore
-/// this.
-pub(crate) fn request() {
-    set(SLICE_NS);
+/// The length of a thread's time slices, in nanoseconds. New threads inherit it.
+///
+/// Since Linux 6.12 a thread preempts those with longer slices on wake-up, instead of waiting about
+/// 3 ms on a busy core. Older kernels ignore it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TimeSlice {
+    /// The kernel's default.
+    Default = 0,
+    /// The kernel's minimum, for threads that shards wait for.
+    Shortest = 100_000,
+    /// For a shard that competes with background threads.
+    Short = 200_000,
 }
 
-/// Restores the default time slice, in a thread that may have inherited a short one.
-pub(crate) fn give_up() {
-    set(0);
-}
-
-/// Sets this thread's time slice. 0 selects the kernel's default.
-fn set(slice_ns: u64) {
+/// Sets this thread's time slice.
+pub(crate) fn set(slice: TimeSlice) {
     // An operator may have chosen another policy, where the field means something else.
     if let Some(mut attributes) =
         attributes().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32)
     {
-        attributes.sched_runtime = slice_ns;
+        attributes.sched_runtime = slice as u64;
         // SAFETY: the kernel only reads the structure. On failure nothing changes.
         unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
     }
@@ -56,13 +56,17 @@ mod tests {
     #[test]
     fn only_the_time_slice_changes() {
         let before = attributes().expect("sched_getattr");
-        request();
+        set(TimeSlice::Shortest);
         let now = attributes().expect("sched_getattr");
         assert_eq!((now.sched_policy, now.sched_nice), (before.sched_policy, before.sched_nice));
         // Older kernels have no per-thread time slices.
-        assert!([0, SLICE_NS].contains(&now.sched_runtime), "{} ns", now.sched_runtime);
+        assert!(
+            [0, TimeSlice::Shortest as u64].contains(&now.sched_runtime),
+            "{} ns",
+            now.sched_runtime
+        );
         let started = std::thread::spawn(|| {
-            give_up();
+            set(TimeSlice::Default);
             attributes().expect("sched_getattr")
         });
         let started = started.join().expect("a thread");

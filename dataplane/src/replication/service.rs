@@ -29,7 +29,7 @@ use crate::peer::PeerDirectory;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::{Owner, RunState, ShardHandle};
 use crate::storage::port::JournalPort;
-use crate::thread_scheduling;
+use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
 /// interval.
@@ -129,7 +129,7 @@ impl Service {
     }
 
     pub(super) fn run(mut self) -> io::Result<()> {
-        thread_scheduling::request();
+        thread_scheduling::set(TimeSlice::Shortest);
         loop {
             let is_closing = self.read_mailbox();
             let wait = self.turn();

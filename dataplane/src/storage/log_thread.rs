@@ -27,7 +27,7 @@ use super::segments::{LogError, Spare, prepare};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::EventFd;
-use crate::thread_scheduling;
+use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum delay of a journal sync that no reply waits for. It is half of the one second of writes
 /// that a crash may lose; the other half is left for the sync itself.
@@ -200,7 +200,7 @@ fn lane(shard: usize, notifier: &Notifier, shared: &Arc<Shared>) -> (JournalPort
 impl<D: Disk> LogThread<D> {
     fn run(mut self) {
         // Clients wait for this thread, which runs only microseconds between disk operations.
-        thread_scheduling::request();
+        thread_scheduling::set(TimeSlice::Shortest);
         loop {
             // Read the flag first: every batch sent before the close is then in a ring.
             let closing = self.shared.closing.load(Ordering::Acquire);
@@ -403,7 +403,7 @@ impl<D: Disk> LogThread<D> {
             (self.disk.clone(), self.to_self.clone(), self.shared.clone());
         let work = move || {
             // Zero-filling is background work and needs no low latency.
-            thread_scheduling::give_up();
+            thread_scheduling::set(TimeSlice::Default);
             // The log thread may have ended.
             let _ = to_self.send(Command::Prepared(prepare(&disk, &next)));
             shared.eventfd.ring();

@@ -33,6 +33,7 @@ use super::log_thread::JournalHandle;
 use super::port::Wake;
 use super::snapshot_file::SnapshotWriter;
 use crate::channel::ring::{Receiver, Sender, ring};
+use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum number of snapshot chunks that one shard may queue for writing: about half a megabyte.
 const CHUNKS: usize = 8;
@@ -116,6 +117,8 @@ impl SnapshotPort {
                 recorder.snapshot_begins(started, &self.persistence);
             }
             self.walk = Some(Walk::new(store.own_slots()).with_catalog());
+            // Otherwise requests wait for a whole time slice of a storage thread on the same core.
+            thread_scheduling::set(TimeSlice::Short);
         }
         self.take_chunk(store, end)
     }
@@ -143,6 +146,7 @@ impl SnapshotPort {
         part.last = walk.is_done();
         if part.last {
             self.walk = None;
+            thread_scheduling::set(TimeSlice::Default);
         }
         let (last, pushed) = (part.last, self.to.push(part));
         debug_assert!(pushed.is_ok(), "only this end fills the ring");

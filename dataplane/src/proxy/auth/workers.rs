@@ -17,6 +17,7 @@ use super::{Outcome, Rejection};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::exchange::ExchangeId;
+use crate::thread_scheduling::{self, TimeSlice};
 
 const TOKENS: LaneSettings = LaneSettings {
     name: "tokens",
@@ -251,7 +252,7 @@ impl VerifierThread {
 /// Resets the CPU affinity and time slice that this thread inherited from its shard. A failure only
 /// costs latency.
 fn yield_to_shards(nice: i32) {
-    crate::thread_scheduling::give_up();
+    thread_scheduling::set(TimeSlice::Default);
     let cores = rustix::thread::sched_getaffinity(Some(rustix::process::getpid()));
     let _ = cores.and_then(|cores| rustix::thread::sched_setaffinity(None, &cores));
     let _ = rustix::process::nice(nice);

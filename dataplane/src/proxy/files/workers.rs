@@ -16,6 +16,7 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
+use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum file threads per shard. With several, one slow file does not block all others.
 const MAX_THREADS: usize = 4;
@@ -145,6 +146,7 @@ impl Worker {
         let signal = Arc::new(Signal { eventfd: EventFd::new()?, is_closed: false.into() });
         let own = signal.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
+            thread_scheduling::set(TimeSlice::Default);
             while !own.is_closed.load(Ordering::Acquire) {
                 while let Some(job) = inbox.pop() {
                     let is_pushed = outbox.push(Box::new(job.run())).is_ok();
