@@ -1,5 +1,14 @@
 /* Changes to Lua 5.1. lua.h includes this file as LUA_USER_H. */
 
+#if defined(lstring_c) || defined(lgc_c)
+
+/* Lua's internal headers need these types, which lua.h declares after it has included this file. */
+typedef LUA_NUMBER lua_Number;
+typedef struct lua_Debug lua_Debug;
+typedef void (*lua_Hook)(lua_State *L, lua_Debug *ar);
+
+#endif
+
 /*
  * Makes Lua hash all bytes of a string.
  *
@@ -8,11 +17,6 @@
  */
 
 #if defined(lstring_c)
-
-/* lua.h declares these types after it has included this file. */
-typedef LUA_NUMBER lua_Number;
-typedef struct lua_Debug lua_Debug;
-typedef void (*lua_Hook)(lua_State *L, lua_Debug *ar);
 
 #include "lstring.h"
 
@@ -40,6 +44,32 @@ TString *luaS_newlstr(lua_State *L, const char *str, size_t len) {
 
 /* Renames Lua's own definition, which follows in lstring.c. */
 #define luaS_newlstr luaS_newlstr_unused
+
+#endif
+
+/*
+ * Makes the collector's work proportional to the size of an allocation.
+ *
+ * Lua 5.1 takes one small step per allocation, however large. A loop over long strings then reaches
+ * the memory limit with garbage alone.
+ */
+
+#if defined(lgc_c)
+
+#include "lgc.h"
+#include "lstate.h"
+
+static void luaC_step_once(lua_State *L);
+
+void luaC_step(lua_State *L) {
+  global_State *state = G(L);
+  do {
+    luaC_step_once(L); /* It raises the threshold only when the collector has caught up. */
+  } while (state->gcstate != GCSpause && state->totalbytes >= state->GCthreshold);
+}
+
+/* Renames Lua's own definition, which follows in lgc.c. */
+#define luaC_step luaC_step_once
 
 #endif
 
