@@ -161,6 +161,15 @@ fn memory_is_limited() {
 }
 
 #[test]
+fn garbage_of_long_strings_does_not_exhaust_the_memory() {
+    let text = "local live, text = {}, string.rep('x', 2e6)
+        for i = 1, 20000 do live[i] = {i} end
+        for i = 1, 300 do live.last = text .. i end
+        return #live";
+    assert_eq!(run(&mut Scripts::new(1), text), ":20000");
+}
+
+#[test]
 fn deep_recursion_does_not_break_the_state() {
     let mut scripts = Scripts::new(1);
     for text in [

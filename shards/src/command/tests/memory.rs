@@ -158,17 +158,6 @@ fn the_memory_of_a_script_grows_with_the_data() {
 }
 
 #[test]
-fn garbage_of_long_strings_does_not_exhaust_the_memory_of_a_script() {
-    let mut client = Client::new(Settings { script_memory_limit: 16 << 20, ..Settings::default() });
-    let script = b"local live, text = {}, string.rep('x', 2e5)
-        for i = 1, 20000 do live[i] = {i} end
-        for i = 1, 300 do live.last = text .. i end
-        return #live";
-    let reply = client.run(&[b"EVAL", script, b"0"], false);
-    assert_eq!(String::from_utf8_lossy(&reply.bytes), ":20000\r\n");
-}
-
-#[test]
 fn a_sorted_set_shrinks_with_its_members() {
     let mut client = Client::new(Settings::default());
     (0..20_000).for_each(|n| drop(client.run_line(&format!("ZADD z {n} {n:020}"))));
