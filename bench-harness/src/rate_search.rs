@@ -40,7 +40,7 @@ pub(crate) struct HighestRate {
 pub(crate) enum Caveat {
     /// The load generator was too slow for the next rate.
     Generator { rate: u32, reason: String },
-    /// Every attempt at a rate was disturbed, or the user interrupted.
+    /// Every attempt at a rate was disturbed, the server was silent, or the user interrupted.
     EndedEarly { rate: u32, reason: String },
 }
 
@@ -103,6 +103,10 @@ impl RateSearch {
             let outcome = run::run(plan, None, interrupt, self.quiet)?;
             let warnings = verdict::warnings(&plan.pace, &outcome);
             on_run(plan, &outcome, &warnings);
+            let counts = &outcome.record.counts;
+            if !outcome.interrupted && counts.sent > 0 && counts.unanswered == counts.sent {
+                return Ok(Trial::Inconclusive("the server answered no request".into()));
+            }
             let meets_limit = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
             match judge(&warnings, meets_limit) {
                 trial @ (Trial::Passed | Trial::Failed) => return Ok(trial),
@@ -136,7 +140,7 @@ enum Trial {
     Failed,
     /// The load generator was too slow for the rate.
     GeneratorTooSlow(String),
-    /// No result: every attempt was disturbed, or the user interrupted.
+    /// No result: every attempt was disturbed, the server was silent, or the user interrupted.
     Inconclusive(String),
 }
 

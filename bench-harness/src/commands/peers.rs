@@ -13,6 +13,7 @@ use crate::output;
 use crate::peers::{
     BENCHMARKS, Benchmark, COMMANDS_TITLE, Curves, Installed, is_peer, missing, put, table,
 };
+use crate::report::check_writable;
 use crate::verdict::Verdict;
 
 /// Name of the benchmark that compares all command families with Valkey, or with Redis if Valkey is
@@ -75,6 +76,9 @@ impl PeersOptions {
     /// # Errors
     /// Returns a one-line message if Corelane is not found or the page cannot be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
+        if let Some(page) = &self.write {
+            check_writable("--write", page)?;
+        }
         let installed = Installed::new(self.programs.clone())?;
         for program in missing(&installed)? {
             errln!("# not installed, so left out: {program} (or use --program {program}=PATH)");

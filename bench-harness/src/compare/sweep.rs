@@ -34,6 +34,8 @@ pub(crate) enum SweepError {
     Workloads(#[from] serde_saphyr::Error),
     #[error("{server}, {workload}: {source}")]
     Request { server: String, workload: String, source: io::Error },
+    #[error("--filter: no workload contains '{0}'")]
+    NoMatch(String),
     #[error("interrupted")]
     Interrupted,
 }
@@ -121,7 +123,7 @@ impl Server {
 /// gets each row as it is measured.
 ///
 /// # Errors
-/// When a server does not start, or replies with an error.
+/// When no workload matches, or a server does not start or replies with an error.
 pub(crate) fn sweep(
     programs: [&Program; 2],
     rounds: u32,
@@ -145,6 +147,9 @@ pub(crate) fn sweep(
             note(&row.join("  "));
             rows.push(row);
         }
+    }
+    if let [_header] = &rows[..] {
+        return Err(SweepError::NoMatch(filter.to_owned()));
     }
     Ok(markdown(&rows))
 }

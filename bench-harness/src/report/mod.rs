@@ -155,7 +155,8 @@ fn join_errors(results: impl IntoIterator<Item = Result<(), String>>) -> Result<
     if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }
 
-fn check_writable(flag: &str, path: &Path) -> Result<(), String> {
+/// Rejects an output path that cannot be written, before a run spends time on its content.
+pub(crate) fn check_writable(flag: &str, path: &Path) -> Result<(), String> {
     let failed = |reason: &str| Err(format!("{flag} {}: {reason}", path.display()));
     // Do not create or truncate the file yet: the run may produce no result.
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());

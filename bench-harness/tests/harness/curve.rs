@@ -15,6 +15,17 @@ fn stdout_contains_only_json() {
 }
 
 #[test]
+fn a_silent_server_makes_the_search_invalid() {
+    let server = web(|_| String::new());
+    let args = ["curve", "-R", "10", "-c", "1", "-d", "2s", "--warmup", "0"];
+    let output = bench().args(args).arg(format!("http://{server}/")).output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(!output.status.success(), "{stdout}");
+    assert!(stdout.contains("INVALID: the search ended early"), "{stdout}");
+    assert!(stdout.contains("the server answered no request"), "{stdout}");
+}
+
+#[test]
 fn rejects_hlog_before_running() {
     let output = bench().args(["curve", "http://127.0.0.1:1/", "--hlog", "a"]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
