@@ -25,7 +25,7 @@ pub(crate) struct RateSearch {
     /// Accuracy of the result.
     pub(crate) within_percent: u32,
     /// Remaining number of disturbed runs that may be repeated beyond [`ATTEMPTS`] per rate.
-    pub(crate) extra_attempts: u32,
+    pub(crate) extra_attempts_left: u32,
     /// Whether runs hide their progress.
     pub(crate) quiet: bool,
 }
@@ -104,15 +104,20 @@ impl RateSearch {
             let warnings = verdict::warnings(&plan.pace, &outcome);
             on_run(plan, &outcome, &warnings);
             let counts = &outcome.record.counts;
-            if !outcome.interrupted && counts.sent > 0 && counts.unanswered == counts.sent {
-                return Ok(Trial::Inconclusive("the server answered no request".into()));
-            }
+            let is_silent = counts.sent > 0 && counts.unanswered == counts.sent;
             let meets_limit = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
-            match judge(&warnings, meets_limit) {
+            let trial = if is_silent && !outcome.interrupted {
+                Trial::Inconclusive("the server answered no request".into())
+            } else {
+                judge(&warnings, meets_limit)
+            };
+            match trial {
                 trial @ (Trial::Passed | Trial::Failed) => return Ok(trial),
                 trial if outcome.interrupted => return Ok(trial),
                 _ if attempts < ATTEMPTS => attempts += 1,
-                Trial::Inconclusive(_) if self.extra_attempts > 0 => self.extra_attempts -= 1,
+                Trial::Inconclusive(_) if self.extra_attempts_left > 0 => {
+                    self.extra_attempts_left -= 1
+                }
                 trial => return Ok(trial),
             }
         }
@@ -127,6 +132,7 @@ fn try_with_confirmation<E>(mut try_rate: impl FnMut() -> Result<Trial, E>) -> R
     match try_rate()? {
         Trial::Failed => match try_rate()? {
             Trial::Passed => try_rate(),
+            Trial::GeneratorTooSlow(_) => Ok(Trial::Failed),
             second => Ok(second),
         },
         first => Ok(first),
@@ -218,10 +224,11 @@ mod tests {
 
     #[test]
     fn a_rate_fails_only_in_two_of_three_trials() {
-        use Trial::{Failed, Inconclusive, Passed};
+        use Trial::{Failed, GeneratorTooSlow, Inconclusive, Passed};
         for (trials, expected) in [
             (vec![Passed], Passed),
             (vec![Failed, Failed], Failed),
+            (vec![Failed, GeneratorTooSlow("late".into())], Failed),
             (vec![Failed, Passed, Passed], Passed),
             (vec![Failed, Passed, Failed], Failed),
             (vec![Failed, Inconclusive("interrupted".into())], Inconclusive("interrupted".into())),

@@ -69,7 +69,7 @@ impl CurveOptions {
             p99_limit: limit,
             first_rate: step.rate.ceil() as u32,
             within_percent: self.within,
-            extra_attempts: 0,
+            extra_attempts_left: 0,
             quiet: self.outputs.quiet,
         };
         let HighestRate { bounds, caveat } = search.run(&mut plan, &interrupt, &mut record)?;

@@ -35,7 +35,8 @@ pub(crate) struct PeersOptions {
     /// Number of runs for each server.
     #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Maximum number of repeated runs of each comparison after disturbances by other programs.
+    /// Maximum number of repeated runs of each comparison or rate search after disturbances by other
+    /// programs.
     #[arg(long, value_name = "N", default_value_t = REPEATS)]
     repeats: u32,
     /// Also measure Corelane with this number of shards, which share the one core. Not for `commands`.

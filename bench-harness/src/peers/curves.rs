@@ -160,7 +160,7 @@ fn search(
         p99_limit: Nanos(limit_ms * 1_000_000),
         first_rate: arrivals.steps[0].rate as u32,
         within_percent: WITHIN_PERCENT,
-        extra_attempts: comparison.repeats,
+        extra_attempts_left: comparison.repeats,
         quiet: true,
     };
     search.run(&mut plan, interrupt, &mut |_, _, _| {})
