@@ -117,7 +117,7 @@ impl SnapshotPort {
                 recorder.snapshot_begins(started, &self.persistence);
             }
             self.walk = Some(Walk::new(store.own_slots()).with_catalog());
-            // Otherwise requests wait for a whole time slice of a storage thread on the same core.
+            // Lets the shard preempt storage threads on its core during the snapshot.
             thread_scheduling::set(TimeSlice::Short);
         }
         self.take_chunk(store, end)

@@ -64,7 +64,7 @@ static void luaC_step_once(lua_State *L);
 void luaC_step(lua_State *L) {
   global_State *state = G(L);
   do {
-    luaC_step_once(L); /* It raises the threshold only when the collector has caught up. */
+    luaC_step_once(L); /* A step raises the threshold only when the collector has caught up. */
   } while (state->gcstate != GCSpause && state->totalbytes >= state->GCthreshold);
 }
 

@@ -146,6 +146,7 @@ impl Worker {
         let signal = Arc::new(Signal { eventfd: EventFd::new()?, is_closed: false.into() });
         let own = signal.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
+            // A thread started during a snapshot inherits the shard's short time slice.
             thread_scheduling::set(TimeSlice::Default);
             while !own.is_closed.load(Ordering::Acquire) {
                 while let Some(job) = inbox.pop() {

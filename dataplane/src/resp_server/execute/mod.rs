@@ -144,7 +144,7 @@ impl RespServer {
         {
             return 0;
         }
-        // In a sharded cache, scans run as operations, because a slot move waits for those.
+        // A slot move waits for multi-shard operations, but not for direct scans.
         let stays_here = |spec: &CommandSpec| {
             spec.stays_on_only_key_shard() || (spec.scans_keys() && !shard.is_sharded())
         };
