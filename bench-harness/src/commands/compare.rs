@@ -58,7 +58,12 @@ fn program(text: &str) -> Result<Program, String> {
     Ok(Program { name: name.into(), command: command.into() })
 }
 
-fn check_cores(flag: &str, chosen: &[usize], allowed: &[usize]) -> Result<(), String> {
+/// Returns the cores on which this process may run.
+pub(super) fn allowed_cores() -> Vec<usize> {
+    core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect()
+}
+
+pub(super) fn check_cores(flag: &str, chosen: &[usize], allowed: &[usize]) -> Result<(), String> {
     match chosen.iter().find(|core| !allowed.contains(core)) {
         Some(core) => Err(format!("{flag} {core}: expected cores out of {allowed:?}")),
         None => Ok(()),
@@ -93,8 +98,7 @@ impl CompareOptions {
             })?;
         }
         shorten(&mut load);
-        let cores: Vec<usize> =
-            core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
+        let cores = allowed_cores();
         check_cores("--server-cores", &self.server_cores, &cores)?;
         check_cores("--helper-cores", &self.helper_cores, &cores)?;
         let last: Vec<usize> = cores.last().copied().into_iter().collect();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::compare::{REPEATS, ROUNDS};
+use super::compare::{REPEATS, ROUNDS, allowed_cores, check_cores};
 use crate::compare::{Comparison, Program, check_counting, sweep};
 use crate::interrupt::Interrupt;
 use crate::machine;
@@ -42,6 +42,9 @@ pub(crate) struct PeersOptions {
     /// Also measure Corelane with this number of shards, which share the one core. Not for `commands`.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..=8))]
     shards: Option<u32>,
+    /// Core of the proxies' backend. The servers run on core 0, and the load on the last core.
+    #[arg(long, value_name = "CORE", default_value_t = 0)]
+    backend_core: usize,
     /// With `commands`: only the workloads that contain this text, such as ZUNIONSTORE.
     #[arg(
         long,
@@ -77,6 +80,7 @@ impl PeersOptions {
     /// # Errors
     /// Returns a one-line message if Corelane is not found or the page cannot be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
+        check_cores("--backend-core", &[self.backend_core], &allowed_cores())?;
         if let Some(page) = &self.write {
             check_writable("--write", page)?;
         }
@@ -190,7 +194,11 @@ impl PeersOptions {
         };
         let shards = self.shards.filter(|_| name != COMMANDS);
         let shards = shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
-        let command = format!("corelane-bench peers {name}{rounds}{shards}");
+        let backend = match self.backend_core {
+            0 => String::new(),
+            core => format!(" --backend-core {core}"),
+        };
+        let command = format!("corelane-bench peers {name}{rounds}{shards}{backend}");
         let mut section = format!("`{command}` on {}\n\n{metrics}", machine::name());
         warnings.iter().for_each(|doubt| section += &format!("\n{doubt}\n"));
         output::write_file(path, put(&page, title, &section)).map_err(failed)
@@ -209,8 +217,7 @@ impl PeersOptions {
             load: benchmark.load()?,
             rounds: self.rounds,
             server_cores: vec![0],
-            // A backend on the load's core would wait for the load.
-            helper_cores: vec![0],
+            helper_cores: vec![self.backend_core],
             calls,
             repeats: self.repeats,
         })
