@@ -259,6 +259,11 @@ impl Node {
         self.status_bytes("VmRSS:")
     }
 
+    /// The highest resident memory so far, in bytes.
+    pub fn peak_resident_bytes(&self) -> u64 {
+        self.status_bytes("VmHWM:")
+    }
+
     /// Resident memory without the program's code, which is paged in at unpredictable times.
     pub fn anonymous_bytes(&self) -> u64 {
         self.status_bytes("RssAnon:")

@@ -33,8 +33,8 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Maximum number of chunks queued per shard: 8 MB, which keeps the shard busy while a file is
 /// read.
 const PORTIONS: usize = 64;
-/// Interval at which the recovery thread retries while its queue to a shard is full.
-const FULL_RING_POLL: Duration = Duration::from_micros(100);
+/// Interval at which the recovery thread checks on a shard that it waits for.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A message from the recovery thread to a shard.
 enum LoadItem {
@@ -48,8 +48,8 @@ enum LoadItem {
     /// Asks for the value that a RENAME or COPY passes to another shard. The recovery thread waits
     /// for the response.
     TakeSource(CrossShardTransfer, flume::Sender<Option<TransferredValue>>),
-    /// The value that a RENAME or COPY passes to this shard.
-    StoreValue(TransferredValue),
+    /// The value that a RENAME or COPY passes to this shard, which responds once it is stored.
+    StoreValue(TransferredValue, flume::Sender<()>),
     /// All records have been sent.
     End,
 }
@@ -120,7 +120,10 @@ impl LoadPort {
                 // The send fails only if recovery has stopped.
                 value.map(|value| drop(response.send(value)))
             }
-            LoadItem::StoreValue(value) => value.store(store, now),
+            LoadItem::StoreValue(value, stored) => value.store(store, now).inspect(|()| {
+                // The send fails only if recovery has stopped.
+                let _ = stored.send(());
+            }),
             LoadItem::Known(known) => {
                 self.loader.after_snapshot(known);
                 Ok(())
@@ -269,13 +272,21 @@ impl LoadRouter {
         self.end_batch(from, at, 1)?;
         self.send(from, LoadItem::TakeSource(transfer, response))?;
         self.end_batch(to, at, 1)?;
+        let Some(value) = self.receive(&receiver)? else { return Ok(()) };
+        let (response, stored) = flume::bounded(1);
+        self.send(to, LoadItem::StoreValue(value, response))?;
+        // Copies must not pile up in the ring of a slow shard.
+        self.receive(&stored)
+    }
+
+    /// Waits for a shard's response.
+    fn receive<T>(&self, receiver: &flume::Receiver<T>) -> Result<T, Stopped> {
         loop {
-            match receiver.recv_timeout(FULL_RING_POLL) {
-                Ok(Some(value)) => return self.send(to, LoadItem::StoreValue(value)),
-                Ok(None) => return Ok(()),
+            match receiver.recv_timeout(POLL_INTERVAL) {
+                Ok(response) => return Ok(response),
                 Err(flume::RecvTimeoutError::Timeout) => {}
                 // The shard is about to report its error.
-                Err(flume::RecvTimeoutError::Disconnected) => std::thread::sleep(FULL_RING_POLL),
+                Err(flume::RecvTimeoutError::Disconnected) => std::thread::sleep(POLL_INTERVAL),
             }
             self.check()?;
         }
@@ -288,7 +299,7 @@ impl LoadRouter {
         self.each(|_| LoadItem::End)?;
         while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
             self.check()?;
-            std::thread::sleep(FULL_RING_POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -322,7 +333,7 @@ impl LoadRouter {
                 }
                 Err(back) => chunk = back,
             }
-            std::thread::sleep(FULL_RING_POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

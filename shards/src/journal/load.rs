@@ -156,6 +156,10 @@ impl Loader {
             self.prefetch(store, &mut ahead);
             for (record, key) in ahead.drain(..) {
                 self.apply(store, &record, key, at, now)?;
+                // Snapshots, which have no position, delete nothing.
+                if at.is_some() {
+                    store.release_if_filling();
+                }
             }
         }
     }

@@ -27,7 +27,7 @@ use crate::time::Now;
 /// snapshot, in copied bytes: a few seconds. These records are too short to make the next snapshot due, so
 /// whole values follow them.
 const MAX_REPLAY_BYTES: usize = 4 << 30;
-/// The work of passing a value between two shards at a restart, in copied bytes: about 50 us.
+/// The work of passing a value between two shards at a restart, in copied bytes.
 const CROSS_SHARD_BYTES: usize = 64 << 10;
 
 /// While this guard exists, whole values are journaled instead of the names of two keys.
@@ -108,7 +108,9 @@ impl TransferredValue {
     pub fn store(self, store: &mut Store, now: Now) -> Result<(), LoadError> {
         let (db, key) = (known_database(store, self.db)?, store.hasher().key(&self.key));
         let entry = self.entry.unpack(&store.blobs());
-        Ok(store.put_lifted(db, key, entry, Loader::clock(now)).map_err(|_| OutOfMemory)?)
+        store.put_lifted(db, key, entry, Loader::clock(now)).map_err(|_| OutOfMemory)?;
+        store.release_if_filling();
+        Ok(())
     }
 }
 

@@ -188,6 +188,29 @@ fn large_values_are_moved_without_journaling_them() {
     }
 }
 
+/// Replay creates 800 MB of copies, of which only one exists at a time.
+#[test]
+fn a_restart_releases_deleted_copies() {
+    let data = fresh_dir().join("data").display().to_string();
+    let node = start("epoll", &data, "always", 1);
+    let mut client = node.client();
+    client.command(&["SET", "source", &"x".repeat(4_000_000)]);
+    for n in 0..200 {
+        assert_eq!(client.call(&format!("COPY source copy{n}")).int(), 1);
+        // Within one shard, a copy shares its memory until it changes.
+        assert_eq!(client.call(&format!("SETRANGE copy{n} 0 y")).int(), 4_000_000);
+        client.call(&format!("DEL copy{n}"));
+    }
+    kill(node);
+    for shards in [4, 1] {
+        let node = start("epoll", &data, "always", shards);
+        assert_eq!(node.client().call("DBSIZE").int(), 1);
+        let peak = node.peak_resident_bytes();
+        assert!(peak < 400 << 20, "{peak} bytes with {shards} shards");
+        kill(node);
+    }
+}
+
 fn a_directory_belongs_to_one_node(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     let first = start(driver, &data, "everysec", 1);

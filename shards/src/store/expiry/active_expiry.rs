@@ -108,6 +108,12 @@ impl Store {
         if releasing || defragmenting { NextTick::Soon } else { expiring }
     }
 
+    /// Returns all freed memory to the system if the store is being filled at startup. It does not
+    /// tick then, and a short journal can copy and delete far more than fits into memory.
+    pub(crate) fn release_if_filling(&mut self) {
+        while self.memory.is_filling() && self.release(STEP_BYTES) {}
+    }
+
     fn expire_step(&mut self, now: Now, budget: usize) -> NextTick {
         let unix = now.unix_ms();
         match self.active_expiry.quiet {
