@@ -37,6 +37,8 @@ use routing::Unrouted;
 
 /// Timeout of the initial connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for connections to close at the end of a run.
+const CLOSE_TIMEOUT: Nanos = Nanos::SECOND;
 /// Interval between checks for timeouts.
 const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 
@@ -349,6 +351,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         if self.client.is_stopped() {
             self.record.stopped_at = Some(now.since(self.start));
         }
+        let keys: Vec<_> = self.links.iter().map(|link| link.key).collect();
         for link in std::mem::take(&mut self.links) {
             for waiting in link.waiting {
                 self.record.counts.sockets.timeout +=
@@ -357,7 +360,22 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             }
             self.driver.close(link.key);
         }
+        self.wait_until_closed(&keys);
         self.record.finish_merging();
         self.record
+    }
+
+    /// Polls until the kernel has released the closed connections. An io_uring driver that is
+    /// dropped earlier leaks their descriptors and its buffers, which adds up over many runs.
+    fn wait_until_closed(&mut self, keys: &[ConnKey]) {
+        let deadline = clock::monotonic().after(CLOSE_TIMEOUT);
+        for key in keys {
+            while self.driver.raw_fd(*key).is_some() {
+                let polled = self.driver.turn(Wait::Poll, &mut Vec::new());
+                if polled.is_err() || clock::monotonic() > deadline {
+                    return;
+                }
+            }
+        }
     }
 }

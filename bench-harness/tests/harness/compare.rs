@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use super::support::{bench, run};
+use super::support::{LONG_TIMEOUT, bench, run};
 
 /// The command of a Python test server that sends a fixed response after 0.5 ms of CPU work per
 /// request.
@@ -41,6 +41,23 @@ fn busy_server_uses_more_cpu_than_floor() {
     assert!(floor > 0.0 && busy >= 500.0, "{text}");
     assert!(busy > 3.0 * floor, "{text}");
     assert!(text.contains("floor again"), "{text}");
+}
+
+/// The eight runs open 400 connections in all.
+#[test]
+fn runs_release_their_descriptors() {
+    let output = Command::new("sh")
+        .args(["-c", "ulimit -n 200; exec \"$@\"", "sh"])
+        .arg(bench().get_program())
+        .args(["compare", "--rounds", "4", "--repeats", "0", "--no-calls", "--server"])
+        .arg("floor={bench} floor http --port {port}")
+        .args(["http://127.0.0.1:{port}/", "-c", "50", "-d", "300ms", "--warmup", "0"])
+        .arg(LONG_TIMEOUT)
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // A busy machine may invalidate the runs.
+    assert!(matches!(output.status.code(), Some(0 | 2)), "{stderr}");
 }
 
 #[test]

@@ -461,8 +461,8 @@ impl Driver for Uring {
 
 impl Drop for Uring {
     /// Leaks the memory that in-flight requests reference, since the kernel tears the ring down
-    /// asynchronously. A driver is dropped only at process exit or, when probing, before its first
-    /// request.
+    /// asynchronously. A process that continues must first close its connections, and poll until
+    /// they are gone.
     fn drop(&mut self) {
         if self.in_flight > 0 {
             std::mem::forget(std::mem::take(&mut self.conns));
