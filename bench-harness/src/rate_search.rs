@@ -183,7 +183,8 @@ impl Bounds {
 fn judge(warnings: &[Warning], meets_limit: bool) -> Trial {
     let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
     if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
-        return Trial::Inconclusive(reason);
+        let server = by(Fault::Server).map(|text| format!("; {text}")).unwrap_or_default();
+        return Trial::Inconclusive(reason + &server);
     }
     match by(Fault::Client) {
         Some(reason) => Trial::GeneratorTooSlow(reason),
@@ -258,6 +259,10 @@ mod tests {
         assert_eq!(
             judge(&[Fault::Client, Fault::Machine], true),
             Trial::Inconclusive("Machine".into())
+        );
+        assert_eq!(
+            judge(&[Fault::Server, Fault::Machine], true),
+            Trial::Inconclusive("Machine; Server".into())
         );
         assert_eq!(judge(&[Fault::Interrupted], false), Trial::Inconclusive("Interrupted".into()));
     }
