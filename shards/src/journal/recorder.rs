@@ -203,11 +203,10 @@ impl Recorder {
         self.transfers.accepts_rename()
     }
 
-    /// Whether a transfer between two of this shard's `slots` may be journaled as a
-    /// [`Record::Transferred`]. If so, counts the `copied` bytes as work for the next restart.
-    pub(crate) fn try_charge_transfer(&mut self, slots: [SlotId; 2], copied: usize) -> bool {
-        !slots.into_iter().any(|slot| self.is_held(slot))
-            && self.transfers.try_charge_transfer(copied)
+    /// Whether a move or copy may be journaled as a [`Record::Transferred`]. If so, counts the
+    /// `copied` bytes as work for the next restart.
+    pub(crate) fn try_charge_transfer(&mut self, copied: usize) -> bool {
+        self.transfers.try_charge_transfer(copied)
     }
 
     /// Returns the current end of the open batch's records.

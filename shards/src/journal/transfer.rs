@@ -5,8 +5,12 @@
 //!
 //! - A snapshot may capture the destination before the command, and the source after it.
 //! - A replica takes its own snapshots, and may run a release that does not know the record.
-//! - A multi-shard operation orders its records only within each slot.
-//! - A script can pause, and its records then wait while replication may be turned on.
+//!
+//! A multi-shard operation collects its records one round trip after the other. The source's earlier
+//! changes therefore precede the record, and its later ones follow.
+//!
+//! A snapshot or a first full resync may begin while an operation or a paused script still holds the
+//! record. Both wait for the destination's lock, capture the new value, and so skip the record.
 //!
 //! At a restart the two slots can belong to different shards. The value then moves between them
 //! as a [`TransferredValue`].

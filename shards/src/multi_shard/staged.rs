@@ -27,7 +27,7 @@ use super::scan::CrossShardScan;
 use super::script::ScriptOp;
 use super::sort::Sort;
 use super::split::Parts;
-use super::sub_command::{SubCommand, SubReply, Work};
+use super::sub_command::{SourceKey, SubCommand, SubReply, Work};
 
 /// A key with its owning shard and its database.
 #[derive(Clone, Debug)]
@@ -211,8 +211,9 @@ fn after_move(
         (MoveStage::Looking, Some(_), Some(SubReply::Flag(true))) => done(StageOutcome::Number(0)),
         (MoveStage::Looking, ..) => then(take(from, kind), MoveStage::Taking),
         (MoveStage::Taking, Some(SubReply::Taken(Ok(Some(entry)))), _) => {
-            let event = Some(if copies { "copy_to" } else { "rename_to" });
-            then(to.part(|key| Work::Put { key, entry, event }), MoveStage::Putting)
+            let source =
+                Box::new(SourceKey { db: from.db, key: from.key.clone(), is_kept: copies });
+            then(to.part(|key| Work::Put { key, entry, source }), MoveStage::Putting)
         }
         (MoveStage::Taking, Some(SubReply::Taken(Ok(None))), _) => done(missing(kind)),
         (MoveStage::Putting, Some(SubReply::Put(Ok(()))), _) if copies => {

@@ -8,9 +8,11 @@ use crate::command::{
     self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
 };
 use crate::ids::{ClientId, DbId, SlotId};
+use crate::journal::TransferSource;
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
 use crate::session::{ServerMode, Session};
+use crate::slot::slot_of;
 use crate::store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
 use crate::time::Now;
 
@@ -92,8 +94,8 @@ pub enum Work {
         key: Box<[u8]>,
         /// The entry to store.
         entry: Box<MovedEntry>,
-        /// The keyspace event to emit, if any.
-        event: Option<&'static str>,
+        /// The key from which the entry was taken.
+        source: Box<SourceKey>,
     },
     /// Stores a key that comes back from another shard, to which it was temporarily moved for a
     /// multi-key command that modified it. That shard has already journaled the change.
@@ -124,6 +126,22 @@ pub enum Work {
         /// The subscribing client.
         subscriber: Subscriber,
     },
+}
+
+/// The source of a cross-shard RENAME or COPY.
+#[derive(Debug)]
+pub struct SourceKey {
+    pub(super) db: DbId,
+    pub(super) key: Box<[u8]>,
+    /// Whether the key keeps its value, as with COPY.
+    pub(super) is_kept: bool,
+}
+
+impl SourceKey {
+    fn as_transfer_source(&self) -> TransferSource<'_> {
+        let Self { db, ref key, is_kept } = *self;
+        TransferSource { db, slot: slot_of(key), key, is_kept }
+    }
 }
 
 /// A key that is moved to another shard for the duration of one command.
@@ -226,9 +244,16 @@ impl SubCommand {
                     Err(error) => SubReply::Taken(Err(error)),
                 }
             }
-            Work::Put { key, entry, event } => {
-                let put = shard.store.put_lifted(db, shard.hasher().key(&key), *entry, now);
-                command::notify_as(shard, session, event);
+            Work::Put { key, entry, source } => {
+                let key = shard.hasher().key(&key);
+                // This shard may have finished its part of a snapshot before the source's shard.
+                let put = if shard.persistence.is_busy() {
+                    shard.store.put_lifted(db, key, *entry, now)
+                } else {
+                    shard.store.put_transferred(source.as_transfer_source(), (db, key), *entry, now)
+                };
+                let event = if source.is_kept { "copy_to" } else { "rename_to" };
+                command::notify_as(shard, session, Some(event));
                 SubReply::Put(put)
             }
             Work::Return { key, entry } => {

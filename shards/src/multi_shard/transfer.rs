@@ -19,6 +19,7 @@ use crate::store::{
 
 use super::isolation::Isolation;
 use super::request_list::RequestList;
+use super::sub_command::SourceKey;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 
 /// A [`ShardTask`] in transit between threads.
@@ -45,7 +46,7 @@ enum SendWork {
     Take(Box<[u8]>, bool),
     Restore(Box<[u8]>, Box<SendEntry>),
     Remove(Box<[u8]>, Option<&'static str>),
-    Put(Box<[u8]>, Box<SendEntry>, Option<&'static str>),
+    Put(Box<[u8]>, Box<SendEntry>, Box<SourceKey>),
     Return(Box<[u8]>, Box<SendEntry>),
     WatchesUnbroken,
     BeginDump(Option<ClusterPort>),
@@ -135,7 +136,7 @@ impl ToThread<'_> {
                 Work::Take { key, hand_over } => SendWork::Take(key, hand_over),
                 Work::Restore { key, entry } => SendWork::Restore(key, self.entry(*entry)),
                 Work::Remove(key, event) => SendWork::Remove(key, event),
-                Work::Put { key, entry, event } => SendWork::Put(key, self.entry(*entry), event),
+                Work::Put { key, entry, source } => SendWork::Put(key, self.entry(*entry), source),
                 Work::Return { key, entry } => SendWork::Return(key, self.entry(*entry)),
                 Work::WatchesUnbroken => SendWork::WatchesUnbroken,
                 Work::BeginDump(port) => SendWork::BeginDump(port),
@@ -223,8 +224,8 @@ impl FromThread<'_> {
                 SendWork::Take(key, hand_over) => Work::Take { key, hand_over },
                 SendWork::Restore(key, entry) => Work::Restore { key, entry: self.entry(*entry) },
                 SendWork::Remove(key, event) => Work::Remove(key, event),
-                SendWork::Put(key, entry, event) => {
-                    Work::Put { key, entry: self.entry(*entry), event }
+                SendWork::Put(key, entry, source) => {
+                    Work::Put { key, entry: self.entry(*entry), source }
                 }
                 SendWork::Return(key, entry) => Work::Return { key, entry: self.entry(*entry) },
                 SendWork::WatchesUnbroken => Work::WatchesUnbroken,

@@ -294,16 +294,7 @@ impl Store {
             key: from.bytes,
             is_kept: lift == TransferMode::Copy,
         };
-        let by_name = self.record_by_name(source, (to_db, to), &lifted);
-        let suspended = self.recorder.take_if(|_| by_name.is_some());
-        let outcome = self.put_lifted(to_db, to, lifted, now);
-        if let Some((mut recorder, record)) = suspended.zip(by_name) {
-            if outcome.is_ok() {
-                recorder.record(&record);
-            }
-            self.recorder = Some(recorder);
-        }
-        match outcome {
+        match self.put_transferred(source, (to_db, to), lifted, now) {
             Ok(()) => {
                 if lift == TransferMode::Take && self.remove(db, from, now) {
                     self.note_moved(from.at.slot, to.at.slot);
@@ -319,6 +310,27 @@ impl Store {
         }
     }
 
+    /// Like [`Store::put_lifted`], but journals a large value by the name of its `source` if that
+    /// is allowed. If another shard owns the source, no snapshot may be running on the node.
+    pub(crate) fn put_transferred(
+        &mut self,
+        source: TransferSource<'_>,
+        (db, key): (DbId, Key<'_>),
+        lifted: MovedEntry,
+        now: Now,
+    ) -> Result<(), Box<MovedEntry>> {
+        let by_name = self.record_by_name(source, (db, key), &lifted);
+        let suspended = self.recorder.take_if(|_| by_name.is_some());
+        let outcome = self.put_lifted(db, key, lifted, now);
+        if let Some((mut recorder, record)) = suspended.zip(by_name) {
+            if outcome.is_ok() {
+                recorder.record(&record);
+            }
+            self.recorder = Some(recorder);
+        }
+        outcome
+    }
+
     /// The record that journals a transfer without the value's contents, if that is allowed.
     fn record_by_name<'a>(
         &mut self,
@@ -331,16 +343,18 @@ impl Store {
         if bytes < BY_NAME_BYTES || !lifted.item.meta.is_empty() {
             return None;
         }
-        let slots = [source.slot, slot];
-        let owns_both = slots.iter().all(|slot| self.own_slots.contains(slot));
         let recorder = self.recorder_of(slot)?;
         if !source.is_kept && (source.db, source.slot) == (db, slot) {
             let record = Record::Renamed { db, slot, key, from: source.key };
             return recorder.accepts_renames().then_some(record);
         }
         let copied = if source.is_kept { bytes } else { 0 };
-        let is_accepted = owns_both && recorder.try_charge_transfer(slots, copied);
-        is_accepted.then_some(Record::Transferred { db, slot, key, source })
+        recorder.try_charge_transfer(copied).then_some(Record::Transferred {
+            db,
+            slot,
+            key,
+            source,
+        })
     }
 }
 

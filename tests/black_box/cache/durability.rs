@@ -154,12 +154,16 @@ fn writes_older_than_a_second_survive(driver: &str) {
     assert_eq!(client.call("GET other").text(), "x");
 }
 
-/// RENAME, MOVE and COPY journal only the names, also if other shards own them after a restart.
 #[test]
 fn large_values_are_moved_without_journaling_them() {
+    [1, 4].into_iter().for_each(move_large_values);
+}
+
+/// RENAME, MOVE and COPY journal only the names, also if other shards own them after a restart.
+fn move_large_values(shards: usize) {
     let data = fresh_dir().join("data").display().to_string();
     let value = format!("BEGINNING{}", "0123456789".repeat(10_000));
-    let node = start("epoll", &data, "always", 1);
+    let node = start("epoll", &data, "always", shards);
     let mut client = node.client();
     client.command(&["SET", "a", &value, "EX", "100000"]);
     client.command(&["RPUSH", "list", &value]);
@@ -167,9 +171,14 @@ fn large_values_are_moved_without_journaling_them() {
         for line in ["RENAME a b", "COPY b c REPLACE", "RENAMENX b a", "RENAME list b"] {
             assert!(!client.call(line).is_error(), "{line}");
         }
-        client.call("RPUSH b element");
-        client.call("RENAME b list");
+        for line in ["MULTI", "RPUSH b element", "RENAME b list", "EXEC"] {
+            client.call(line);
+        }
     }
+    // The loop makes the script yield between its commands.
+    let script = "redis.call('rename', KEYS[1], KEYS[2]) for _ = 1, 1e6 do end \
+                  return redis.call('rename', KEYS[2], KEYS[1])";
+    assert_eq!(client.command(&["EVAL", script, "2", "a", "b"]), Value::ok());
     client.call("APPEND c !");
     client.call("MOVE c 1");
     kill(node);

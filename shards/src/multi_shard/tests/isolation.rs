@@ -17,7 +17,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 }
 
 /// Sends a command and waits for the reply.
-fn call(node: &mut Node, client: ClientNo, line: &str) -> Tree {
+pub(super) fn call(node: &mut Node, client: ClientNo, line: &str) -> Tree {
     node.ask(client, &words(line));
     loop {
         if let Some(reply) = node.take_reply(client) {

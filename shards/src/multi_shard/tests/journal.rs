@@ -11,13 +11,14 @@ use proptest::prelude::*;
 use crate::ids::{DbId, ShardId};
 use crate::journal::{Loader, Position, Recorder, replay_on_shards};
 use crate::partition::Partition;
+use crate::persistence::Persistence;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
 
 use super::actors::{ACCOUNTS, Names, ROLES, TOTAL};
-use super::isolation::play_on;
+use super::isolation::{call, play_on};
 use super::node::Node;
-use super::seat::{NOW, SimulatedShard, shard};
+use super::seat::{LONG_ARGUMENT, NOW, SimulatedShard, shard};
 
 /// The journal and snapshot of a simulated node.
 #[derive(Default)]
@@ -30,11 +31,15 @@ pub(super) struct Journal {
     chunks: Vec<(ChunkHead, Vec<u8>)>,
     /// Number of times that the snapshot found a hash slot locked by a multi-shard operation.
     held: usize,
+    /// A shard that takes no snapshot chunk before [`Journal::finish_snapshot`].
+    stalled: Option<ShardId>,
 }
 
 impl Journal {
     fn of(node: &mut Node, begins: usize) -> Self {
+        let persistence = Arc::<Persistence>::default();
         for seat in &mut node.seats {
+            seat.shard.persistence = persistence.clone();
             let id = seat.shard.id;
             let slots = node.partition.slots(id);
             seat.shard.store.record_changes(Recorder::new(id), slots);
@@ -76,9 +81,13 @@ impl Journal {
         if self.walks.is_empty() {
             let walk = |seat: &SimulatedShard| Walk::new(seat.shard.partition.slots(seat.shard.id));
             self.walks = seats.iter().map(walk).collect();
+            seats[0].shard.persistence.begin(NOW.unix_ms());
         }
         let end = Position(self.batches.len() as u64);
         for (seat, walk) in seats.iter_mut().zip(&mut self.walks).filter(|(_, w)| !w.is_done()) {
+            if self.stalled == Some(seat.shard.id) {
+                continue;
+            }
             let (mut chunk, store) = (Chunk::default(), &mut seat.shard.store);
             let Some(mut recorder) = store.recorder.take() else { continue };
             match walk.step(store, &mut recorder, end, &mut chunk) {
@@ -91,6 +100,21 @@ impl Journal {
             }
             chunk.records.clear(lent);
             store.recorder = Some(recorder);
+        }
+        let persistence = &seats[0].shard.persistence;
+        if self.has_snapshot() && persistence.is_busy() {
+            persistence.end(Some(1), NOW.unix_ms());
+        }
+    }
+
+    fn has_snapshot(&self) -> bool {
+        !self.walks.is_empty() && self.walks.iter().all(Walk::is_done)
+    }
+
+    fn finish_snapshot(&mut self, seats: &mut [SimulatedShard]) {
+        (self.begins, self.stalled) = (0, None);
+        while !self.has_snapshot() {
+            self.end_turn(seats);
         }
     }
 }
@@ -194,8 +218,52 @@ fn restart(journal: &Journal, shards: u16, snapshot: bool) -> (Content, Result<(
     (content(stores.iter()), half)
 }
 
+/// A command that moves, copies, creates or changes a large value.
+fn random_move(node: &mut Node) -> String {
+    let [a, b, db, n] = [8, 8, 2, 1_000].map(|count| node.random() % count);
+    match node.random() % 12 {
+        0 => format!("SET k{a} {n}{}", "x".repeat(LONG_ARGUMENT)),
+        1 => format!("RPUSH k{a} {n}{}", "x".repeat(LONG_ARGUMENT)),
+        2 => format!("APPEND k{a} {n}"),
+        3 => format!("LMOVE k{a} k{b} LEFT RIGHT"),
+        4 => format!("MOVE k{a} {db}"),
+        5 => "SWAPDB 0 1".into(),
+        6 | 7 => format!("COPY k{a} k{b} DB {db} REPLACE"),
+        8 => format!("EVAL redis.call('rename',KEYS[1],KEYS[2]) 2 k{a} k{b}"),
+        9 => format!("RENAMENX k{a} k{b}"),
+        _ => format!("RENAME k{a} k{b}"),
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+
+    #[test]
+    fn moved_values_survive_a_restart(
+        shards in 2..5u16, later in 1..5u16, seed: u64, begins in 1..300usize, stalled in 0..6u16,
+    ) {
+        let mut node = Node::new(shards, seed);
+        let stalled = Some(ShardId(stalled));
+        node.journal = Some(Journal { stalled, ..Journal::of(&mut node, begins) });
+        let client = node.connect();
+        for _ in 0..200 {
+            call(&mut node, client, "MULTI");
+            for _ in 0..=node.random() % 5 {
+                let line = random_move(&mut node);
+                call(&mut node, client, &line);
+            }
+            call(&mut node, client, "EXEC");
+            let line = random_move(&mut node);
+            call(&mut node, client, &line);
+        }
+        node.drain();
+        let mut journal = node.journal.take().unwrap();
+        journal.finish_snapshot(&mut node.seats);
+        let expected = content(node.seats.iter().map(|seat| &seat.shard.store));
+        for snapshot in [false, true] {
+            prop_assert!(restart(&journal, later, snapshot).0 == expected, "snapshot: {snapshot}");
+        }
+    }
 
     #[test]
     fn operations_are_atomic_at_every_journal_cut(
@@ -206,10 +274,7 @@ proptest! {
         let wrongs = play_on(&mut node, &ROLES);
         prop_assert!(wrongs.is_empty(), "{wrongs:?}");
         let mut journal = node.journal.take().expect("it was there");
-        while journal.walks.is_empty() || journal.walks.iter().any(|walk| !walk.is_done()) {
-            journal.begins = 0;
-            journal.end_turn(&mut node.seats);
-        }
+        journal.finish_snapshot(&mut node.seats);
         let there = content(node.seats.iter().map(|seat| &seat.shard.store));
         for snapshot in [false, true] {
             let (found, half) = restart(&journal, later, snapshot);
