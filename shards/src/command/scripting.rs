@@ -125,9 +125,12 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
 }
 
 impl Shard {
-    /// Adds the errors of finished scripts that have not been counted yet to the shard's error
-    /// statistics, and returns their number.
-    pub fn count_errors_of_scripts(&self) -> usize {
+    /// Adds the errors and heap trim requests of recently finished scripts to the shard's
+    /// statistics. Returns the number of errors.
+    pub fn account_finished_scripts(&self) -> usize {
+        if self.scripts.take_heap_trim_request() {
+            self.stats.heap_trim_requests.add(1);
+        }
         let errors = self.scripts.take_errors();
         errors.iter().for_each(|error| self.stats.count_error(error));
         errors.len()
@@ -197,9 +200,6 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
     run.caller = caller_of(c.shard, c.session);
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
-    // Replication may be turned on while the records of a paused script wait.
-    let recorder = c.shard.store.recorder.as_ref();
-    let _whole_values = recorder.map(|recorder| recorder.require_whole_values_across_slots());
     if let Some(key) = &mut first {
         key.hint = c.shard.store.prefetch_entry(db, key.at);
     }
@@ -209,7 +209,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     if done {
         let mark = c.reply.mark();
         run.finish(c.reply);
-        c.shard.count_errors_of_scripts();
+        c.shard.account_finished_scripts();
         if c.reply.is_error_since(mark) {
             c.shard.stats.failed_calls.of(c.spec).add(1);
         }

@@ -83,6 +83,8 @@ pub(super) struct Exchange {
     pub(super) keys: usize,
     /// Bytes that the script may allocate.
     pub(super) max_memory: usize,
+    /// Whether the finished script has left a large Lua heap, which has been collected.
+    pub(super) has_collected: bool,
     /// The command that the script is calling.
     pub(super) call: OwnedArgs,
     /// The buffer for the reply to the command that the script is calling. When the script ends, it
@@ -207,6 +209,7 @@ impl Engine {
             args: OwnedArgs::of(&[]),
             keys: 0,
             max_memory: DEFAULT_MEMORY_LIMIT,
+            has_collected: false,
             call: OwnedArgs::of(&[]),
             reply: Reply::default(),
             protocol: Protocol::Resp2,
@@ -346,8 +349,10 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
                 // SAFETY: as above.
                 let max_memory = unsafe { (*exchange).max_memory };
                 let outcome = state.run(&script, max_memory);
+                let has_collected = state.clean_up();
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };
+                exchange.has_collected = has_collected;
                 exchange.scratch.clear();
                 exchange.scratch.shrink_to(KEPT_SCRATCH_BYTES);
                 if let Err(reason) = outcome {

@@ -83,6 +83,7 @@ pub(crate) struct Pool {
     errors: RefCell<Vec<Vec<u8>>>,
     events: RefCell<Vec<ScriptEvent>>,
     unknown_commands: RefCell<UnknownCommands>,
+    needs_heap_trim: Cell<bool>,
     seed: Cell<u64>,
 }
 
@@ -298,6 +299,11 @@ impl Scripts {
     /// rejected commands, and the scripts' own error replies.
     pub(crate) fn take_errors(&self) -> Vec<Vec<u8>> {
         self.pool.errors.take()
+    }
+
+    /// Whether a script has freed much memory since the last call.
+    pub(crate) fn take_heap_trim_request(&self) -> bool {
+        self.pool.needs_heap_trim.take()
     }
 
     /// Takes the next name of an unknown command that a script has called, for the log. Each name

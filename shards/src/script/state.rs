@@ -162,13 +162,20 @@ impl State {
         let function = self.function(script)?;
         let done =
             self.lua.set_memory_limit(max_memory).and_then(|_| self.runner.call::<()>(function));
+        done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
+    }
 
-        if self.lua.used_memory() > KEPT_BYTES {
+    /// Restores the memory limit after [`Self::run`]. Returns whether the heap was large, and has
+    /// therefore been collected.
+    pub(super) fn clean_up(&mut self) -> bool {
+        let is_large = self.lua.used_memory() > KEPT_BYTES;
+        if is_large {
             // Cannot fail: scripts cannot define finalizers.
             let _ = self.lua.gc_collect();
         }
-        let done = done.and(self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT).map(drop));
-        done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
+        // Cannot fail: the state has had a limit since it was created.
+        let _ = self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT);
+        is_large
     }
 }
 

@@ -189,6 +189,18 @@ fn freed_heap_memory_is_reported_for_trimming() {
 }
 
 #[test]
+fn a_script_with_a_large_heap_requests_a_trim() {
+    let mut client = Client::new(Settings::default());
+    for (bytes, requests) in [(100, 0), (16 << 20, 1), (100, 1)] {
+        // A script does not yield within a transaction.
+        for line in ["MULTI", &format!("EVAL return#string.rep('x',{bytes}) 0"), "EXEC"] {
+            client.run_line(line);
+        }
+        assert_eq!(client.shard.stats.heap_trim_requests.get(), requests);
+    }
+}
+
+#[test]
 fn lazily_freed_memory_does_not_count_towards_the_limit() {
     let mut client = limited(8, EvictionPolicy::AllKeysLru);
     for n in 0..1_000 {
