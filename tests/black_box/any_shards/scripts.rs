@@ -180,7 +180,17 @@ fn a_disconnect_does_not_stop_a_script(driver: &str) {
     eventually("the end of the script", SOON, || client.call("EXISTS after").int() == 1);
 }
 
+fn a_queued_script_reaches_all_keys_after_a_flush(driver: &str) {
+    let node = Node::start(driver);
+    let mut client = node.client();
+    client.call("MULTI");
+    client.command(&["EVAL", "return redis.call('mset', 'a', 1, 'b', 2, 'c', 3)", "0"]);
+    assert_eq!(node.client().call("SCRIPT FLUSH"), Value::ok());
+    assert_eq!(client.call("EXEC").items(), [Value::ok()]);
+}
+
 on_each_driver!(
+    a_queued_script_reaches_all_keys_after_a_flush,
     a_long_script_locks_only_its_keys,
     a_long_script_is_atomic,
     waiting_clients_get_busy,

@@ -312,6 +312,12 @@ impl<D: Driver> RequestContext<'_, D> {
             Some(home) => CommandTarget::Shard(home),
             None => {
                 learn_script(self.shard, spec, &request.args);
+                if spec.request_policy == RequestPolicy::Exec {
+                    // A queued script may have left the cache, and its text decides the locks.
+                    for (spec, args) in session.transaction.iter().flat_map(|it| &it.queue) {
+                        learn_script(self.shard, spec, &args.as_args());
+                    }
+                }
                 command_target(self.shard, &self.conn.session, spec, &request.args, first)
             }
         };

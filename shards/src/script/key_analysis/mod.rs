@@ -364,8 +364,15 @@ impl<'a> ScriptAnalyzer<'a> {
     /// Checks that this use of `KEYS` only reads the table and does not let it escape.
     fn check_keys(&self, at: usize) -> Option<()> {
         let before = |n: usize, text: &str| at >= n && self.is(at - n, text);
-        let reads =
-            before(1, "(") && at >= 2 && self.is_any(at - 2, &["ipairs", "pairs", "unpack"]);
+        let is_argument_of = |builtin: &str| {
+            let is_global =
+                !before(3, ".") && !before(3, ":") && !self.names.contains_key(builtin.as_bytes());
+            before(1, "(") && before(2, builtin) && is_global && self.is_any(at + 1, &[")", ","])
+        };
+        // `pairs` and `ipairs` return the table, which only a loop hides from the script.
+        let is_loop = before(3, "in") && self.is(at + 2, "do");
+        let reads = is_argument_of("unpack")
+            || is_loop && (is_argument_of("ipairs") || is_argument_of("pairs"));
         (self.is(at + 1, "[") || before(1, "#") || reads).then_some(())
     }
 
