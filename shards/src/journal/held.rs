@@ -62,7 +62,7 @@ impl HeldSlots {
         self.of_slot.get(usize::from(slot.get())).is_some_and(|holder| *holder != 0)
     }
 
-    fn holder(&self, slot: SlotId) -> Option<u16> {
+    pub(super) fn holder(&self, slot: SlotId) -> Option<u16> {
         let number = self.of_slot.get(usize::from(slot.get())).copied().unwrap_or_default();
         number.checked_sub(1).or(self.of_all)
     }

@@ -18,7 +18,7 @@ use super::followed::FollowedKeys;
 use super::held::HeldSlots;
 use super::record::SetHead;
 use super::transfer::TransferRules;
-use super::{Batches, Position, Record, Records, RecordsMark, WholeValues};
+use super::{Batches, Position, Record, Records, RecordsMark, SlotRange, WholeValues};
 
 /// Maximum buffer capacity that a recorder keeps between batches, on a node without a journal.
 const KEPT_BYTES: usize = 256 << 10;
@@ -203,10 +203,22 @@ impl Recorder {
         self.transfers.accepts_rename()
     }
 
-    /// Whether a move or copy may be journaled as a [`Record::Transferred`]. If so, counts the
-    /// `copied` bytes as work for the next restart.
-    pub(crate) fn try_charge_transfer(&mut self, copied: usize) -> bool {
-        self.transfers.try_charge_transfer(copied)
+    /// Whether a move or copy between two slots may be journaled as a [`Record::Transferred`]. If
+    /// so, counts the `copied` bytes as work for the next restart.
+    pub(crate) fn try_charge_transfer(
+        &mut self,
+        [from, to]: [SlotId; 2],
+        own_slots: &SlotRange,
+        copied: usize,
+    ) -> bool {
+        let is_ordered = if own_slots.contains(&from) {
+            self.held.holder(from) == self.held.holder(to)
+        } else {
+            self.is_held(to)
+        };
+        is_ordered
+            && own_slots.contains(&to)
+            && self.transfers.try_charge_transfer(copied, own_slots)
     }
 
     /// Returns the current end of the open batch's records.

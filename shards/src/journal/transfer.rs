@@ -5,12 +5,11 @@
 //!
 //! - A snapshot may capture the destination before the command, and the source after it.
 //! - A replica takes its own snapshots, and may run a release that does not know the record.
+//! - An operation has locked only one of the two slots, so their records are not ordered.
 //!
-//! A multi-shard operation collects its records one round trip after the other. The source's earlier
-//! changes therefore precede the record, and its later ones follow.
-//!
-//! A snapshot or a first full resync may begin while an operation or a paused script still holds the
-//! record. Both wait for the destination's lock, capture the new value, and so skip the record.
+//! An operation or paused script that has locked both slots collects their records in order, one
+//! round trip after the other. A snapshot, full resync or slot migration that begins meanwhile
+//! waits for the destination's lock, captures the new value, and so skips the record.
 //!
 //! At a restart the two slots can belong to different shards. The value then moves between them
 //! as a [`TransferredValue`].
@@ -21,15 +20,15 @@ use std::sync::Arc;
 
 use super::load::known_database;
 use super::record::TRANSFERRED;
-use super::{LoadError, Loader, Position, Record, RecordError, TransferSource};
-use crate::ids::{DbId, ShardId, SlotId};
+use super::{LoadError, Loader, Position, Record, RecordError, SlotRange, TransferSource};
+use crate::ids::{DbId, SLOTS, ShardId, SlotId};
 use crate::partition::Partition;
 use crate::store::{Key, OutOfMemory, ScanCursor, SendEntry, Store, TransferMode};
 use crate::time::Now;
 
-/// Maximum work of replaying the [`Record::Transferred`]s of one shard since its start or its last
-/// snapshot, in copied bytes: a few seconds. These records are too short to make the next snapshot due, so
-/// whole values follow them.
+/// Maximum work of replaying the [`Record::Transferred`]s of a node since its start or its last
+/// snapshot, in copied bytes: a few seconds. These records are too short to make the next snapshot
+/// due, so whole values follow them.
 const MAX_REPLAY_BYTES: usize = 4 << 30;
 /// The work of passing a value between two shards at a restart, in copied bytes.
 const CROSS_SHARD_BYTES: usize = 64 << 10;
@@ -61,10 +60,12 @@ impl TransferRules {
     }
 
     /// Whether a [`Record::Transferred`] may be written whose replay copies `copied` bytes.
-    pub(super) fn try_charge_transfer(&mut self, copied: usize) -> bool {
+    pub(super) fn try_charge_transfer(&mut self, copied: usize, own_slots: &SlotRange) -> bool {
+        // One thread passes the values of all shards, so each gets its share of the budget.
+        let slots = (own_slots.start().get()..=own_slots.end().get()).count();
         let accepts = self.accepts_rename()
             && !self.across_slots.is_required()
-            && self.replay_bytes < MAX_REPLAY_BYTES;
+            && self.replay_bytes < MAX_REPLAY_BYTES / usize::from(SLOTS) * slots;
         if accepts {
             self.replay_bytes += CROSS_SHARD_BYTES + copied;
         }
@@ -196,6 +197,8 @@ pub(super) fn placed_key<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::journal::Recorder;
+    use crate::lock_table::{LockRequest, OpId, SlotSet};
     use crate::slot::slot_of;
     use crate::store::{Expiry, NewValue, StoreConfig};
 
@@ -224,10 +227,23 @@ mod tests {
 
     #[test]
     fn the_work_of_a_restart_is_bounded() {
-        let accepted = |copied| {
+        let accepted = |(copied, shards)| {
+            let slots = Partition::new(shards).unwrap().slots(ShardId(0));
             let mut rules = TransferRules::default();
-            (0..100_000).filter(|_| rules.try_charge_transfer(copied)).count()
+            (0..100_000).filter(|_| rules.try_charge_transfer(copied, &slots)).count()
         };
-        assert_eq!([0, 1 << 30].map(accepted), [65_536, 4]);
+        assert_eq!([(0, 1), (0, 4), (1 << 30, 1)].map(accepted), [65_536, 16_384, 4]);
+    }
+
+    #[test]
+    fn an_operation_must_hold_both_slots_or_none() {
+        let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|key| slot_of(key));
+        let mut recorder = Recorder::new(ShardId(0));
+        let locked = LockRequest::Slots(SlotSet::new(vec![a, b]).unwrap());
+        recorder.hold(OpId { shard: ShardId(0), number: 1 }, locked);
+        let own_slots = SlotId::FIRST..=SlotId::LAST;
+        let accepted = [[a, b], [c, d], [a, c], [c, a]]
+            .map(|slots| recorder.try_charge_transfer(slots, &own_slots, 0));
+        assert_eq!(accepted, [true, true, false, false]);
     }
 }

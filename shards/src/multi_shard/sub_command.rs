@@ -137,13 +137,6 @@ pub struct SourceKey {
     pub(super) is_kept: bool,
 }
 
-impl SourceKey {
-    fn as_transfer_source(&self) -> TransferSource<'_> {
-        let Self { db, ref key, is_kept } = *self;
-        TransferSource { db, slot: slot_of(key), key, is_kept }
-    }
-}
-
 /// A key that is moved to another shard for the duration of one command.
 #[derive(Debug)]
 pub struct Visitor {
@@ -246,13 +239,17 @@ impl SubCommand {
             }
             Work::Put { key, entry, source } => {
                 let key = shard.hasher().key(&key);
-                // This shard may have finished its part of a snapshot before the source's shard.
+                let SourceKey { db: from_db, key: from, is_kept } = *source;
+                let source =
+                    TransferSource { db: from_db, slot: slot_of(&from), key: &from, is_kept };
+                // This shard may have finished its part of a snapshot before the source's shard, so
+                // the whole value is journaled until all have.
                 let put = if shard.persistence.is_busy() {
                     shard.store.put_lifted(db, key, *entry, now)
                 } else {
-                    shard.store.put_transferred(source.as_transfer_source(), (db, key), *entry, now)
+                    shard.store.put_transferred(source, (db, key), *entry, now)
                 };
-                let event = if source.is_kept { "copy_to" } else { "rename_to" };
+                let event = if is_kept { "copy_to" } else { "rename_to" };
                 command::notify_as(shard, session, Some(event));
                 SubReply::Put(put)
             }

@@ -343,18 +343,15 @@ impl Store {
         if bytes < BY_NAME_BYTES || !lifted.item.meta.is_empty() {
             return None;
         }
+        let own_slots = self.own_slots();
         let recorder = self.recorder_of(slot)?;
         if !source.is_kept && (source.db, source.slot) == (db, slot) {
             let record = Record::Renamed { db, slot, key, from: source.key };
             return recorder.accepts_renames().then_some(record);
         }
         let copied = if source.is_kept { bytes } else { 0 };
-        recorder.try_charge_transfer(copied).then_some(Record::Transferred {
-            db,
-            slot,
-            key,
-            source,
-        })
+        let is_accepted = recorder.try_charge_transfer([source.slot, slot], &own_slots, copied);
+        is_accepted.then_some(Record::Transferred { db, slot, key, source })
     }
 }
 
