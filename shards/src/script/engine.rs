@@ -84,7 +84,7 @@ pub(super) struct Exchange {
     /// Bytes that the script may allocate.
     pub(super) max_memory: usize,
     /// Whether the finished script has left a large Lua heap, which has been collected.
-    pub(super) has_collected: bool,
+    pub(super) needs_heap_trim: bool,
     /// The command that the script is calling.
     pub(super) call: OwnedArgs,
     /// The buffer for the reply to the command that the script is calling. When the script ends, it
@@ -209,7 +209,7 @@ impl Engine {
             args: OwnedArgs::of(&[]),
             keys: 0,
             max_memory: DEFAULT_MEMORY_LIMIT,
-            has_collected: false,
+            needs_heap_trim: false,
             call: OwnedArgs::of(&[]),
             reply: Reply::default(),
             protocol: Protocol::Resp2,
@@ -349,10 +349,10 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
                 // SAFETY: as above.
                 let max_memory = unsafe { (*exchange).max_memory };
                 let outcome = state.run(&script, max_memory);
-                let has_collected = state.clean_up();
+                let needs_heap_trim = state.clean_up();
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };
-                exchange.has_collected = has_collected;
+                exchange.needs_heap_trim = needs_heap_trim;
                 exchange.scratch.clear();
                 exchange.scratch.shrink_to(KEPT_SCRATCH_BYTES);
                 if let Err(reason) = outcome {

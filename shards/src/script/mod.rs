@@ -301,7 +301,7 @@ impl Scripts {
         self.pool.errors.take()
     }
 
-    /// Whether a script has freed much memory since the last call.
+    /// Whether a script has freed a large Lua heap since the last call.
     pub(crate) fn take_heap_trim_request(&self) -> bool {
         self.pool.needs_heap_trim.take()
     }
