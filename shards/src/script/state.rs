@@ -165,13 +165,14 @@ impl State {
         done.map_err(|error| format!("ERR the script could not be run: {}", message(&error)))
     }
 
-    /// Restores the memory limit after [`Self::run`]. Returns whether the heap was large, and has
-    /// therefore been collected.
+    /// Restores the memory limit after Lua code has run. Returns whether the heap was large, and
+    /// has therefore been collected.
     pub(super) fn clean_up(&mut self) -> bool {
         let is_large = self.lua.used_memory() > KEPT_BYTES;
         if is_large {
-            // Cannot fail: scripts cannot define finalizers.
-            let _ = self.lua.gc_collect();
+            // The collector allocates when it shrinks the string table, so it runs without a limit.
+            // It then cannot fail, because scripts cannot define finalizers.
+            let _ = self.lua.set_memory_limit(0).and_then(|_| self.lua.gc_collect());
         }
         // Cannot fail: the state has had a limit since it was created.
         let _ = self.lua.set_memory_limit(DEFAULT_MEMORY_LIMIT);

@@ -170,6 +170,19 @@ fn garbage_of_long_strings_does_not_exhaust_the_memory() {
 }
 
 #[test]
+fn scripts_compile_after_one_has_exhausted_the_memory() {
+    let mut scripts = Scripts::new(1);
+    // Leaves a string table that later collections shrink.
+    run(
+        &mut scripts,
+        "local t = {} for i = 1, 600000 do t[i] = 'abcdefghijklmnopqrstuvwxyz' .. i end",
+    );
+    let reply = run(&mut scripts, "local t = {} for i = 1, 1e8 do t[i] = {i} end");
+    assert!(reply.contains("not enough memory"), "{reply}");
+    assert_eq!(run(&mut scripts, "return 1"), ":1");
+}
+
+#[test]
 fn deep_recursion_does_not_break_the_state() {
     let mut scripts = Scripts::new(1);
     for text in [
