@@ -43,7 +43,14 @@ pub const BUSY: &str =
 pub const FUNCTION_BUSY: &str =
     "BUSY Valkey is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
-fn is_by_name(spec: &CommandSpec) -> bool {
+/// Whether the command may add, replace or remove scripts or functions.
+pub(crate) fn changes_scripts(spec: &CommandSpec) -> bool {
+    matches!(spec.name, "script|load" | "script|flush")
+        || spec.changes_catalog() && spec.group == Group::Scripting
+}
+
+/// Whether the command is EVALSHA or FCALL, or a read-only variant.
+pub(crate) fn is_by_name(spec: &CommandSpec) -> bool {
     spec.name.starts_with("evalsha") || is_function_call(spec)
 }
 

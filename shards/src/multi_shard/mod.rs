@@ -292,7 +292,7 @@ impl MultiShardOp {
         let mut splitter = splitter(start, session, topics.as_ref());
         let (mut items, mut slots, mut every) = (Vec::new(), Vec::new(), false);
         let (mut protocol, mut protocols) = (session.protocol, Vec::new());
-        let mut has_buckets = false;
+        let (mut has_buckets, mut scripts_change) = (false, false);
         for (n, (spec, args)) in queue.iter().enumerate() {
             protocols.push(protocol);
             if let Some(error) = denied.get(&n) {
@@ -302,7 +302,13 @@ impl MultiShardOp {
             let args = args.as_args();
             every |= !splitter.slots(spec, &args, &mut slots);
             has_buckets |= splitter.needs_shards_without_keys(spec, &args);
-            items.push(splitter.split(spec, &args));
+            if scripts_change && let Some(call) = splitter.deferred_script(spec, &args) {
+                (every, has_buckets) = (true, true); // an unknown script may use anything
+                items.push(call);
+            } else {
+                items.push(splitter.split(spec, &args));
+            }
+            scripts_change |= crate::command::changes_scripts(resolve(spec, &args));
             if let Some(db) = select_of(spec, &args, start.databases) {
                 splitter.db = db;
             }

@@ -7,21 +7,49 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandError, CommandSpec, ScriptCalls, select_of};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use crate::command::{Args, CommandError, CommandSpec, OwnedArgs, ScriptCalls, select_of};
 use crate::reply::{Protocol, Reply};
-use crate::script::{ScriptRequest, ScriptRun};
+use crate::script::{Caller, Limits, Pool, Script, ScriptRequest, ScriptRun};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;
+use crate::time::Nanos;
 
 use super::split::{Merge, OpCommand, Parts, Splitter};
 use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 use super::{ScriptContext, merge};
 
+/// An EVALSHA or FCALL whose script is looked up only when its turn comes, because earlier commands
+/// of its transaction may load, replace or remove it.
+#[derive(Debug)]
+struct DeferredCall {
+    spec: &'static CommandSpec,
+    args: OwnedArgs,
+    limits: Limits,
+    started: Nanos,
+    caller: Option<Caller>,
+    pool: Rc<Pool>,
+}
+
+impl DeferredCall {
+    /// Prepares the script that [`Work::FindScript`] has returned.
+    fn begin(self, script: Arc<Script>) -> Result<ScriptRun, CommandError> {
+        let mut run =
+            ScriptRun::new(&self.pool, script, &self.args.as_args(), self.limits, self.started)?;
+        (run.caller, run.counts_errors) = (self.caller, true);
+        Ok(run)
+    }
+}
+
 /// A script that runs as part of a multi-shard operation.
 #[derive(Debug)]
 pub(super) struct ScriptOp {
     run: Option<ScriptRun>,
+    /// Stands in for `run` until the script has been looked up.
+    deferred: Option<Box<DeferredCall>>,
     /// Splits the commands that the script calls into per-shard sub-commands.
     splitter: Splitter<'static>,
     /// The slots that this node serves.
@@ -41,24 +69,63 @@ impl ScriptOp {
         context: &ScriptContext<'_>,
     ) -> Self {
         run.counts_errors = true;
+        Self { run: Some(run), ..Self::without_script(splitter, context) }
+    }
+
+    /// Plans a [`DeferredCall`]. The operation must lock all slots.
+    pub(super) fn deferred(
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        limits: Limits,
+        splitter: Splitter<'static>,
+        context: &ScriptContext<'_>,
+    ) -> Self {
+        let (caller, pool) = (context.caller.cloned(), context.scripts.pool.clone());
+        let call = DeferredCall {
+            spec,
+            args: args.to_owned(),
+            limits,
+            started: context.started,
+            caller,
+            pool,
+        };
+        Self { deferred: Some(Box::new(call)), ..Self::without_script(splitter, context) }
+    }
+
+    fn without_script(splitter: Splitter<'static>, context: &ScriptContext<'_>) -> Self {
         let (served, tapped_calls) = (context.served, context.tapped_calls.cloned());
-        Self { run: Some(run), splitter, served, call: None, done: false, tapped_calls }
+        Self { run: None, deferred: None, splitter, served, call: None, done: false, tapped_calls }
     }
 
     /// Builds a no-op sub-command for this shard, whose completion resumes the script: in the next
     /// event loop iteration if `turn` is set, or else immediately.
     fn pause(&self, turn: bool) -> Parts {
-        let here = self.splitter.subscriber.shard;
-        vec![(here, SubCommand::new(self.splitter.db, Work::Pause(turn)))]
+        self.on_own_shard(Work::Pause(turn))
+    }
+
+    fn on_own_shard(&self, work: Work) -> Parts {
+        vec![(self.splitter.subscriber.shard, SubCommand::new(self.splitter.db, work))]
     }
 
     pub(super) fn start(&mut self) -> Parts {
+        if let Some(call) = &self.deferred {
+            return self
+                .on_own_shard(Work::FindScript(call.spec, call.args.as_args().pick(&[0, 1])));
+        }
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
 
     /// Passes the shards' replies to the command that the script is waiting for, and resumes the
     /// script once that command is complete.
-    pub(super) fn resume(&mut self, replies: Vec<SubReply>, random: u64) -> StageOutcome {
+    pub(super) fn resume(&mut self, mut replies: Vec<SubReply>, random: u64) -> StageOutcome {
+        if let Some(call) = self.deferred.take() {
+            let Some(SubReply::Script(script)) = replies.pop() else {
+                return StageOutcome::Reply(missing_reply(call.limits.protocol));
+            };
+            match script.and_then(|script| call.begin(script)) {
+                Ok(run) => self.run = Some(run),
+                Err(error) => return StageOutcome::Failed(error),
+            }
+        }
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();
             let parts = call.resume(replies, protocol, random);

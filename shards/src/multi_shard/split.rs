@@ -7,8 +7,8 @@
 
 use crate::command::{
     Args, COMMANDS, ClusterPort, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs,
-    RequestPolicy, ResponsePolicy, covers_unnamed_keys, home_of_keys, is_subscribe, reach_of,
-    refused_script, resolve, script_of, sort, topic_of, unknown_script,
+    RequestPolicy, ResponsePolicy, covers_unnamed_keys, home_of_keys, is_by_name, is_subscribe,
+    reach_of, refused_script, resolve, script_of, sort, topic_of, unknown_script,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
@@ -120,6 +120,19 @@ impl<'a> Splitter<'a> {
             }
             Err(error) => OpCommand::Done(spec, refused_script(&error)),
         })
+    }
+
+    /// Plans an EVALSHA or FCALL that follows a change of the scripts in its transaction. Returns
+    /// `None` for other commands.
+    pub(super) fn deferred_script(
+        &self,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+    ) -> Option<OpCommand> {
+        let (context, limits) = self.scripts.filter(|_| is_by_name(spec))?;
+        let limits = Limits { db: self.db, read_only: spec.flags.has(Flags::READONLY), ..limits };
+        let script = ScriptOp::deferred((spec, args), limits, self.of_script(self.db), &context);
+        Some(OpCommand::Staged(spec, Box::new(StagedCommand::Script(script))))
     }
 
     fn home(&self, key: &[u8]) -> ShardId {

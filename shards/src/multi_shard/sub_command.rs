@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::sync::Arc;
+
 use super::pipeline;
 use super::request_list::RequestList;
 use crate::command::{
@@ -11,6 +13,7 @@ use crate::ids::{ClientId, DbId, SlotId};
 use crate::journal::TransferSource;
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
+use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
@@ -67,6 +70,8 @@ pub enum Work {
         /// The command's keys that other shards own, moved here with their values while it runs.
         remote_keys: Vec<Visitor>,
     },
+    /// Looks up the script that this EVALSHA or FCALL names.
+    FindScript(&'static CommandSpec, OwnedArgs),
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
     /// Reads a key's value and metadata for a RENAME or COPY to another shard. The key stays until
@@ -168,6 +173,8 @@ pub enum SubReply {
     /// The result of storing a key's entry that came from another shard (`Put` or `Return`). If an
     /// allocation failed, the error gives the entry back.
     Put(Result<(), Box<MovedEntry>>),
+    /// The result of `FindScript`.
+    Script(Result<Arc<Script>, CommandError>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy(&'static str),
 }
@@ -216,6 +223,11 @@ impl SubCommand {
                 );
             }
             Work::Pipeline(requests) => pipeline::execute(requests, shard, session, node, now),
+            Work::FindScript(spec, args) => {
+                let args = args.as_args();
+                let script = command::script_of(&shard.scripts, spec, &args).cloned();
+                SubReply::Script(script.map_or_else(|| command::unknown_script(spec, &args), Ok))
+            }
             Work::AnyExists(keys) => {
                 let hasher = *shard.hasher();
                 let mut there = |key: &[u8]| shard.store.entry(db, hasher.key(key), now).is_some();

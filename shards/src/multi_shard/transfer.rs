@@ -6,12 +6,14 @@
 #![forbid(unsafe_code)]
 
 use std::rc::Rc;
+use std::sync::Arc;
 
-use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
+use crate::command::{ClusterPort, CommandError, CommandSpec, OwnedArgs, SendArgs};
 use crate::ids::DbId;
 use crate::lock_table::{LockRequest, OpId};
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
+use crate::script::Script;
 use crate::store::{
     Blob, BlobExports, BlobSource, ExportedBlob, MovedEntry, OutOfMemory, ReleaseQueue, SendBlob,
     SendEntry,
@@ -42,6 +44,7 @@ enum SendWork {
     Command(&'static CommandSpec, SendArgs),
     Pipeline(RequestList<SendBlob>),
     Gather(&'static CommandSpec, SendArgs, Vec<PackedVisitor>),
+    FindScript(&'static CommandSpec, SendArgs),
     AnyExists(Vec<Box<[u8]>>),
     Take(Box<[u8]>, bool),
     Restore(Box<[u8]>, Box<SendEntry>),
@@ -87,6 +90,8 @@ pub enum SendTaskReply {
     /// The result of storing a key's entry that came from another shard. If an allocation failed,
     /// the error gives the entry back.
     Put(Result<(), Box<SendEntry>>),
+    /// The script that an EVALSHA or FCALL names.
+    Script(Result<Arc<Script>, CommandError>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy(&'static str),
 }
@@ -132,6 +137,7 @@ impl ToThread<'_> {
                     let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
                     SendWork::Gather(spec, self.args(args), remote_keys)
                 }
+                Work::FindScript(spec, args) => SendWork::FindScript(spec, self.args(args)),
                 Work::AnyExists(keys) => SendWork::AnyExists(keys),
                 Work::Take { key, hand_over } => SendWork::Take(key, hand_over),
                 Work::Restore { key, entry } => SendWork::Restore(key, self.entry(*entry)),
@@ -196,6 +202,7 @@ impl ToThread<'_> {
                 SendTaskReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
             SubReply::Put(put) => SendTaskReply::Put(put.map_err(|e| self.entry(*e))),
+            SubReply::Script(script) => SendTaskReply::Script(script),
             SubReply::Busy(error) => SendTaskReply::Busy(error),
         }
     }
@@ -220,6 +227,7 @@ impl FromThread<'_> {
                     let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
                     Work::Gather { spec, args: self.args(args), remote_keys }
                 }
+                SendWork::FindScript(spec, args) => Work::FindScript(spec, self.args(args)),
                 SendWork::AnyExists(keys) => Work::AnyExists(keys),
                 SendWork::Take(key, hand_over) => Work::Take { key, hand_over },
                 SendWork::Restore(key, entry) => Work::Restore { key, entry: self.entry(*entry) },
@@ -287,6 +295,7 @@ impl FromThread<'_> {
                 SubReply::Taken(taken.map(|entry| entry.map(|e| self.entry(*e))))
             }
             SendTaskReply::Put(put) => SubReply::Put(put.map_err(|e| self.entry(*e))),
+            SendTaskReply::Script(script) => SubReply::Script(script),
             SendTaskReply::Busy(error) => SubReply::Busy(error),
         }
     }

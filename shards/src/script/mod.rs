@@ -128,7 +128,7 @@ pub struct Scripts {
     by_text: HashMap<u64, Sha>,
     uses: u64,
     evaluated: usize,
-    pool: Rc<Pool>,
+    pub(crate) pool: Rc<Pool>,
     pub(crate) libraries: Libraries,
 }
 

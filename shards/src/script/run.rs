@@ -156,7 +156,7 @@ fn check(flags: ScriptFlags, limits: &Limits) -> Result<(), CommandError> {
 }
 
 impl ScriptRun {
-    pub(super) fn new(
+    pub(crate) fn new(
         pool: &Rc<Pool>,
         script: Arc<Script>,
         args: &Args<'_>,

@@ -189,7 +189,32 @@ fn a_queued_script_reaches_all_keys_after_a_flush(driver: &str) {
     assert_eq!(client.call("EXEC").items(), [Value::ok()]);
 }
 
+fn a_transaction_sees_its_own_changes_of_scripts(driver: &str) {
+    let node = Node::start(driver);
+    let mut client = node.client();
+    let script = |n| format!("redis.call('mset', 'a', 1, 'b', 2, 'c', 3) return {n}");
+    let sha = client.command(&["SCRIPT", "LOAD", &script(1)]).text();
+    client.call("SCRIPT FLUSH");
+    client.call("MULTI");
+    for change in [&["SCRIPT", "LOAD", &script(1)][..], &["SCRIPT", "FLUSH"]] {
+        client.command(change);
+        client.command(&["EVALSHA", &sha, "0"]);
+    }
+    let replies = client.call("EXEC");
+    assert_eq!(replies.items()[1], Value::Int(1));
+    assert!(error_of(&replies.items()[3]).starts_with("NOSCRIPT"));
+    for n in [2, 3] {
+        let library =
+            format!("#!lua name=l\nredis.register_function('f', function() {} end)", script(n));
+        client.call("MULTI");
+        client.command(&["FUNCTION", "LOAD", "REPLACE", &library]);
+        client.call("FCALL f 0");
+        assert_eq!(client.call("EXEC").items()[1], Value::Int(n));
+    }
+}
+
 on_each_driver!(
+    a_transaction_sees_its_own_changes_of_scripts,
     a_queued_script_reaches_all_keys_after_a_flush,
     a_long_script_locks_only_its_keys,
     a_long_script_is_atomic,
