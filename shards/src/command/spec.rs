@@ -352,6 +352,13 @@ impl CommandSpec {
         self.request_policy == RequestPolicy::AllShards(ResponsePolicy::Catalog)
     }
 
+    /// Whether the command writes, or runs a script that may.
+    #[inline]
+    pub fn may_write(&self) -> bool {
+        self.flags.has(Flags::WRITE)
+            || self.request_policy == RequestPolicy::Script && !self.flags.has(Flags::READONLY)
+    }
+
     /// The name of the parent command, such as `client` for CLIENT LIST; `None` unless this is a
     /// subcommand.
     pub fn parent(&self) -> Option<&'static str> {

@@ -437,7 +437,7 @@ impl OpCommand {
     pub(super) fn may_change(&self) -> bool {
         match self {
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => false,
-            Self::Split(spec, ..) => spec.flags.has(Flags::WRITE) || spec.changes_catalog(),
+            Self::Split(spec, ..) => spec.may_write() || spec.changes_catalog(),
             Self::Pipeline(_, _, pipeline) => pipeline.may_change(),
             Self::Staged(_, staged) => staged.may_change(),
         }

@@ -79,6 +79,20 @@ fn only_keys_of_the_stalled_shard_wait(driver: &str) {
     assert_eq!(waiting.reply().int(), 2);
 }
 
+#[test]
+fn pipelined_scripts_write_in_order() {
+    let node = start("epoll");
+    let (mine, theirs) = (key_of(0, 0), key_of(1, 0));
+    let (stall, mut clients) = served_by_the_first(&node);
+    for key in [&theirs, &mine] {
+        clients[0].send(&resp::request(&["EVAL", "return redis.call('incr', KEYS[1])", "1", key]));
+    }
+    clients[0].expect_silence(A_WHILE);
+    assert_eq!(clients[1].command(&["EXISTS", &mine]).int(), 0);
+    drop(stall);
+    assert_eq!(clients[0].replies(2), [Value::Int(1), Value::Int(1)]);
+}
+
 /// The node stops reading from a client that floods a stalled shard. Memory stays bounded, others
 /// are served, and all requests are answered eventually.
 fn a_flood_gets_backpressure(driver: &str) {

@@ -595,7 +595,7 @@ pub(in crate::resp_server) fn note_command(
 /// Whether a command must be ordered like a write. PUBLISH counts, since a subscriber may read what
 /// was written before it.
 pub(in crate::resp_server) fn is_write(spec: &CommandSpec) -> bool {
-    spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::PUBSUB)
+    spec.may_write() || spec.flags.has(Flags::PUBSUB)
 }
 
 /// Whether CLIENT REPLY suppresses the next reply. Consumes a pending SKIP.

@@ -235,6 +235,20 @@ fn random_move(node: &mut Node) -> String {
     }
 }
 
+#[test]
+fn a_transaction_of_scripts_is_one_batch() {
+    let mut node = Node::new(2, 1);
+    node.journal = Some(Journal::of(&mut node, usize::MAX));
+    let client = node.connect();
+    call(&mut node, client, "MULTI");
+    for key in ["a", "b"] {
+        call(&mut node, client, &format!("EVAL redis.call('incr',KEYS[1]) 1 {key}"));
+    }
+    call(&mut node, client, "EXEC");
+    node.drain();
+    assert_eq!(node.journal.unwrap().batches.len(), 1);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
