@@ -86,9 +86,7 @@ pub use replica::{
 pub use scripting::{
     BUSY, FUNCTION_BUSY, is_function_call, learn_script, resume_script, script_context,
 };
-pub(crate) use scripting::{
-    changes_scripts, is_by_name, reach_of, refused_script, script_of, unknown_script,
-};
+pub(crate) use scripting::{changes_scripts, reach_of, refused_script, script_of, unknown_script};
 pub use server::definitions::{DefinitionVersions, SharedDefinitions};
 pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;

@@ -390,8 +390,8 @@ fn target_in_cluster(
 }
 
 /// Whether a single-shard command may access any key of the shard, so that it must wait for all
-/// locked slots. True for FLUSHALL and similar commands on a cluster port, and for scripts with
-/// undeclared keys.
+/// locked slots. True for FLUSHALL and similar commands on a cluster port, for scripts with
+/// undeclared keys, and for a transaction that may load such a script.
 pub fn needs_whole_shard(
     shard: &Shard,
     session: &Session,
@@ -407,7 +407,8 @@ pub fn needs_whole_shard(
     let spec = resolve(spec, args);
     whole(spec, args)
         || spec.request_policy == RequestPolicy::Exec
-            && queue().any(|(spec, args)| whole(spec, &args.as_args()))
+            && (queue().any(|(spec, args)| whole(spec, &args.as_args()))
+                || queue().any(super::changes_scripts))
 }
 
 /// The shard that owns all keys of the command, if there is a single one.

@@ -20,8 +20,8 @@ use crate::time::{Nanos, Now};
 
 use super::policy::RequestPolicy;
 use super::{
-    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, Shard,
-    caller_of, execute,
+    Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, OwnedArgs,
+    Shard, caller_of, execute, resolve,
 };
 
 type Done = Result<(), CommandError>;
@@ -43,14 +43,14 @@ pub const BUSY: &str =
 pub const FUNCTION_BUSY: &str =
     "BUSY Valkey is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
-/// Whether the command may add, replace or remove scripts or functions.
-pub(crate) fn changes_scripts(spec: &CommandSpec) -> bool {
+/// Whether a queued command may add, replace or remove scripts or functions.
+pub(crate) fn changes_scripts((spec, args): &(&'static CommandSpec, OwnedArgs)) -> bool {
+    let spec = resolve(spec, &args.as_args());
     matches!(spec.name, "script|load" | "script|flush")
         || spec.changes_catalog() && spec.group == Group::Scripting
 }
 
-/// Whether the command is EVALSHA or FCALL, or a read-only variant.
-pub(crate) fn is_by_name(spec: &CommandSpec) -> bool {
+fn is_by_name(spec: &CommandSpec) -> bool {
     spec.name.starts_with("evalsha") || is_function_call(spec)
 }
 

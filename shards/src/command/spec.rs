@@ -352,7 +352,7 @@ impl CommandSpec {
         self.request_policy == RequestPolicy::AllShards(ResponsePolicy::Catalog)
     }
 
-    /// Whether the command writes, or runs a script that may.
+    /// Whether the command writes, or runs a script that may write.
     #[inline]
     pub fn may_write(&self) -> bool {
         self.flags.has(Flags::WRITE)

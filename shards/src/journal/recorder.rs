@@ -214,7 +214,7 @@ impl Recorder {
         let is_ordered = if own_slots.contains(&from) {
             self.held.holder(from) == self.held.holder(to)
         } else {
-            self.is_held(to)
+            self.is_held(to) // an operation has taken the value from another shard
         };
         is_ordered
             && own_slots.contains(&to)

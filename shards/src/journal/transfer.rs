@@ -61,7 +61,7 @@ impl TransferRules {
 
     /// Whether a [`Record::Transferred`] may be written whose replay copies `copied` bytes.
     pub(super) fn try_charge_transfer(&mut self, copied: usize, own_slots: &SlotRange) -> bool {
-        // One thread passes the values of all shards, so each gets its share of the budget.
+        // One thread passes the values of all shards, so each shard gets a share of the budget.
         let slots = (own_slots.start().get()..=own_slots.end().get()).count();
         let accepts = self.accepts_rename()
             && !self.across_slots.is_required()

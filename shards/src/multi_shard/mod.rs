@@ -292,7 +292,8 @@ impl MultiShardOp {
         let mut splitter = splitter(start, session, topics.as_ref());
         let (mut items, mut slots, mut every) = (Vec::new(), Vec::new(), false);
         let (mut protocol, mut protocols) = (session.protocol, Vec::new());
-        let (mut has_buckets, mut scripts_change) = (false, false);
+        let has_script_change = queue.iter().any(crate::command::changes_scripts);
+        let (mut has_buckets, mut has_deferred_script) = (false, false);
         for (n, (spec, args)) in queue.iter().enumerate() {
             protocols.push(protocol);
             if let Some(error) = denied.get(&n) {
@@ -302,13 +303,13 @@ impl MultiShardOp {
             let args = args.as_args();
             every |= !splitter.slots(spec, &args, &mut slots);
             has_buckets |= splitter.needs_shards_without_keys(spec, &args);
-            if scripts_change && let Some(call) = splitter.deferred_script(spec, &args) {
-                (every, has_buckets) = (true, true); // an unknown script may use anything
+            if has_script_change && let Some(call) = splitter.deferred_script(spec, &args, protocol)
+            {
+                has_deferred_script = true;
                 items.push(call);
             } else {
                 items.push(splitter.split(spec, &args));
             }
-            scripts_change |= crate::command::changes_scripts(resolve(spec, &args));
             if let Some(db) = select_of(spec, &args, start.databases) {
                 splitter.db = db;
             }
@@ -321,7 +322,7 @@ impl MultiShardOp {
         slots.extend(homes);
         watching.sort_unstable();
         watching.dedup();
-        let locks = if queue.iter().any(|(spec, _)| spec.changes_catalog()) {
+        let locks = if has_deferred_script || queue.iter().any(|(spec, _)| spec.changes_catalog()) {
             lock_every_shard(start)
         } else if has_buckets {
             locks_with_buckets(start, every, slots)

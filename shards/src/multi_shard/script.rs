@@ -10,7 +10,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::command::{Args, CommandError, CommandSpec, OwnedArgs, ScriptCalls, select_of};
+use crate::command::{
+    Args, CommandError, CommandSpec, OwnedArgs, ScriptCalls, select_of, unknown_script,
+};
 use crate::reply::{Protocol, Reply};
 use crate::script::{Caller, Limits, Pool, Script, ScriptRequest, ScriptRun};
 use crate::slot::slot_of;
@@ -22,8 +24,8 @@ use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work, missing_reply};
 use super::{ScriptContext, merge};
 
-/// An EVALSHA or FCALL whose script is looked up only when its turn comes, because earlier commands
-/// of its transaction may load, replace or remove it.
+/// A call whose script is looked up just before it runs, because other commands of its transaction
+/// may load, replace or remove that script.
 #[derive(Debug)]
 struct DeferredCall {
     spec: &'static CommandSpec,
@@ -32,16 +34,6 @@ struct DeferredCall {
     started: Nanos,
     caller: Option<Caller>,
     pool: Rc<Pool>,
-}
-
-impl DeferredCall {
-    /// Prepares the script that [`Work::FindScript`] has returned.
-    fn begin(self, script: Arc<Script>) -> Result<ScriptRun, CommandError> {
-        let mut run =
-            ScriptRun::new(&self.pool, script, &self.args.as_args(), self.limits, self.started)?;
-        (run.caller, run.counts_errors) = (self.caller, true);
-        Ok(run)
-    }
 }
 
 /// A script that runs as part of a multi-shard operation.
@@ -109,7 +101,7 @@ impl ScriptOp {
     pub(super) fn start(&mut self) -> Parts {
         if let Some(call) = &self.deferred {
             return self
-                .on_own_shard(Work::FindScript(call.spec, call.args.as_args().pick(&[0, 1])));
+                .on_own_shard(Work::FindScript(call.spec, call.args.as_args().pick(&[0, 1, 2])));
         }
         self.go_on().unwrap_or_else(|| self.pause(false))
     }
@@ -117,14 +109,13 @@ impl ScriptOp {
     /// Passes the shards' replies to the command that the script is waiting for, and resumes the
     /// script once that command is complete.
     pub(super) fn resume(&mut self, mut replies: Vec<SubReply>, random: u64) -> StageOutcome {
-        if let Some(call) = self.deferred.take() {
-            let Some(SubReply::Script(script)) = replies.pop() else {
-                return StageOutcome::Reply(missing_reply(call.limits.protocol));
+        if self.run.is_none() {
+            return match (self.deferred.take(), replies.pop()) {
+                (Some(call), Some(SubReply::Script(script))) => self.start_deferred(*call, script),
+                // The deferred call has run whole on one shard.
+                (_, Some(SubReply::Reply(reply))) => StageOutcome::Reply(reply),
+                _ => StageOutcome::Reply(missing_reply(self.protocol())),
             };
-            match script.and_then(|script| call.begin(script)) {
-                Ok(run) => self.run = Some(run),
-                Err(error) => return StageOutcome::Failed(error),
-            }
         }
         if let Some(mut call) = self.call.take() {
             let protocol = self.protocol();
@@ -144,6 +135,30 @@ impl ScriptOp {
         match self.go_on() {
             Some(parts) => StageOutcome::Parts(parts),
             None => StageOutcome::Reply(self.finish()),
+        }
+    }
+
+    /// Starts a deferred call with the `script` that [`Work::FindScript`] has found.
+    fn start_deferred(&mut self, call: DeferredCall, script: Option<Arc<Script>>) -> StageOutcome {
+        let DeferredCall { spec, args, limits, started, caller, pool } = call;
+        let script = match script.map_or_else(|| unknown_script(spec, &args.as_args()), Ok) {
+            Ok(script) => script,
+            Err(error) => return StageOutcome::Failed(error),
+        };
+        // Only this operation can apply the ACL rules of a `caller`.
+        if caller.is_none()
+            && let Some(home) = self.splitter.home_of_script(&script, spec, &args.as_args())
+        {
+            let (db, protocol, work) = (limits.db, limits.protocol, Work::Command(spec, args));
+            return StageOutcome::Parts(vec![(home, SubCommand { db, protocol, work })]);
+        }
+        match ScriptRun::new(&pool, script, &args.as_args(), limits, started) {
+            Ok(mut run) => {
+                (run.caller, run.counts_errors) = (caller, true);
+                self.run = Some(run);
+                StageOutcome::Parts(self.start())
+            }
+            Err(error) => StageOutcome::Failed(error),
         }
     }
 

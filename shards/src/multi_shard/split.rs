@@ -7,14 +7,14 @@
 
 use crate::command::{
     Args, COMMANDS, ClusterPort, CommandSpec, Flags, Group, NO_REDIRECT_TARGET, OwnedArgs,
-    RequestPolicy, ResponsePolicy, covers_unnamed_keys, home_of_keys, is_by_name, is_subscribe,
-    reach_of, refused_script, resolve, script_of, sort, topic_of, unknown_script,
+    RequestPolicy, ResponsePolicy, covers_unnamed_keys, home_of_keys, is_subscribe, reach_of,
+    refused_script, resolve, script_of, sort, topic_of, unknown_script,
 };
 use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
-use crate::script::{Limits, Reach};
+use crate::script::{Limits, Reach, Script};
 use crate::session::Topics;
 use crate::slot::slot_of;
 
@@ -104,10 +104,7 @@ impl<'a> Splitter<'a> {
                 Err(error) => return Some(OpCommand::Done(spec, refused_script(&error))),
             },
         };
-        let keys = spec.keys.of(args).count();
-        let has_home = (keys == 0 || home_of_keys(self.partition, spec, args).is_some())
-            && !self.needs_shards_without_keys(spec, args);
-        if script.reach == Reach::Keys && has_home && context.caller.is_none() {
+        if context.caller.is_none() && self.home_of_script(&script, spec, args).is_some() {
             return None;
         }
         let read_only = spec.flags.has(Flags::READONLY);
@@ -122,15 +119,36 @@ impl<'a> Splitter<'a> {
         })
     }
 
-    /// Plans an EVALSHA or FCALL that follows a change of the scripts in its transaction. Returns
-    /// `None` for other commands.
+    /// The shard on which a call of `script` can run whole, if there is one.
+    pub(super) fn home_of_script(
+        &self,
+        script: &Script,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+    ) -> Option<ShardId> {
+        if script.reach != Reach::Keys
+            || !self.partition.is_spread() && script.may_use_other_shards(args)
+        {
+            return None;
+        }
+        match spec.keys.of(args).next() {
+            Some(_) => home_of_keys(self.partition, spec, args),
+            None => Some(self.subscriber.shard),
+        }
+    }
+
+    /// Plans a script call in a transaction that changes the stored scripts. Returns `None` for
+    /// other commands.
     pub(super) fn deferred_script(
         &self,
         spec: &'static CommandSpec,
         args: &Args<'_>,
+        protocol: Protocol,
     ) -> Option<OpCommand> {
-        let (context, limits) = self.scripts.filter(|_| is_by_name(spec))?;
-        let limits = Limits { db: self.db, read_only: spec.flags.has(Flags::READONLY), ..limits };
+        let (context, limits) =
+            self.scripts.filter(|_| spec.request_policy == RequestPolicy::Script)?;
+        let read_only = spec.flags.has(Flags::READONLY);
+        let limits = Limits { db: self.db, read_only, protocol, ..limits };
         let script = ScriptOp::deferred((spec, args), limits, self.of_script(self.db), &context);
         Some(OpCommand::Staged(spec, Box::new(StagedCommand::Script(script))))
     }

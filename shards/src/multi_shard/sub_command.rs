@@ -70,7 +70,7 @@ pub enum Work {
         /// The command's keys that other shards own, moved here with their values while it runs.
         remote_keys: Vec<Visitor>,
     },
-    /// Looks up the script that this EVALSHA or FCALL names.
+    /// Looks up the script of an EVALSHA or FCALL, or caches that of an EVAL.
     FindScript(&'static CommandSpec, OwnedArgs),
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
@@ -174,7 +174,7 @@ pub enum SubReply {
     /// allocation failed, the error gives the entry back.
     Put(Result<(), Box<MovedEntry>>),
     /// The result of `FindScript`.
-    Script(Result<Arc<Script>, CommandError>),
+    Script(Option<Arc<Script>>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy(&'static str),
 }
@@ -225,8 +225,8 @@ impl SubCommand {
             Work::Pipeline(requests) => pipeline::execute(requests, shard, session, node, now),
             Work::FindScript(spec, args) => {
                 let args = args.as_args();
-                let script = command::script_of(&shard.scripts, spec, &args).cloned();
-                SubReply::Script(script.map_or_else(|| command::unknown_script(spec, &args), Ok))
+                command::learn_script(shard, spec, &args);
+                SubReply::Script(command::script_of(&shard.scripts, spec, &args).cloned())
             }
             Work::AnyExists(keys) => {
                 let hasher = *shard.hasher();

@@ -8,7 +8,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::command::{ClusterPort, CommandError, CommandSpec, OwnedArgs, SendArgs};
+use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
 use crate::ids::DbId;
 use crate::lock_table::{LockRequest, OpId};
 use crate::pubsub::{Subscriber, Topic};
@@ -90,8 +90,8 @@ pub enum SendTaskReply {
     /// The result of storing a key's entry that came from another shard. If an allocation failed,
     /// the error gives the entry back.
     Put(Result<(), Box<SendEntry>>),
-    /// The script that an EVALSHA or FCALL names.
-    Script(Result<Arc<Script>, CommandError>),
+    /// The script that a call names, if it exists.
+    Script(Option<Arc<Script>>),
     /// Nothing ran, because a long-running script has locked the slots.
     Busy(&'static str),
 }

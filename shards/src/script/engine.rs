@@ -333,13 +333,17 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
             (Request::End, _) => return,
             (Request::Load, Some(script)) => {
                 let refused = state.function(&script).err();
-                state.clean_up();
+                if refused.is_some() {
+                    state.clean_up();
+                }
                 // SAFETY: as above.
                 unsafe { (*exchange).refused = refused };
             }
             (Request::LoadLibrary, Some(source)) => {
                 let loaded = state.load_library(&source);
-                state.clean_up();
+                if loaded.is_err() {
+                    state.clean_up();
+                }
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };
                 match loaded {

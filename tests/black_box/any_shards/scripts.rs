@@ -203,6 +203,15 @@ fn a_transaction_sees_its_own_changes_of_scripts(driver: &str) {
     let replies = client.call("EXEC");
     assert_eq!(replies.items()[1], Value::Int(1));
     assert!(error_of(&replies.items()[3]).starts_with("NOSCRIPT"));
+    let sha = client.command(&["SCRIPT", "LOAD", "return(7)"]).text();
+    let by_name = format!("EVALSHA {sha} 0");
+    for line in ["MULTI", &by_name, "SCRIPT FLUSH", "EVAL return(7) 1 a", &by_name] {
+        client.call(line);
+    }
+    assert_eq!(
+        client.call("EXEC").items(),
+        [Value::Int(7), Value::ok(), Value::Int(7), Value::Int(7)]
+    );
     for n in [2, 3] {
         let library =
             format!("#!lua name=l\nredis.register_function('f', function() {} end)", script(n));

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, Shard, Span, large_request};
+use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
 use shards::settings::Settings;
 use shards::store::{BlobSource, EntryHint, KeyHash};
 
@@ -243,9 +243,7 @@ impl RequestParser<'_> {
 /// Whether a command may change keys, and so write to the write-ahead log. Rate limit commands do
 /// not count, since their state is not logged.
 fn changes_keys(spec: &CommandSpec) -> bool {
-    let is_script =
-        spec.request_policy == RequestPolicy::Script && !spec.flags.has(Flags::READONLY);
-    is_script || spec.flags.has(Flags::WRITE) && spec.group != Group::Limits
+    spec.may_write() && spec.group != Group::Limits
 }
 
 /// Detects an HTTP request, by which a web page could make a browser send commands in the body
