@@ -222,7 +222,23 @@ fn a_transaction_sees_its_own_changes_of_scripts(driver: &str) {
     }
 }
 
+fn a_write_does_not_overtake_a_long_script_of_its_client(driver: &str) {
+    let node = node_without_busy_replies(driver);
+    let (mut client, mut other) = (node.client(), node.client());
+    // With two or three shards, the keys of a pair share one, and one pair is on a remote shard.
+    for (key, later) in [("a", "foo"), ("b", "hello")] {
+        let script = resp::request(&["EVAL", "while true do end", "1", key]);
+        client.send(&[script, resp::request(&["SET", later, "1"])].concat());
+        client.expect_silence(Duration::from_millis(100));
+        assert_eq!(other.command(&["EXISTS", later]).int(), 0);
+        eventually("the script is killed", SOON, || other.call("SCRIPT KILL") == Value::ok());
+        assert!(client.reply().is_error());
+        assert_eq!(client.reply(), Value::ok());
+    }
+}
+
 on_each_driver!(
+    a_write_does_not_overtake_a_long_script_of_its_client,
     a_transaction_sees_its_own_changes_of_scripts,
     a_queued_script_reaches_all_keys_after_a_flush,
     a_long_script_locks_only_its_keys,

@@ -12,7 +12,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use shards::command::{Args, CommandSpec, OwnedArgs, each_slot};
 use shards::ids::{DbId, ShardId, SlotId};
@@ -77,6 +77,8 @@ pub(in crate::resp_server) struct LockQueue {
     lines: HashMap<RemoteConn, VecDeque<WaitingCommand>>,
     /// The client of each pending lock request.
     requested: HashMap<OpId, RemoteConn>,
+    /// Clients whose script is suspended. Their later commands wait for it, and request no lock.
+    suspended: HashSet<RemoteConn>,
     count: usize,
 }
 
@@ -86,9 +88,19 @@ impl LockQueue {
         self.count
     }
 
-    /// Whether `client` has a queued command.
+    /// Whether `client` has a queued command or a suspended script.
     pub(in crate::resp_server) fn has(&self, client: RemoteConn) -> bool {
-        self.count > 0 && self.lines.contains_key(&client)
+        self.count > 0 && self.lines.contains_key(&client) || self.suspended.contains(&client)
+    }
+
+    /// Keeps the client's later commands queued while its script is suspended.
+    pub(in crate::resp_server) fn suspend(&mut self, client: RemoteConn) {
+        self.suspended.insert(client);
+    }
+
+    /// Undoes [`Self::suspend`]. The caller must then run the client's queued commands.
+    pub(in crate::resp_server) fn resume(&mut self, client: RemoteConn) {
+        self.suspended.remove(&client);
     }
 
     /// Queues a command that waits for locks. If it is the client's only queued command, requests
@@ -116,7 +128,8 @@ impl LockQueue {
         op: OpId,
         client: RemoteConn,
     ) {
-        let Some(first) = self.lines.get(&client).and_then(VecDeque::front) else { return };
+        let line = self.lines.get(&client).filter(|_| !self.suspended.contains(&client));
+        let Some(first) = line.and_then(VecDeque::front) else { return };
         let granted = if first.needs_all_slots {
             home.lock_all(op)
         } else {
@@ -145,7 +158,7 @@ impl LockQueue {
         home: &mut Participant,
         wants: impl Fn(SlotId) -> bool,
     ) -> Option<(RemoteConn, WaitingCommand, Vec<Granted>)> {
-        let mut lines = self.lines.iter();
+        let mut lines = self.lines.iter().filter(|(client, _)| !self.suspended.contains(client));
         let first = |line: &VecDeque<WaitingCommand>| {
             line.front().is_some_and(|first| {
                 first.needs_all_slots || first.slots.iter().any(|slot| wants(*slot))
@@ -177,7 +190,7 @@ impl LockQueue {
         holder: Option<OpId>,
         pins: &PinnedSlots,
     ) -> Option<WaitingCommand> {
-        let line = self.lines.get_mut(&client)?;
+        let line = self.lines.get_mut(&client).filter(|_| !self.suspended.contains(&client))?;
         // An earlier queued command may be a script that still runs, or have woken a blocked
         // client.
         let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);

@@ -72,6 +72,7 @@ impl RespServer {
         };
         if let Some(slots) = slots.clone() {
             cross.home.seize(op, slots.clone());
+            cross.lock_queue.suspend(client);
             cx.shard.store.pins.pin(op, slots.clone(), now.unix_ms());
             if let (Some(recorder), Some(mark)) = (&mut cx.shard.store.recorder, recorded) {
                 recorder.hold_since(mark, op, slots);
@@ -211,5 +212,7 @@ impl RespServer {
         cx.shard.store.pins.unpin(op);
         self.answer_blocked(cx, client, reply_to, reply);
         self.release_lock(cx, op);
+        self.cross.iter_mut().for_each(|cross| cross.lock_queue.resume(client));
+        self.run_lock_queue(cx, client, None, &[]);
     }
 }
