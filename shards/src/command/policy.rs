@@ -262,6 +262,10 @@ fn target_of_script(shard: &Shard, spec: &'static CommandSpec, args: &Args<'_>) 
         _ if spec.needs_shards_without_keys(args, shard.partition, &shard.scripts) => {
             CommandTarget::MultiShard
         }
+        // A forwarded script keeps its client's later commands waiting only while it has a lock.
+        _ if script.reach == Reach::KeysAndChannels && !has_keys && shard.id != ShardId(0) => {
+            CommandTarget::MultiShard
+        }
         _ if script.reach != Reach::Keys && shard.partition.key_shards() == 1 => {
             CommandTarget::Shard(ShardId(0))
         }
@@ -391,7 +395,7 @@ fn target_in_cluster(
 
 /// Whether a single-shard command may access any key of the shard, so that it must wait for all
 /// locked slots. True for FLUSHALL and similar commands on a cluster port, for scripts with
-/// undeclared keys, and for a transaction that may load such a script.
+/// undeclared keys, and for a transaction that may load and call such a script.
 pub fn needs_whole_shard(
     shard: &Shard,
     session: &Session,
@@ -404,11 +408,14 @@ pub fn needs_whole_shard(
         _ => sort::reads_any_slot(spec, args),
     };
     let queue = || session.transaction.iter().flat_map(|transaction| &transaction.queue);
+    let calls_changed_script = || {
+        queue().any(super::changes_scripts)
+            && queue().any(|(spec, _)| spec.request_policy == RequestPolicy::Script)
+    };
     let spec = resolve(spec, args);
     whole(spec, args)
         || spec.request_policy == RequestPolicy::Exec
-            && (queue().any(|(spec, args)| whole(spec, &args.as_args()))
-                || queue().any(super::changes_scripts))
+            && (queue().any(|(spec, args)| whole(spec, &args.as_args())) || calls_changed_script())
 }
 
 /// The shard that owns all keys of the command, if there is a single one.

@@ -100,6 +100,7 @@ impl ScriptOp {
 
     pub(super) fn start(&mut self) -> Parts {
         if let Some(call) = &self.deferred {
+            // The lookup needs a call of valid length, but no keys or arguments.
             return self
                 .on_own_shard(Work::FindScript(call.spec, call.args.as_args().pick(&[0, 1, 2])));
         }
@@ -112,7 +113,7 @@ impl ScriptOp {
         if self.run.is_none() {
             return match (self.deferred.take(), replies.pop()) {
                 (Some(call), Some(SubReply::Script(script))) => self.start_deferred(*call, script),
-                // The deferred call has run whole on one shard.
+                // The deferred call has run entirely on one shard.
                 (_, Some(SubReply::Reply(reply))) => StageOutcome::Reply(reply),
                 _ => StageOutcome::Reply(missing_reply(self.protocol())),
             };

@@ -14,7 +14,7 @@ use crate::ids::{DbId, ShardId, SlotId};
 use crate::partition::Partition;
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
-use crate::script::{Limits, Reach, Script};
+use crate::script::{Limits, Reach, Script, check_key_count};
 use crate::session::Topics;
 use crate::slot::slot_of;
 
@@ -119,7 +119,7 @@ impl<'a> Splitter<'a> {
         })
     }
 
-    /// The shard on which a call of `script` can run whole, if there is one.
+    /// The shard on which a call of `script` can run entirely, if there is one.
     pub(super) fn home_of_script(
         &self,
         script: &Script,
@@ -147,6 +147,7 @@ impl<'a> Splitter<'a> {
     ) -> Option<OpCommand> {
         let (context, limits) =
             self.scripts.filter(|_| spec.request_policy == RequestPolicy::Script)?;
+        check_key_count(args).ok()?; // such a call fails with any script
         let read_only = spec.flags.has(Flags::READONLY);
         let limits = Limits { db: self.db, read_only, protocol, ..limits };
         let script = ScriptOp::deferred((spec, args), limits, self.of_script(self.db), &context);

@@ -128,8 +128,10 @@ impl LockQueue {
         op: OpId,
         client: RemoteConn,
     ) {
-        let line = self.lines.get(&client).filter(|_| !self.suspended.contains(&client));
-        let Some(first) = line.and_then(VecDeque::front) else { return };
+        if self.suspended.contains(&client) {
+            return;
+        }
+        let Some(first) = self.lines.get(&client).and_then(VecDeque::front) else { return };
         let granted = if first.needs_all_slots {
             home.lock_all(op)
         } else {
@@ -190,7 +192,10 @@ impl LockQueue {
         holder: Option<OpId>,
         pins: &PinnedSlots,
     ) -> Option<WaitingCommand> {
-        let line = self.lines.get_mut(&client).filter(|_| !self.suspended.contains(&client))?;
+        if self.suspended.contains(&client) {
+            return None;
+        }
+        let line = self.lines.get_mut(&client)?;
         // An earlier queued command may be a script that still runs, or have woken a blocked
         // client.
         let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);

@@ -192,7 +192,7 @@ impl RespServer {
     }
 
     fn end_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, script: RunningScript) {
-        let RunningScript { client, reply_to, command, run, op, .. } = script;
+        let RunningScript { client, reply_to, command, run, op, slots, .. } = script;
         self.cross.iter_mut().for_each(|cross| cross.busy.retain(|script| script.op != op));
         let mut reply = Reply::new(command.protocol);
         run.finish(&mut reply);
@@ -212,7 +212,11 @@ impl RespServer {
         cx.shard.store.pins.unpin(op);
         self.answer_blocked(cx, client, reply_to, reply);
         self.release_lock(cx, op);
-        self.cross.iter_mut().for_each(|cross| cross.lock_queue.resume(client));
-        self.run_lock_queue(cx, client, None, &[]);
+        if slots.is_some()
+            && let Some(cross) = &mut self.cross
+        {
+            cross.lock_queue.resume(client);
+            self.run_lock_queue(cx, client, None, &[]);
+        }
     }
 }
