@@ -132,12 +132,9 @@ pub fn script_context(shard: &mut Shard, now: Now) -> ScriptContext<'_> {
 }
 
 impl Shard {
-    /// Adds the errors and heap trim requests of recently finished scripts to the shard's
-    /// statistics. Returns the number of errors.
-    pub fn account_finished_scripts(&self) -> usize {
-        if self.scripts.take_heap_trim_request() {
-            self.stats.heap_trim_requests.add(1);
-        }
+    /// Adds the errors of finished scripts that have not been counted yet to the shard's error
+    /// statistics, and returns their number.
+    pub fn count_errors_of_scripts(&self) -> usize {
         let errors = self.scripts.take_errors();
         errors.iter().for_each(|error| self.stats.count_error(error));
         errors.len()
@@ -216,7 +213,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     if done {
         let mark = c.reply.mark();
         run.finish(c.reply);
-        c.shard.account_finished_scripts();
+        c.shard.count_errors_of_scripts();
         if c.reply.is_error_since(mark) {
             c.shard.stats.failed_calls.of(c.spec).add(1);
         }

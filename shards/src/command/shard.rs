@@ -213,6 +213,9 @@ impl Shard {
         let used = self.memory_used() as u64;
         self.stats.memory_used_bytes.set(used - STARTUP_BYTES as u64);
         self.taps.expire(now.mono);
+        if self.scripts.take_heap_trim_request() {
+            self.stats.heap_trim_requests.add(1);
+        }
         self.measured.note(now.mono, used, [self.stats.commands.get(), traffic[0], traffic[1]]);
     }
 

@@ -83,7 +83,7 @@ pub(super) struct Exchange {
     pub(super) keys: usize,
     /// Bytes that the script may allocate.
     pub(super) max_memory: usize,
-    /// Whether the finished script has left a large Lua heap, which has been collected.
+    /// Whether the last run or load has left a large Lua heap, which has been collected.
     pub(super) needs_heap_trim: bool,
     /// The command that the script is calling.
     pub(super) call: OwnedArgs,
@@ -333,19 +333,17 @@ fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
             (Request::End, _) => return,
             (Request::Load, Some(script)) => {
                 let refused = state.function(&script).err();
-                if refused.is_some() {
-                    state.clean_up();
-                }
+                let needs_heap_trim = refused.is_some() && state.clean_up();
                 // SAFETY: as above.
-                unsafe { (*exchange).refused = refused };
+                let exchange = unsafe { &mut *exchange };
+                (exchange.refused, exchange.needs_heap_trim) = (refused, needs_heap_trim);
             }
             (Request::LoadLibrary, Some(source)) => {
                 let loaded = state.load_library(&source);
-                if loaded.is_err() {
-                    state.clean_up();
-                }
+                let needs_heap_trim = loaded.is_err() && state.clean_up();
                 // SAFETY: as above.
                 let exchange = unsafe { &mut *exchange };
+                exchange.needs_heap_trim = needs_heap_trim;
                 match loaded {
                     Ok((_, registrations)) => exchange.registrations = registrations,
                     Err(reason) => exchange.refused = Some(reason),

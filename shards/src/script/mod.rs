@@ -96,7 +96,10 @@ impl Pool {
         Engine::new(Rng::new(self.seed.get()).draw())
     }
 
-    fn put(&self, engine: Engine) {
+    fn put(&self, mut engine: Engine) {
+        if engine.exchange().needs_heap_trim {
+            self.needs_heap_trim.set(true);
+        }
         self.idle.borrow_mut().push(engine);
     }
 }

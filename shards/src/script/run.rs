@@ -368,9 +368,6 @@ impl ScriptRun {
             let exchange = engine.exchange();
             reply.append_copy(&exchange.reply);
             self.pool.errors.borrow_mut().append(&mut exchange.errors);
-            if exchange.needs_heap_trim {
-                self.pool.needs_heap_trim.set(true);
-            }
         } else if let Some(error) = &self.start_error {
             reply.error(error.text().as_bytes());
         }

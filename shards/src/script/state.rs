@@ -171,7 +171,7 @@ impl State {
         let is_large = self.lua.used_memory() > KEPT_BYTES;
         if is_large {
             // The collector allocates when it shrinks the string table, so it runs without a limit.
-            // Nothing else can fail, because scripts cannot define finalizers.
+            // Finalizers cannot fail it either, because scripts cannot define them.
             let _ = self.lua.set_memory_limit(0).and_then(|_| self.lua.gc_collect());
         }
         // Cannot fail: the state has had a limit since it was created.

@@ -202,7 +202,7 @@ impl RespServer {
             let args = TruncatedArgs::of(command.spec, &command.args.as_args());
             SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
         });
-        cx.shard.account_finished_scripts();
+        cx.shard.count_errors_of_scripts();
         if reply.bytes.starts_with(b"-") {
             cx.shard.stats.failed_calls.of(command.spec).add(1);
         }

@@ -196,6 +196,7 @@ fn a_script_with_a_large_heap_requests_a_trim() {
         for line in ["MULTI", &format!("EVAL return#string.rep('x',{bytes}) 0"), "EXEC"] {
             client.run_line(line);
         }
+        client.shard.measure(client.now, [0, 0]);
         assert_eq!(client.shard.stats.heap_trim_requests.get(), requests);
     }
 }
