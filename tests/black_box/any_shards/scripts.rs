@@ -237,7 +237,20 @@ fn a_write_does_not_overtake_a_long_script_of_its_client(driver: &str) {
     }
 }
 
+fn a_busy_reply_to_exec_ends_the_transaction(driver: &str) {
+    let node = Node::start(driver);
+    let (mut busy, mut client) = (node.client(), node.client());
+    assert_eq!(client.call("CONFIG SET busy-reply-threshold 10"), Value::ok());
+    begin(&mut busy, "while true do end", &["locked"]);
+    eventually("BUSY for the key", SOON, || client.call("GET locked").is_error());
+    client.call("MULTI");
+    client.call("DBSIZE");
+    assert!(error_of(&client.call("EXEC")).starts_with("BUSY"));
+    assert_eq!(client.call("SCRIPT KILL"), Value::ok());
+}
+
 on_each_driver!(
+    a_busy_reply_to_exec_ends_the_transaction,
     a_write_does_not_overtake_a_long_script_of_its_client,
     a_transaction_sees_its_own_changes_of_scripts,
     a_queued_script_reaches_all_keys_after_a_flush,

@@ -438,6 +438,9 @@ impl<D: Driver> RequestContext<'_, D> {
 
     /// Replies BUSY, because a script has held the needed slots for too long.
     fn refuse_busy(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
+        if spec.request_policy == RequestPolicy::Exec {
+            command::discard_transaction(self.shard, &mut self.conn.session);
+        }
         let error = busy_error(&self.cross.busy);
         self.conn.order.buffer(&mut self.conn.reply).error(error.as_bytes());
         self.shard.stats.count_error(error);

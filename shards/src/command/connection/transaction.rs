@@ -58,7 +58,7 @@ pub(crate) fn queue(
 }
 
 /// Ends a transaction and all watches of a session.
-pub(crate) fn forget(shard: &mut Shard, session: &mut Session) {
+pub fn forget(shard: &mut Shard, session: &mut Session) {
     session.transaction = None;
     unwatch_all(shard, session);
 }
