@@ -150,6 +150,11 @@ impl LockTable {
         self.barrier.is_some_and(|barrier| barrier.granted)
     }
 
+    /// Whether a request for all slots is waiting or granted.
+    pub fn is_all_requested(&self) -> bool {
+        self.barrier.is_some()
+    }
+
     /// Whether `op` has asked for `slot` and holds its lock.
     pub fn is_granted_to(&self, op: OpId, slot: SlotId) -> bool {
         match self.numbers.get(&op) {

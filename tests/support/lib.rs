@@ -34,6 +34,7 @@ pub mod peer_cluster;
 pub mod proxy_script;
 pub mod rejection;
 pub mod resp;
+pub mod script_load;
 pub mod scripts;
 pub mod sidecar;
 pub mod small_disk;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use crate::command::{CommandSpec, IncrementalOp, NodeApi, STEP_ENTRIES, Shard};
+use crate::command::{CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard};
 use crate::ids::{DbId, SlotId};
 use crate::journal::Records;
 use crate::lock_table::{LockRequest, LockTable, OpId, SlotSet};
@@ -51,6 +51,14 @@ impl Participant {
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
         self.locks.is_locked(slot) || self.is_reserved(slot)
+    }
+
+    /// Whether a single command on `slot` must request a lock. A script also queues behind a
+    /// waiting request for all slots, which overlapping long scripts would otherwise starve.
+    #[inline]
+    pub fn must_wait(&self, spec: &CommandSpec, slot: SlotId) -> bool {
+        self.is_locked(slot)
+            || spec.request_policy == RequestPolicy::Script && self.locks.is_all_requested()
     }
 
     /// Whether an operation other than `holder` has locked the slot. Reservations for blocked

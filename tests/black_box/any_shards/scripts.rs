@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use support::resp::{self, Value};
+use support::script_load::ScriptLoad;
 use support::{Client, Node, eventually};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -249,7 +250,15 @@ fn a_busy_reply_to_exec_ends_the_transaction(driver: &str) {
     assert_eq!(client.call("SCRIPT KILL"), Value::ok());
 }
 
+fn overlapping_long_scripts_do_not_starve_dbsize(driver: &str) {
+    let node = node_without_busy_replies(driver);
+    let mut client = node.client();
+    let _load = ScriptLoad::start(&node);
+    assert_eq!(client.call("DBSIZE").int(), 3);
+}
+
 on_each_driver!(
+    overlapping_long_scripts_do_not_starve_dbsize,
     a_busy_reply_to_exec_ends_the_transaction,
     a_write_does_not_overtake_a_long_script_of_its_client,
     a_transaction_sees_its_own_changes_of_scripts,

@@ -199,7 +199,9 @@ impl LockQueue {
         // An earlier queued command may be a script that still runs, or have woken a blocked
         // client.
         let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);
-        let free = |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.is_locked(*slot);
+        let spec = line.front()?.spec;
+        let free =
+            |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.must_wait(spec, *slot);
         let has_all_slots =
             || home.is_idle() || holder.is_some_and(|op| home.holds_all(op)) && pins.is_empty();
         line.front().filter(|waiting| match waiting.needs_all_slots {

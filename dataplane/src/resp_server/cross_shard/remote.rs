@@ -123,7 +123,7 @@ impl RespServer {
         } else if !home.is_idle() {
             let (mut waits, mut slots) = (lock_queue.has(client), Vec::new());
             each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
-            waits |= slots.iter().any(|slot| home.is_locked(*slot));
+            waits |= slots.iter().any(|slot| home.must_wait(head.spec, *slot));
             learn_script(cx.shard, head.spec, &args); // its text decides which slots it needs
             let needs_all_slots = needs_whole_shard(cx.shard, remote_session, head.spec, &args);
             waits |= needs_all_slots;

@@ -403,7 +403,7 @@ impl<D: Driver> RequestContext<'_, D> {
         let overtakes = self.conn.in_flight.has_deferred() && self.cross.lock_queue.has(client);
         let (mut held, home) = (false, &self.cross.home);
         each_slot(&self.conn.session, spec, &request.args, &mut |slot| {
-            held |= home.is_locked(slot)
+            held |= home.must_wait(spec, slot)
         });
         if !whole && !overtakes && !held {
             return self.here(request);
