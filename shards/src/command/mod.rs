@@ -59,7 +59,7 @@ pub use connection::pubsub::is_confirmed;
 pub(crate) use connection::pubsub::{is_subscribe, topic_of};
 pub(crate) use connection::tracking::NO_REDIRECT_TARGET;
 pub(crate) use connection::transaction::note_watches;
-pub use connection::transaction::{forget as discard_transaction, leave};
+pub use connection::transaction::{discard_transaction, leave};
 use connection::{pubsub, transaction};
 pub use docs::reference_markdown;
 pub use error::CommandError;
@@ -497,7 +497,7 @@ fn refuse(
 ) {
     if spec.name == "exec" {
         let reason = text.strip_prefix("ERR ").unwrap_or(text);
-        transaction::forget(shard, session);
+        transaction::discard_transaction(shard, session);
         let text = format!("EXECABORT Transaction discarded because of: {reason}");
         shard.stats.count_error(&text);
         return reply.error(text.as_bytes());

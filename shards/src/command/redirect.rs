@@ -156,7 +156,7 @@ pub(super) fn reply_redirect(
         }
     };
     if spec.request_policy == RequestPolicy::Exec {
-        transaction::forget(shard, session);
+        transaction::discard_transaction(shard, session);
     } else if let Some(transaction) = &mut session.transaction {
         transaction.refused = true;
     }

@@ -247,7 +247,7 @@ fn a_busy_reply_to_exec_ends_the_transaction(driver: &str) {
     client.call("MULTI");
     client.call("DBSIZE");
     assert!(error_of(&client.call("EXEC")).starts_with("BUSY"));
-    assert_eq!(client.call("SCRIPT KILL"), Value::ok());
+    assert_eq!(client.call("SCRIPT KILL"), Value::ok(), "an open transaction would queue it");
 }
 
 fn overlapping_long_scripts_do_not_starve_dbsize(driver: &str) {

@@ -139,7 +139,7 @@ impl LockQueue {
             let slots = slots.expect("the first queued command has keys");
             home.lock(op, slots)
         };
-        debug_assert!(!granted, "one of the slots is locked");
+        debug_assert!(!granted, "a slot is locked, or all are requested");
         self.requested.insert(op, client);
     }
 

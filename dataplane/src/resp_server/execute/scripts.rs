@@ -212,6 +212,7 @@ impl RespServer {
         cx.shard.store.pins.unpin(op);
         self.answer_blocked(cx, client, reply_to, reply);
         self.release_lock(cx, op);
+        // Only a script with locks has suspended its client.
         if slots.is_some()
             && let Some(cross) = &mut self.cross
         {

@@ -162,7 +162,7 @@ pub(crate) fn reset(c: &mut Context<'_>) -> Done {
     if c.session.is_remote {
         return Ok(()); // the client disconnected while it was being unsubscribed
     }
-    transaction::forget(c.shard, c.session);
+    transaction::discard_transaction(c.shard, c.session);
     pubsub::forget_all(c.shard, c.session);
     observers::stop_observing(c.shard, c.session);
     let session = &mut *c.session;

@@ -58,7 +58,7 @@ pub(crate) fn queue(
 }
 
 /// Ends a transaction and all watches of a session.
-pub fn forget(shard: &mut Shard, session: &mut Session) {
+pub fn discard_transaction(shard: &mut Shard, session: &mut Session) {
     session.transaction = None;
     unwatch_all(shard, session);
 }
@@ -96,7 +96,7 @@ pub(crate) fn discard(c: &mut Context<'_>) -> Done {
     if c.session.transaction.is_none() {
         return Err(CommandError::Text("ERR DISCARD without MULTI"));
     }
-    forget(c.shard, c.session);
+    discard_transaction(c.shard, c.session);
     c.reply.ok();
     Ok(())
 }
@@ -213,7 +213,7 @@ pub(crate) fn rejection(
 
 /// Releases the watches, subscriptions and tracking state of a disconnected client.
 pub fn leave(shard: &mut Shard, session: &mut Session) {
-    forget(shard, session);
+    discard_transaction(shard, session);
     pubsub::forget_all(shard, session);
     observers::stop_observing(shard, session);
     if shard.tracking.redirect_targets.remove(&session.id).is_some() {
