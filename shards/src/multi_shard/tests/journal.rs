@@ -29,6 +29,8 @@ pub(super) struct Journal {
     begins: usize,
     walks: Vec<Walk>,
     chunks: Vec<(ChunkHead, Vec<u8>)>,
+    /// The parts so far of each shard's chunk with a large collection.
+    unfinished: BTreeMap<ShardId, Vec<u8>>,
     /// Number of times that the snapshot found a hash slot locked by a multi-shard operation.
     held: usize,
     /// A shard that takes no snapshot chunk before [`Journal::finish_snapshot`].
@@ -92,9 +94,11 @@ impl Journal {
             let Some(mut recorder) = store.recorder.take() else { continue };
             match walk.step(store, &mut recorder, end, &mut chunk) {
                 Ok(()) => {
-                    let mut records = Vec::new();
+                    let records = self.unfinished.entry(seat.shard.id).or_default();
                     chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
-                    self.chunks.push((chunk.head, records));
+                    if !chunk.continues {
+                        self.chunks.push((chunk.head, std::mem::take(records)));
+                    }
                 }
                 Err(_) => self.held += 1,
             }
