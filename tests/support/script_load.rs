@@ -15,7 +15,8 @@ impl ScriptLoad {
             let script = format!("for _ = 1, {millions}e6 do end redis.call('incr', KEYS[1])");
             let request = resp::request(&["EVAL", &script, "1", key]);
             let mut client = node.client();
-            client.send(&request);
+            // Further requests stay queued, so that a slow client leaves no gap between scripts.
+            client.send(&request.repeat(4));
             assert!(!client.reply().is_error());
             let stream = client.stream.try_clone().expect("a second handle");
             std::thread::spawn(move || {

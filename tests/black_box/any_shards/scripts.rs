@@ -245,7 +245,7 @@ fn a_busy_reply_to_exec_ends_the_transaction(driver: &str) {
     begin(&mut busy, "while true do end", &["locked"]);
     eventually("BUSY for the key", SOON, || client.call("GET locked").is_error());
     client.call("MULTI");
-    client.call("DBSIZE");
+    client.command(&["EVAL", "return redis.call('get', 'locked')", "0"]);
     assert!(error_of(&client.call("EXEC")).starts_with("BUSY"));
     assert_eq!(client.call("SCRIPT KILL"), Value::ok(), "an open transaction would queue it");
 }
