@@ -12,8 +12,3 @@ pub(crate) fn grouped(number: usize) -> String {
     }
     text
 }
-
-/// Formats a count as `1 key` or `2 keys`.
-pub(crate) fn keys(count: u64) -> String {
-    if count == 1 { "1 key".into() } else { format!("{count} keys") }
-}

@@ -8,7 +8,6 @@ mod demo;
 mod node;
 #[cfg(test)]
 mod reference;
-mod restore;
 mod sidecar;
 mod stdout;
 mod worker;
@@ -16,7 +15,7 @@ mod worker;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 
-use controlplane::jobs::{Preparation, become_command};
+use ::jobs::{Preparation, become_command};
 
 use cli::{args, client, config, jobs, salvage, transfer};
 use node::observe::log_options::LogFormat;
@@ -69,7 +68,7 @@ fn main() -> ExitCode {
             Err(become_command(&preparation, &argv).to_string())
         }
         args::Command::Reap => {
-            controlplane::jobs::reap();
+            ::jobs::reap();
             Ok(())
         }
         args::Command::Import(options) => transfer::import(&options),

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use controlplane::jobs::{LightWorker, LightWorkerError, LightWorkerOptions, Offer, StopHandle};
-use controlplane::light::LightJoin;
+use jobs::{LightWorker, LightWorkerError, LightWorkerOptions, Offer, StopHandle};
+use net::light::LightJoin;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;

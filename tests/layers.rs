@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 15] = [
+const ALLOWED: [(&str, &[&str]); 21] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
@@ -21,16 +21,39 @@ const ALLOWED: [(&str, &[&str]); 15] = [
         "dataplane",
         &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec", "credentials"],
     ),
+    ("transfer", &["base", "shards"]),
     ("raft", &["base", "atomic-file"]),
-    ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials"]),
+    ("documents", &["base", "routing", "atomic-file", "credentials"]),
+    ("convert", &["routing", "http-codec", "documents"]),
+    ("net", &["routing", "atomic-file", "credentials", "raft", "documents"]),
+    ("jobs", &["atomic-file", "raft", "documents", "net"]),
+    (
+        "controlplane",
+        &["base", "routing", "atomic-file", "credentials", "raft", "documents", "net", "jobs"],
+    ),
+    ("kubernetes", &["base", "routing", "credentials", "raft", "documents", "net", "controlplane"]),
     ("bench-harness", &["base", "shards", "dataplane"]),
     (
         "corelane",
-        &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file", "credentials"],
+        &[
+            "base",
+            "routing",
+            "shards",
+            "atomic-file",
+            "credentials",
+            "dataplane",
+            "transfer",
+            "documents",
+            "convert",
+            "net",
+            "jobs",
+            "controlplane",
+            "kubernetes",
+        ],
     ),
-    ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "controlplane", "raft"]),
+    ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "documents", "raft"]),
     ("corelane-tests", &["base"]),
-    ("corelane-sim", &["base", "routing", "shards", "dataplane", "controlplane", "corelane-tests"]),
+    ("corelane-sim", &["base", "routing", "shards", "dataplane", "documents", "corelane-tests"]),
 ];
 
 // The top-level modules of a crate, one layer on each line and the lowest first. A module may import
@@ -61,21 +84,12 @@ const DATA_PLANE: &[&str] = &[
     "shard",
 ];
 
-const CONTROL_PLANE: &[&str] = &[
+const DOCUMENTS: &[&str] = &[
     "encoding",
     "packed_map",
     "job_compression",
     "suggest",
-    "table",
-    "runtime",
-    "peer_services",
-    "light",
-    "instance_guard",
-    "http_client",
-    "acme",
-    "jwks",
-    "otlp",
-    "dns",
+    "light_member srv_name",
     "schedule",
     "resources",
     "job_context",
@@ -83,19 +97,27 @@ const CONTROL_PLANE: &[&str] = &[
     "example",
     "compile",
     "configuration",
-    "mesh",
-    "jobs",
-    "placement",
-    "cluster",
-    "api",
-    "service",
-    "admin",
-    "kubernetes",
-    "bench_support",
 ];
 
-const PROGRAM: &[&str] =
-    &["counts restore stdout", "node sidecar", "demo worker", "cli", "reference"];
+const NET: &[&str] =
+    &["instance_guard peer_services runtime", "http_client light", "acme", "jwks", "otlp", "dns"];
+
+const CONTROL_PLANE: &[&str] =
+    &["table", "mesh", "placement", "cluster", "api", "service", "admin", "bench_support"];
+
+const PROGRAM: &[&str] = &["counts stdout", "node sidecar", "demo worker", "cli", "reference"];
+
+/// External crates, each with the only workspace crate that may import it.
+const SOLE_USERS: [(&str, &str); 3] =
+    [("openraft", "raft"), ("kube", "kubernetes"), ("k8s-openapi", "kubernetes")];
+
+/// Workspace crates, each with crates that neither it nor its tests may wait for in a build.
+const BUILDS_WITHOUT: [(&str, &[&str]); 4] = [
+    ("corelane-sim", &["kube", "openraft"]),
+    ("convert", &["shards", "tokio"]),
+    ("documents", &["tokio"]),
+    ("controlplane", &["kube"]),
+];
 
 /// Crates that do no I/O, and their folders.
 const SANS_IO: [(&str, &str); 4] = [
@@ -161,8 +183,33 @@ fn layers_run_one_way() {
             assert!(!found[sans_io].contains(name), "{sans_io} does no I/O, but imports {name}");
         }
     }
-    let users: Vec<_> = found.keys().filter(|name| found[*name].contains("openraft")).collect();
-    assert_eq!(users, ["raft"], "only one crate knows openraft");
+    for (library, user) in SOLE_USERS {
+        let users: Vec<_> = found.keys().filter(|name| found[*name].contains(library)).collect();
+        assert_eq!(users, [user], "only one crate knows {library}");
+    }
+}
+
+/// Returns the names of all crates that are compiled for the tests of a package.
+fn built_for(package: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--prefix", "none", "--package", package, "--manifest-path"])
+        .arg(support::root().join("Cargo.toml"))
+        .output()
+        .expect("run cargo tree");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8_lossy(&output.stdout);
+    tree.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+}
+
+#[test]
+fn crates_build_without_the_large_ones_that_they_do_not_need() {
+    for (package, unwanted) in BUILDS_WITHOUT {
+        let built = built_for(package);
+        assert!(built.contains("rkyv"), "indirect dependencies of {package} were found");
+        for name in unwanted {
+            assert!(!built.contains(*name), "{package} waits for {name}");
+        }
+    }
 }
 
 #[test]
@@ -201,11 +248,13 @@ fn sans_io_crates_read_no_clock_and_open_nothing() {
 #[test]
 fn modules_import_only_lower_layers() {
     let mut wrong = Vec::new();
-    for (dir, layers) in [
-        ("shards/src", SHARDS),
-        ("dataplane/src", DATA_PLANE),
-        ("controlplane/src", CONTROL_PLANE),
-        ("src", PROGRAM),
+    for (dir, layers, min_imports) in [
+        ("shards/src", SHARDS, 50),
+        ("dataplane/src", DATA_PLANE, 50),
+        ("controlplane/documents/src", DOCUMENTS, 50),
+        ("controlplane/net/src", NET, 3),
+        ("controlplane/src", CONTROL_PLANE, 50),
+        ("src", PROGRAM, 50),
     ] {
         let source = support::root().join(dir);
         let mut imports = 0;
@@ -228,7 +277,7 @@ fn modules_import_only_lower_layers() {
                 imports += 1;
             }
         }
-        assert!(imports > 50, "the imports of {dir} were found");
+        assert!(imports > min_imports, "the imports of {dir} were found");
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

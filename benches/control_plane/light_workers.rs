@@ -8,10 +8,10 @@ use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use controlplane::jobs::{Offer, StopHandle, simulate_workers};
-use controlplane::light::LightJoin;
-use controlplane::schedule::jitter;
+use documents::schedule::jitter;
 use jiff::{SignedDuration, Timestamp};
+use jobs::{Offer, StopHandle, simulate_workers};
+use net::light::LightJoin;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use support::eventually;
 use support::light_worker::{LightWorker, worker_token};

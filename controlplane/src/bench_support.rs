@@ -9,11 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::runtime::{random, start_runtime};
 use raft::peer::{Authority, Endpoint, Identity, NodeKey, Service, Services, serve};
 use raft::{Group, Settings, StateMachine};
 use tokio::runtime::Handle;
-
-use crate::runtime::{random, start_runtime};
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.

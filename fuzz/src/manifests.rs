@@ -1,7 +1,7 @@
 //! Fuzzes the manifest loader.
 
-use controlplane::load_text;
 use dataplane::proxy::EndpointRegistry;
+use documents::load_text;
 use shards::settings::{Settings, parameter};
 
 /// Checks that any input yields either a configuration that can be served, or well-formed errors.

@@ -1,6 +1,6 @@
 //! Fuzzes the schedule parser.
 
-use controlplane::schedule::{Expression, Job, clock_warnings, zone};
+use documents::schedule::{Expression, Job, clock_warnings, zone};
 
 /// Time zones with no transitions, and with shifts of an hour, of half an hour, at midnight and of
 /// a whole day.

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use controlplane::ProxyFlag;
-use controlplane::jobs::LAUNCH;
+use documents::ProxyFlag;
+use jobs::LAUNCH;
 
 use crate::cli::client;
 use crate::cli::jobs::commands::{Server, Show};
@@ -99,7 +99,7 @@ pub(crate) enum Command {
         flagged: Vec<PathBuf>,
     },
     /// Print the documents that replace a configuration of nginx or Caddy. Needs no node.
-    Convert(super::convert::ConvertOptions),
+    Convert(convert::ConvertOptions),
     /// Describe a kind of document, one of its fields, or the way of a request.
     #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
     Explain {
@@ -122,7 +122,7 @@ pub(crate) enum Command {
         argv: Vec<String>,
     },
     /// Kill the commands of a node once it has died; the node starts this itself.
-    #[command(name = controlplane::jobs::REAP, hide = true)]
+    #[command(name = jobs::REAP, hide = true)]
     Reap,
     /// Print a JSON Schema of the configuration, for editors.
     Schema {
@@ -299,7 +299,7 @@ pub(crate) enum JobCommand {
         to: Option<String>,
         /// Also repeat the failed runs of the period, or all its runs.
         #[arg(long, value_name = "failed|all", value_parser = crate::cli::jobs::commands::rerun)]
-        rerun: Option<controlplane::jobs::Rerun>,
+        rerun: Option<jobs::Rerun>,
         /// End the waiting and running runs of the job's backfills instead.
         #[arg(long, conflicts_with_all = ["from", "to", "rerun"])]
         cancel: bool,

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use controlplane::resources;
-use controlplane::{Loaded, Rejected, Sources};
+use documents::{Loaded, Rejected, Sources, resources};
 
 use crate::node::config::load::{described, refuse_empty, sources, warn, with_certificates};
 use crate::node::options::ServeOptions;
@@ -20,7 +19,7 @@ fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
 /// Runs `corelane validate`.
 pub(crate) fn validate(files: Vec<PathBuf>) -> Result<(), String> {
     let sources = Sources { paths: files, ..Sources::default() };
-    let loaded = checked(controlplane::load(&sources, 1).and_then(with_certificates))?;
+    let loaded = checked(documents::load(&sources, 1).and_then(with_certificates))?;
     // A node starts without documents, and reads such files again while it has none.
     if let Err(reason) = refuse_empty(&loaded, &sources.paths) {
         eprintln!("warning: {reason}");
@@ -30,7 +29,7 @@ pub(crate) fn validate(files: Vec<PathBuf>) -> Result<(), String> {
 
 /// Runs `corelane serve --print`.
 pub(crate) fn print(options: &ServeOptions) -> Result<(), String> {
-    let read = sources(options).and_then(|sources| controlplane::load(&sources, 1));
+    let read = sources(options).and_then(|sources| documents::load(&sources, 1));
     let loaded = checked(read.and_then(with_certificates))?;
     print_text(&loaded.proxy)
 }

@@ -12,8 +12,8 @@ use dataplane::storage::recover::Progress;
 use indicatif::{ProgressBar, ProgressStyle};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use transfer::counts::keys;
 
-use crate::counts::keys;
 use crate::node::random::random;
 use crate::node::startup::data_dir;
 use crate::node::startup::storage::{now, open_directory};

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use controlplane::api::{
     CallError, Client, Invitation, ServerAddress, Status, TOKEN_FILE, Written,
 };
-use controlplane::jobs::{JobList, JobRequest, JobResponse};
-use controlplane::light::Role;
+use documents::light_member::Role;
+use jobs::{JobList, JobRequest, JobResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

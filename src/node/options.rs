@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, ValueEnum};
-use controlplane::light::JOIN_VARIABLE;
-use controlplane::{Join, ProxyFlag};
+use controlplane::Join;
 use dataplane::net::trusted::{Network, TrustedProxies};
+use documents::ProxyFlag;
+use net::light::JOIN_VARIABLE;
 use shards::limit;
 use shards::persistence;
 
 use crate::node::config::acme;
 use crate::node::observe::log_options::LogOptions;
-use controlplane::otlp::Collector;
+use net::otlp::Collector;
 
 /// Flags of `corelane serve`.
 #[derive(Clone, Debug, Args)]
@@ -436,7 +437,7 @@ pub(crate) fn listen_as_in(
 }
 
 pub(crate) fn processors(text: &str) -> Result<u32, String> {
-    controlplane::processors(text)
+    documents::processors(text)
         .ok_or_else(|| format!("expected processors, as in 2 or 500m, not '{text}'"))
 }
 
@@ -447,7 +448,7 @@ pub(crate) fn label(text: &str) -> Result<(String, String), String> {
 }
 
 pub(crate) fn bytes(text: &str) -> Result<u64, String> {
-    controlplane::bytes(text)
+    documents::bytes(text)
         .ok_or_else(|| format!("expected bytes, as in 100000, 512mb or 4Gi, not '{text}'"))
 }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 
-use controlplane::configuration::ConfigState;
 use controlplane::{DataPath, LoadedDocuments};
 use dataplane::driver::Waker;
 use dataplane::shard::{RunState, ShardHandle};
+use documents::configuration::ConfigState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 

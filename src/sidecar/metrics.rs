@@ -4,13 +4,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base::tap::{TapBatch, TapPoll};
 use controlplane::admin::exposition::Page;
-use controlplane::light::MemberName;
 use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
+use documents::light_member::MemberName;
 
 use super::proxy::MeshProxy;
 use crate::node::observe::metrics::{family, show_limits, show_requests};

@@ -5,9 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
-use controlplane::light::{LightJoin, Role};
 use controlplane::mesh::{LocalPort, PROBES_VARIABLE, ProbeTable, SidecarSpec, Upstream};
-use controlplane::otlp::Collector;
+use documents::light_member::Role;
+use net::light::LightJoin;
+use net::otlp::Collector;
 
 use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use controlplane::dns::Names;
 use controlplane::mesh::{Affinities, Plan, PortKey, SIDECAR_PORTS, SidecarSpec, Snapshot, View};
 use credentials::AuthInputs;
 use dataplane::proxy::{
@@ -11,6 +10,7 @@ use dataplane::proxy::{
     pod_server_name,
 };
 use dataplane::tls::TlsConfigs;
+use net::dns::Names;
 use routing::config::ProxySettings;
 use shards::time::Nanos;
 

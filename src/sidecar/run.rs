@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use controlplane::dns::Names;
 use controlplane::mesh::{Agent, AgentEvent, Instance, Prober, Snapshot};
 use dataplane::proxy::TraceSetup;
 use dataplane::shard::RunState;
 use dataplane::tls::UpstreamTls;
+use net::dns::Names;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;

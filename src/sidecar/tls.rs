@@ -4,13 +4,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use controlplane::light::MemberName;
 use controlplane::mesh::{Credentials, MeshBackend, Snapshot};
 use dataplane::proxy::{EndpointGroup, pod_server_name};
 use dataplane::tls::{
     Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
     mesh_server_config,
 };
+use documents::light_member::MemberName;
 
 /// Error building TLS settings from a mesh snapshot.
 #[derive(Debug, thiserror::Error)]

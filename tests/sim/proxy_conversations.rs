@@ -280,7 +280,7 @@ fn places(case: &Case) -> impl Iterator<Item = (char, SocketAddr)> {
 /// Compiles the proxy configuration of a scripted test case.
 fn configuration(file: &File, case: &Case) -> CompiledConfig {
     let text = manifests(file, case, &places(case).collect::<Vec<_>>());
-    let loaded = controlplane::load_text("case", &text, 1).unwrap_or_else(|faults| {
+    let loaded = documents::load_text("case", &text, 1).unwrap_or_else(|faults| {
         panic!(
             "{}: {:?}\n{text}",
             case.title,

@@ -22,7 +22,6 @@ pub mod peer;
 mod pool;
 mod snapshot;
 mod storage_health;
-pub mod stored_file;
 mod types;
 mod wire;
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use atomic_file::stored_file;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -14,7 +15,6 @@ use super::snapshot::{self, FILE, Snapshot, SnapshotData, SnapshotHandle, invali
 use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire::Wire;
 use crate::storage_health::StorageHealth;
-use crate::stored_file;
 
 /// Commands above this size are applied on a blocking thread, so that heartbeats continue.
 const LONG_COMMAND: usize = 64 << 10;

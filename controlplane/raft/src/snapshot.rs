@@ -6,9 +6,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use atomic_file::stored_file;
 use openraft::type_config::alias::SnapshotOf;
 
-use crate::stored_file;
 use crate::types::TypeConfig;
 use crate::wire::Wire;
 

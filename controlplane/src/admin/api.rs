@@ -8,6 +8,7 @@ use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
+use documents::resources::{MAX_FILE, find_kind, unknown_kind};
 
 use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use crate::admin::Role;
@@ -15,7 +16,6 @@ use crate::api::{
     ApplyRequest, AuditLog, Changes, DeleteRequest, DocumentList, MembersRequest, Process,
     RollbackRequest,
 };
-use crate::resources::{MAX_FILE, find_kind, unknown_kind};
 use crate::service::ControlPlane;
 
 /// Long-poll timeout of `/api/v1/changes`.

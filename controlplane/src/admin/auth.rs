@@ -13,11 +13,11 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::serve::IncomingStream;
+use documents::configuration::Writer;
 use tokio::net::TcpListener;
 
 use super::access::{Access, Role};
 use crate::api::{Rejection, USER_HEADER};
-use crate::configuration::Writer;
 
 /// Maximum length, in characters, of the user name that a client reports.
 const USER_LENGTH: usize = 64;

@@ -9,6 +9,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
 use axum::{Extension, Router};
+use documents::resources::{find_kind, unknown_kind};
+use jobs::{JobBrowser, JobCursor, JobGraph, JobPage, JobSearch};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,8 +18,6 @@ use serde::de::DeserializeOwned;
 use super::loaded::Route;
 use super::routes::{Parameter, QueryPairs, Refused, Routes, json_text, rejection, response};
 use super::{Role, Source, Visitor};
-use crate::jobs::{self, JobBrowser, JobCursor, JobGraph, JobPage, JobSearch};
-use crate::resources::{find_kind, unknown_kind};
 pub use crate::service::Search;
 use crate::service::{ControlPlane, SlowCommands};
 

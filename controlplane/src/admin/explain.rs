@@ -194,7 +194,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::resources::Key;
+    use documents::resources::Key;
 
     #[test]
     fn the_policies_of_a_backends_sidecars_are_named() {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use documents::resources::{JOB, job_name};
+use jobs::JobQueries;
 use tokio::runtime::Handle;
 
 use crate::api::{Action, Fault, Written};
-use crate::jobs::JobQueries;
-use crate::resources::{JOB, job_name};
 use crate::service::ControlPlane;
 
 /// Maximum number of jobs of one request that are checked.

@@ -8,15 +8,15 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use jobs::{
+    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService, OutputPart,
+    PoolList, RunFilter, RunId, RunList, WorkerList,
+};
 use serde::{Deserialize, Serialize};
 
 use super::routes::Routes;
 use super::{Role, Visitor};
 use crate::api::AdminToken;
-use crate::jobs::{
-    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService, OutputPart,
-    PoolList, RunFilter, RunId, RunList, WorkerList,
-};
 use crate::service::ControlPlane;
 
 const JOBS: &str = "/api/v1/jobs";
@@ -114,7 +114,7 @@ fn page_size(limit: Option<usize>, min: usize) -> Result<usize, JobError> {
 }
 
 fn is_run_state(word: &str) -> bool {
-    let endings = crate::jobs::Ending::ALL.map(|ending| format!("{ending:?}"));
+    let endings = jobs::Ending::ALL.map(|ending| format!("{ending:?}"));
     let mut states =
         ["Waiting", "Running", "Ending"].into_iter().chain(endings.iter().map(String::as_str));
     states.any(|state| state.eq_ignore_ascii_case(word))

@@ -10,12 +10,12 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use documents::resources::listed::masked;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Source;
-use crate::resources::listed::masked;
 use crate::service::LoadedDocuments;
 use crate::table::table;
 

@@ -40,8 +40,7 @@ pub use access::{Access, Role};
 use auth::{Remote, Visitor};
 pub use jobs::router as jobs_router;
 use loaded::RouteList;
-pub use secure::TlsSource;
-pub(crate) use secure::serve as serve_tls;
+pub use secure::{TlsSource, serve as serve_tls};
 
 use crate::service::{ControlPlane, LoadedDocuments};
 

@@ -10,6 +10,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
+use documents::configuration::Writer;
+use documents::configuration::plan::PlanError;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::{JsonSchema, Schema};
 use serde::Serialize;
@@ -18,8 +20,6 @@ use serde_json::{Map, Value, json};
 
 use crate::admin::{Role, Visitor};
 use crate::api::Rejection;
-use crate::configuration::Writer;
-use crate::configuration::plan::PlanError;
 use crate::service::{ControlPlane, WriteError};
 
 /// The query parameters of a request.

@@ -31,7 +31,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub type TlsSource = Arc<dyn Fn() -> Option<Arc<ServerConfig>> + Send + Sync>;
 
 /// Serves `router` for as long as the runtime lives.
-pub(crate) async fn serve(listener: TcpListener, tls: TlsSource, router: Router) {
+pub async fn serve(listener: TcpListener, tls: TlsSource, router: Router) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::{Method, Request, StatusCode};
+use net::http_client::{Connection, HttpError, tls_builder};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -18,7 +19,6 @@ use serde::de::DeserializeOwned;
 
 use super::{Rejection, Status};
 use crate::api::{USER_HEADER, read_token};
-use crate::http_client::{Connection, HttpError, tls_builder};
 
 /// Response timeout. Generous, because the node may be compiling a large configuration.
 const TIMEOUT: Duration = Duration::from_secs(60);

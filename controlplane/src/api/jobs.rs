@@ -1,7 +1,8 @@
 //! Client calls of the jobs API.
 
+use jobs::{JobList, JobRequest, JobResponse};
+
 use crate::api::{CallError, Client};
-use crate::jobs::{JobList, JobRequest, JobResponse};
 
 /// The reason that a job request has failed.
 #[derive(Debug, thiserror::Error)]

@@ -19,11 +19,11 @@ pub use crate::cluster::{
 };
 pub use crate::cluster::{Management, NodeStatus, POLL_INTERVAL};
 
+use documents::resources::{Diagnostic, Key, SourceLocation, SourceText};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use crate::configuration::AuditEntry;
-use crate::resources::{Diagnostic, Key, SourceLocation, SourceText};
+pub use documents::configuration::AuditEntry;
 
 /// The header in which the command line names its user, for the audit log.
 pub(crate) const USER_HEADER: &str = "x-corelane-user";

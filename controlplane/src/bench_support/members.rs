@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use documents::light_member::MemberName;
+use net::light::{Backoff, LightClient, LightJoin, calls};
 use tokio::runtime::Runtime;
 
-use crate::light::{Backoff, LightClient, LightJoin, MemberName, calls};
 use crate::mesh::{AppProtocol, Instance, POLL_TIME, Poll, Requested, Update, View};
 
 /// Counters of the simulated sidecars.

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use net::acme::{AcmeChange, AcmeState};
 use raft::NodeId;
 
 use super::Cluster;
 use super::features::{Feature, FeatureError};
 use super::machine::Command;
 use super::member::{ACME_VERSION, SHORT};
-use crate::acme::{AcmeChange, AcmeState};
 
 const FEATURE: Feature = Feature { name: "--acme", level: 3 };
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use documents::light_member::MemberName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::light::MemberName;
 use crate::mesh::{MAX_CALLEES, POLL_TIME, Traffic, TrafficByCallee};
 
 /// Maximum number of edges in one response. The busiest ones are kept.
@@ -21,7 +21,7 @@ const MAX_AGE: Duration = POLL_TIME.saturating_mul(2);
 
 /// The requests from one service to another one, as rates per second.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Edge {
+pub struct Edge {
     /// `namespace/name` of the caller; `corelane/gateway` for the routes of the nodes.
     pub(crate) source: String,
     /// `namespace/name` of the callee.
@@ -65,7 +65,7 @@ impl Edge {
 
 /// The latest report of each sidecar.
 #[derive(Debug, Default)]
-pub(crate) struct TrafficReports {
+pub struct TrafficReports {
     reports: HashMap<(MemberName, u64), (Instant, TrafficByCallee)>,
     /// Total number of callees in `reports`.
     stored: usize,
@@ -74,12 +74,7 @@ pub(crate) struct TrafficReports {
 
 impl TrafficReports {
     /// Replaces the report of an instance. A report that is invalid or does not fit is dropped.
-    pub(crate) fn record(
-        &mut self,
-        instance: (MemberName, u64),
-        rates: TrafficByCallee,
-        now: Instant,
-    ) {
+    pub fn record(&mut self, instance: (MemberName, u64), rates: TrafficByCallee, now: Instant) {
         if self.last_sweep.is_none_or(|at| now.duration_since(at) > MAX_AGE) {
             self.reports.retain(|_, (at, _)| now.duration_since(*at) <= MAX_AGE);
             self.stored = self.reports.values().map(|(_, rates)| rates.len()).sum();
@@ -95,7 +90,8 @@ impl TrafficReports {
         }
     }
 
-    pub(crate) fn edges(&self, now: Instant) -> Vec<Edge> {
+    /// Merges the recent reports into the edges of the service graph.
+    pub fn edges(&self, now: Instant) -> Vec<Edge> {
         let fresh = self.reports.iter().filter(|(_, (at, _))| now.duration_since(*at) <= MAX_AGE);
         Edge::merge(fresh.flat_map(|((caller, _), (_, rates))| Edge::all_from(caller, rates)))
     }

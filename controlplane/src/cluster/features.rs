@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use documents::configuration::{ConfigState, DocumentChange};
+use documents::resources::{JOB, has_identity_fields};
 use futures_util::future::join_all;
 use raft::NodeId;
 use serde_json::Value;
@@ -17,8 +19,6 @@ use super::machine::Command;
 use super::member::{FEATURE_LEVEL, Member, PING, SHORT, lock};
 use super::member_reports::named;
 use super::{Cluster, ClusterError};
-use crate::configuration::{ConfigState, DocumentChange};
-use crate::resources::{JOB, has_identity_fields};
 
 /// The feature level (compatibility version) of this release. Each release with new features raises
 /// it by one. Releases that predate feature levels count as 0.
@@ -172,7 +172,7 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
 
 /// Whether a document of this kind uses a feature that nodes with feature level (compatibility
 /// version) `level` do not support.
-pub(crate) fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
+pub fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
     DOCUMENT_FEATURES
         .iter()
         .any(|it| it.kind == kind && it.feature.level > level && (it.is_used)(document))

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use base::file::{FileHeader, FileKind};
 use serde::{Deserialize, Serialize};
 
+use atomic_file::stored_file::{self, FileError};
 use raft::peer::{Authority, Identity};
-use raft::stored_file::{self, FileError};
 
 const DIR: &str = "cluster";
 const NODE: &str = "node";

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use jobs::JobHealth;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::member::lock;
 use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats};
 use super::{ByNode, Cluster};
-use crate::jobs::JobHealth;
 use crate::mesh::Traffic;
 
 /// RPC numbers, which are part of the protocol between nodes.

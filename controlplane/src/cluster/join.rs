@@ -7,6 +7,8 @@ use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
+use documents::configuration::{AuditEntry, Writer};
+use net::light::LightJoin;
 use raft::now_ms;
 use raft::peer::{
     Caller, Fingerprint, Identity, JoinToken, NodeKey, SharedSecret, call_before_joining,
@@ -19,8 +21,6 @@ use super::advertised;
 use super::files::{Files, Saved};
 use super::machine::{Command, Response};
 use super::member::{JOIN, Member, lock};
-use crate::configuration::{AuditEntry, Writer};
-use crate::light::LightJoin;
 
 /// How long the cluster may take to admit a node.
 const TIMEOUT: Duration = Duration::from_secs(10);

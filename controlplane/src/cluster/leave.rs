@@ -4,13 +4,13 @@
 use std::io;
 use std::path::Path;
 
+use documents::configuration::ConfigState;
+use jobs::export_standalone_jobs;
 use raft::replay;
 
 use super::files::{self, Files};
 use super::machine::ConfigMachine;
 use super::{CONFIG_DIR, JOBS_DIR, random};
-use crate::configuration::ConfigState;
-use crate::jobs::export_standalone_jobs;
 
 /// Reads the newest configuration from a member's Raft log. Its last change may not have been
 /// acknowledged.

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::replica_map::{Proposal, ReplicaMap, ReplicaSet};
+use documents::configuration::{
+    AuditEntry, Change, ConfigState, LoadedConfiguration, Secret, Stale,
+};
+use net::acme::{AcmeChange, AcmeState};
 use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::light::{MeshCommand, MeshState};
-use crate::acme::{AcmeChange, AcmeState};
-use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Secret, Stale};
 use crate::placement;
 
 /// A Raft command, encoded as JSON.
@@ -226,9 +228,9 @@ impl StateMachine for ConfigMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::DocumentChange;
-    use crate::resources::Key;
-    use raft::stored_file::{PreparedFile, prepare};
+    use atomic_file::stored_file::{PreparedFile, prepare};
+    use documents::configuration::DocumentChange;
+    use documents::resources::Key;
 
     fn change(base: u64, name: &str) -> Change {
         let key =
@@ -247,8 +249,7 @@ mod tests {
         let mut configuration = ConfigState::default();
         configuration.write(change(0, "a")).expect("the next");
         let served = configuration.clone();
-        let file =
-            std::env::temp_dir().join(format!("corelane-served-{}", crate::runtime::random()));
+        let file = std::env::temp_dir().join(format!("corelane-served-{}", net::runtime::random()));
         let stored = prepare(&file, "configuration", &served).and_then(PreparedFile::commit);
         stored.expect("written");
         configuration.record(AuditEntry { what: "later".into(), ..AuditEntry::default() });

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::instance_guard::{InstanceGuard, Verdict};
 use raft::{GroupStatus, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -12,7 +13,6 @@ use tokio::sync::watch;
 use super::AUTOMATIC_VOTERS;
 use super::NodeStatus;
 use super::detector::Detector;
-use crate::instance_guard::{InstanceGuard, Verdict};
 
 /// Interval of status reports while nothing changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ mod detector;
 mod discovery;
 mod edges;
 mod failover;
-pub(crate) mod features;
+pub mod features;
 mod files;
 pub(crate) mod health;
 mod job_features;
@@ -48,20 +48,20 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base::replica_map::ReplicaSet;
+use documents::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Secret};
+use jobs::{JobService, Membership, WorkerGateway};
+use net::peer_services::{CONFIG, JOBS, NODES};
+use net::runtime::{random, start_runtime};
 use raft::peer::{Authority, Endpoint, Identity, NodeKey, Services, serve};
 use raft::{Group, NodeId, Settings};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::configuration::{AuditEntry, Change, ConfigState, LoadedConfiguration, Secret};
-use crate::jobs::{JobService, Membership, WorkerGateway};
-use crate::peer_services::{CONFIG, JOBS, NODES};
-use crate::runtime::{random, start_runtime};
 pub(crate) use address::own_address;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress, RedisPort};
 pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
-pub(crate) use edges::{Edge, TrafficReports};
+pub use edges::{Edge, TrafficReports};
 pub(crate) use files::{Files, Saved};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
@@ -79,9 +79,12 @@ pub(crate) use peer_port::advertised;
 pub use purge::{PurgeFailure, PurgeRequest};
 pub use renewing_programs::POLL_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
-pub(crate) use stats::{ByNode, NodeStats, SlowCommand, StatsSource, gateway_edges};
-pub(crate) use workload::authorities as authorities_pem;
-pub use workload::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
+pub use stats::ByNode;
+pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
+pub use workload::{
+    AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
+    authorities as authorities_pem,
+};
 
 /// Number of nodes that become voters automatically. Three tolerate one failure; more need
 /// `cluster promote`.

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 
-use crate::resources::is_server_name;
+use documents::resources::is_server_name;
 
 /// The loopback address to which Debian maps a machine's own host name. Other machines resolve that
 /// name to a real address.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use base::tap::{TapBatch, TapPoll};
+use documents::light_member::MemberName;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,6 @@ pub use super::health::{
 };
 pub use super::keys::{KeyEntry, KeyPage, KeySearch, KeyValue, ShardStalled};
 use super::member::{Member, lock};
-use crate::light::MemberName;
 use crate::mesh::{TapHub, TrafficByCallee};
 
 /// RPC number of the statistics call, which is part of the protocol between nodes.
@@ -217,7 +217,7 @@ impl Member {
 
 /// One value per node, keyed by its name in the cluster's status; `None` for a node that does not
 /// respond.
-pub(crate) type ByNode<T> = BTreeMap<String, Option<T>>;
+pub type ByNode<T> = BTreeMap<String, Option<T>>;
 
 impl Cluster {
     pub(super) fn collect<T: DeserializeOwned>(

@@ -3,11 +3,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use documents::resources::is_server_name;
 use raft::peer::{ANY_NODE, Authority, NodeKey, SPIFFE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::resources::is_server_name;
 
 /// Maximum length of a SPIFFE ID, in bytes.
 const MAX_LEN: usize = 2_048;
@@ -80,7 +79,7 @@ impl CertificateRequest {
     ///
     /// # Errors
     /// If the name, a DNS name or the public key is invalid.
-    pub(crate) fn sign(
+    pub fn sign(
         &self,
         authority: &Authority,
         trusted: &[Vec<u8>],
@@ -105,7 +104,7 @@ impl CertificateRequest {
 }
 
 /// Encodes DER certificates as a PEM bundle.
-pub(crate) fn authorities(trusted: &[Vec<u8>]) -> String {
+pub fn authorities(trusted: &[Vec<u8>]) -> String {
     trusted.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
 }
 

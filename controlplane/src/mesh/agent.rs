@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atomic_file::stored_file::{self, PreparedFile};
 use base::tap::TapPoll;
+use net::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
+use net::runtime::start_runtime;
 use raft::peer::NodeKey;
-use raft::stored_file::{self, PreparedFile};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -19,8 +21,6 @@ use super::{
     Credentials, Instance, POLL_TIME, Poll, Requested, SidecarSpec, SidecarStatus, Snapshot,
     TrafficWindow, Update, Version, View, admin, dns, taps,
 };
-use crate::light::{Backoff, Enrolment, LightClient, LightError, LightJoin, RoleToken, calls};
-use crate::runtime::start_runtime;
 
 /// Name of the file in `--data-dir` in which a sidecar saves its mesh configuration and
 /// certificate.

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use credentials::{Credentials, HTPASSWD};
+use documents::resources::model::Id;
+use documents::resources::{Key, has_identity_fields};
 use serde_json::{Map, Value, json};
 
 use super::ViewDocument;
-use crate::resources::model::Id;
-use crate::resources::{Key, has_identity_fields};
 
 /// The annotation that holds the actual policy inside a deny-all AccessPolicy, which older sidecars
 /// enforce instead.
@@ -27,7 +27,7 @@ struct SecretUse {
 }
 
 /// Prepares the policies of one Service for its sidecars, and adds the hashes of their Secrets.
-pub(crate) fn for_sidecars(
+pub fn for_sidecars(
     policies: impl IntoIterator<Item = ViewDocument>,
     find_secret: impl Fn(&Id) -> Option<Arc<Credentials>>,
 ) -> Vec<ViewDocument> {
@@ -59,7 +59,7 @@ pub(crate) fn for_sidecars(
 }
 
 /// The name of the deny-all AccessPolicy that stands in for a policy of another kind.
-pub(crate) fn stand_in_name(kind: &str, name: &str) -> String {
+pub fn stand_in_name(kind: &str, name: &str) -> String {
     let digest = rapidhash::v3::rapidhash_v3(name.as_bytes()) as u32;
     let start = name[..name.len().min(200)].trim_end_matches(['.', '-']);
     format!("{}.{start}.{digest:08x}", kind.to_ascii_lowercase())

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use documents::light_member::MemberName;
+
 use super::{ServiceView, View};
-use crate::light::MemberName;
 
 /// One port of a service in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq)]

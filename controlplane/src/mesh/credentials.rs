@@ -39,11 +39,13 @@ impl std::fmt::Debug for Credentials {
 /// A node's response to a certificate request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Signed {
-    pub(crate) certificate: String,
+pub struct Signed {
+    /// The signed certificate, in PEM.
+    pub certificate: String,
     /// The trusted CAs, with the signer first.
-    pub(crate) authorities: String,
-    pub(crate) until_ms: u64,
+    pub authorities: String,
+    /// When the certificate expires, in Unix milliseconds.
+    pub until_ms: u64,
 }
 
 fn first_certificate(pem: &str) -> &str {

@@ -4,15 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use documents::light_member::MemberName;
 use hickory_resolver::proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_resolver::proto::rr::{RData, Record, RecordType};
+use net::dns::ResolvConf;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::{Snapshot, View};
-use crate::dns::ResolvConf;
-use crate::light::MemberName;
 
 const TTL_SECONDS: u32 = 30;
 const MAX_MESSAGE_BYTES: usize = 4_096;

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use documents::compile::credentials_in;
+use documents::configuration::DocumentChange;
+use documents::light_member::MemberName;
+use documents::resources::model::Id;
+use documents::resources::{DocumentSet, Documents, Key};
+use net::light::RoleToken;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{AppProtocol, ViewDocument, for_sidecars};
-use crate::compile::credentials_in;
-use crate::configuration::DocumentChange;
-use crate::light::{MemberName, RoleToken};
-use crate::resources::model::Id;
-use crate::resources::{DocumentSet, Documents, Key};
 
 const ROUTE_KINDS: [&str; 3] = ["HTTPRoute", "GRPCRoute", "TCPRoute"];
 const OTHER_KINDS: [&str; 10] = [
@@ -81,7 +82,7 @@ pub(crate) struct DocumentIndex {
 
 /// Builds the ProxySettings document for sidecars. It has only `maxHeadSize`, the one setting that
 /// applies to them.
-pub(crate) fn head_limit_document(size: &Value) -> ViewDocument {
+pub fn head_limit_document(size: &Value) -> ViewDocument {
     let (kind, name) = ("ProxySettings", "default");
     let document = json!({
         "apiVersion": "corelane.dev/v1",

@@ -4,13 +4,13 @@
 use std::net::Ipv4Addr;
 
 use base::time::Nanos;
+use documents::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
 use routing::config::access::Access;
 use routing::config::input::{Backend, HealthCheck, Rule};
 
 use super::plan::{id_of, policy_of};
 use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, LocalPort, Plan, PortKey, SidecarSpec, View};
-use crate::resources::model::{LOCAL_WORKLOAD, Model, ServiceRef};
 
 /// The name of the inbound route. The backend of a port is `inbound:PORT`.
 pub const INBOUND: &str = "inbound";

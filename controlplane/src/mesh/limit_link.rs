@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use net::light::{LightClient, LightError, calls};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-
-use crate::light::{LightClient, LightError, calls};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -28,12 +28,12 @@ mod view;
 
 pub use admin::SidecarStatus;
 pub use agent::{Agent, AgentEvent};
-pub(crate) use auth_documents::{for_sidecars, stand_in_name};
+pub use auth_documents::{for_sidecars, stand_in_name};
 pub use backends::MeshBackend;
-pub(crate) use credentials::Signed;
-pub use credentials::{Credentials, Snapshot};
+pub use credentials::{Credentials, Signed, Snapshot};
 pub use dns::name_servers;
-pub(crate) use documents::{DocumentIndex, RemoteSpec, head_limit_document, service_document};
+pub use documents::head_limit_document;
+pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};
 pub use inbound::INBOUND;
 pub use limit_link::{LimitCall, LimitLink};
 pub use placement::{Affinities, Locality, Placement};

@@ -9,18 +9,18 @@
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use documents::compile::{
+    AuthSources, Extensions, backend, credentials_in, lay_out_rule, resolve_extensions,
+};
+use documents::light_member::MemberName;
+use documents::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
+use documents::resources::{Documents, ReadOnce};
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Rule};
 
 use super::auth_documents::unwrap;
 use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, SidecarSpec, View, ViewDocument};
-use crate::compile::{
-    AuthSources, Extensions, backend, credentials_in, lay_out_rule, resolve_extensions,
-};
-use crate::light::MemberName;
-use crate::resources::model::{BackendRef, Id, Model, Service, ServiceRef, TrafficPolicy};
-use crate::resources::{Documents, ReadOnce};
 
 /// The purpose of a listener in a sidecar's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

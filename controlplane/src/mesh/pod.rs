@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use documents::light_member::MemberName;
+use documents::resources::model::{Id, Model, ServicePort, ServiceRef};
 use routing::config::filters::{Filter, Filters, HeaderChange};
 use routing::config::input::{Backend, Match, Path, Protocol, Rule};
 use routing::config::route_path;
@@ -16,8 +18,6 @@ use super::inbound::in_domain;
 use super::plan::{id_of, placeholder, policy_of};
 use super::protocol::protocol_of;
 use super::{AppProtocol, INBOUND, Plan, PortKey, PortRanges};
-use crate::light::MemberName;
-use crate::resources::model::{Id, Model, ServicePort, ServiceRef};
 
 /// The ports of a sidecar's own pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

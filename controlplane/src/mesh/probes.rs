@@ -13,11 +13,10 @@ use axum::extract::{ConnectInfo, Path, State};
 use axum::serve::IncomingStream;
 use hyper::header::{HOST, LOCATION};
 use hyper::{HeaderMap, Request, StatusCode, Uri};
+use net::http_client::{Connection, HttpError};
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-
-use crate::http_client::{Connection, HttpError};
 
 /// The environment variable with the [`ProbeTable`] of a sidecar, in JSON.
 pub const PROBES_VARIABLE: &str = "CORELANE_PROBES";
@@ -156,7 +155,7 @@ mod tests {
     use rustls::RootCertStore;
 
     use super::*;
-    use crate::http_client::tls_builder;
+    use net::http_client::tls_builder;
 
     #[test]
     fn a_probe_has_the_outcome_that_the_kubelet_would_get() {

@@ -3,8 +3,9 @@
 //! They must agree: a server sidecar that relayed a client's pooled HTTP connections as plain TCP
 //! would pass on forged identity headers, and apply its policies only once per connection.
 
+use documents::resources::model::ServicePort;
+
 use super::{AppProtocol, Instance};
-use crate::resources::model::ServicePort;
 
 /// The protocols that the `--port` flags of instances declare for a port.
 pub(super) fn declared_protocols(
@@ -38,7 +39,7 @@ mod tests {
     use super::AppProtocol::{Grpc, Http, Tcp};
     use super::*;
     use crate::mesh::{LocalPort, Plan, ServiceView, SidecarSpec, View, ViewDocument};
-    use crate::resources::Key;
+    use documents::resources::Key;
 
     /// Builds the proxy configuration of a sidecar of `api` that calls its own Service, which has
     /// one other instance.

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use documents::light_member::MemberName;
+
 use super::{AppProtocol, Requested};
-use crate::light::MemberName;
 
 /// A port of the sidecar's program: `--port [SERVICE_PORT:]PORT[/http|/grpc]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

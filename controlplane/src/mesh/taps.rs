@@ -68,7 +68,7 @@ impl TapHub {
 
     /// Starts or renews a tap (a live request trace), and returns the events that this node's
     /// sidecars have sent for it since the last poll.
-    pub(crate) fn poll(&self, poll: &TapPoll) -> Result<TapBatch, TapError> {
+    pub fn poll(&self, poll: &TapPoll) -> Result<TapBatch, TapError> {
         let (mut sessions, rate) = (self.sessions(), f64::from(poll.max_rate()));
         let (batch, tokens) = match sessions.remove(&poll.id) {
             Some(it) => {
@@ -100,7 +100,7 @@ impl TapHub {
     }
 
     /// The active taps (live request traces), for which sidecars must capture events.
-    pub(crate) fn for_sidecars(&self) -> Vec<TapPoll> {
+    pub fn for_sidecars(&self) -> Vec<TapPoll> {
         let sessions = self.sessions();
         let polls = sessions.values().map(|session| &session.poll);
         polls.filter(|poll| poll.filter.includes(base::tap::TapProtocol::Http)).cloned().collect()
@@ -108,7 +108,7 @@ impl TapHub {
 
     /// Buffers the request events that a sidecar has captured, until the client of each tap (live
     /// request trace) polls again. `source` names the sidecar.
-    pub(crate) fn deliver(&self, source: impl Fn() -> String, mut events: SidecarEvents) {
+    pub fn deliver(&self, source: impl Fn() -> String, mut events: SidecarEvents) {
         // A faulty sidecar may not have done so.
         fit_into_poll(&mut events);
         let mut sessions = self.sessions();
@@ -122,7 +122,7 @@ impl TapHub {
 
     /// Resolves when a sidecar's long poll that began at `start` must be answered: at its timeout,
     /// or as soon as a new tap (live request trace) starts.
-    pub(crate) async fn poll_timeout(&self, start: tokio::time::Instant) {
+    pub async fn poll_timeout(&self, start: tokio::time::Instant) {
         let started = self.started.notified();
         let hold = if self.for_sidecars().is_empty() { POLL_TIME } else { TAPPED_POLL_TIME };
         let _ = tokio::time::timeout_at(start + hold, started).await;

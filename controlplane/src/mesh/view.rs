@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use documents::light_member::MemberName;
+use documents::resources::Key;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Peers, Placement, PodView};
-use crate::light::MemberName;
-use crate::resources::Key;
 
 /// How long a node holds a poll while nothing changes.
 pub const POLL_TIME: Duration = Duration::from_secs(3);

@@ -9,10 +9,10 @@ mod status;
 mod topology;
 
 use base::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
+use documents::configuration::{Change, ConfigState, DocumentChange};
+use documents::resources::Key;
 use serde_json::Value;
 
-use crate::configuration::{Change, ConfigState, DocumentChange};
-use crate::resources::Key;
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};
@@ -45,7 +45,7 @@ pub(crate) fn changed_spec(state: &ConfigState, changes: &[DocumentChange]) -> O
 pub(crate) fn changed_maxmemory(state: &ConfigState, changes: &[DocumentChange]) -> Option<u64> {
     let parse = |text: &str| {
         let limit = &serde_json::from_str::<Value>(text).ok()?["spec"]["maxmemory"];
-        limit.as_u64().or_else(|| crate::resources::formats::bytes(limit.as_str()?))
+        limit.as_u64().or_else(|| documents::resources::formats::bytes(limit.as_str()?))
     };
     let new = parse(changes.iter().find(|change| change.key.kind == KIND)?.text.as_ref()?)?;
     (Some(new) != state.documents().get(&key()).and_then(|old| parse(&old.text))).then_some(new)
@@ -113,7 +113,7 @@ fn with_keyspace(
 ) -> Option<ConfigState> {
     let change = Change {
         base: state.revision(),
-        id: crate::runtime::random(),
+        id: net::runtime::random(),
         at_ms,
         by: String::new(),
         from: String::new(),

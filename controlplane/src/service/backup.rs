@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft::stored_file::{self, FileError};
+use atomic_file::stored_file::{self, FileError};
+use documents::configuration::plan::{PlanError, plan_documents};
+use documents::configuration::{AuditEntry, ConfigState, Writer};
+use documents::resources::Key;
+use documents::schedule::JobName;
+use jobs::JobError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
-use crate::configuration::plan::{PlanError, plan_documents};
-use crate::configuration::{AuditEntry, ConfigState, Writer};
-use crate::jobs::JobError;
 use crate::placement::{
     REPLICATION_DROPPED, fit_spec, spec_of, with_replication, without_replication,
 };
-use crate::resources::Key;
-use crate::schedule::JobName;
 
 /// The file kind in the header line.
 const KIND: &str = "backup";

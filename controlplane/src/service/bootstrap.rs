@@ -5,10 +5,11 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use documents::configuration::Writer;
+
 use super::{ControlPlane, WriteError};
 use crate::api::ApplyRequest;
 use crate::cluster::{Discovered, Discovery};
-use crate::configuration::Writer;
 
 /// The author of the first revision.
 const AUTHOR: &str = "--initial-config";

@@ -2,6 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use documents::configuration::Revision;
+use documents::resources::listed::{mask_change, mask_document};
+use documents::resources::{JOB, Key, Stored, split_name};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -9,9 +12,6 @@ use serde_json::Value;
 use super::ControlPlane;
 use super::views::action;
 use crate::api::Outcome;
-use crate::configuration::Revision;
-use crate::resources::listed::{mask_change, mask_document};
-use crate::resources::{JOB, Key, Stored, split_name};
 
 /// Maximum number of changes that the list of revisions names for each revision.
 const LISTED_CHANGES: usize = 5;

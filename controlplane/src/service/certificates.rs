@@ -1,8 +1,9 @@
 //! Certificates for workloads, from the cluster's authority.
 
+use documents::configuration::Writer;
+
 use super::{ControlPlane, WriteError};
 use crate::cluster::{AuthorityList, CertificateRequest, Cluster, IssuedCertificate};
-use crate::configuration::Writer;
 
 impl ControlPlane {
     /// Signs a certificate for a workload.

@@ -4,12 +4,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-use raft::stored_file::{self, FileError, PreparedFile};
+use atomic_file::stored_file::{self, FileError, PreparedFile};
+use documents::configuration::ConfigState;
 
 use crate::api::AdminToken;
 use crate::cluster::{forget_cluster, keep_jobs, newest_in_log};
-use crate::configuration::ConfigState;
-use crate::jobs;
 
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jobs::JobService;
 use raft::Group;
 
 use super::ControlPlane;
 use crate::api::SchedulerStatus;
 use crate::cluster::Cluster;
-use crate::jobs::JobService;
 
 /// Time without a working leader after which a group counts as having no quorum. An election takes less.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);

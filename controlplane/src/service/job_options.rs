@@ -1,8 +1,9 @@
 //! Rejects job requests that some cluster members' releases do not support.
 
+use jobs::JobError;
+
 use super::ControlPlane;
 use crate::cluster::features::{FeatureError, JOB_OPTIONS, JOB_PIPELINES};
-use crate::jobs::JobError;
 
 impl ControlPlane {
     /// Raises the cluster's minimum feature level (compatibility version) for a job request that

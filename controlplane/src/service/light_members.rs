@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use documents::configuration::Writer;
+
 use super::{ControlPlane, WriteError};
 use crate::api::Invitation;
 use crate::cluster::{
     Cluster, ExportRequest, InstanceList, RevokeRequest, RoleError, RoleTokenRequest,
 };
-use crate::configuration::Writer;
 
 impl From<RoleError> for WriteError {
     fn from(error: RoleError) -> Self {

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::configuration::ConfigState;
+use documents::ListedDocument;
+use documents::configuration::ConfigState;
+
 use crate::mesh::ViewDocument;
-use crate::resources::listed::ListedDocument;
 
 /// The documents of the active configuration.
 #[derive(Clone, Debug, Default)]

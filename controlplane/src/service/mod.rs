@@ -34,21 +34,21 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{fmt, io};
 
 use base::replica_map::ReplicaSet;
+use documents::Compiler;
+use documents::configuration::plan::{
+    Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback,
+};
+use documents::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Secret, Writer};
+use documents::resources::JOB;
+use jobs::JobService;
+use net::runtime::random;
 use raft::now_ms;
 use tokio::sync::watch;
 
 use crate::api::{Action, ApplyRequest, DeleteRequest, Fault, Outcome, RollbackRequest, Written};
 use crate::cluster::features::{self, FeatureError};
 use crate::cluster::{Cluster, ClusterError, Files, Report};
-use crate::configuration::compiler::Compiler;
-use crate::configuration::plan::{
-    Plan, PlanError, plan_apply, plan_delete, plan_delete_all, plan_rollback,
-};
-use crate::configuration::{AuditEntry, Change, ConfigState, DocumentChange, Secret, Writer};
-use crate::jobs::{self, JobService};
 use crate::placement;
-use crate::resources::JOB;
-use crate::runtime::random;
 pub use acme::{AcmeNames, ServeState};
 pub use backup::Backup;
 pub use browse::Search;
@@ -58,7 +58,7 @@ pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
 pub(crate) use problems::KINDS as PROBLEM_KINDS;
 pub use purge::PurgeReport;
-pub(crate) use stats::ServiceGraph;
+pub use stats::ServiceGraph;
 pub(crate) use stats::SlowCommands;
 pub use tap::TapReport;
 
@@ -460,8 +460,8 @@ mod tests {
     use super::*;
     use crate::api::AdminToken;
     use crate::cluster::Saved;
-    use crate::jobs::{Offer, ServiceOptions};
-    use crate::resources::SourceText;
+    use documents::resources::SourceText;
+    use jobs::{Offer, ServiceOptions};
     use raft::peer::Identity;
 
     /// A data path that serves nothing.

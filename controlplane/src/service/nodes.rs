@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atomic_file::stored_file::PreparedFile;
+use documents::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
+use documents::resources::SourceText;
 use raft::now_ms;
-use raft::stored_file::PreparedFile;
 
 use super::{ControlPlane, WriteError, config_store, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
@@ -16,8 +18,6 @@ use crate::cluster::{
     self, Cluster, Discovered, Discovery, Files, Join, Management, OwnState, PeerPort, Report,
     Start,
 };
-use crate::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
-use crate::resources::SourceText;
 
 /// The default peer address, used without `--peer`. All traffic on it is authenticated, so it may
 /// be open to the network.

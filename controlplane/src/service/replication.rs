@@ -1,12 +1,12 @@
 //! Checks and warnings for changes of `spec.cluster`.
 
 use base::replica_map::{Acknowledge, ClusterSpec};
+use documents::configuration::plan::PlanError;
+use documents::configuration::{ConfigState, DocumentChange};
 
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
 use crate::cluster::ReplicationPlan;
-use crate::configuration::plan::PlanError;
-use crate::configuration::{ConfigState, DocumentChange};
 use crate::placement::{self, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {

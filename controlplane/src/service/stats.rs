@@ -42,7 +42,7 @@ pub(crate) struct EdgeList {
 }
 
 /// The services of a mesh whose sidecars do not belong to a cluster of nodes. The methods may block.
-pub(crate) trait ServiceGraph: Send + Sync {
+pub trait ServiceGraph: Send + Sync {
     /// The edges that each replica of the control plane knows.
     fn edges(&self) -> ByNode<Vec<Edge>>;
     /// The instances with a sidecar that get requests.
@@ -53,7 +53,7 @@ pub(crate) trait ServiceGraph: Send + Sync {
 
 impl ControlPlane {
     /// Sets the source of edges and instances. Only the first call has an effect.
-    pub(crate) fn set_service_graph(&self, graph: Box<dyn ServiceGraph>) {
+    pub fn set_service_graph(&self, graph: Box<dyn ServiceGraph>) {
         let _ = self.service_graph.set(graph);
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::tap::{TapBatch, TapEvent, TapPoll};
+use documents::configuration::Writer;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,6 @@ use super::ControlPlane;
 use super::stats::SINGLE_NODE;
 use crate::cluster::StatsSource;
 use crate::cluster::tap::poll_node;
-use crate::configuration::Writer;
 use crate::mesh::TapError;
 
 /// Response of `POST /api/v1/tap`.

@@ -3,6 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use documents::configuration::{ConfigState, DocumentAfter, DocumentChange, Revision};
+use documents::resources::listed::{mask_change, mask_document};
+use documents::resources::{Key, Stored};
 use serde_json::{Value, json};
 
 use super::ControlPlane;
@@ -11,9 +14,6 @@ use crate::api::{
     NodeStatus, Outcome, Status,
 };
 use crate::cluster::Cluster;
-use crate::configuration::{ConfigState, DocumentAfter, DocumentChange, Revision};
-use crate::resources::listed::{mask_change, mask_document};
-use crate::resources::{Key, Stored};
 
 impl ControlPlane {
     /// The documents whose key matches `wanted`, from this node's newest known revision.

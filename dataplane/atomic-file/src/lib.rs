@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+pub mod stored_file;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;

@@ -22,8 +22,8 @@ use controlplane::api::{
     Action, ApplyRequest, CallError, Client, DeleteRequest, DocumentList, Fault, History,
     RollbackRequest, Status, Written,
 };
-use controlplane::jobs::JobList;
-use controlplane::resources::{Diagnostic, Key, SourceMap, document_keys, find_kind, unknown_kind};
+use documents::resources::{Diagnostic, Key, SourceMap, document_keys, find_kind, unknown_kind};
+use jobs::JobList;
 
 use crate::node::config::load::described;
 use crate::stdout::print_text;
@@ -178,8 +178,7 @@ pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
 
 fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String> {
     let files = [&files.flagged[..], &files.files].concat();
-    let (files, warnings) =
-        controlplane::read_texts(&files).map_err(|faults| described(&faults))?;
+    let (files, warnings) = documents::read_texts(&files).map_err(|faults| described(&faults))?;
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let request = ApplyRequest { files, dry_run };
     let written = server.client()?.post("/api/v1/apply", &request);
@@ -299,8 +298,7 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
 }
 
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
-    let (texts, _) =
-        controlplane::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    let (texts, _) = documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
     let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());

@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
-use controlplane::light::{MemberName, Role, WorkerScope};
+use documents::light_member::{MemberName, Role, WorkerScope};
 
 use super::{Server, error_message, show};
 use crate::node::options::label;

@@ -1,7 +1,7 @@
 //! Calls of the jobs API whose errors are messages for the user.
 
+use ::jobs::{JobRequest, JobResponse};
 use controlplane::api::{Client, jobs};
-use controlplane::jobs::{JobRequest, JobResponse};
 use serde::de::DeserializeOwned;
 
 pub(super) fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use controlplane::api::Client;
-use controlplane::jobs::{
+use controlplane::table::table;
+use jiff::{SignedDuration, Timestamp};
+use jobs::{
     JobList, JobRequest, JobResponse, JobStatus, PoolList, Rerun, RunList, RunStatus, WorkerId,
     WorkerList,
 };
-use controlplane::table::table;
-use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
 use super::client;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use controlplane::api::Client;
-use controlplane::jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
+use jobs::{JobRequest, JobResponse, JobStatus, OutputPart, RunList, RunStatus};
 
 use super::commands::{jobs_of, runs_of};
 use super::streams::{self, report};

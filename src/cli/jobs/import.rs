@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use controlplane::jobs::{self, ImportOptions, ImportSource};
-use controlplane::schedule;
+use documents::schedule;
+use jobs::{ImportOptions, ImportSource};
 
 use crate::stdout::print_text;
 
@@ -31,7 +31,7 @@ fn crontabs(path: &Path) -> Vec<PathBuf> {
 
 pub(super) fn import(paths: &[PathBuf], users: bool, tz: Option<String>) -> Result<(), String> {
     let paths: Vec<PathBuf> = paths.iter().flat_map(|path| crontabs(path)).collect();
-    let (texts, warnings) = controlplane::read_texts(&paths)
+    let (texts, warnings) = documents::read_texts(&paths)
         .map_err(|faults| faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))?;
     warnings.iter().for_each(|warning| eprintln!("corelane: note: {warning}"));
     if let Some(zone) = &tz {

@@ -10,8 +10,8 @@ pub(crate) mod workers;
 
 use std::process::ExitCode;
 
-use controlplane::jobs::JobRequest;
-use controlplane::schedule::Variables;
+use documents::schedule::Variables;
+use jobs::JobRequest;
 
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;

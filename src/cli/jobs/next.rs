@@ -4,8 +4,8 @@
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 
-use controlplane::schedule;
-use controlplane::schedule::{Expression, ExpressionError, Job, Schedule};
+use documents::schedule;
+use documents::schedule::{Expression, ExpressionError, Job, Schedule};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 

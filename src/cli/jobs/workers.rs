@@ -1,7 +1,7 @@
 //! `corelane job cordon` and `drain`, and the commands that undo them.
 
 use clap::Args;
-use controlplane::jobs::{JobRequest, WorkerList};
+use jobs::{JobRequest, WorkerList};
 
 use super::client;
 use super::commands::{self, Server};

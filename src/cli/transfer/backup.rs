@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use controlplane::Backup;
 use controlplane::api::{Client, ServerAddress, Status, Written};
+use transfer::address::Address;
+use transfer::counts::keys as counted;
+use transfer::destination::Destination;
+use transfer::server::Server;
+use transfer::target::{OnExisting, Target};
+use transfer::{LeftOut, source, users};
 
-use super::address::{Address, TlsFiles};
+use super::address::{TlsFiles, parse_address};
 use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
-use super::destination::Destination;
-use super::server::Server;
-use super::target::{OnExisting, Target};
-use super::{LeftOut, export_to_file, source, users};
-use crate::counts::keys as counted;
+use super::export_to_file;
 use crate::stdout::print_text;
 
 /// How long a restore waits for the replica sets before it writes keys.
@@ -58,7 +60,7 @@ impl CacheAccess {
         let own_file = port.and_then(|port| port.password_file.as_deref()).filter(|_| is_here);
         let password_file = self.password_file.as_deref().or(own_file.map(Path::new));
         let tls = TlsFiles::trusting(self.cacert.clone());
-        let address = Address::parse(&text, password_file, &tls).map_err(|it| it.to_string())?;
+        let address = parse_address(&text, password_file, &tls).map_err(|it| it.to_string())?;
         match address.db {
             Some(_) => Err("--resp names a database, and --all covers all of them".into()),
             None => Ok(address),

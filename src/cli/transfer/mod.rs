@@ -1,28 +1,9 @@
 //! `corelane import` and `corelane export`: copy keys between servers and RDB files.
-//!
-//! An import uses only ordinary commands, so either side can be any Redis or Valkey.
-//!
-//! ```text
-//! redis://HOST:PORT --SCAN--+--> Target --> node
-//! FILE.rdb ------RdbReader--+                node --CL.EXPORT--> RdbWriter --> FILE.rdb
-//! ```
 
 mod address;
 pub(crate) mod backup;
 mod backup_dir;
-mod connection;
-mod destination;
-mod expiry_hold;
-mod follow;
-mod keys;
-mod psync;
-mod replay;
-mod server;
-mod source;
-mod target;
-mod users;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Seek};
 use std::os::unix::fs::OpenOptionsExt;
@@ -30,18 +11,17 @@ use std::path::Path;
 
 use atomic_file::AtomicFile;
 use clap::Args;
-use shards::rdb::{Entry, RdbWriter, Value};
+use shards::rdb::RdbWriter;
+use transfer::address::Address;
+use transfer::counts::keys as counted;
+use transfer::destination::Destination;
+use transfer::follow::report;
+use transfer::source::KeyspaceScan;
+use transfer::target::{OnExisting, SEVERAL_DATABASES, Target};
+use transfer::{LeftOut, STDIO_PATH, follow, server, source, users};
 
-use crate::counts::keys as counted;
 use crate::stdout::Stdout;
-use address::{Address, TlsFiles};
-use destination::Destination;
-use follow::report;
-use source::KeyspaceScan;
-use target::{OnExisting, SEVERAL_DATABASES, Target};
-
-/// The file name that stands for standard input or output.
-const STDIO_PATH: &str = "-";
+use address::{TlsFiles, parse_address};
 
 /// Credentials for the node's Redis port.
 #[derive(Debug, Args)]
@@ -56,7 +36,7 @@ pub(crate) struct Access {
 
 impl Access {
     fn node(&self, address: &str) -> Result<Address, String> {
-        Address::parse(address, self.password_file.as_deref(), &self.tls)
+        parse_address(address, self.password_file.as_deref(), &self.tls)
             .map_err(|error| error.to_string())
     }
 }
@@ -94,38 +74,6 @@ pub(crate) struct ExportOptions {
     from: String,
     #[command(flatten)]
     access: Access,
-}
-
-/// Data from the source that is not passed to the key sink: unsupported keys and function
-/// libraries.
-#[derive(Default)]
-struct LeftOut {
-    /// Counts of unsupported keys, by type.
-    keys: BTreeMap<&'static str, u64>,
-    /// Source code of function libraries, which are written after the keys.
-    libraries: Vec<Vec<u8>>,
-}
-
-impl LeftOut {
-    /// Removes and counts the entries of unsupported types.
-    fn remove_unsupported(&mut self, entries: &mut Vec<Entry>) {
-        entries.retain(|entry| match entry.value {
-            Value::Foreign(what) => {
-                *self.keys.entry(what).or_default() += 1;
-                false
-            }
-            _ => true,
-        });
-    }
-
-    fn result(&self) -> Result<(), String> {
-        if self.keys.is_empty() {
-            return Ok(());
-        }
-        let each: Vec<_> =
-            self.keys.iter().map(|(what, count)| format!("{what}: {count}")).collect();
-        Err(format!("keys of types that are not supported were left out ({})", each.join(", ")))
-    }
 }
 
 /// Imports keys into a node.
@@ -180,7 +128,7 @@ fn import_server(
     target: &mut Target,
     left_out: &mut LeftOut,
 ) -> Result<(), String> {
-    let address = Address::parse(&options.from, None, &options.access.tls);
+    let address = parse_address(&options.from, None, &options.access.tls);
     let address = address.map_err(|error| error.to_string())?;
     users::report_uncopied(&address, target.destination().address())?;
     if options.follow {

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use controlplane::resources::SourceText;
 use controlplane::{Discovery, PeerPort};
 use dataplane::shard::{RunState, ShardHandle};
+use documents::resources::SourceText;
 
 use crate::node::config::flag_file;
 use crate::node::config::load;
@@ -106,7 +106,7 @@ fn read_text(flag: &str, file: &Path) -> Result<String, BootstrapError> {
 
 fn read_documents(file: &Path) -> Result<SourceText, BootstrapError> {
     let (name, text) = (file.display().to_string(), read_text("--initial-config", file)?);
-    let loaded = controlplane::load_text(&name, &text, 1)
+    let loaded = documents::load_text(&name, &text, 1)
         .map_err(|errors| BootstrapError::File(load::described(&errors)))?;
     if loaded.summary.documents == 0 {
         return Err(BootstrapError::NoDocument(file.into()));

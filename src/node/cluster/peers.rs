@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::link::Preface;
 use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
-use controlplane::kubernetes::{Membership, ReplicaLinks};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
 use dataplane::driver::Waker;
@@ -15,6 +14,7 @@ use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLin
 use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
+use kubernetes::{Membership, ReplicaLinks};
 use shards::replication::Successor;
 
 use crate::node::cluster::mesh::MeshInbox;

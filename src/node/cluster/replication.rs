@@ -5,15 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
-use controlplane::configuration::ConfigState;
 use controlplane::placement::{self, CacheMove, CacheRole, CacheShare, CacheStatus};
-use controlplane::resources::model::Keyspace;
 use dataplane::peer::PeerDirectory;
 use dataplane::publish::Publisher;
 use dataplane::replication::{
     CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts,
     read_checkpoint, write_checkpoint,
 };
+use documents::configuration::ConfigState;
+use documents::resources::model::Keyspace;
 use shards::replication::{Endpoint, MoveObstacle, MoveProgress, Role};
 
 use crate::node::options::ServeOptions;

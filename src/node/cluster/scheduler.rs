@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use controlplane::api::{AdminToken, TOKEN_FILE};
-use controlplane::jobs::{self, JobService, Offer, OwnListeners, ServiceOptions};
 use dataplane::shard::{RunState, ShardHandle};
+use jobs::{JobService, Offer, OwnListeners, ServiceOptions};
 
 use crate::node::config::listeners::Listeners;
 use crate::node::config::upstream_tls;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use controlplane::ControlPlane;
-use controlplane::acme::{AcmeSettings, DEFAULT_DIRECTORY};
+use net::acme::{AcmeSettings, DEFAULT_DIRECTORY};
 
 use crate::node::config::listeners::default_of;
 use crate::node::config::upstream_tls;

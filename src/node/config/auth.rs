@@ -3,8 +3,9 @@
 
 use std::path::Path;
 
-use controlplane::{AuthSources, jwks};
 use credentials::AuthInputs;
+use documents::AuthSources;
+use net::jwks;
 
 use crate::node::config::upstream_tls::trusted;
 

@@ -3,9 +3,10 @@
 
 use std::path::PathBuf;
 
+use atomic_file::stored_file::FileError;
 use controlplane::api::AdminToken;
-use controlplane::configuration::ConfigState;
-use controlplane::{FileError, Home, last_served};
+use controlplane::{Home, last_served};
+use documents::configuration::ConfigState;
 
 use crate::counts::grouped;
 use crate::node::options::ServeOptions;

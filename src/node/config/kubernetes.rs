@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use controlplane::kubernetes::{
+use documents::light_member::MemberName;
+use documents::resources::model::Id;
+use kubernetes::{
     Controller, GatewayOptions, MeshAccess, MeshOptions, Options, ReplicaOptions, Role,
     SidecarTemplate, Stats,
 };
-use controlplane::light::MemberName;
-use controlplane::otlp::Collector;
-use controlplane::resources::model::Id;
+use net::otlp::Collector;
 
 use crate::node::cluster::peers::ClusterBridge;
 use crate::node::config::listeners::Listeners;

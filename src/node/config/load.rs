@@ -3,12 +3,12 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use controlplane::configuration::ConfigState;
-use controlplane::resources::{Diagnostic, SourceLocation};
-use controlplane::{
+use dataplane::path_policy::PathPolicy;
+use documents::configuration::ConfigState;
+use documents::resources::{Diagnostic, SourceLocation};
+use documents::{
     CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, Rejected, STDIN, Sources,
 };
-use dataplane::path_policy::PathPolicy;
 use routing::config::{BackendId, EndpointId};
 
 use crate::counts::grouped;

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use controlplane::{CertificateSource, Loaded};
 use dataplane::path_policy::PathPolicy;
+use documents::{CertificateSource, Loaded};
 
 use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;
@@ -41,7 +41,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
             Ok(entries) => {
                 config_directories.push(path.clone());
                 let files = entries.flatten().map(|entry| entry.path());
-                protected.extend(files.filter(|file| controlplane::is_manifest(file)));
+                protected.extend(files.filter(|file| documents::is_manifest(file)));
             }
             Err(_) => protected.push(path.clone()),
         }

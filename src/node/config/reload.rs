@@ -6,19 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use controlplane::acme::AcmeState;
-use controlplane::configuration::ConfigState;
-use controlplane::dns::Names;
-use controlplane::jobs::{JobService, Jobs};
-use controlplane::resources::model::Keyspace;
-use controlplane::{
-    BackendTls, Compiler, DocumentSource, ListedDocument, ListenerCertificate, Loaded,
-    LoadedDocuments, Summary,
-};
+use controlplane::{DocumentSource, LoadedDocuments};
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};
 use dataplane::shard::ShardHandle;
+use documents::configuration::ConfigState;
+use documents::job_index::Jobs;
+use documents::resources::model::Keyspace;
+use documents::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary};
+use jobs::JobService;
+use net::acme::AcmeState;
+use net::dns::Names;
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 
@@ -47,7 +46,7 @@ pub(crate) struct ConfigStats {
     pub(crate) generation: AtomicU64,
     pub(crate) published: AtomicU64,
     pub(crate) refused: AtomicU64,
-    pub(crate) kubernetes: Arc<controlplane::kubernetes::Stats>,
+    pub(crate) kubernetes: Arc<kubernetes::Stats>,
     /// The active configuration's documents. Shards never take this lock.
     loaded: Mutex<LoadedDocuments>,
     /// Errors for the parts of the configuration that are not served.

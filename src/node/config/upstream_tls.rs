@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use controlplane::BackendTls;
-use controlplane::jobs::Trusted;
 use dataplane::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
+use documents::BackendTls;
+use jobs::Trusted;
 
 use crate::node::config::flag_file::{self, WatchedFiles};
 use crate::node::options::ServeOptions;

@@ -17,6 +17,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::node::observe::log_options::{LogFormat, LogOptions};
+use crate::node::observe::log_targets::{self, JsonLine};
 
 /// Capacity of the log queue, in lines.
 const MAX_QUEUED: usize = 1024;
@@ -156,17 +157,13 @@ pub(crate) fn start(options: &LogOptions) -> Log {
     }
     let queue = Queue { lines: lines.clone(), dropped };
     let lines_of = tracing_subscriber::fmt::layer().with_writer(queue);
-    let log = tracing_subscriber::registry().with(options.levels.clone());
+    let log = tracing_subscriber::registry().with(log_targets::filter(options.levels.clone()));
     match format {
         LogFormat::Text => {
             let colours = io::stderr().is_terminal();
             log.with(lines_of.with_ansi(colours).with_target(false)).init();
         }
-        // The node opens no spans.
-        LogFormat::Json => {
-            let objects = lines_of.json().flatten_event(true);
-            log.with(objects.with_current_span(false).with_span_list(false)).init();
-        }
+        LogFormat::Json => log.with(lines_of.json().event_format(JsonLine)).init(),
     }
     Log(lines)
 }

@@ -10,8 +10,6 @@ use controlplane::admin::exposition::Page;
 use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
-use controlplane::dns::NameStats;
-use controlplane::jobs::{Ending, JobMetrics, JobService, Lateness};
 use controlplane::stats::Resources;
 use dataplane::driver::{DriverKind, Waker};
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, LimitResult, RequestMetrics};
@@ -21,6 +19,8 @@ use dataplane::shard::links::ShardLinkStats;
 use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use hdrhistogram::Histogram;
+use jobs::{Ending, JobMetrics, JobService, Lateness};
+use net::dns::NameStats;
 use shards::command::COMMANDS;
 use shards::stats::{CommandCounts, METRICS};
 

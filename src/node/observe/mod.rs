@@ -3,6 +3,7 @@
 pub(crate) mod access_log;
 mod keys;
 pub(crate) mod log_options;
+mod log_targets;
 pub(crate) mod logging;
 pub(crate) mod metrics;
 pub(crate) mod process;

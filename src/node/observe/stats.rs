@@ -7,7 +7,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use base::tap::{TapBatch, TapPoll};
 use controlplane::api::ShardPlacement;
-use controlplane::jobs::JobService;
 use controlplane::mesh::{
     INBOUND, LATENCY_BOUNDS_MS, TapHub, Traffic, TrafficByCallee, TrafficWindow,
 };
@@ -22,6 +21,7 @@ use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
+use jobs::JobService;
 use shards::settings::Settings;
 use shards::store::EvictionPolicy;
 

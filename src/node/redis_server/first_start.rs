@@ -9,6 +9,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use ::transfer::restore::words::is;
 use dataplane::shard::UpgradePhase;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{JOURNAL, has_keys};
@@ -23,7 +24,6 @@ use super::offline_shard::OfflineShard;
 use super::{DataFiles, RedisServerSetup, originals};
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{NodeStorage, now};
-use crate::restore::words::is;
 
 /// Keys loaded from Redis' files for a node without a journal, kept in a file until its shards run.
 pub(crate) struct PendingKeys(File, LoadRouter);

@@ -10,11 +10,11 @@ use shards::reply::Reply;
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use transfer::restore::encode::key_commands;
+use transfer::restore::rewrite::client_commands;
+use transfer::restore::words::Words;
 
 use crate::node::startup::storage::now;
-use crate::restore::encode::key_commands;
-use crate::restore::rewrite::client_commands;
-use crate::restore::words::Words;
 
 /// A clock reading before all expiry times, used while replaying an append-only file, so that no
 /// key expires before a later command in the file can extend its TTL.

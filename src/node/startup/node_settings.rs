@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use controlplane::resources::model::Keyspace;
 use dataplane::net;
+use documents::resources::model::Keyspace;
 use shards::command::{ClusterNode, NodeInfo};
 use shards::persistence::Durability;
 use shards::settings::Settings;

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use controlplane::api::RedisPort;
-use controlplane::configuration::ConfigState;
-use controlplane::dns::Names;
-use controlplane::{Compiler, Loaded};
 use dataplane::peer::PeerLinks;
 use dataplane::proxy::{ActiveInputs, EndpointRegistry};
+use documents::configuration::ConfigState;
+use documents::{Compiler, Loaded};
+use net::dns::Names;
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 use shards::time::Nanos;

@@ -5,10 +5,10 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use controlplane::{Loaded, Summary};
 use dataplane::net;
 use dataplane::shard::{Listener, Service};
 use dataplane::tls::TlsProfile;
+use documents::{Loaded, Summary};
 use shards::session::ServerMode;
 use shards::settings::Settings;
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use controlplane::ControlPlane;
 use controlplane::admin::AdminHandle;
-use controlplane::kubernetes::Controller;
 use dataplane::limits::LimitService;
 use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::{RunState, UpgradePhase};
+use kubernetes::Controller;
 use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
 use shards::settings::Settings;

@@ -68,7 +68,7 @@ impl RunningNode {
     fn has_room_for_keys(&self) -> bool {
         let used = || self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get());
         let resident = proc_bytes("/proc/self/status", "RssAnon:").unwrap_or(0);
-        let in_group = controlplane::jobs::memory_limit().map(|it| it.saturating_sub(resident));
+        let in_group = jobs::memory_limit().map(|it| it.saturating_sub(resident));
         let mut free = proc_bytes("/proc/meminfo", "MemAvailable:").into_iter().chain(in_group);
         let max_file = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
         free.all(|free| used().sum::<u64>() < free) && used().all(|bytes| bytes < max_file)

@@ -43,7 +43,7 @@ fn bad(args: &[&str], status: i32) -> String {
 }
 
 fn manifests(dir: &str) -> PathBuf {
-    let tests = root().join("controlplane/tests/manifests");
+    let tests = root().join("controlplane/documents/tests/manifests");
     tests.join(dir)
 }
 

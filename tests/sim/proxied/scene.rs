@@ -22,7 +22,7 @@ impl Scene {
 
     /// Creates a node that serves the manifests in `yaml`.
     pub(super) fn configured(yaml: &str, window: usize, seed: u64) -> Self {
-        let loaded = controlplane::load_text("scene", yaml, 1).unwrap_or_else(|errors| {
+        let loaded = documents::load_text("scene", yaml, 1).unwrap_or_else(|errors| {
             panic!("{:?}\n{yaml}", errors.iter().map(ToString::to_string).collect::<Vec<_>>())
         });
         let served = EndpointRegistry::new(1).activate(loaded.config, &[None]);

@@ -58,7 +58,7 @@ enum Choice {
 /// Builds the configuration that the simulated node serves.
 pub fn serve(endpoints: &mut EndpointRegistry, map: &Map, generation: u64) -> ActiveConfig {
     let text = map.manifests();
-    let loaded = controlplane::load_text("sim", &text, generation).unwrap_or_else(|faults| {
+    let loaded = documents::load_text("sim", &text, generation).unwrap_or_else(|faults| {
         let faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
         panic!("{faults:?}\n{text}")
     });

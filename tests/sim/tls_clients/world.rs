@@ -115,7 +115,7 @@ impl<'a> World<'a> {
             late_reads: rng.below(40),
             sends_at_once: rng.chance(50),
         };
-        let loaded = controlplane::load_text("sim", MANIFESTS, 1).expect("sound documents");
+        let loaded = documents::load_text("sim", MANIFESTS, 1).expect("sound documents");
         let served = EndpointRegistry::new(shards.into()).activate(loaded.config, &[None]);
         let served = publication(served.expect("it is served"));
         let settings = Settings { has_dynamic_key_shards: moves, ..Settings::default() };

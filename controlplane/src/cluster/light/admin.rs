@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use documents::light_member::{Claims, InvalidName, MemberName, Role};
+use documents::resources::is_server_name;
+use net::light::RoleToken;
+use net::runtime::random;
 use raft::now_ms;
 use raft::peer::Authority;
 use schemars::JsonSchema;
@@ -14,10 +18,7 @@ use crate::cluster::features::{Feature, FeatureError};
 use crate::cluster::machine::{Command, Response};
 use crate::cluster::member::Member;
 use crate::cluster::{Cluster, ClusterError};
-use crate::light::{Claims, InvalidName, MemberName, Role, RoleToken};
 use crate::mesh::AppProtocol;
-use crate::resources::is_server_name;
-use crate::runtime::random;
 
 const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 };
 /// How long this node may take to apply a command that the leader has committed.

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use documents::configuration::ConfigState;
+use documents::light_member::MemberName;
 use raft::peer::fingerprint;
 use serde::Serialize;
 
 use super::MeshState;
-use crate::configuration::ConfigState;
-use crate::light::MemberName;
 use crate::mesh::{
     Common, DocumentIndex, RemoteSpec, RemoteView, Requested, ServiceView, Update, Version,
     ViewDocument,

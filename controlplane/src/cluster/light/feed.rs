@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use documents::light_member::MemberName;
 use raft::now_ms;
 use raft::peer::NodeKey;
 
@@ -14,7 +15,6 @@ use super::server::LightServer;
 use super::state::Registration;
 use crate::cluster::DataPlane;
 use crate::cluster::member::lock;
-use crate::light::MemberName;
 use crate::mesh::{Credentials, Instance, Requested, Snapshot, View};
 
 /// How often the node's mesh certificate is checked, and its gateway's lease renewed.

@@ -7,12 +7,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use documents::configuration::ConfigState;
+use documents::light_member::MemberName;
+
 use super::state::Registration;
 use super::{MeshCommand, MeshState};
 use crate::cluster::machine::Command;
 use crate::cluster::member::{Member, lock};
-use crate::configuration::ConfigState;
-use crate::light::MemberName;
 
 /// How long an instance stays registered after its last poll.
 const LEASE: Duration = Duration::from_secs(10);

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use documents::configuration::Change;
+use documents::light_member::MemberName;
+use net::runtime::random;
 use raft::now_ms;
 use tokio::sync::Notify;
 
@@ -11,10 +14,7 @@ use super::MeshCommand;
 use super::state::Registration;
 use crate::cluster::machine::{Command, Response};
 use crate::cluster::member::{Member, RENEW_LEASES, SHORT, lock};
-use crate::configuration::Change;
-use crate::light::MemberName;
 use crate::mesh::service_document;
-use crate::runtime::random;
 
 /// Time between two batches of instance registrations. It limits the rate of Raft commands from
 /// this node.

@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use documents::configuration::DocumentChange;
+use documents::light_member::{MemberName, Role};
 use futures_util::future::join_all;
+use net::light::{LightClient, LightError, LightJoin, calls};
 use serde_json::{Value, json};
 
 use super::admin::RoleError;
@@ -14,8 +17,6 @@ use super::{MeshCommand, RoleTokenRequest};
 use crate::cluster::machine::Command;
 use crate::cluster::member::lock;
 use crate::cluster::{Cluster, workload};
-use crate::configuration::DocumentChange;
-use crate::light::{LightClient, LightError, LightJoin, MemberName, Role, calls};
 use crate::mesh::{RemoteSpec, RemoteView};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,6 +5,8 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use jobs::WorkerGateway;
+use net::runtime::start_runtime;
 use raft::peer::{Authority, LightAcceptor, LightHandler};
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Handle;
@@ -16,9 +18,7 @@ use super::registrar::Registrar;
 use super::session;
 use crate::cluster::member::{Member, lock};
 use crate::cluster::workload;
-use crate::jobs::WorkerGateway;
 use crate::mesh::Common;
-use crate::runtime::start_runtime;
 
 /// Maximum number of worker and sidecar connections to one node. They may use at most half of its
 /// file descriptors.

@@ -5,6 +5,10 @@ use std::net::IpAddr;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use documents::light_member::{Claims, Role, WorkerScope};
+use jobs::{WorkerId, WorkerToken};
+use net::light::calls::{self, Hello};
+use net::light::{Enrolment, LightError, RoleToken, TokenError};
 use raft::now_ms;
 use raft::peer::{LightStream, enable_keepalive};
 use serde::Serialize;
@@ -14,9 +18,6 @@ use tokio::time::timeout;
 
 use super::catalog::Sent;
 use super::server::LightServer;
-use crate::jobs::{WorkerId, WorkerToken};
-use crate::light::calls::{self, Hello};
-use crate::light::{Claims, Enrolment, LightError, Role, RoleToken, TokenError, WorkerScope};
 
 /// Timeout of the handshake and the first call together.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,12 +76,6 @@ impl Session<'_> {
         // Orders carry Secrets, and the token may have been revoked during the poll.
         member.replicated.borrow().mesh.check_revocation(&self.claims)?;
         orders
-    }
-}
-
-impl From<TokenError> for LightError {
-    fn from(error: TokenError) -> Self {
-        Self::Rejected(error.to_string())
     }
 }
 

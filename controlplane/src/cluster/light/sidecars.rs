@@ -4,13 +4,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use documents::light_member::MemberName;
+use net::light::LightError;
 use tokio::time::{Instant, timeout};
 
 use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
 use crate::cluster::member::{Member, lock};
-use crate::light::{LightError, MemberName};
 use crate::mesh::{Instance, LimitCall, Poll, Signed, Update};
 
 /// Maximum number of ports of one instance.

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use documents::light_member::{Claims, MemberName, Role};
+use net::light::TokenError;
 use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::machine::Response;
-use crate::light::{Claims, MemberName, Role, TokenError};
 use crate::mesh::{Instance, RemoteView};
 
 /// The network of virtual IPs, which are 240.240.0.1 to 240.240.255.254.

@@ -12,10 +12,11 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use net::acme::schedule::{failure, renewal_time};
+use net::acme::{AcmeChange, AcmeSettings, AcmeState, AcmeStore, Failure, Issuer, unix_now};
+use net::runtime::start_runtime;
+
 use super::{ControlPlane, lock};
-use crate::acme::schedule::{failure, renewal_time};
-use crate::acme::{AcmeChange, AcmeSettings, AcmeState, AcmeStore, Failure, Issuer, unix_now};
-use crate::runtime::start_runtime;
 use store::Store;
 
 const TICK: Duration = Duration::from_millis(200);

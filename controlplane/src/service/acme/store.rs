@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use net::acme::{AcmeChange, AcmeState, AcmeStore, OrderError, unix_now};
+
 use super::ServeState;
-use crate::acme::{AcmeChange, AcmeState, AcmeStore, OrderError, unix_now};
 use crate::service::{ControlPlane, lock};
 
 pub(super) struct Store {

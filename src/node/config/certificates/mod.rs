@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use controlplane::admin::TlsSource;
-use controlplane::resources::model::CertificateFiles;
-use controlplane::resources::{Diagnostic, SourceLocation};
-use controlplane::{CertificateSource, ListenerCertificate};
 use dataplane::path_policy::PathPolicy;
 use dataplane::publish::{Publisher, publication};
 use dataplane::tls::{
     self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
 };
+use documents::resources::model::CertificateFiles;
+use documents::resources::{Diagnostic, SourceLocation};
+use documents::{CertificateSource, ListenerCertificate};
 use routing::config::Protocol;
 
 use crate::node::options::ServeOptions;

@@ -4,9 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use controlplane::resources::model::Secret;
-use controlplane::{CertificateSource, ListenerCertificate};
 use dataplane::tls::Identity;
+use documents::resources::model::Secret;
+use documents::{CertificateSource, ListenerCertificate};
 
 use crate::node::config::flag_file::WatchedFiles;
 
@@ -73,7 +73,7 @@ pub(super) struct Renewed {
 /// # Errors
 /// If the file cannot be read or parsed.
 pub(super) fn renewed(path: &Path, in_use: &[ListenerCertificate]) -> Result<Renewed, String> {
-    let secrets = controlplane::read_secrets(path).map_err(|faults| {
+    let secrets = documents::read_secrets(path).map_err(|faults| {
         let texts: Vec<_> = faults.iter().take(MAX_DISPLAYED).map(ToString::to_string).collect();
         texts.join("; ")
     })?;

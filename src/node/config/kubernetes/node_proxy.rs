@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
-use controlplane::kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
+use controlplane::DocumentSource;
 use controlplane::mesh::{INBOUND_PORT, Snapshot};
-use controlplane::{DocumentSource, Loaded};
 use dataplane::proxy::{ActiveInputs, EndpointGroup};
 use dataplane::tls::{self, Identity, IdentityError, UpstreamTls};
+use documents::Loaded;
+use kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
 
 use crate::node::config::listeners::Listeners;
 use crate::node::config::reload::Reload;

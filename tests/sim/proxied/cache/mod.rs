@@ -54,7 +54,7 @@ impl World {
             (1 + rng.below(4), rng.below(2) == 0, rng.below(3) > 0);
         let route =
             ROUTE.replace("LIMIT", if has_removals && rng.below(2) == 0 { "9000" } else { "1mb" });
-        let config = controlplane::load_text("route", &route, 1).ok().unwrap().config;
+        let config = documents::load_text("route", &route, 1).ok().unwrap().config;
         let served = publication(EndpointRegistry::new(shards).activate(config, &[None]).unwrap());
         let (window, sends_at_once) = (1 << (10 + rng.below(6)), rng.below(2) == 0);
         let rates = FaultRates {

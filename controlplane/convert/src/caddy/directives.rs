@@ -1,0 +1,218 @@
+//! Evaluates the directives of a Caddy site in Caddy's order. Instead of single requests, it
+//! follows sets of requests, and splits them at each matcher.
+
+use std::cmp::Reverse;
+
+use super::error_pages::error_pages;
+use super::{Address, Converter};
+use crate::conditions::branch;
+use crate::model::{Action, Handler, Matcher, PathChange, Rule};
+use crate::path_set::encode;
+use crate::report::Directive;
+
+/// Caddy's directive order. Plugin directives are assumed to come first.
+const ORDER: [&str; 33] = [
+    "tracing",
+    "map",
+    "vars",
+    "fs",
+    "root",
+    "log_append",
+    "log_skip",
+    "skip_log",
+    "header",
+    "request_body",
+    "redir",
+    "method",
+    "rewrite",
+    "uri",
+    "try_files",
+    "basic_auth",
+    "basicauth",
+    "forward_auth",
+    "request_header",
+    "encode",
+    "push",
+    "intercept",
+    "templates",
+    "invoke",
+    "handle",
+    "route",
+    "abort",
+    "error",
+    "respond",
+    "metrics",
+    "reverse_proxy",
+    "php_fastcgi",
+    "file_server",
+];
+
+/// Site directives that do not take part in request handling.
+const SETTINGS: [&str; 3] = ["tls", "bind", "handle_errors"];
+
+/// Maximum number of evaluation steps for one site.
+const MAX_STEPS: usize = 50_000;
+
+/// The effect so far of a Caddy site's directives on a set of requests that all take the same
+/// branches.
+#[derive(Clone)]
+pub(super) struct State<'a> {
+    pub(super) address: &'a Address<'a>,
+    /// The named matchers in scope.
+    pub(super) definitions: Vec<&'a Directive>,
+    /// The action accumulated from the directives evaluated so far.
+    pub(super) action: Action,
+    /// Lowercase names of the response headers that Caddy sets before the handler runs. A backend's
+    /// values for them are appended instead of replacing them.
+    pub(super) early_headers: Vec<String>,
+    pub(super) root: String,
+    /// The last file named by `try_files`, which is served if none of the earlier ones exists.
+    pub(super) fallback: Option<String>,
+    /// Whether `try_files` treats a directory as a missing file.
+    pub(super) skips_directories: bool,
+    /// The path regular expression whose capture groups the placeholders refer to.
+    pub(super) captures: Option<String>,
+}
+
+/// The matcher token of a directive, and its other arguments.
+pub(super) fn split_matcher(directive: &Directive) -> (&str, Vec<&str>) {
+    let args = directive.args();
+    // A single argument of these is no matcher, although it begins with a slash.
+    let is_value = args.len() == 1 && matches!(&*directive.name, "root" | "rewrite" | "redir");
+    let is_status = directive.name == "redir"
+        && args.len() == 2
+        && (args[1].parse::<u16>().is_ok()
+            || matches!(args[1], "permanent" | "temporary" | "html"));
+    match args.split_first() {
+        Some((first, rest))
+            if directive.name != "try_files"
+                && (*first == "*"
+                    || first.starts_with('@')
+                    || first.starts_with('/') && !is_value && !is_status) =>
+        {
+            (first, rest.into())
+        }
+        _ => ("*", args),
+    }
+}
+
+/// The name of the group of mutually exclusive directives, such as `handle`, that the directive
+/// belongs to. Within a block, only the first matching directive of a group applies.
+fn group(directive: &Directive) -> Option<&str> {
+    match &*directive.name {
+        "handle" | "handle_path" => Some("handle"),
+        name @ ("rewrite" | "root") => Some(name),
+        _ => None,
+    }
+}
+
+/// A directive, and the block that it belongs to.
+type Step<'a> = (&'a Directive, &'a Directive);
+
+impl Converter<'_> {
+    pub(super) fn site_rules(&self, address: &Address<'_>) -> Vec<Rule> {
+        let site = address.block;
+        let definitions = site.block.iter().filter(|it| it.name.starts_with('@')).collect();
+        let mut state = State {
+            address,
+            definitions,
+            action: Action::default(),
+            early_headers: Vec::new(),
+            root: ".".into(),
+            fallback: None,
+            skips_directories: false,
+            captures: None,
+        };
+        for block in site.children("handle_errors") {
+            let pages = self.report.check(block, error_pages(block, &state));
+            state.action.error_pages.extend(pages.unwrap_or_default());
+        }
+        self.steps.set(0);
+        let rules = self.run(&self.ordered(site, &state), &state, &Matcher::all());
+        if self.steps.get() > MAX_STEPS {
+            self.report.error(
+                site,
+                "its matchers have too many combinations; all its requests are denied",
+            );
+            return Matcher::all().reject(403);
+        }
+        rules
+    }
+
+    /// Sorts a block's directives in Caddy's order. Among directives of equal rank, longer paths
+    /// come first and those without a matcher last.
+    fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Vec<Step<'a>> {
+        let mut order = ORDER.to_vec();
+        for (name, is_after, other) in &self.options.order {
+            order.retain(|it| it != name);
+            let at = order.iter().position(|it| it == other).map(|at| at + usize::from(*is_after));
+            order.insert(at.unwrap_or(if *is_after { order.len() } else { 0 }), name);
+        }
+        let path_len = |token: &str| match state.definitions.iter().find(|it| it.name == token) {
+            Some(named) => {
+                match (&named.args()[..], &named.children("path").collect::<Vec<_>>()[..]) {
+                    (["path", only], _) => only.trim_end_matches('*').len(),
+                    (_, [path]) if path.args.len() == 1 => path.first().trim_end_matches('*').len(),
+                    _ => 0,
+                }
+            }
+            None => token.trim_end_matches('*').len(),
+        };
+        let mut all: Vec<_> = block
+            .block
+            .iter()
+            .filter(|it| !it.name.starts_with('@') && !SETTINGS.contains(&&*it.name))
+            .collect();
+        if block.name != "route" {
+            all.sort_by_key(|it| {
+                let (name, token) = (group(it).unwrap_or(&it.name), split_matcher(it).0);
+                (
+                    order.iter().position(|it| *it == name),
+                    token == "*",
+                    Reverse(path_len(token)),
+                    token.ends_with('*'),
+                )
+            });
+        }
+        all.into_iter().map(|it| (it, block)).collect()
+    }
+
+    fn run<'a>(&self, steps: &[Step<'a>], state: &State<'a>, within: &Matcher) -> Vec<Rule> {
+        if self.steps.replace(self.steps.get() + 1) > MAX_STEPS {
+            return within.reject(403);
+        }
+        let Some(((directive, block), rest)) = steps.split_first() else {
+            // Caddy answers a request that nothing has handled with an empty 200.
+            return within.rule(state.responding(Handler::status(200)));
+        };
+        let mut next = state.clone();
+        let (token, args) = split_matcher(directive);
+        let condition = next.condition(token);
+        let own_group = group(directive).filter(|it| block.name != "route" || *it == "handle");
+        let is_excluded = |(other, its): &&Step<'a>| {
+            std::ptr::eq(*its, *block) && own_group.is_some() && group(other) == own_group
+        };
+        let after: Vec<_> = rest.iter().filter(|it| !is_excluded(it)).copied().collect();
+        let then = |matcher: &Matcher| {
+            let mut next = next.clone();
+            if !matches!(&*directive.name, "handle" | "handle_path" | "route") {
+                return match self.apply(directive, &args, &mut next) {
+                    Some(action) => matcher.rule(action),
+                    None => self.run(&after, &next, matcher),
+                };
+            }
+            if directive.name == "handle_path" {
+                let from = encode(token.trim_end_matches('*').trim_end_matches('/'));
+                let path = self.report.check(
+                    directive,
+                    next.action.path.then(PathChange::Prefix { from, to: String::new() }),
+                );
+                let Some(path) = path else { return matcher.reject(501) };
+                next.action.path = path;
+            }
+            next.definitions.extend(directive.block.iter().filter(|it| it.name.starts_with('@')));
+            self.run(&[self.ordered(directive, &next), after.clone()].concat(), &next, matcher)
+        };
+        branch((self.report, directive), condition, within, &then, &|it| self.run(rest, state, it))
+    }
+}

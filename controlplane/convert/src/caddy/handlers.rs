@@ -1,0 +1,390 @@
+//! Converts individual Caddyfile directives.
+
+use super::Converter;
+use super::directives::State;
+use super::paths::{redirect, try_files, uri_change};
+use crate::headers::{request_header, response_header};
+use crate::model::{Action, Backend, Compression, Files, Handler, HeaderChange, PathChange, Text};
+use crate::report::{Directive, Unsupported, unsupported};
+
+/// Directives and options that only tune Caddy itself, and need no conversion.
+const TUNING: &str = "log log_skip skip_log log_append log_name tracing push precompressed flush_interval \
+    lb_try_duration lb_try_interval lb_retries fail_duration max_fails unhealthy_status unhealthy_latency \
+    unhealthy_request_count health_interval health_timeout health_status health_passes health_fails \
+    buffer_requests buffer_responses max_buffer_size request_buffers response_buffers stream_timeout \
+    stream_close_delay keepalive keepalive_interval keepalive_idle_conns keepalive_idle_conns_per_host \
+    dial_timeout write_timeout read_timeout response_header_timeout read_buffer write_buffer compression \
+    max_conns_per_host max_response_header defer close";
+
+/// Caddy directives that cannot be converted, but are known not to restrict access. Any other
+/// unknown directive is treated as a possible access rule.
+const HARMLESS: [&str; 7] = ["templates", "map", "vars", "method", "intercept", "fs", "cache"];
+
+impl State<'_> {
+    /// Completes the accumulated action with `handler`, a fixed response or a redirect.
+    pub(super) fn responding(&self, handler: Handler) -> Action {
+        Action {
+            handler,
+            response_headers: self.action.response_headers.clone(),
+            ..Action::default()
+        }
+    }
+
+    pub(super) fn change_path(&mut self, change: PathChange) -> Result<(), Unsupported> {
+        self.action.path = self.action.path.then(change)?;
+        Ok(())
+    }
+
+    /// Parses one line of `header`, `request_header`, `header_up` or `header_down` into a header
+    /// change.
+    fn header(&self, words: &[&str]) -> Result<HeaderChange, Unsupported> {
+        match *words {
+            [name] if name.starts_with('-') && !name.contains('*') => {
+                Ok(HeaderChange::Remove(name[1..].into()))
+            }
+            [name, value] if name.starts_with('+') => {
+                Ok(HeaderChange::Add(name[1..].into(), self.text(value)?))
+            }
+            [name, value] if !name.starts_with(['-', '?']) => Ok(HeaderChange::Set(
+                name.trim_start_matches('>').trim_end_matches(':').into(),
+                self.text(value)?,
+            )),
+            _ => unsupported("a header can only be set, added or removed by its name"),
+        }
+    }
+
+    fn request_header(&mut self, words: &[&str]) -> Result<(), Unsupported> {
+        match self.header(words)? {
+            HeaderChange::Set(name, value) | HeaderChange::Add(name, value) => {
+                request_header(&mut self.action, &name, Ok(value))
+            }
+            HeaderChange::Remove(name) => {
+                request_header(&mut self.action, &name, Ok(Text::default()))
+            }
+        }
+    }
+
+    /// Applies one line of Caddy's `header` directive. With `is_deferred`, the change also applies
+    /// to the headers that a backend sends.
+    fn response_header(&mut self, words: &[&str], is_deferred: bool) -> Result<(), Unsupported> {
+        let change = self.header(words)?;
+        if let HeaderChange::Set(name, _) = &change {
+            self.early_headers.retain(|it| !it.eq_ignore_ascii_case(name));
+            self.early_headers.extend((!is_deferred).then(|| name.to_ascii_lowercase()));
+        }
+        response_header(&mut self.action, change)
+    }
+}
+
+impl Converter<'_> {
+    /// Applies a directive to `state`. Returns the action if the directive answers the request.
+    pub(super) fn apply(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &mut State<'_>,
+    ) -> Option<Action> {
+        let failed =
+            |status| Some(Action { handler: Handler::status(status), ..Action::default() });
+        let handled = match &*directive.name {
+            "reverse_proxy" => self.reverse_proxy(directive, args, state),
+            "file_server" => self.file_server(directive, args, state),
+            "respond" | "error" => self.respond(directive, args, state),
+            "redir" => redirect(args, state).map(|it| state.responding(it)),
+            "abort" => return failed(403),
+            "php_fastcgi" | "metrics" | "acme_server" => {
+                unsupported("Corelane has no counterpart; its requests get 501")
+            }
+            _ => {
+                return match self.modify(directive, args, state) {
+                    Some(Ok(())) => None,
+                    Some(Err(reason)) => {
+                        self.report.error(directive, reason);
+                        failed(501)
+                            .filter(|_| matches!(&*directive.name, "root" | "rewrite" | "uri"))
+                    }
+                    None => {
+                        self.report.error(directive, "Corelane lacks it, and it may restrict access, so its requests are denied");
+                        failed(403)
+                    }
+                };
+            }
+        };
+        self.report.check(directive, handled).or_else(|| failed(501))
+    }
+
+    /// Applies a directive that modifies the request without responding. Returns `None` for an
+    /// unknown directive.
+    fn modify(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &mut State<'_>,
+    ) -> Option<Result<(), Unsupported>> {
+        Some(match (&*directive.name, args) {
+            ("root", [root]) => state.constant(root).map(|root| state.root = root),
+            ("rewrite", [target]) => {
+                let change = state
+                    .text(target)
+                    .and_then(|it| PathChange::to(state.captures.as_deref(), &it));
+                change.and_then(|it| state.change_path(it))
+            }
+            ("uri", _) => uri_change(args).and_then(|it| state.change_path(it)),
+            ("try_files", _) => try_files(args, state),
+            ("request_header", _) => state.request_header(args),
+            ("header", _) => {
+                // One such line defers the whole directive until the response is written.
+                let mut names =
+                    directive.block.iter().map(|it| &*it.name).chain(args.first().copied());
+                let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>', '?']));
+                for line in directive.block.iter().filter(|it| it.name != "defer") {
+                    self.report.check(
+                        line,
+                        state.response_header(
+                            &[vec![&*line.name], line.args()].concat(),
+                            is_deferred,
+                        ),
+                    );
+                }
+                if args.is_empty() { Ok(()) } else { state.response_header(args, is_deferred) }
+            }
+            ("encode", _) => {
+                let names: Vec<&str> = args
+                    .iter()
+                    .copied()
+                    .chain(directive.block.iter().map(|it| &*it.name))
+                    .collect();
+                let encodings = ["zstd", "br", "gzip"]
+                    .into_iter()
+                    .filter(|it| names.contains(it) || names.is_empty() && *it != "br");
+                let min_bytes = directive
+                    .children("minimum_length")
+                    .find_map(|it| it.first().parse().ok())
+                    .unwrap_or(512);
+                directive
+                    .children("match")
+                    .for_each(|it| self.report.note(it, "the default types are compressed"));
+                state.action.compression = Some(Compression {
+                    encodings: encodings.collect(),
+                    min_bytes,
+                    types: Vec::new(),
+                });
+                Ok(())
+            }
+            ("request_body", _) => {
+                self.options(directive, |option| {
+                    let bytes = documents::bytes(&decimal_units(option.first()))
+                        .filter(|_| option.name == "max_size");
+                    state.action.max_body_bytes = Some(bytes.map_or_else(unknown, Ok)?);
+                    Ok(())
+                });
+                Ok(())
+            }
+            (name, _) if TUNING.split(' ').any(|it| it == name) => {
+                self.report.tuning(directive);
+                Ok(())
+            }
+            ("root" | "rewrite", _) => unsupported("wrong number of arguments"),
+            (name, _) if HARMLESS.contains(&name) => unknown(),
+            _ => return None,
+        })
+    }
+
+    /// Passes each option in a directive's block to `convert`, unless it only tunes Caddy.
+    fn options(
+        &self,
+        directive: &Directive,
+        mut convert: impl FnMut(&Directive) -> Result<(), Unsupported>,
+    ) {
+        for option in &directive.block {
+            match TUNING.split(' ').any(|it| it == option.name) {
+                true => self.report.tuning(option),
+                false => drop(self.report.check(option, convert(option))),
+            }
+        }
+    }
+
+    fn reverse_proxy(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &mut State<'_>,
+    ) -> Result<Action, Unsupported> {
+        let mut backend = self.upstreams(directive, args, state)?;
+        let Some((first, _)) = backend.servers.first().cloned() else {
+            return unsupported("it has no fixed upstream");
+        };
+        let upstream = first.split_once("://").map_or("localhost", |(_, authority)| authority);
+        self.options(directive, |option| {
+            let value = |it: &String| {
+                it.replace("{upstream_hostport}", upstream)
+                    .replace("{http.reverse_proxy.upstream.hostport}", upstream)
+            };
+            let words: Vec<String> = option.args.iter().map(value).collect();
+            let words: Vec<&str> = words.iter().map(String::as_str).collect();
+            match (&*option.name, &words[..]) {
+                ("to" | "transport", _) => {}
+                ("header_up", _) => state.request_header(&words)?,
+                ("header_down", _) => state.response_header(&words, true)?,
+                ("trusted_proxies", _) => self.trust(option, &words),
+                ("health_uri" | "health_path", [path]) => {
+                    backend.health_path = Some((*path).into())
+                }
+                ("lb_policy", ["ip_hash" | "client_ip_hash"]) => {
+                    backend.hash_key = Some("client.address".into())
+                }
+                ("lb_policy", ["uri_hash"]) => backend.hash_key = Some("path".into()),
+                ("lb_policy", ["header", name]) => {
+                    backend.hash_key = Some(format!("header:{name}"))
+                }
+                ("lb_policy", ["random" | "random_choose" | "least_conn" | "round_robin", ..]) => {
+                    self.report.tuning(option)
+                }
+                ("rewrite", _) => self.modify(option, &words, state).unwrap_or_else(unknown)?,
+                _ => return unknown(),
+            }
+            Ok(())
+        });
+        backend.report_losses(self.report, directive);
+        if state.fallback.is_some() {
+            self.report.error(directive, "try_files before a backend has no counterpart");
+        }
+        let mut action = Action { handler: Handler::Proxy(backend), ..state.action.clone() };
+        for change in &mut action.response_headers {
+            if let HeaderChange::Set(name, value) = change
+                && state.early_headers.contains(&name.to_ascii_lowercase())
+            {
+                *change = HeaderChange::Add(name.clone(), value.clone());
+            }
+        }
+        Ok(action)
+    }
+
+    /// Collects the upstream addresses of a `reverse_proxy`, with the scheme of its `transport`.
+    fn upstreams(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &State<'_>,
+    ) -> Result<Backend, Unsupported> {
+        let (mut backend, mut scheme) = (Backend::default(), "http");
+        for transport in directive.children("transport") {
+            if transport.first() != "http" {
+                return unsupported("backends must speak HTTP; its requests get 501");
+            }
+            self.options(transport, |option| {
+                match (&*option.name, option.first()) {
+                    ("tls", _) => scheme = "https",
+                    ("versions", "h2c") => scheme = "h2c",
+                    ("versions", _) => {}
+                    _ => return unknown(),
+                }
+                Ok(())
+            });
+        }
+        for address in
+            args.iter().copied().chain(directive.children("to").flat_map(Directive::args))
+        {
+            let address = state.constant(address)?;
+            backend.add(
+                match address.strip_prefix("unix/") {
+                    Some(path) => format!("unix:{path}"),
+                    None if address.contains("://") => address,
+                    None if address.starts_with(':') => format!("{scheme}://localhost{address}"),
+                    None => format!(
+                        "{}://{address}",
+                        if address.ends_with(":443") { "https" } else { scheme }
+                    ),
+                },
+                1,
+            )?;
+        }
+        Ok(backend)
+    }
+
+    fn file_server(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &State<'_>,
+    ) -> Result<Action, Unsupported> {
+        if !args.is_empty() {
+            self.report.error(directive, "directories are not listed");
+        }
+        if let Some(hide) =
+            directive.children("hide").find(|it| !it.args.iter().all(|name| is_dot_file(name)))
+        {
+            self.report.error(
+                hide,
+                "only dot files are hidden, so all requests for these files are denied",
+            );
+            return Ok(Action { handler: Handler::status(403), ..Action::default() });
+        }
+        let mut files = Files {
+            root: state.root.clone(),
+            fallback: state.fallback.clone(),
+            ..Files::default()
+        };
+        self.options(directive, |option| {
+            match &*option.name {
+                "root" => files.root = state.constant(option.first())?,
+                "index" => files.index.clone_from(&option.args),
+                "hide" => {}
+                _ => return unknown(),
+            }
+            Ok(())
+        });
+        let action = Action { handler: Handler::Files(files), ..state.action.clone() };
+        Ok(if state.skips_directories { action.without_index() } else { action })
+    }
+
+    fn respond(
+        &self,
+        directive: &Directive,
+        args: &[&str],
+        state: &State<'_>,
+    ) -> Result<Action, Unsupported> {
+        let status = |text: &str| text.parse().ok().filter(|it| (200..600).contains(it));
+        let is_error = directive.name == "error";
+        let (mut body, status) = match *args {
+            [] => ("", None),
+            [only] if only.len() == 3 && status(only).is_some() => ("", status(only)),
+            [body] => (body, None),
+            [body, code] if status(code).is_some() => (body, status(code)),
+            _ => return unsupported("expected a body and a status from 200 to 599"),
+        };
+        body = directive.children("body").last().map_or(body, Directive::first);
+        self.options(directive, |option| {
+            if matches!(&*option.name, "body" | "message") { Ok(()) } else { unknown() }
+        });
+        let (status, body) = (
+            status.unwrap_or(if is_error { 500 } else { 200 }),
+            if is_error { String::new() } else { state.constant(body)? },
+        );
+        let is_json = serde_json::from_str::<serde_json::Value>(&body)
+            .is_ok_and(|it| it.is_object() || it.is_array());
+        let content_type = (!body.is_empty())
+            .then(|| if is_json { "application/json" } else { "text/plain; charset=utf-8" }.into());
+        let error_pages = state.action.error_pages.iter().filter(|_| is_error).cloned().collect();
+        Ok(Action {
+            error_pages,
+            ..state.responding(Handler::Respond { status, body, content_type })
+        })
+    }
+}
+
+fn is_dot_file(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    name.starts_with('.') && !matches!(name, "." | "..")
+}
+
+fn unknown<T>() -> Result<T, Unsupported> {
+    unsupported("Corelane has no counterpart")
+}
+
+/// Rewrites a Caddy size in Redis units: Caddy's `MB` is a million bytes, which Redis writes as
+/// `M`.
+fn decimal_units(size: &str) -> String {
+    let lower = size.to_ascii_lowercase();
+    lower.strip_suffix('b').filter(|rest| !rest.ends_with('i')).unwrap_or(&lower).into()
+}

@@ -1,0 +1,261 @@
+//! Converts the request matchers and placeholders of a Caddyfile.
+
+use super::directives::State;
+use crate::conditions::{Condition, METHODS};
+use crate::model::{PathChange, Piece, Text};
+use crate::path_set::{PathSet, encode, escape};
+use crate::regex::{anchored, group_number, with_slash_aliases};
+use crate::report::{Directive, Unsupported, unsupported};
+use crate::{is_hostname, network};
+
+const PRIVATE_RANGES: [&str; 6] =
+    ["192.168.0.0/16", "172.16.0.0/12", "10.0.0.0/8", "127.0.0.0/8", "fd00::/8", "::1"];
+
+pub(super) fn networks(args: &[&str]) -> Result<Vec<String>, Unsupported> {
+    let expanded = args.iter().flat_map(|it| {
+        if *it == "private_ranges" { &PRIVATE_RANGES[..] } else { std::slice::from_ref(it) }
+    });
+    expanded.map(|it| network(it)).collect()
+}
+
+/// The names in the `host` matchers of a block, each once.
+pub(super) fn hosts_in(block: &Directive) -> Vec<String> {
+    let mut hosts = Vec::new();
+    for directive in &block.block {
+        let words = || [&directive.name].into_iter().chain(&directive.args);
+        if directive.name.starts_with('@') || block.name.starts_with('@') || block.name == "not" {
+            hosts.extend(
+                words().skip_while(|it| *it != "host").skip(1).map(|it| it.to_ascii_lowercase()),
+            );
+        }
+        hosts.extend(hosts_in(directive));
+    }
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}
+
+/// A regular expression for a value with `*` wildcards.
+fn wildcards(value: &str) -> String {
+    value.split('*').map(escape).collect::<Vec<_>>().join(".*")
+}
+
+/// A regex for the characters within one URL path segment. Caddy matches the decoded path, in which
+/// `%2F` also ends a segment.
+const WITHIN_SEGMENT: &str = "(?:[^/%]|%[^2]|%2[^F])*";
+
+/// Converts an argument of Caddy's `path` matcher into a regex. A `*` in the middle matches within
+/// one path segment.
+fn path_regex(path: &str) -> String {
+    let (path, end) = path.strip_suffix('*').map_or((path, ""), |rest| (rest, ".*"));
+    let (start, path) = path.strip_prefix('*').map_or(("", path), |rest| (".*", rest));
+    let middle: Vec<_> = path.split('*').map(|part| escape(&encode(part))).collect();
+    let regex = format!("{start}{}{end}", middle.join(WITHIN_SEGMENT));
+    if start.is_empty() && middle.len() == 1 { regex } else { with_slash_aliases(&regex) }
+}
+
+impl State<'_> {
+    /// Converts a matcher token (`*`, a path or `@name`) into a condition, and records the capture
+    /// groups of its regex.
+    pub(super) fn condition(&mut self, token: &str) -> Result<Condition, Unsupported> {
+        if !token.starts_with('@') {
+            return self.paths(&[token]);
+        }
+        let definition = self.definitions.iter().rev().find(|it| it.name == token).copied();
+        let definition =
+            definition.ok_or_else(|| Unsupported(format!("there is no matcher {token}")))?;
+        self.matcher_set(definition, &definition.args())
+    }
+
+    /// Converts the matchers in the block of `parent`, or the single matcher in `words`, into a
+    /// condition.
+    fn matcher_set(
+        &mut self,
+        parent: &Directive,
+        words: &[&str],
+    ) -> Result<Condition, Unsupported> {
+        if let Some((name, args)) = words.split_first() {
+            return self.matcher(parent, name, args);
+        }
+        // Matchers of one kind are alternatives.
+        let mut kinds: Vec<(String, Vec<Condition>)> = Vec::new();
+        for (n, child) in parent.block.iter().enumerate() {
+            let kind = match &*child.name {
+                "not" => n.to_string(),
+                "header" | "query" => format!(
+                    "{} {}",
+                    child.name,
+                    child.first().split('=').next().unwrap_or_default()
+                ),
+                name => name.into(),
+            };
+            let condition = self.matcher(child, &child.name, &child.args())?;
+            match kinds.iter_mut().find(|(its, _)| *its == kind) {
+                Some((_, alternatives)) => alternatives.push(condition),
+                None => kinds.push((kind, vec![condition])),
+            }
+        }
+        let mut all: Vec<_> =
+            kinds.into_iter().map(|(_, alternatives)| Condition::any(alternatives)).collect();
+        // These compare whole branches, so the other conditions must have narrowed the requests down.
+        all.sort_by_key(Condition::compares_branches);
+        Ok(Condition::All(all))
+    }
+
+    fn matcher(
+        &mut self,
+        directive: &Directive,
+        name: &str,
+        args: &[&str],
+    ) -> Result<Condition, Unsupported> {
+        match (name, args) {
+            ("not", _) => Ok(self.matcher_set(directive, args)?.negated_if(true)),
+            ("path", _) => self.paths(args),
+            ("path_regexp", [.., regex]) => {
+                self.captures = Some(anchored(regex, false));
+                self.on_path(&anchored(regex, false))
+            }
+            ("method", _) if args.iter().all(|it| METHODS.contains(it)) => {
+                Ok(Condition::method(|it| args.contains(&it)))
+            }
+            ("host", _) => {
+                let hosts = args.iter().map(|it| {
+                    it.to_ascii_lowercase().split('*').map(escape).collect::<Vec<_>>().join("[^.]+")
+                });
+                let hosts = PathSet::pattern(hosts.collect::<Vec<_>>().join("|"))?;
+                if let Some(other) = args.iter().find(|it| !is_hostname(&it.to_ascii_lowercase())) {
+                    return unsupported(format!("{other} is no DNS name"));
+                }
+                Ok(Condition::Constant(
+                    self.address.host.as_ref().is_some_and(|host| hosts.contains(host)),
+                ))
+            }
+            ("protocol", [scheme @ ("http" | "https")]) => {
+                Ok(Condition::Constant(self.address.is_tls == (*scheme == "https")))
+            }
+            ("protocol", ["grpc"]) => {
+                Condition::header("content-type", "application/grpc.*".into())
+            }
+            ("header", [name]) if name.starts_with('!') => {
+                Condition::header(&name[1..], String::new())
+            }
+            ("header", [name, "*"]) => Condition::header(name, ".+".into()),
+            ("header", [name, value]) => Condition::header(name, wildcards(value)),
+            ("header_regexp", [.., name, regex]) => Condition::header(name, anchored(regex, false)),
+            ("query", [_, ..]) => {
+                let pairs = args.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
+                Ok(Condition::All(
+                    pairs
+                        .map(|(name, value)| Condition::query(name, value))
+                        .collect::<Result<_, _>>()?,
+                ))
+            }
+            ("remote_ip" | "client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?)),
+            ("file", [] | ["{path}"] | ["{path}", "{path}/"]) if directive.block.is_empty() => {
+                Ok(Condition::FileExists { or_directory: args.len() == 2 })
+            }
+            _ => unsupported(format!("the matcher {name} has no counterpart in this form")),
+        }
+    }
+
+    /// Builds a condition that matches any of `paths`, case-insensitively as Caddy does.
+    fn paths(&self, paths: &[&str]) -> Result<Condition, Unsupported> {
+        if let Some(path) = paths.iter().find(|it| it.contains('{')) {
+            return unsupported(format!("{path} has a placeholder"));
+        }
+        let regex = paths.iter().map(|it| path_regex(it)).collect::<Vec<_>>().join("|");
+        match paths {
+            ["*" | "/*"] => Ok(Condition::Constant(true)),
+            ["/"] if self.action.path == PathChange::Unchanged => {
+                PathSet::exact("/").map(Condition::path)
+            }
+            _ => self.on_path(&format!("(?i:{regex})")),
+        }
+    }
+
+    /// Builds a condition that tests the current request path against `regex`.
+    fn on_path(&self, regex: &str) -> Result<Condition, Unsupported> {
+        match &self.action.path {
+            PathChange::Prefix { from, to } if to.is_empty() => {
+                PathSet::pattern(format!("(?i:{})(?:{regex})", escape(from))).map(Condition::path)
+            }
+            change => Condition::path_after(change, regex),
+        }
+    }
+
+    /// Converts a Caddyfile argument into a template, in which its placeholders become variables.
+    pub(super) fn text(&self, argument: &str) -> Result<Text, Unsupported> {
+        let argument = argument.replace("?{query}", "{?query}");
+        let (mut pieces, mut rest) = (Vec::new(), argument.as_str());
+        let is_name = |name: &str| {
+            !name.is_empty()
+                && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-?$".contains(c))
+        };
+        while let Some((before, after)) = rest.split_once('{') {
+            pieces.push(Piece::Literal(before.into()));
+            // Other braces are text, as in JSON.
+            let placeholder = after.split_once('}').filter(|(name, _)| is_name(name));
+            pieces.extend(
+                placeholder.map_or(Ok(vec![Piece::Literal("{".into())]), |(name, _)| {
+                    self.placeholder(name)
+                })?,
+            );
+            rest = placeholder.map_or(after, |(_, rest)| rest);
+        }
+        pieces.push(Piece::Literal(rest.into()));
+        Ok(pieces.into_iter().collect())
+    }
+
+    /// Expands an argument to a constant string. Fails if the argument depends on the request.
+    pub(super) fn constant(&self, argument: &str) -> Result<String, Unsupported> {
+        let text = self.text(argument)?;
+        text.constant()
+            .map(String::from)
+            .ok_or_else(|| Unsupported(format!("{argument} depends on the request")))
+    }
+
+    fn placeholder(&self, name: &str) -> Result<Vec<Piece>, Unsupported> {
+        let variable = |name: &str| Piece::Variable(name.into());
+        let short = name.strip_prefix("http.request.").unwrap_or(name);
+        let piece = match (short, short.split_once('.')) {
+            ("uri", _) => return Ok(vec![Piece::Path, Piece::Query]),
+            ("path" | "uri.path", _) => Piece::Path,
+            ("?query", _) => Piece::Query,
+            ("host" | "scheme" | "method", _) => variable(short),
+            ("hostport", _) => variable("header:host"),
+            ("remote_host" | "remote.host" | "remote" | "client_ip" | "http.vars.client_ip", _) => {
+                variable("client.address")
+            }
+            ("uuid", _) => variable("request.id"),
+            ("port" | "server_port", _) => Piece::Literal(self.address.port.to_string()),
+            (_, Some(("header", name))) => {
+                variable(&format!("header:{}", name.to_ascii_lowercase()))
+            }
+            (_, Some(("query", name))) => variable(&format!("query:{name}")),
+            (_, Some(("env", name))) => {
+                Piece::Literal(std::env::var(name).or_else(|_| {
+                    unsupported(format!("the environment variable {name} is not set"))
+                })?)
+            }
+            _ if name.starts_with("re.") || name.starts_with("http.regexp.") => {
+                let group = name.rsplit('.').next().unwrap_or_default();
+                let number =
+                    group.parse().ok().or_else(|| group_number(self.captures.as_ref()?, group));
+                Piece::Capture(
+                    number.filter(|_| self.captures.is_some()).ok_or_else(|| {
+                        Unsupported(format!("{{{name}}} is no group of path_regexp"))
+                    })?,
+                )
+            }
+            _ => match name.strip_prefix('$') {
+                Some(name) => {
+                    return unsupported(format!("the environment variable {name} is not set"));
+                }
+                None => {
+                    return unsupported(format!("the placeholder {{{name}}} has no counterpart"));
+                }
+            },
+        };
+        Ok(vec![piece])
+    }
+}

@@ -1,0 +1,51 @@
+//! Finds and reads the files that a configuration includes.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::path_set::PathSet;
+
+/// Maximum nesting depth of blocks and includes. Stops a file that includes itself.
+pub(super) const MAX_DEPTH: usize = 40;
+/// Limits the directives of a configuration with all its includes.
+pub(super) const MAX_DIRECTIVES: usize = 200_000;
+
+/// The text of a file with LF line ends. Comments are often not UTF-8, so such bytes are replaced.
+pub(super) fn read(path: &Path) -> Result<String, String> {
+    let lossy = |error: String| match fs::metadata(path) {
+        Ok(about) if about.is_file() && about.len() < 16 << 20 => {
+            let bytes = fs::read(path).map_err(|_| error)?;
+            Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').into())
+        }
+        _ => Err(error),
+    };
+    Ok(documents::read_text(path).or_else(lossy)?.replace("\r\n", "\n"))
+}
+
+pub(super) fn is_pattern(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}
+
+/// The files that match a shell pattern, in alphabetical order. `None` if a directory cannot be read.
+pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
+    let mut paths = vec![PathBuf::new()];
+    for component in pattern.components() {
+        let name = component.as_os_str().to_string_lossy();
+        if !is_pattern(&name) {
+            paths.iter_mut().for_each(|path| path.push(component));
+            continue;
+        }
+        let regex =
+            name.replace('.', r"\.").replace('+', r"\+").replace('*', ".*").replace('?', ".");
+        let names = PathSet::pattern(regex).ok()?;
+        for dir in std::mem::take(&mut paths).into_iter().filter(|path| !path.is_file()) {
+            let entries = fs::read_dir(Path::new(".").join(&dir)).ok()?.flatten();
+            let found = entries.filter_map(|entry| entry.file_name().into_string().ok());
+            let found = found.filter(|name| !name.starts_with('.') && names.contains(name));
+            paths.extend(found.map(|name| dir.join(name)));
+        }
+    }
+    paths.retain(|path| path.is_file());
+    paths.sort();
+    Some(paths)
+}

@@ -1,0 +1,132 @@
+//! Reports each nginx directive that the converter does not handle, so that none is dropped
+//! silently.
+
+use crate::report::{Directive, Report};
+
+/// Directives that are converted in `http`, `server` and `location`.
+const INHERITED: &str = "add_header allow client_max_body_size default_type deny error_page expires \
+    grpc_set_header gzip gzip_min_length gzip_types index limit_req proxy_hide_header proxy_intercept_errors \
+    proxy_read_timeout proxy_set_header root absolute_redirect port_in_redirect brotli set_real_ip_from \
+    ssl ssl_certificate ssl_certificate_key more_set_headers more_clear_headers underscores_in_headers \
+    ignore_invalid_headers";
+
+/// Directives that change nothing for clients beyond speed, limits and logs. `*` stands for any text.
+const TUNING: &str = "user pid daemon env load_module worker_* events master_process pcre_jit lock_file \
+    thread_pool timer_resolution working_directory error_log access_log log_* rewrite_log open_log_file_cache \
+    sendfile* tcp_* aio* directio* output_buffers read_ahead postpone_output keepalive* lingering_* \
+    reset_timedout_connection *_timeout *_buffers *_buffer_size *_buffers_size *_buffering *_temp_path \
+    *_temp_file_size *_temp_file_write_size *_hash_max_size *_hash_bucket_size *_pool_size client_body_in_* \
+    open_file_cache* resolver server_tokens http2* http3* quic_* gzip_* brotli_* ssl_* proxy_http_version \
+    proxy_next_upstream* proxy_socket_keepalive proxy_ignore_client_abort proxy_force_ranges proxy_pass_header \
+    proxy_ssl_server_name proxy_ssl_protocols proxy_ssl_ciphers proxy_ssl_session_reuse proxy_cache_* \
+    proxy_no_cache proxy_ignore_headers chunked_transfer_encoding \
+    charset* source_charset override_charset types etag if_modified_since max_ranges msie_* zone least_conn \
+    random limit_req_status limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
+    real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages \
+    fastcgi_* uwsgi_* scgi_* autoindex_*";
+
+/// Directives that are converted only inside specific blocks, each with the names of those blocks.
+const PLACED: [(&str, &str); 5] = [
+    ("http", "server upstream map geo split_clients limit_req_zone"),
+    ("upstream", "server ip_hash hash"),
+    ("server", "listen server_name location try_files return rewrite if set break"),
+    (
+        "location",
+        "location alias try_files return rewrite if set break internal limit_except *_pass empty_gif",
+    ),
+    ("if", "return rewrite set break *_pass"),
+];
+
+/// Whether the directive `name` matches one of the whitespace-separated patterns in `list`.
+fn is_in(list: &str, name: &str) -> bool {
+    list.split(' ').any(|word| match word.split_once('*') {
+        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+        None => word == name,
+    })
+}
+
+/// Whether an nginx directive restricts access in a way that cannot be converted. With
+/// `precedes_return`, only directives count that nginx applies even to requests which a `return`
+/// answers.
+pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
+    match (directive.name.as_str(), directive.first()) {
+        (_, "off") => false,
+        ("ssl_verify_client", value) => value == "on",
+        ("include", file) => !is_stock_include(file),
+        (name, _)
+            if is_in(
+                "rewrite_by_lua* server_rewrite_by_lua* modsecurity ssl_reject_handshake",
+                name,
+            ) =>
+        {
+            true
+        }
+        (name, _) => {
+            !precedes_return
+                && is_in(
+                    "auth_basic auth_request auth_jwt auth_pam auth_ldap auth_digest auth_gss access_by_lua* js_access",
+                    name,
+                )
+        }
+    }
+}
+
+/// Whether an included file is a standard one from a package or certbot, such as `mime.types`,
+/// which holds no access rule.
+fn is_stock_include(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or(path);
+    is_in(
+        "mime.types options-ssl-nginx.conf proxy_params fastcgi_params fastcgi.conf uwsgi_params scgi_params",
+        name,
+    )
+}
+
+pub(super) fn audit(block: &Directive, report: &Report) {
+    let placed = PLACED.iter().find(|(name, _)| *name == block.name).map_or("", |(_, list)| list);
+    for directive in &block.block {
+        match (directive.name.as_str(), &directive.args()[..]) {
+            ("include", [file]) if file.ends_with("proxy_params") => {
+                report.note(directive, "the file is missing; Debian's is assumed");
+            }
+            ("include", [file]) if is_stock_include(file) => {
+                report.note(directive, format!("{file} is missing, and not needed"))
+            }
+            ("include", _) => {
+                let file = directive.first();
+                report.error(directive, format!("{file} cannot be read; it may have access rules, so its block denies all requests"));
+            }
+            ("auth_basic" | "auth_request" | "auth_jwt", _) if is_guard(directive, false) => {
+report.error(directive, "this check is not converted, so its requests are denied; write an AuthPolicy instead")
+}
+_ if is_guard(directive, false) => {
+                report.error(directive, "Corelane lacks this check, so its requests are denied")
+            }
+            ("limit_except", _) if block.name == "location" => {
+                let others = directive.block.iter().filter(|it| !is_in("allow deny", &it.name));
+                others.for_each(|it| report.error(it, "these methods are denied"));
+            }
+            ("map" | "geo" | "split_clients" | "server", _)
+                if block.name != "http" || directive.name != "server" => {}
+            (name, _) if is_in(placed, name) => audit(directive, report),
+            (name, _) if is_in(INHERITED, name) => {}
+            ("merge_slashes", _)
+            | ("proxy_pass_request_headers" | "proxy_pass_request_body", ["on"]) => {
+                report.tuning(directive)
+            }
+            ("proxy_pass_request_headers" | "proxy_pass_request_body", _) => {
+                report.error(directive, "backends get the whole request")
+            }
+            ("real_ip_header", [name]) if name.eq_ignore_ascii_case("x-forwarded-for") => {}
+            ("real_ip_header", ["proxy_protocol"]) | ("proxy_redirect", ["default"]) => {}
+            ("real_ip_header", _) => report.error(directive, "--trusted-proxy reads X-Forwarded-For; unless the proxy sets that, clients can pass allow lists"),
+            ("types", _) if block.name == "location" => report.error(directive, "the type of a file follows its extension"),
+            ("satisfy" | "auth_basic_user_file" | "auth_request_set", _) => {
+                report.note(directive, "left out, with the authentication that it belongs to");
+            }
+            (name, _) if is_in(TUNING, name) => report.tuning(directive),
+            // Turning off what Corelane does not do.
+            (_, ["off"]) => {}
+            _ => report.error(directive, "Corelane has no counterpart here"),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Incremental compiler of successive configurations.
+//!
+//! The result equals that of a full compilation: parsed documents and resolved routes are cached,
+//! but the tables are always rebuilt.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::compile::{Conflict, ResolvedRoutes};
+use crate::configuration::ConfigState;
+use crate::configuration::load::{Loaded, Rejected, Sources, finish, read_sources};
+use crate::job_index::Jobs;
+use crate::resources::{
+    Diagnostic, DocumentSet, Documents, FileParts, JobDocuments, StoredDocuments,
+};
+
+/// Compiles configurations, reusing the unchanged parts of the previous one.
+#[derive(Debug, Default)]
+pub struct Compiler(Mutex<Kept>);
+
+/// Cache from the previous compilation.
+#[derive(Debug, Default)]
+struct Kept {
+    files: FileParts,
+    /// Parsed documents of the stored configuration.
+    stored: Option<StoredDocuments>,
+    routes: ResolvedRoutes,
+    /// Jobs that are already validated and need not be parsed again.
+    jobs: JobDocuments,
+    checked: Option<Checked>,
+}
+
+/// A configuration that was compiled for validation, cached because it will probably be served
+/// next.
+#[derive(Debug)]
+struct Checked {
+    documents: DocumentSet,
+    loaded: Loaded,
+}
+
+impl Compiler {
+    /// Locks the cache, and resets it if a compilation panicked.
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(|poisoned: PoisonError<_>| {
+            let mut kept = poisoned.into_inner();
+            *kept = Kept::default();
+            self.0.clear_poison();
+            kept
+        })
+    }
+
+    /// Reads files and flags, and compiles them.
+    ///
+    /// # Errors
+    /// All errors, together with the warnings.
+    pub fn load(&self, sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
+        let kept = &mut *self.kept();
+        let mut documents = Documents::default();
+        let read = |name: &str, text: &str, to: &mut Documents| kept.files.read(name, text, to);
+        let (files, proxy) = read_sources(sources, &mut documents, read);
+        kept.files.end_round();
+        let loaded = finish(&mut documents, files, generation, Some(&mut kept.routes));
+        loaded.map(|loaded| Loaded { proxy, ..loaded })
+    }
+
+    /// Marks the jobs of `state` as valid because this node served them before its restart; parsing
+    /// a million jobs is slow. The scheduler reports jobs that this version cannot parse.
+    pub fn trust_jobs(&self, state: &ConfigState) {
+        self.kept().jobs = state.documents().jobs().clone();
+    }
+
+    /// Compiles stored documents. Warnings are omitted, since `apply` already showed them.
+    ///
+    /// # Errors
+    /// All errors, in document order.
+    pub fn load_state(
+        &self,
+        state: &ConfigState,
+        generation: u64,
+    ) -> Result<Loaded, Vec<Diagnostic>> {
+        let (documents, kept) = (state.documents(), &mut *self.kept());
+        let checked = kept.checked.take();
+        if let Some(Checked { loaded, .. }) =
+            checked.filter(|it| it.documents.compiles_as(documents))
+        {
+            // These share their memory with the state.
+            kept.jobs = documents.jobs().clone();
+            let jobs = Jobs::from(kept.jobs.clone()).with_context(loaded.jobs.context().clone());
+            let config = loaded.config.with_generation(generation);
+            return Ok(Loaded { config, jobs, ..loaded });
+        }
+        compile(documents, generation, kept)
+    }
+
+    /// Validates the documents as a whole, and returns their conflicts.
+    ///
+    /// # Errors
+    /// All errors, in document order.
+    pub(crate) fn check(&self, documents: &DocumentSet) -> Result<Vec<Conflict>, Vec<Diagnostic>> {
+        let kept = &mut *self.kept();
+        kept.checked = None;
+        let loaded = compile(documents, 0, kept)?;
+        let conflicts = loaded.conflicts.clone();
+        kept.checked = Some(Checked { documents: documents.clone(), loaded });
+        Ok(conflicts)
+    }
+
+    /// Drops the configuration that the last validation compiled and cached, because it will not be
+    /// served.
+    pub fn forget_checked(&self) {
+        self.kept().checked = None;
+    }
+}
+
+fn compile(
+    documents: &DocumentSet,
+    generation: u64,
+    kept: &mut Kept,
+) -> Result<Loaded, Vec<Diagnostic>> {
+    let Kept { stored, routes, jobs, .. } = kept;
+    let followed = match stored.take() {
+        Some(last) => last.follow(documents),
+        None => StoredDocuments::of(documents),
+    };
+    let compiled = followed.and_then(|mut all| {
+        let finish = |read: &mut Documents| finish(read, 0, generation, Some(routes));
+        let loaded = all.with_jobs(documents.jobs(), jobs, finish).ok()?;
+        *stored = Some(all);
+        Some(loaded)
+    });
+    let mut loaded = match compiled {
+        Some(loaded) => loaded,
+        None => compile_fully(documents, generation, jobs)?,
+    };
+    *jobs = documents.jobs().clone();
+    loaded.warnings.clear();
+    loaded.summary.jobs = jobs.len();
+    loaded.jobs = Jobs::from(jobs.clone()).with_context(loaded.jobs.context().clone());
+    Ok(loaded)
+}
+
+/// Compiles without the cache, so that errors are complete and in document order.
+fn compile_fully(
+    documents: &DocumentSet,
+    generation: u64,
+    right: &JobDocuments,
+) -> Result<Loaded, Vec<Diagnostic>> {
+    let mut read = Documents::default();
+    for (key, stored) in documents.in_order() {
+        read.read_stored(key, &stored.text, &stored.read);
+    }
+    read.read_jobs(documents.jobs(), right);
+    finish(&mut read, 0, generation, None).map_err(|rejected| rejected.errors)
+}

@@ -1,0 +1,7 @@
+//! Names, roles and token claims of light members, which documents such as RemoteCluster contain.
+
+mod name;
+mod token;
+
+pub use name::{InvalidName, MemberName};
+pub use token::{Claims, Role, SIGNATURE_BYTES, TOKEN_PREFIX, TokenParts, WorkerScope};

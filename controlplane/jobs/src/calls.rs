@@ -1,0 +1,98 @@
+//! Queries and requests that nodes send to the scheduler, and their responses.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+
+use super::api::JobRequest;
+use super::scheduler::{JobSearch, Restore, RunFilter};
+use super::state::{RunId, WorkerId};
+
+/// A query or request for the scheduler.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum SchedulerCall {
+    /// Lists all jobs in one response, for older releases that lack paging with
+    /// [`SchedulerCall::JobsAfter`].
+    Jobs,
+    /// Lists a page of jobs, given the name to start after and the page size.
+    JobsAfter(Option<String>, usize),
+    Runs(Option<String>),
+    RunPage(RunFilter),
+    Search(JobSearch),
+    Workers,
+    Pools,
+    /// Lists the attempts of a run and their workers.
+    #[serde(rename = "tries")]
+    Attempts(RunId),
+    Act(JobRequest),
+    /// A request with its idempotency key, which makes it safe to send again.
+    ActOnce(String, JobRequest),
+    Restore(Restore),
+}
+
+impl SchedulerCall {
+    /// Whether the call may be sent again if its outcome is unknown.
+    pub(super) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Act(_) => false,
+            Self::Jobs
+            | Self::JobsAfter(..)
+            | Self::Runs(_)
+            | Self::RunPage(_)
+            | Self::Search(_)
+            | Self::Workers
+            | Self::Pools
+            | Self::Attempts(_)
+            | Self::ActOnce(..)
+            | Self::Restore(_) => true,
+        }
+    }
+}
+
+/// The attempts of a job run, and the workers that store their output.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct AttemptList {
+    pub(super) count: u32,
+    pub(super) is_over: bool,
+    /// The worker of each attempt, by attempt number.
+    pub(super) workers: BTreeMap<u32, WorkerId>,
+    /// The stored tail of the last attempt's output, and its byte offset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) output_tail: Option<(String, Option<u64>)>,
+}
+
+/// The error response to a [`SchedulerCall`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobError {
+    /// The HTTP status for the admin port.
+    pub status: u16,
+    /// The reason, for the user.
+    pub message: String,
+}
+
+impl JobError {
+    pub(super) fn missing(cause: impl Display) -> Self {
+        Self { status: 404, message: cause.to_string() }
+    }
+
+    pub(super) fn conflict(cause: impl Display) -> Self {
+        Self { status: 409, message: cause.to_string() }
+    }
+
+    /// The error (HTTP 501) for a request that the scheduler does not support because it runs an
+    /// older release.
+    pub(super) fn unknown(message: String) -> Self {
+        Self { status: 501, message }
+    }
+
+    /// The error (HTTP 503) for a request that cannot be served now.
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self { status: 503, message: message.into() }
+    }
+}
+
+/// The response to a [`SchedulerCall`], as JSON.
+pub(super) type Reply = Result<serde_json::Value, JobError>;

@@ -1,0 +1,82 @@
+//! The job scheduler: when jobs are due, which runs start, and what follows when they end.
+//!
+//! Decisions use no clock, thread, socket or randomness. The scheduler thread supplies the time,
+//! `replication` commits the changes, and `worker` executes the attempts.
+//!
+//! ```text
+//! documents --> scheduler --changes--> log --committed--> outbox --> worker --reports--> scheduler
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod api;
+mod backup;
+mod browse;
+mod calls;
+mod finished_spans;
+mod import;
+mod job_record;
+mod job_state;
+mod light;
+mod local_copy;
+mod notifications;
+mod outbox;
+mod protocol;
+mod queries;
+mod replication;
+mod results;
+mod run_result;
+mod schedule_history;
+mod scheduler;
+mod scheduler_thread;
+mod secrets;
+mod service;
+mod sessions;
+mod state;
+mod submissions;
+mod transport;
+mod worker;
+
+pub use api::{
+    JobList, JobRejection, JobRequest, JobResponse, OutputPart, PoolList, RunList, WorkerList,
+};
+pub use browse::{JobBrowser, JobGraph, JobPage};
+pub use calls::JobError;
+pub use finished_spans::FinishedSpans;
+pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
+pub use job_state::JobMetrics;
+pub use light::{
+    LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, WorkerGateway, WorkerToken,
+    simulate_workers,
+};
+pub use notifications::{
+    Alert, Incident, Notification, NotificationChange, Notifications, SuccessWatch,
+};
+pub use protocol::AttemptResult;
+pub use queries::JobQueries;
+pub use replication::leave::{DIR, export_standalone_jobs};
+pub use replication::log::{Log, LogError};
+pub use replication::log_file::{LogFile, LogFileError};
+pub use results::JobHealth;
+pub use run_result::RunResult;
+pub use schedule_history::ScheduleHistory;
+pub use scheduler::{
+    Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus, Lateness, Launch, Offer,
+    ParameterError, PoolStatus, RequestError, Rerun, RunFilter, RunStatus, Scheduler, StepContext,
+    UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+};
+pub use secrets::SecretValues;
+pub use service::{JobService, Membership, ServiceOptions};
+pub use state::{
+    AttemptHistory, Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord,
+    JobRuns, Part, Phase, Run, RunId, State, Wait, WorkerId,
+};
+pub use submissions::Submission;
+pub use worker::{
+    LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
+    memory_limit, reap, refused_user,
+};
+
+/// A hash map with a fast hasher, for tables that are read several times per job run. The default
+/// hasher is slow for short keys.
+type FastMap<K, V> = std::collections::HashMap<K, V, rapidhash::fast::RandomState>;

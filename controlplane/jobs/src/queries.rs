@@ -1,0 +1,268 @@
+//! Queries and requests about jobs, forwarded to the scheduler's node.
+
+use std::sync::Arc;
+
+use documents::schedule::JobName;
+use serde::de::DeserializeOwned;
+
+use super::api::{JobList, JobRequest, OutputPart, RunList};
+use super::calls::{AttemptList, JobError, SchedulerCall};
+use super::job_state::JobState;
+use super::protocol::OutputRequest;
+use super::scheduler::{
+    FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus, blocked,
+};
+use super::service::JobService;
+use super::state::RunId;
+use super::worker::{self, OUTPUT_PART};
+
+/// Number of jobs per query. The scheduler does nothing else while it builds a page.
+const PAGE: usize = 1_000;
+
+/// The admin port's handle on the jobs of a node.
+#[derive(Clone)]
+pub struct JobQueries(Arc<JobState>);
+
+impl JobQueries {
+    /// Creates a handle for queries to the scheduler of this service.
+    pub fn new(jobs: &JobService) -> Self {
+        Self(jobs.shared.clone())
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, call: SchedulerCall) -> Result<T, JobError> {
+        let value = self.0.ask(call).await?;
+        serde_json::from_value(value).map_err(|error| JobError::unavailable(error.to_string()))
+    }
+
+    /// Why responses may be stale: the cluster has no quorum, so they come from this node's copy of
+    /// the job state.
+    pub fn staleness(&self) -> Option<String> {
+        self.0.staleness()
+    }
+
+    /// Lists the runs of one job, or of all jobs.
+    pub async fn runs(&self, job: Option<String>) -> Result<Vec<RunStatus>, JobError> {
+        self.ask(SchedulerCall::Runs(job)).await
+    }
+
+    /// Lists one page of runs.
+    pub async fn run_page(&self, filter: RunFilter) -> Result<RunList, JobError> {
+        let page: RunList = self.ask(SchedulerCall::RunPage(filter)).await?;
+        Ok(RunList { stale: self.staleness(), ..page })
+    }
+
+    /// Returns up to `limit` jobs in name order, starting after the job `after`.
+    pub async fn job_page(
+        &self,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<Vec<JobStatus>, JobError> {
+        self.0.wait_until_started().await?;
+        if limit == 0 || self.0.has_none() {
+            return Ok(Vec::new());
+        }
+        self.ask(SchedulerCall::JobsAfter(after, limit)).await
+    }
+
+    pub(crate) async fn search(&self, search: JobSearch) -> Result<FoundJobs, JobError> {
+        self.0.wait_until_started().await?;
+        if self.0.has_none() {
+            return Ok(FoundJobs::default());
+        }
+        self.ask(SchedulerCall::Search(search)).await.map_err(|error| match error.status {
+            501 => JobError::unknown(
+                "to filter or sort jobs, upgrade the node that schedules them".into(),
+            ),
+            _ => error,
+        })
+    }
+
+    /// Lists the pools.
+    pub async fn pools(&self) -> Result<Vec<PoolStatus>, JobError> {
+        self.ask(SchedulerCall::Pools).await.map_err(|error| match error.status {
+            501 => JobError::unknown("pools need a newer version of Corelane on all nodes".into()),
+            _ => error,
+        })
+    }
+
+    /// Lists the workers.
+    pub async fn workers(&self) -> Result<Vec<WorkerStatus>, JobError> {
+        self.ask(SchedulerCall::Workers).await
+    }
+
+    /// Returns those of the named jobs that no current worker can run, each with the reason.
+    pub async fn without_worker(
+        &self,
+        names: &[String],
+    ) -> Result<Vec<(JobName, String)>, JobError> {
+        let (workers, jobs) = (self.workers().await?, self.0.documents().jobs);
+        Ok(blocked::without_worker(&workers, names.iter().filter_map(|name| jobs.get(name))))
+    }
+
+    /// Applies a request, and returns the runs that it affects.
+    pub async fn act(
+        &self,
+        request: JobRequest,
+        idempotency_key: Option<String>,
+    ) -> Result<Vec<RunId>, JobError> {
+        match idempotency_key {
+            Some(key) => self.ask(SchedulerCall::ActOnce(key, request)).await,
+            None => self.ask(SchedulerCall::Act(request)).await,
+        }
+    }
+
+    /// The job with this name, or an error that suggests a similar name.
+    pub async fn one_job(&self, name: &str) -> Result<Vec<JobStatus>, JobError> {
+        let name = name.strip_prefix("default/").unwrap_or(name);
+        let mut jobs: Vec<JobStatus> =
+            match self.ask(SchedulerCall::JobsAfter(Some(just_before(name)), 1)).await {
+                Err(JobError { status: 501, .. }) => self.ask(SchedulerCall::Jobs).await,
+                jobs => jobs,
+            }?;
+        jobs.retain(|job| job.name == name);
+        if jobs.is_empty() {
+            self.ask::<Vec<RunStatus>>(SchedulerCall::Runs(Some(name.into()))).await?;
+        }
+        Ok(jobs)
+    }
+
+    /// Returns all jobs as one JSON text, built page by page, because a million jobs would take
+    /// several times more memory as structs. `empty` is the response without jobs, into which they
+    /// are inserted.
+    pub async fn all_jobs(&self, empty: &JobList) -> Result<String, JobError> {
+        const END: &str = "]}";
+        self.0.wait_until_started().await?;
+        let written = |error: serde_json::Error| JobError::unavailable(error.to_string());
+        let mut text = serde_json::to_string(empty).map_err(written)?;
+        if self.0.has_none() {
+            return Ok(text + "\n");
+        }
+        text.truncate(text.len() - END.len());
+        let mut last: Option<String> = None;
+        loop {
+            let page =
+                self.ask::<Vec<JobStatus>>(SchedulerCall::JobsAfter(last.clone(), PAGE)).await;
+            let (is_last, page) = match page {
+                Ok(page) => (page.len() < PAGE, page),
+                // After the first page, the fallback would list some jobs twice.
+                Err(JobError { status: 501, .. }) if last.is_none() => {
+                    (true, self.ask(SchedulerCall::Jobs).await?)
+                }
+                Err(error) => return Err(error),
+            };
+            for job in &page {
+                text += if last.is_some() { "," } else { "" };
+                text += &serde_json::to_string(job).map_err(written)?;
+                last = Some(job.name.clone());
+            }
+            if is_last {
+                // Only known now: the first page may have waited for an election in vain.
+                let stale = self
+                    .staleness()
+                    .map(|reason| format!(r#","stale":{}"#, serde_json::Value::from(reason)));
+                return Ok(format!("{text}]{}}}\n", stale.unwrap_or_default()));
+            }
+        }
+    }
+
+    /// Reads a part of an attempt's output, starting at the offset `from`.
+    pub async fn output_part(
+        &self,
+        run: RunId,
+        attempt: Option<u32>,
+        from: u64,
+    ) -> Result<OutputPart, JobError> {
+        // Query the state first: if the run has ended, the read below sees all its output.
+        let attempts: AttemptList = self.ask(SchedulerCall::Attempts(run)).await?;
+        let attempt = attempt.unwrap_or(attempts.count);
+        let is_over = attempt < attempts.count || attempts.is_over;
+        let read = async |from| match attempts.workers.get(&attempt) {
+            Some(worker) => self.0.output(*worker, OutputRequest { run, attempt, from }).await,
+            None => Ok(Vec::new()),
+        };
+        let stored =
+            attempts.output_tail.as_ref().filter(|_| attempt == attempts.count && from == 0);
+        // A cut is marked as in a worker's file, so that no client takes the end for the whole.
+        let only_tail = |(tail, left_out): &(String, Option<u64>), reason: String| {
+            let note =
+                left_out.map(|bytes| format!("[corelane: {bytes} bytes are left out here]\n"));
+            let (text, only_tail) = (note.unwrap_or_default() + tail, left_out.and(Some(reason)));
+            OutputPart {
+                attempt,
+                next: text.len() as u64,
+                text,
+                is_whole: true,
+                left_out: *left_out,
+                only_tail,
+            }
+        };
+        let mut bytes = match (read(from).await, stored) {
+            (Err(error), Some(tail)) => return Ok(only_tail(tail, error.message)),
+            (Ok(bytes), Some(tail)) if bytes.is_empty() => {
+                return Ok(only_tail(tail, "its worker no longer has the output".into()));
+            }
+            (bytes, _) => bytes?,
+        };
+        let is_last = (bytes.len() as u64) < OUTPUT_PART;
+        let is_whole = is_last && is_over;
+        if !is_whole {
+            bytes.truncate(complete_length(&bytes));
+        }
+        let (next, text) = (from + bytes.len() as u64, String::from_utf8_lossy(&bytes));
+        let left_out = match worker::note_place(next).filter(|_| is_whole) {
+            Some(place) => worker::left_out(&read(place).await?),
+            None => None,
+        };
+        Ok(OutputPart {
+            attempt,
+            text: text.into_owned(),
+            next,
+            is_whole,
+            left_out,
+            only_tail: None,
+        })
+    }
+
+    /// A warning for the user if a request succeeds without the intended effect: resuming a job
+    /// whose document still has `suspend: true`.
+    pub fn note(&self, request: &JobRequest) -> Option<String> {
+        let JobRequest::Resume(name) = request else { return None };
+        let name = name.strip_prefix("default/").unwrap_or(name);
+        let is_suspended = self.0.documents().jobs.get(name).is_some_and(|job| job.suspended);
+        is_suspended.then(|| {
+            format!("{name} stays suspended: change `suspend: true` in its document to false")
+        })
+    }
+}
+
+/// Returns the length of `bytes` without a trailing incomplete UTF-8 character, which the next
+/// chunk reads again. Invalid bytes before the end count as complete.
+fn complete_length(bytes: &[u8]) -> usize {
+    let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+    let is_incomplete = std::str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
+    bytes.len() - if is_incomplete { rest.len() } else { 0 }
+}
+
+/// Returns a paging cursor that sorts after all job names below `name`, but before `name` itself.
+/// Relies on job names having no character above `z`.
+fn just_before(name: &str) -> String {
+    let mut letters = name.chars();
+    let last = letters.next_back().and_then(|last| char::from_u32(u32::from(last).wrapping_sub(1)));
+    letters.chain(last).chain(['~']).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn characters_survive_any_split_of_the_output() {
+        let output = ["ä€".as_bytes(), b"\xff caf\xe9 ", "ö€😀".as_bytes(), b"\x80"].concat();
+        for written in 0..=output.len() {
+            let (first, second) = output.split_at(complete_length(&output[..written]));
+            let text = String::from_utf8_lossy(first) + String::from_utf8_lossy(second);
+            assert_eq!(text, String::from_utf8_lossy(&output), "after {written} bytes");
+        }
+        assert_eq!(complete_length(&output), output.len(), "invalid bytes are not held back");
+    }
+}

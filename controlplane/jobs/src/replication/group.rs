@@ -1,0 +1,414 @@
+//! The Raft group `jobs`, which replicates the state of jobs and runs.
+//!
+//! A scheduler first starts a new epoch. Changes from an earlier epoch have no effect, so a
+//! partitioned node cannot launch anything.
+
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use raft::{Group, NodeId, ProposeError, StateMachine};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+
+use super::log::{Log, LogError};
+use super::member::Member;
+use crate::service::Ending;
+use crate::state::{Change, State, WorkerId};
+
+/// How often a pending proposal checks that this node is still the leader.
+const LOOK: Duration = Duration::from_millis(100);
+/// Timeout of a leadership transfer.
+const HAND_OVER: Duration = Duration::from_secs(2);
+/// How often the Raft state machine and the scheduler deduplicate their identical copy-on-write job
+/// tables, to save memory. Afterwards, the first write to each chunk of the table has to copy that
+/// chunk again.
+const SHARE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Maximum number of new jobs in one log entry.
+const MAX_NEW_JOBS: usize = 10_000;
+
+/// A Raft log entry, encoded as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Command {
+    /// Makes the given node the job scheduler, and starts a new epoch, which fences off the
+    /// previous scheduler.
+    Lead(NodeId),
+    /// Applies changes to jobs and runs.
+    Change {
+        /// The epoch (leadership term) of the proposing scheduler, from [`Response::Epoch`].
+        /// Changes from an older epoch are ignored.
+        epoch: u64,
+        /// The changes, in the order in which they apply.
+        changes: Vec<Change>,
+    },
+    /// Imports the state that the first node had before the cluster existed.
+    Adopt(Vec<Change>),
+}
+
+/// A borrowing form of [`Command::Change`], for serializing changes without copying them.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+enum CommandRef<'a> {
+    Change { epoch: u64, changes: &'a [Change] },
+}
+
+/// The state machine's response to a [`Command`], encoded as JSON.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Response {
+    /// The new scheduler's epoch (leadership term), which it attaches to its changes.
+    Epoch(u64),
+    /// The command was applied.
+    Done,
+    /// Another node has become the scheduler.
+    Stale,
+    /// This release cannot decode the Raft command, which probably comes from a newer one.
+    Unknown,
+}
+
+/// The committed state of the Raft group `jobs`.
+#[derive(Clone, Debug, Default)]
+struct CommittedState {
+    epoch: u64,
+    state: Arc<State>,
+}
+
+/// The snapshot format of the committed state.
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredSnapshot {
+    epoch: u64,
+    #[serde(rename = "changes", with = "as_changes")]
+    state: Arc<State>,
+}
+
+/// Serializes a state as a stream of changes. Collecting them first would take many times the
+/// state's memory.
+mod as_changes {
+    use std::fmt;
+    use std::sync::Arc;
+
+    use serde::de::{Deserializer, SeqAccess, Visitor};
+    use serde::ser::Serializer;
+
+    use crate::state::State;
+
+    pub(crate) fn serialize<S: Serializer>(state: &Arc<State>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(state.snapshot())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<State>, D::Error> {
+        from.deserialize_seq(ChangesVisitor).map(Arc::new)
+    }
+
+    struct ChangesVisitor;
+
+    impl<'de> Visitor<'de> for ChangesVisitor {
+        type Value = State;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("changes")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut changes: A) -> Result<State, A::Error> {
+            let mut state = State::default();
+            while let Some(change) = changes.next_element()? {
+                state.apply(change);
+            }
+            Ok(state)
+        }
+    }
+}
+
+/// The state machine of the Raft group `jobs`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobsMachine(Arc<Mutex<CommittedState>>);
+
+impl JobsMachine {
+    fn committed(&self) -> MutexGuard<'_, CommittedState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The latest scheduler epoch (leadership term) that this node has applied.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.committed().epoch
+    }
+
+    /// This node's copy of the committed state.
+    pub(crate) fn state(&self) -> Arc<State> {
+        self.committed().state.clone()
+    }
+
+    /// Locks the committed job state for a brief read. Prefer this to [`Self::state`]: while its
+    /// `Arc` is held, the next change has to copy all runs.
+    pub(crate) fn lock_state(&self) -> impl Deref<Target = State> {
+        LockedState(self.committed())
+    }
+}
+
+struct LockedState<'a>(MutexGuard<'a, CommittedState>);
+
+impl Deref for LockedState<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0.state
+    }
+}
+
+impl CommittedState {
+    fn run(&mut self, command: Command) -> Response {
+        let changes = match command {
+            Command::Lead(_) => {
+                self.epoch += 1;
+                return Response::Epoch(self.epoch);
+            }
+            Command::Change { epoch, .. } if epoch != self.epoch => return Response::Stale,
+            Command::Change { changes, .. } => changes,
+            // Adopt only once: an interrupted bootstrap proposes it again.
+            Command::Adopt(_) if self.epoch > 0 || *self.state != State::default() => {
+                return Response::Stale;
+            }
+            Command::Adopt(changes) => changes,
+        };
+        let state = Arc::make_mut(&mut self.state);
+        changes.into_iter().for_each(|change| state.apply(change));
+        Response::Done
+    }
+}
+
+impl StateMachine for JobsMachine {
+    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
+        let response = match serde_json::from_slice(command) {
+            Ok(command) => self.committed().run(command),
+            Err(_) => Response::Unknown,
+        };
+        serde_json::to_vec(&response).unwrap_or_default()
+    }
+
+    fn snapshot(&self) -> Box<dyn FnOnce() -> Vec<u8> + Send> {
+        // Holding the shared state instead would make the next change clone all of it.
+        let committed = self.committed();
+        let (epoch, state) = (committed.epoch, Arc::new(committed.state.clone_for_snapshot()));
+        Box::new(move || serde_json::to_vec(&StoredSnapshot { epoch, state }).unwrap_or_default())
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        let written = serde_json::from_slice(snapshot).map_err(|error| error.to_string())?;
+        let StoredSnapshot { epoch, state } = written;
+        *self.committed() = CommittedState { epoch, state };
+        Ok(())
+    }
+}
+
+/// The scheduler's [`Log`] in a cluster, backed by the Raft group.
+pub(crate) struct GroupLog {
+    group: Arc<Group>,
+    machine: JobsMachine,
+    runtime: Handle,
+    node: NodeId,
+    ending: Arc<Ending>,
+    epoch: u64,
+    has_tried: bool,
+    /// When the Raft state machine and the scheduler last deduplicated their copy-on-write job
+    /// tables.
+    jobs_shared: Instant,
+}
+
+impl GroupLog {
+    /// Starts a new epoch, and returns the log with the state to continue from.
+    ///
+    /// # Errors If another node is the leader.
+    pub(crate) fn lead(member: &Member, ending: Arc<Ending>) -> Result<(Self, State), LogError> {
+        member
+            .check_clock(jiff::Timestamp::now())
+            .map_err(|skew| LogError::Lost(skew.to_string()))?;
+        let Member { group, runtime, node, machine, .. } = member;
+        let mut log = Self {
+            group: group.clone(),
+            machine: machine.clone(),
+            runtime: runtime.clone(),
+            node: *node,
+            ending,
+            epoch: 0,
+            has_tried: false,
+            jobs_shared: Instant::now(),
+        };
+        match log.decide(&Command::Lead(*node))? {
+            Response::Epoch(epoch) => log.epoch = epoch,
+            other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
+        }
+        // From here on, only this scheduler changes the state.
+        let state = State::clone(&log.machine.state());
+        Ok((log, state))
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    fn decide(&self, command: &impl Serialize) -> Result<Response, LogError> {
+        let gives_up = || self.ending.is_now();
+        self.runtime.block_on(decide(&self.group, self.node, command, gives_up))
+    }
+}
+
+impl Log for GroupLog {
+    fn propose(&mut self, changes: &[Change]) -> Result<(), LogError> {
+        // New jobs need no atomic commit, and a million of them are too large for one message.
+        let is_new = |change: &&Change| matches!(change, Change::Schedule { .. });
+        let (new, others) = changes.split_at(changes.iter().take_while(is_new).count());
+        for changes in
+            new.chunks(MAX_NEW_JOBS).chain([others]).filter(|changes| !changes.is_empty())
+        {
+            match self.decide(&CommandRef::Change { epoch: self.epoch, changes })? {
+                Response::Done => {}
+                other => {
+                    return Err(LogError::Lost(format!("another node schedules jobs: {other:?}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn share(&mut self, state: &State, changes: &[Change]) {
+        let mut committed = self.machine.committed();
+        // Skip the sharing while a reader holds the state.
+        if committed.epoch == self.epoch
+            && let Some(own) = Arc::get_mut(&mut committed.state)
+        {
+            own.share_ended_runs(state, changes);
+            let has_new_jobs = changes.iter().any(|it| matches!(it, Change::Schedule { .. }));
+            if has_new_jobs || self.jobs_shared.elapsed() > SHARE_INTERVAL {
+                own.share_jobs(state);
+                self.jobs_shared = Instant::now();
+            }
+        }
+    }
+
+    fn shorten(&mut self, _: &State) -> Result<(), LogError> {
+        Ok(()) // the group does that itself
+    }
+
+    fn is_superseded(&self) -> bool {
+        self.machine.epoch() != self.epoch
+    }
+
+    fn hand_over(&mut self) -> bool {
+        let status = self.group.status();
+        let others = status.voters.iter().filter(|node| **node != self.node);
+        let behind = |node: &&NodeId| status.behind.get(*node).copied().unwrap_or(u64::MAX);
+        let Some(next) = others.min_by_key(behind) else { return false };
+        if std::mem::replace(&mut self.has_tried, true) {
+            return false;
+        }
+        let leads = || self.group.status().leader == Some(self.node);
+        self.runtime.block_on(async {
+            let end = Instant::now() + HAND_OVER;
+            if self.group.transfer(*next).await.is_ok() {
+                while leads() && Instant::now() < end {
+                    tokio::time::sleep(LOOK / 10).await;
+                }
+            }
+            !leads()
+        })
+    }
+}
+
+/// Proposes a command, and waits for its result while this node is the leader.
+async fn decide(
+    group: &Group,
+    node: NodeId,
+    command: &impl Serialize,
+    gives_up: impl Fn() -> bool,
+) -> Result<Response, LogError> {
+    let lost = |reason: String| LogError::Lost(reason);
+    let mut bytes = serde_json::to_vec(command).map_err(|error| lost(error.to_string()))?;
+    bytes.shrink_to_fit(); // the log keeps them
+    let mut proposal = std::pin::pin!(group.propose(bytes));
+    loop {
+        tokio::select! {
+            response = &mut proposal => {
+                let response = response.map_err(|error: ProposeError| lost(error.to_string()))?;
+                return serde_json::from_slice(&response).map_err(|error| lost(error.to_string()));
+            }
+            () = tokio::time::sleep(LOOK) => {
+                if group.status().leader != Some(node) || gives_up() {
+                    return Err(lost("this node is no longer the leader".into()));
+                }
+            }
+        }
+    }
+}
+
+/// Imports the jobs of a formerly standalone node into the group. Returns false if the group
+/// already has state.
+///
+/// # Errors If this node is not the leader.
+pub(crate) fn adopt(
+    group: &Group,
+    runtime: &Handle,
+    node: NodeId,
+    state: &State,
+) -> Result<bool, LogError> {
+    let changes = state.snapshot().map(|change| match change {
+        Change::Run(id, mut run) => {
+            let tries = run.tries.map_or(0, |tries| tries.count);
+            run.workers = (1..=tries).map(|_| WorkerId(node)).collect();
+            Change::Run(id, run)
+        }
+        change => change,
+    });
+    let command = Command::Adopt(changes.collect());
+    Ok(runtime.block_on(decide(group, node, &command, || false))? == Response::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::state::{Cause, Ending as RunEnding, RunId};
+    use documents::schedule::JobName;
+
+    #[test]
+    fn ended_runs_are_in_memory_once() {
+        let mut machine = JobsMachine::default();
+        let (job, run, at): (JobName, _, _) = ("backup".into(), RunId(1), Timestamp::UNIX_EPOCH);
+        let begin = vec![
+            Change::Schedule { job: job.clone(), since: at, expression: 1 },
+            Change::Create {
+                run,
+                job: job.clone(),
+                scheduled: at,
+                cause: Cause::Request,
+                open: false,
+                part: None,
+                after: None,
+            },
+        ];
+        let end = vec![Change::End {
+            run,
+            ending: RunEnding::Failed,
+            at,
+            detail: "no".into(),
+            result: None,
+        }];
+        let mut scheduler = State::default();
+        for (changes, has_ended) in [(begin, false), (end, true)] {
+            changes.iter().for_each(|change| scheduler.apply(change.clone()));
+            let command = CommandRef::Change { epoch: 0, changes: &changes };
+            let response = machine.apply(&serde_json::to_vec(&command).expect("JSON"));
+            assert_eq!(response, b"\"done\"");
+            let mut committed = machine.committed();
+            Arc::get_mut(&mut committed.state)
+                .expect("nobody else's")
+                .share_ended_runs(&scheduler, &changes);
+            assert_eq!(*committed.state, scheduler);
+            let runs = std::ptr::eq(committed.state.run(run).unwrap(), scheduler.run(run).unwrap());
+            let lists = std::ptr::eq(committed.state.runs_of(&job), scheduler.runs_of(&job));
+            assert_eq!([runs, lists], [has_ended; 2]);
+        }
+    }
+}

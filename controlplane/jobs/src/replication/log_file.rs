@@ -1,0 +1,306 @@
+//! The job log of a standalone node: one file in its data directory.
+//!
+//! ```text
+//! corelane jobs 1 5f0c...        header line: magic, version, random ID
+//! length u32 | checksum u32 | [{"create":{...}},{"launch":{...}}]        one record per commit
+//! ```
+//! Numbers are little-endian, and the checksum is the CRC32C of the payload. A torn record at the
+//! end was never acknowledged, and is truncated. Corruption before the end is an error.
+
+use std::fmt;
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+
+use atomic_file::{AtomicFile, PRIVATE};
+
+use super::log::{Log, LogError};
+use crate::state::{Change, State};
+
+const LOG_TARGET: &str = "controlplane::jobs::log_file";
+
+const NAME: &str = "log";
+const MAGIC: &str = "corelane jobs 1 ";
+/// Size of a record's header: length and checksum.
+const HEAD: usize = 8;
+/// Number of changes per record in a compacted log.
+const PART: usize = 1_000;
+/// The job log is compacted once its size exceeds twice its last compacted size plus this many
+/// bytes.
+const GROWTH: u64 = 16 << 20;
+
+/// Why the job log cannot be opened.
+#[derive(Debug)]
+pub enum LogFileError {
+    /// An I/O error on this path.
+    Io(PathBuf, io::Error),
+    /// The file is corrupt, for the given reason.
+    Damaged(PathBuf, String),
+}
+
+impl fmt::Display for LogFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Io(path, error) => write!(f, "{}: {error}", path.display()),
+            Self::Damaged(path, reason) => write!(
+                f,
+                "{}: {reason}; move it away to start without a history of runs",
+                path.display()
+            ),
+        }
+    }
+}
+
+impl std::error::Error for LogFileError {}
+
+/// The append-only job log of a standalone node.
+#[derive(Debug)]
+pub struct LogFile {
+    directory: PathBuf,
+    file: File,
+    length: u64,
+    /// The file's length in bytes after the last compaction.
+    base: u64,
+    identity: String,
+    is_broken: bool,
+}
+
+impl LogFile {
+    /// Opens or creates the log in `directory`, and replays it into a state. `random` becomes the
+    /// ID of a new log.
+    ///
+    /// # Errors
+    /// If the log is corrupt, or on an I/O error.
+    pub fn open(directory: &Path, random: u64) -> Result<(Self, State), LogFileError> {
+        let path = directory.join(NAME);
+        let io = |error| LogFileError::Io(path.clone(), error);
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io)?;
+        let mut state = State::default();
+        let bytes = match std::fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let identity = format!("{random:016x}");
+                let log = Self::write(directory, &identity, &state).map_err(io)?;
+                return Ok((log, state));
+            }
+            Err(error) => return Err(io(error)),
+        };
+        let damaged = |reason: String| LogFileError::Damaged(path.clone(), reason);
+        let (identity, mut at) = header(&bytes)
+            .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
+        while let Some((content, end)) = record(&bytes, at) {
+            let changes: Vec<Change> = serde_json::from_slice(content)
+                .map_err(|error| damaged(format!("at byte {at}: {error}")))?;
+            changes.into_iter().for_each(|change| state.apply(change));
+            at = end;
+        }
+        // Only the last record may be torn.
+        if (at + 1..bytes.len()).any(|later| record(&bytes, later).is_some()) {
+            return Err(damaged(format!("damaged at byte {at}")));
+        }
+        let file = OpenOptions::new().write(true).open(&path).map_err(io)?;
+        if at < bytes.len() {
+            tracing::warn!(target: LOG_TARGET, "{}: half a record at its end was cut off", path.display());
+            file.set_len(at as u64).map_err(io)?;
+            file.sync_all().map_err(io)?;
+        }
+        let (length, directory) = (at as u64, directory.to_owned());
+        let log = Self { directory, file, length, base: length, identity, is_broken: false };
+        Ok((log, state))
+    }
+
+    /// Empties the log after its jobs have moved to a cluster. The ID stays.
+    ///
+    /// # Errors
+    /// On an I/O error.
+    pub fn forget(self) -> io::Result<()> {
+        self.replace(&State::default())
+    }
+
+    /// Replaces the log's contents with `state`. The ID stays.
+    ///
+    /// # Errors
+    /// On an I/O error.
+    pub(crate) fn replace(self, state: &State) -> io::Result<()> {
+        Self::write(&self.directory, &self.identity, state).map(drop)
+    }
+
+    /// The unique ID of this log.
+    #[must_use]
+    pub fn identity(&self) -> &str {
+        &self.identity
+    }
+
+    /// Atomically replaces the log file with a snapshot of `state`.
+    fn write(directory: &Path, identity: &str, state: &State) -> io::Result<Self> {
+        let new = AtomicFile::create(&directory.join(NAME), PRIVATE)?;
+        let mut to = io::BufWriter::new(new.file());
+        let mut length = MAGIC.len() + identity.len() + 1;
+        writeln!(to, "{MAGIC}{identity}")?;
+        let mut changes = state.snapshot();
+        loop {
+            let part: Vec<Change> = changes.by_ref().take(PART).collect();
+            if part.is_empty() {
+                break;
+            }
+            let record = encode(&part)?;
+            to.write_all(&record)?;
+            length += record.len();
+        }
+        to.flush()?;
+        drop(to);
+        let file = new.commit()?;
+        let (length, directory) = (length as u64, directory.to_owned());
+        let identity = identity.to_owned();
+        Ok(Self { directory, file, length, base: length, identity, is_broken: false })
+    }
+}
+
+impl Log for LogFile {
+    fn propose(&mut self, changes: &[Change]) -> Result<(), LogError> {
+        if self.is_broken {
+            return Err(LogError::Broken(io::Error::other("the log has failed before")));
+        }
+        let record = encode(changes).map_err(LogError::Later)?;
+        if let Err(error) = self.file.write_all_at(&record, self.length) {
+            // Remove a partial record.
+            self.is_broken = self.file.set_len(self.length).is_err();
+            let kind = if self.is_broken { LogError::Broken } else { LogError::Later };
+            return Err(kind(error));
+        }
+        if let Err(error) = self.file.sync_data() {
+            // The kernel may have dropped the dirty pages, so a second sync proves nothing.
+            self.is_broken = true;
+            return Err(LogError::Broken(error));
+        }
+        self.length += record.len() as u64;
+        Ok(())
+    }
+
+    fn shorten(&mut self, state: &State) -> Result<(), LogError> {
+        if self.is_broken || self.length < 2 * self.base + GROWTH {
+            return Ok(());
+        }
+        *self = Self::write(&self.directory, &self.identity, state).map_err(LogError::Later)?;
+        Ok(())
+    }
+}
+
+fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
+    let mut record = vec![0; HEAD];
+    serde_json::to_writer(&mut record, changes)?;
+    let content = &record[HEAD..];
+    let length = u32::try_from(content.len()).map_err(io::Error::other)?;
+    let checksum = crc32c::crc32c(content);
+    record[..4].copy_from_slice(&length.to_le_bytes());
+    record[4..HEAD].copy_from_slice(&checksum.to_le_bytes());
+    Ok(record)
+}
+
+/// Parses the header line. Returns the log's ID and the offset of the first record.
+fn header(bytes: &[u8]) -> Option<(String, usize)> {
+    let end = bytes.iter().take(64).position(|byte| *byte == b'\n')?;
+    let identity = std::str::from_utf8(&bytes[..end]).ok()?.strip_prefix(MAGIC)?;
+    Some((identity.to_owned(), end + 1))
+}
+
+/// The payload and the end offset of the record at `at`, if it is complete and valid.
+fn record(bytes: &[u8], at: usize) -> Option<(&[u8], usize)> {
+    let (head, rest) = bytes.get(at..)?.split_at_checked(HEAD)?;
+    let number =
+        |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+    let content =
+        rest.get(..number(0) as usize).filter(|content| content.first() == Some(&b'['))?;
+    (crc32c::crc32c(content) == number(4)).then_some((content, at + HEAD + content.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::RunId;
+
+    fn dir(name: &str) -> PathBuf {
+        let dir = std::env::temp_dir().join(format!("corelane-{name}-{}", std::process::id()));
+        let _ = std::fs::remove_dir_all(&dir);
+        dir
+    }
+
+    fn batches() -> Vec<Vec<Change>> {
+        let since = "2027-01-01T00:00:00Z".parse().unwrap();
+        let cause = crate::Cause::Schedule;
+        let job: documents::schedule::JobName = "backup".into();
+        let create = |run| {
+            let (run, job, part, after) = (RunId(run), job.clone(), None, None);
+            Change::Create { run, job, scheduled: since, cause, open: false, part, after }
+        };
+        vec![
+            vec![Change::Schedule { job: job.clone(), since, expression: 7 }, create(1)],
+            vec![Change::Cancel(RunId(1), "[ü]".into())],
+            vec![create(2), Change::Forget(RunId(1))],
+        ]
+    }
+
+    /// The expected states after zero, one, two and three batches of changes.
+    fn states() -> Vec<State> {
+        let mut states = vec![State::default()];
+        for batch in batches() {
+            let mut next = states.last().unwrap().clone();
+            batch.into_iter().for_each(|change| next.apply(change));
+            states.push(next);
+        }
+        states
+    }
+
+    #[test]
+    fn complete_batches_survive_a_crash_at_any_byte() {
+        let dir = dir("log-torn");
+        let (mut log, state) = LogFile::open(&dir, 1).unwrap();
+        assert_eq!(state, State::default());
+        let mut ends = vec![log.length as usize];
+        for batch in batches() {
+            log.propose(&batch).unwrap();
+            ends.push(log.length as usize);
+        }
+        let bytes = std::fs::read(dir.join(NAME)).unwrap();
+        for cut in ends[0]..=bytes.len() {
+            std::fs::write(dir.join(NAME), &bytes[..cut]).unwrap();
+            let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
+            let (mut log, state) = LogFile::open(&dir, 2).unwrap();
+            assert_eq!((&state, log.identity()), (&states()[whole], "0000000000000001"), "{cut}");
+            log.propose(&[Change::Forget(RunId(9))]).unwrap();
+            assert_eq!(LogFile::open(&dir, 2).unwrap().1, state, "it goes on after {cut}");
+        }
+        for wrong in ends[0]..ends[2] {
+            let mut bytes = bytes.clone();
+            bytes[wrong] ^= 0x10;
+            std::fs::write(dir.join(NAME), &bytes).unwrap();
+            let opened = LogFile::open(&dir, 2);
+            assert!(
+                matches!(opened, Err(LogFileError::Damaged(..))),
+                "byte {wrong} is acknowledged"
+            );
+        }
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn compaction_preserves_the_state() {
+        let dir = dir("log-long");
+        let (mut log, mut state) = LogFile::open(&dir, 1).unwrap();
+        let text = "x".repeat(1 << 20);
+        for batch in batches() {
+            batch.iter().for_each(|change| state.apply(change.clone()));
+            log.propose(&batch).unwrap();
+        }
+        for _ in 0..17 {
+            log.propose(&[Change::Cancel(RunId(9), text.clone())]).unwrap();
+            log.shorten(&state).unwrap();
+        }
+        assert!(log.length < 2 << 20, "{} bytes", log.length);
+        log.propose(&[Change::Pause("backup".into())]).unwrap();
+        state.apply(Change::Pause("backup".into()));
+        assert_eq!(LogFile::open(&dir, 2).unwrap().1, state);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}

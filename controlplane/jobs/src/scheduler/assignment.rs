@@ -1,0 +1,348 @@
+//! Handles workers that join and leave, and assigns attempts to them.
+//!
+//! An attempt that is committed as running stays so until its worker reports it or is lost. Then
+//! the job's `delivery` decides whether it is repeated.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+
+use documents::schedule::Delivery;
+use jiff::{SignedDuration, Timestamp};
+
+use super::attempts::Attempt;
+use super::queue::Rank;
+use super::workers::{Demand, RunRequirements, Target};
+use super::{Effect, LATE, Launch, Offer, Scheduler};
+use crate::protocol::AttemptResult;
+use crate::run_result::RunResult;
+use crate::secrets::SecretValues;
+use crate::state::{Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId};
+
+/// The state that a worker reports in the first heartbeat of a session.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkerHello {
+    /// The random session ID of the worker's process.
+    pub session: u64,
+    /// The worker's capacity and labels.
+    pub offer: Offer,
+    /// The worker is shutting down, and wants no further attempts.
+    pub is_draining: bool,
+    /// The attempts that are running, or whose results are not acknowledged.
+    pub attempts: HashSet<FencingToken>,
+    /// The runs whose output the worker stores.
+    pub stored_runs: Vec<RunId>,
+    /// The runs of dependency graphs whose shared workspace directory is on the worker.
+    pub workspaces: Vec<RunId>,
+}
+
+/// The error for a request that names a worker that the scheduler does not know.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} is no worker; `corelane job workers` lists them")]
+pub struct UnknownWorker(WorkerId);
+
+impl Scheduler {
+    /// Registers a worker that is new, has returned or has restarted.
+    pub fn join(&mut self, id: WorkerId, hello: &WorkerHello, now: Timestamp) {
+        if self.workers.get(id).is_some() {
+            self.lose(id, "its node restarted during the run", now);
+        }
+        let WorkerHello { session, attempts, .. } = hello;
+        self.workers.add(id, *session);
+        self.restarting.remove(&id);
+        for run in self.unconfirmed.remove(&id).unwrap_or_default() {
+            let Some((token, same)) = self.running_on(run, id).map(|it| (it.0, it.1 == *session))
+            else {
+                continue;
+            };
+            match (attempts.contains(&token), same) {
+                (true, _) => self.confirm(run, token, id),
+                // The same process would know the attempt if it had received the order.
+                (false, true) => self.never_began(run, now),
+                (false, false) => {
+                    let reason = "its node ended during the run".into();
+                    self.over(run, Ending::Unknown, reason, now);
+                }
+            }
+        }
+        self.readopt(id, attempts, now);
+        let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
+        self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
+        let gone = hello.stored_runs.iter().filter(|run| self.state.run(**run).is_none());
+        self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
+        let unused = hello.workspaces.iter().filter(|run| self.workspaces.get(run) != Some(&id));
+        self.effects.extend(unused.map(|run| Effect::RemoveWorkspace(id, *run)));
+        self.update_offer(id, &hello.offer, hello.is_draining);
+    }
+
+    /// Updates a worker's capacity, labels and draining flag.
+    pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_draining: bool) {
+        self.workers.set_closed(id, is_draining || self.state.drained().contains(&id));
+        self.workers.set_offer(id, offer);
+        self.remember_volumes(&offer.volumes);
+    }
+
+    /// Marks a worker that is silent or has exited as lost. Its runs may restart elsewhere.
+    pub fn lose(&mut self, id: WorkerId, reason: &str, now: Timestamp) {
+        self.workers.remove(id);
+        let mut runs = self.attempts.remove_on(id);
+        runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
+        runs.sort_unstable();
+        for run in runs {
+            if let Some((token, _)) = self.running_on(run, id) {
+                self.given_up.insert(token, run);
+                self.over(run, Ending::Unknown, reason.to_owned(), now);
+            }
+        }
+    }
+
+    /// Workers that had running attempts when this scheduler became the leader, and that have not
+    /// connected to it yet.
+    pub fn expected(&self) -> impl Iterator<Item = WorkerId> {
+        self.unconfirmed.keys().copied()
+    }
+
+    /// The number of connected workers.
+    #[must_use]
+    pub fn reachable(&self) -> usize {
+        self.workers.ids().len()
+    }
+
+    /// Whether there are workers for both commands and HTTP requests.
+    #[must_use]
+    pub fn has_workers(&self) -> bool {
+        self.workers.can(0) && self.workers.can(1)
+    }
+
+    /// Records an attempt's result from `worker`. Ignores the result if the attempt is not running
+    /// on that worker.
+    pub fn report_result(&mut self, worker: WorkerId, mut result: AttemptResult, now: Timestamp) {
+        let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
+        let Some(run) = attempt.map(|attempt| attempt.run) else { return };
+        if result.ending == Ending::Succeeded
+            && let Some(key) = result.masked_outputs.iter().find(|key| self.is_passed_on(run, key))
+        {
+            result.ending = Ending::Failed;
+            result.detail = format!(
+                "{key} in CORELANE_OUTPUT contains the value of a Secret, and dependent jobs would get it masked; \
+                 move that value from the Secret to env, or leave it out of {key}"
+            );
+        }
+        if let Err(error) = self.check_outputs(run, &result.outputs) {
+            result.outputs.clear();
+            if result.ending == Ending::Succeeded {
+                (result.ending, result.detail) = (Ending::Failed, error.to_string());
+            }
+        }
+        let produced = RunResult {
+            values: result.outputs,
+            output: result.output_tail,
+            omitted: result.tail_offset,
+        };
+        self.reported = Some((result.token, produced));
+        self.report(result.token, result.ending, result.detail, now);
+        self.reported = None;
+    }
+
+    /// Removes an exiting worker that has reported all its attempts. Attempts that are still
+    /// assigned to the worker never reached it, and are requeued.
+    pub fn leave(&mut self, worker: WorkerId, now: Timestamp) {
+        let mut runs = self.attempts.remove_on(worker);
+        runs.sort_unstable();
+        runs.into_iter().for_each(|run| self.never_began(run, now));
+        self.await_restart(worker, now);
+        self.lose(worker, "its worker has left", now);
+    }
+
+    /// Records the end of an attempt. [`Ending::Unknown`] means that its outcome is lost.
+    pub fn report(&mut self, token: FencingToken, ending: Ending, detail: String, now: Timestamp) {
+        let Some(Attempt { run, worker, demand }) = self.attempts.remove(token) else { return };
+        self.workers.give_back(worker, &demand);
+        self.over(run, ending, detail, now);
+    }
+
+    /// Starts no further attempts on a worker, and lets its running ones finish.
+    ///
+    /// # Errors
+    /// When there is no such worker.
+    pub fn cordon(&mut self, id: WorkerId) -> Result<(), UnknownWorker> {
+        self.check_worker(id)?;
+        if !self.state.is_cordoned(id) {
+            self.record(Change::Cordon(id));
+        }
+        self.workers.set_closed(id, true);
+        Ok(())
+    }
+
+    fn check_worker(&self, id: WorkerId) -> Result<(), UnknownWorker> {
+        let is_known = self.workers.get(id).is_some() || self.state.drained().contains(&id);
+        is_known.then_some(()).ok_or(UnknownWorker(id))
+    }
+
+    /// Drains a worker, moving its `atLeastOnce` runs to others, or lets it accept attempts again.
+    ///
+    /// # Errors
+    /// When there is no such worker.
+    pub fn drain(&mut self, id: WorkerId, is_drained: bool) -> Result<(), UnknownWorker> {
+        self.check_worker(id)?;
+        if self.state.drained().contains(&id) != is_drained || self.state.is_cordoned(id) {
+            self.record(Change::Drain(id, is_drained));
+        }
+        self.workers.set_closed(id, is_drained);
+        let moves = |run: RunId| {
+            let known = self.state.run(run).and_then(|run| self.known(&run.job));
+            known.is_some_and(|it| it.spec.delivery == Delivery::AtLeastOnce)
+        };
+        let moved = self.attempts.on(id).filter(|(_, run)| is_drained && moves(*run));
+        let stops: Vec<_> = moved.map(|(token, _)| Effect::Stop(id, token)).collect();
+        self.effects.extend(stops);
+        Ok(())
+    }
+
+    /// The token and the worker session of `run`, if it is running on `worker`.
+    fn running_on(&self, run: RunId, worker: WorkerId) -> Option<(FencingToken, u64)> {
+        let run = self.state.run(run)?;
+        let is_there = run.phase == Phase::Running && run.worker() == worker;
+        run.token.filter(|_| is_there).map(|token| (token, run.session))
+    }
+
+    /// Starts tracking a running attempt that its worker has reported, and counts it against that
+    /// worker's capacity. Stops the attempt if the run was cancelled meanwhile.
+    pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
+        let Some(run) = self.state.run(id) else { return };
+        let Some(known) = self.known(&run.job) else { return };
+        let demand = Demand::of(&known.spec);
+        self.workers.take(worker, &demand);
+        if run.cancelled {
+            self.effects.push(Effect::Stop(worker, token));
+        }
+        self.attempts.insert(token, Attempt { run: id, worker, demand });
+    }
+
+    /// Requeues a run whose start instruction never reached its worker. This does not count as a
+    /// failure.
+    fn never_began(&mut self, id: RunId, now: Timestamp) {
+        let Some(run) = self.state.run(id) else { return };
+        if run.cancelled {
+            let reason = run.detail.clone();
+            return self.end(id, Ending::Cancelled, reason, now);
+        }
+        let failures = run.failures;
+        let detail = "it was not begun before another node took over, or its worker left".into();
+        self.record(Change::Retry { run: id, at: now, failures, detail });
+        self.enqueue(id);
+    }
+
+    /// Starts the queued runs for which a worker has capacity.
+    pub(super) fn launch_ready(&mut self, now: Timestamp) {
+        while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
+            self.later.pop_first();
+            let run = self.state.run(id).filter(|_| self.has_place(id, at));
+            if let Some((run, known)) = run.and_then(|run| Some((run, self.known(&run.job)?))) {
+                let rank = self.rank(id, run, known.spec.placement.priority);
+                self.queue.insert(self.need(id, run, &known.spec), rank, at, id);
+            }
+        }
+        self.workers.release_reservations();
+        // Capacity only shrinks in this loop, so a need without a worker is not tried again.
+        let (mut heads, lowest) = (self.queue.heads(), self.queue.lowest_priority());
+        let mut reserved = HashSet::new();
+        while let Some(Reverse(((rank, since, run), need))) = heads.pop() {
+            let priority = rank.priority.0;
+            if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
+                heads.extend(self.queue.pop(&need).map(|next| Reverse((next, need))));
+            } else if Some(priority) > lowest && reserved.insert((need.demand.clone(), need.target))
+            {
+                // This reads all suitable workers, and only affects runs of lower priority.
+                self.workers.reserve(&need, priority, run);
+            }
+        }
+    }
+
+    /// Tries to give a run to a worker, and returns whether the run leaves its queue.
+    fn dispatch(
+        &mut self,
+        run: RunId,
+        need: &RunRequirements,
+        priority: i32,
+        now: Timestamp,
+    ) -> bool {
+        if let Some(worker) = self.workers.place(need, priority) {
+            self.launch(run, (worker, need), now);
+            return true;
+        }
+        if self.end_if_volumes_refused(run, need, now) {
+            return true;
+        }
+        match need.target {
+            Target::Any => false,
+            Target::Every => self.split_for_workers(run),
+            Target::Only(worker) => (self.end_if_workspace_lost(run, now))
+                .unwrap_or_else(|| self.end_if_stranded(run, (worker, need), now)),
+        }
+    }
+
+    pub(super) fn rank(&self, id: RunId, run: &Run, priority: i32) -> Rank {
+        Rank { priority: Reverse(priority), is_backfill: self.belongs_to_backfill(id, run) }
+    }
+
+    /// Whether the scheduler queue entry with timestamp `at` is still valid for this run.
+    /// Requeueing a run leaves its old entry behind as a stale one.
+    pub(super) fn has_place(&self, id: RunId, at: Timestamp) -> bool {
+        self.turns.get(&id).is_some_and(|turn| turn.place == at)
+    }
+
+    /// Whether a queued run may still start. Since it was queued, it may have been cancelled, or a
+    /// rerun of an older run may now have to go first.
+    pub(super) fn may_start(&self, id: RunId) -> bool {
+        let waits = |run: &&Run| matches!(run.phase, Phase::Waiting(_));
+        self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))
+    }
+
+    fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &RunRequirements), now: Timestamp) {
+        if !self.may_start(id) || self.park_without_slot(id) {
+            // The run now waits for another run to end.
+            self.turns.remove(&id);
+            return;
+        }
+        // A later run may take the turn, but not the worker of one part.
+        let is_usable = |timely: &RunId| *timely == id || need.target == Target::Any;
+        let Some(id) = self.in_time(id, now).filter(is_usable) else { return };
+        if self.end_if_workspace_is_new(id, now) {
+            return;
+        }
+        if !self.claim_workspace(id, worker) {
+            // Another item or step has chosen the worker since this run was queued.
+            return self.enqueue(id);
+        }
+        let Some(run) = self.state.run(id) else { return };
+        let Some(spec) = self.known(&run.job).map(|known| known.spec.clone()) else { return };
+        let (token, scheduled) = (self.state.next_token(), run.scheduled);
+        let (attempt, part) = (run.tries.map_or(0, |tries| tries.count) + 1, run.part.clone());
+        if attempt == 1 && run.cause == Cause::Schedule && run.wait.is_none() {
+            let delay = now.duration_since(scheduled).saturating_sub(spec.policy.delay);
+            self.counts.late += u64::from(delay > LATE);
+            self.counts.lateness.add(delay.max(SignedDuration::ZERO));
+        }
+        self.counts.started += 1;
+        let session = self.workers.get(worker).map_or(0, |worker| worker.session);
+        let to = Destination { worker, session };
+        self.record(Change::Launch { run: id, token, at: now, to });
+        let demand = Demand::of(&spec);
+        self.workers.take(worker, &demand);
+        self.attempts.insert(token, Attempt { run: id, worker, demand });
+        // Further instants may have come due while this run waited.
+        self.has_changed(&spec.name);
+        let spec = self.limit_check(id, self.with_parameters(id, spec), now);
+        let step = self.step_context(id, &spec).map_err(|error| error.to_string());
+        let secrets =
+            SecretValues::resolve(&spec, self.jobs.context()).map_err(|it| it.to_string());
+        match secrets.and_then(|secrets| Ok((secrets, step?))) {
+            Ok((secrets, step)) => {
+                let launch =
+                    Launch { run: id, attempt, token, scheduled, part, spec, secrets, step };
+                self.effects.push(Effect::Launch(worker, launch));
+            }
+            Err(error) => self.report(token, Ending::Failed, error, now),
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Backfills: selects the scheduled times of a past period to run, and gives their runs a lower
+//! precedence than regular runs.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use documents::schedule::launch::just_before;
+use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Schedule};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use super::cancellation::BACKFILL_CANCELLED;
+use super::request_error::{RequestError, UnknownJob};
+use crate::state::{Cause, Run, RunId};
+
+/// Maximum number of runs that one backfill may create.
+const MAX_BACKFILL_RUNS: usize = 10_000;
+/// Maximum number of instants that one backfill looks up in earlier schedules.
+const MAX_SKIPPED_INSTANTS: usize = 200_000;
+
+/// The runs that a backfill repeats, besides starting the missing ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Rerun {
+    /// The instants whose latest run has failed, in any step or item.
+    Failed,
+    /// All instants that have no active run.
+    All,
+}
+
+/// The graph runs of a job that are in the history, by their scheduled times.
+#[derive(Default)]
+struct InstantsInHistory {
+    active: HashSet<Timestamp>,
+    ended: HashSet<Timestamp>,
+    /// The runs of all steps, for each instant whose latest graph run has a failure.
+    failed: BTreeMap<Timestamp, Vec<RunId>>,
+}
+
+impl Scheduler {
+    /// Starts the missing and cancelled backfill runs between `from` and `to`, inclusive, and
+    /// repeats those that `rerun` selects. The new runs replace failed ones in the history.
+    ///
+    /// # Errors
+    /// When the job cannot be backfilled, or the range is invalid or too long.
+    pub fn backfill(
+        &mut self,
+        job: &str,
+        (from, to): (Timestamp, Timestamp),
+        rerun: Option<Rerun>,
+        now: Timestamp,
+    ) -> Result<Vec<RunId>, RequestError> {
+        let name = self.name(job)?;
+        self.ensure_place(&name)?;
+        let known = self
+            .known(&name)
+            .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
+        let (spec, schedule) = (&known.spec, known.schedule);
+        let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
+            true => RequestError::NoSchedule(name.clone()),
+            false => RequestError::DependentJob(name.clone()),
+        })?;
+        if spec.policy.concurrency == ConcurrencyPolicy::Replace {
+            return Err(RequestError::ReplacePolicy(name));
+        }
+        if to > now {
+            return Err(RequestError::FutureRange(to));
+        }
+        if from > to {
+            return Err(RequestError::ReversedRange { from, to });
+        }
+        let mut instants = self.instants_in_history(&name);
+        if rerun.is_none() {
+            let is_cancelled = |id: &RunId| {
+                self.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
+            };
+            instants.failed.retain(|_, runs| runs.iter().any(is_cancelled));
+        }
+        // The range may predate the job.
+        let schedule = schedule.since_before(from);
+        let is_all = rerun == Some(Rerun::All);
+        let due = self.due_instants((spec, &schedule), (from, to), &instants, is_all)?;
+        let first = self.state.next_run();
+        for (after, at) in due {
+            let failed = instants.failed.remove(&at).unwrap_or_default();
+            // The new run covers the whole period of the failed one, or the finished span would split.
+            let periods = failed.iter().filter_map(|id| self.state.run(*id)?.after);
+            let after = periods.fold(after, Timestamp::min);
+            // Dropping a failed run later would mark the instant as missing again.
+            failed.into_iter().for_each(|id| self.forget(id));
+            self.create(&name, at, Some(after), Cause::Backfill, now);
+        }
+        Ok(self.runs_since(first))
+    }
+
+    /// The instants to run, each with the start of the period that it covers ([`Run::after`]).
+    fn due_instants(
+        &self,
+        (spec, schedule): (&JobSpec, &Schedule),
+        (from, to): (Timestamp, Timestamp),
+        instants: &InstantsInHistory,
+        is_all: bool,
+    ) -> Result<Vec<(Timestamp, Timestamp)>, RequestError> {
+        let record = self.state.job(&spec.name).filter(|_| !is_all);
+        let (done, schedules) = record.map(|job| (job.done, job.schedules)).unwrap_or_default();
+        let (has_run_earlier, mut skipped) = (schedules.has_run(&spec.name), 0);
+        let max = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
+        // The next run also covers the skipped instants since `covered_from`, which keeps the spans few.
+        let (mut due, mut last, mut covered_from) =
+            (Vec::new(), just_before(from), just_before(from));
+        while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
+            let next_failed = instants.failed.range(at..).next().map(|(failed, _)| *failed);
+            let has_failed = next_failed == Some(at);
+            // Skip the span, which may hold millions of instants, up to its next failure.
+            if let Some(span) = done.around(at).filter(|_| !has_failed) {
+                last = next_failed.map_or(span.until, |failed| just_before(failed).min(span.until));
+                covered_from = last;
+                continue;
+            }
+            let has_run = !is_all && !has_failed && instants.ended.contains(&at);
+            if has_run || instants.active.contains(&at) {
+                covered_from = at;
+            } else if !has_failed && has_run_earlier(at) {
+                skipped += 1;
+            } else {
+                due.push((std::mem::replace(&mut covered_from, at), at));
+            }
+            if due.len() > max || skipped > MAX_SKIPPED_INSTANTS {
+                return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
+            }
+            last = at;
+        }
+        Ok(due)
+    }
+
+    fn instants_in_history(&self, job: &JobName) -> InstantsInHistory {
+        let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
+        for id in self.steps_of(job).iter().flat_map(|step| self.state.runs_of(step).all()) {
+            let run = self
+                .state
+                .run(id)
+                .filter(|run| run.job == *job || matches!(run.cause, Cause::After(_)));
+            run.into_iter()
+                .for_each(|run| graph_runs.entry(run.graph(id)).or_default().push((id, run)));
+        }
+        let mut instants = InstantsInHistory::default();
+        for runs in graph_runs.values().filter(|runs| runs.iter().any(|(_, run)| run.job == *job)) {
+            let at = runs[0].1.scheduled;
+            instants.failed.remove(&at);
+            if runs.iter().any(|(_, run)| run.open || run.ending().is_none()) {
+                instants.active.insert(at);
+                continue;
+            }
+            instants.ended.insert(at);
+            if runs.iter().any(|(_, run)| run.has_failed()) {
+                instants.failed.insert(at, runs.iter().map(|(id, _)| *id).collect());
+            }
+        }
+        instants
+    }
+
+    /// Whether a run, or the first run of its graph, belongs to a backfill.
+    pub(super) fn belongs_to_backfill(&self, id: RunId, run: &Run) -> bool {
+        match run.cause {
+            Cause::After(_) => {
+                self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
+            }
+            cause => cause == Cause::Backfill,
+        }
+    }
+
+    /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
+    pub(super) fn is_backfill(&self, id: RunId) -> bool {
+        self.state.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
+    }
+
+    /// Adds an active run of a backfill to the index of such runs.
+    pub(super) fn index_backfill(&mut self, id: RunId) {
+        let run = self
+            .state
+            .run(id)
+            .filter(|run| run.ending().is_none() && self.belongs_to_backfill(id, run));
+        if let Some(run) = run {
+            self.backfills.entry(run.job.clone()).or_default().insert(id);
+        }
+    }
+
+    /// Removes a run that is about to end or to be dropped from the index of backfills.
+    pub(super) fn unindex_backfill(&mut self, id: RunId) {
+        if !self.backfills.is_empty()
+            && let Some(run) = self.state.run(id)
+            && self
+                .backfills
+                .get_mut(&run.job)
+                .is_some_and(|runs| runs.remove(&id) && runs.is_empty())
+        {
+            self.backfills.remove(&run.job);
+        }
+    }
+
+    /// The number of a job's active runs that belong to no backfill.
+    pub(super) fn regular_run_count(&self, job: &str) -> usize {
+        let backfills = self.backfills.get(job).map_or(0, BTreeSet::len);
+        self.state.runs_of(job).active.len().saturating_sub(backfills)
+    }
+
+    /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
+    /// or else the oldest backfill run.
+    pub(super) fn next_in_turn(&self, job: &str) -> Option<RunId> {
+        let (active, regular) = (&self.state.runs_of(job).active, self.regular_run_count(job));
+        let first = *active.first()?;
+        match self.backfills.get(job).filter(|runs| regular > 0 && runs.contains(&first)) {
+            // Searching from the newest run skips the fewest runs of the backfill.
+            Some(backfills) => {
+                active.iter().rev().filter(|id| !backfills.contains(id)).nth(regular - 1).copied()
+            }
+            None => Some(first),
+        }
+    }
+}

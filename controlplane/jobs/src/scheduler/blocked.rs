@@ -1,0 +1,73 @@
+//! Finds the jobs that cannot start however long they wait, because no worker suits them.
+
+use std::collections::BTreeMap;
+
+use documents::schedule::{JobName, JobSpec};
+
+use super::Scheduler;
+use super::fleet::Fleet;
+use super::status::{NO_WORKER, WorkerStatus};
+use super::workers::{Demand, Target};
+use crate::state::WorkerId;
+
+/// Number of upcoming jobs of each kind (commands and HTTP), and of queued runs, that are examined
+/// in one search for jobs that no worker can run. Each needs its document parsed.
+const MAX_EXAMINED: usize = 50;
+
+impl Fleet {
+    /// Explains why no worker would take an attempt of a job, even if all were idle.
+    fn obstacle(&self, spec: &JobSpec) -> Option<String> {
+        let demand = Demand::of(spec);
+        if !self.can(demand.kind) {
+            return Some(NO_WORKER.into());
+        }
+        let suitable = self.suitable(&demand, Target::Any);
+        suitable.iter().all(|(_, it)| it.is_closed).then(|| self.explain(&demand, Target::Any))
+    }
+}
+
+impl Scheduler {
+    /// Whether a job is paused or suspended.
+    pub(crate) fn is_stopped(&self, job: &str) -> bool {
+        self.state.job(job).is_some_and(|job| job.paused)
+            || self.jobs.outline(job).is_some_and(|job| job.is_suspended)
+    }
+
+    /// The upcoming and waiting jobs that cannot start, each with the reason.
+    pub(crate) fn blocked_jobs(&self) -> BTreeMap<JobName, String> {
+        if self.workers.is_incomplete {
+            return BTreeMap::new();
+        }
+        let tables = self.timetables.iter();
+        let upcoming =
+            tables.flat_map(|it| it.entries().take(MAX_EXAMINED)).map(|(_, job)| job.into());
+        let queued =
+            self.queue.oldest_runs(MAX_EXAMINED).filter(|(at, id)| self.has_place(*id, *at));
+        let waiting = queued.filter_map(|(_, id)| Some(self.state.run(id)?.job.clone()));
+        let blocked = |name: JobName| {
+            let spec = self.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
+            Some((name, self.missing_pool(&spec).or_else(|| self.workers.obstacle(&spec))?))
+        };
+        upcoming.chain(waiting).filter_map(blocked).collect()
+    }
+
+    fn missing_pool(&self, spec: &JobSpec) -> Option<String> {
+        let pool = spec.active.pool.as_ref()?;
+        (!self.jobs.context().pools.contains_key(pool))
+            .then(|| format!("there is no JobPool {pool}"))
+    }
+}
+
+/// Returns the jobs that none of `workers` can run, each with the reason.
+pub(crate) fn without_worker(
+    workers: &[WorkerStatus],
+    jobs: impl Iterator<Item = std::sync::Arc<JobSpec>>,
+) -> Vec<(JobName, String)> {
+    let mut fleet = Fleet::default();
+    for worker in workers {
+        fleet.add(WorkerId(worker.node), 0);
+        fleet.set_offer(WorkerId(worker.node), &worker.offer);
+    }
+    let active = jobs.filter(|spec| !spec.suspended);
+    active.filter_map(|spec| Some((spec.name.clone(), fleet.obstacle(&spec)?))).collect()
+}

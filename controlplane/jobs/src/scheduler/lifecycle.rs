@@ -1,0 +1,259 @@
+//! The life cycle of a run: creation, queueing, cancellation, retries and its end.
+
+use std::time::Duration;
+
+use documents::schedule::{ConcurrencyPolicy, Delivery, JobName};
+use jiff::Timestamp;
+
+use super::queue::Turn;
+use super::{Effect, EndedRun, Scheduler, returning};
+use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
+
+impl Scheduler {
+    /// Creates the run for a scheduled time, or one run per `withItems` item, and returns the
+    /// first. `after` is the start of the schedule period that the run covers ([`Run::after`]).
+    pub(super) fn create(
+        &mut self,
+        job: &JobName,
+        scheduled: Timestamp,
+        after: Option<Timestamp>,
+        cause: Cause,
+        now: Timestamp,
+    ) -> RunId {
+        let first = self.state.next_run();
+        let spec = self.known(job).map(|known| known.spec.clone());
+        // Jobs from files, which have no revision, can be edited while the node is stopped.
+        if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
+            spec.iter().for_each(|spec| self.store_schedule(spec));
+        }
+        let mut listed = None;
+        if let (Some(spec), Cause::After(graph)) = (&spec, cause)
+            && let Some(source) = &spec.pipeline.items_from
+        {
+            match self.listed_items(spec, source, graph) {
+                Ok(items) => listed = Some(items),
+                Err(end) => return self.end_without_items(job, (scheduled, cause), end, now),
+            }
+        }
+        let replaces =
+            spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
+        let mut older: Vec<RunId> = match replaces {
+            true => self.state.runs_of(job).active.iter().copied().collect(),
+            false => Vec::new(),
+        };
+        let is_first = !matches!(cause, Cause::After(_));
+        let open = is_first && self.graphs.contains_key(job);
+        let items = listed.or_else(|| Some(spec?.items.clone())).unwrap_or_default();
+        let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item });
+        let mut parts: Vec<Option<Part>> = parts.map(Some).collect();
+        if parts.is_empty() {
+            parts.push(None);
+        }
+        for part in parts {
+            let (run, job) = (self.state.next_run(), job.clone());
+            let open = open && run == first;
+            self.record(Change::Create { run, job, scheduled, cause, open, part, after });
+            self.enqueue(run);
+            self.watch_deadline(run);
+        }
+        self.split_for_workers(first);
+        // A step of a backfill is for another day, so it neither replaces a run nor is replaced.
+        older.retain(|old| !self.is_backfill(*old) && !self.is_backfill(first));
+        for old in older {
+            self.stop(old, format!("replaced by run {}", first.0), now);
+        }
+        if !is_first {
+            self.stand_in(first, now);
+        }
+        self.has_changed(job);
+        first
+    }
+
+    /// Cancels an active run.
+    pub(super) fn stop(&mut self, id: RunId, reason: String, now: Timestamp) {
+        let Some(run) = self.state.run(id) else { return };
+        match (run.phase, run.token) {
+            (Phase::Waiting(_), _) => self.end(id, Ending::Cancelled, reason, now),
+            (Phase::Running, Some(token)) if !run.cancelled => {
+                let worker = run.worker();
+                self.record(Change::Cancel(id, reason));
+                self.effects.push(Effect::Stop(worker, token));
+            }
+            _ => {}
+        }
+    }
+
+    /// Orders every worker that attempted the run to delete its output.
+    pub(super) fn discard(&mut self, id: RunId) {
+        let Some(run) = self.state.run(id) else { return };
+        let mut workers = run.workers.clone();
+        workers.sort_unstable();
+        workers.dedup();
+        self.effects.extend(workers.into_iter().map(|worker| Effect::Discard(worker, id)));
+    }
+
+    /// Retries or ends a run whose attempt has ended.
+    pub(super) fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
+        // The retry delay counts from now, not from the last `advance`.
+        self.clock = self.clock.max(now);
+        let Some(run) = self.state.run(id) else { return };
+        let failures = run.failures + 1;
+        // The run was not cancelled, so a drain has stopped this attempt.
+        let ending = match ending {
+            Ending::Cancelled if !run.cancelled => Ending::Unknown,
+            ending => ending,
+        };
+        // A newer node may have stored a document that this one cannot read.
+        let Some(known) = self.known(&run.job) else { return self.end(id, ending, detail, now) };
+        let spec = &known.spec;
+        let again = match ending {
+            // A success that crossed a cancellation must not make its graph run look complete.
+            Ending::Succeeded if !run.cancelled || !self.is_graph_cut_short(id) => None,
+            _ if run.cancelled => {
+                let reason = run.detail.clone();
+                return self.end(id, Ending::Cancelled, reason, now);
+            }
+            Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
+                now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
+                run.failures,
+            )),
+            Ending::Failed | Ending::TimedOut if spec.check_interval().is_some() => {
+                let wait_for = spec.pipeline.wait_for.as_ref();
+                return wait_for.map_or((), |wait_for| self.check_again(id, wait_for, detail, now));
+            }
+            Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
+                let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
+                Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
+            }
+            _ => None,
+        };
+        match again {
+            Some((at, failures)) => {
+                self.counts.retried += 1;
+                self.record(Change::Retry { run: id, at, failures, detail });
+                self.enqueue(id);
+            }
+            None => self.end(id, ending, detail, now),
+        }
+    }
+
+    pub(super) fn end(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
+        let Some(job) = self.state.run(id).map(|run| run.job.clone()) else { return };
+        self.finish(id, ending, detail, now);
+        let first = self.state.run(id).map(|run| run.graph(id));
+        let is_open = |first: &RunId| self.state.run(*first).is_some_and(|first| first.open);
+        if let Some(first) = first.filter(is_open) {
+            self.graph_progress.ended.entry(first).or_default().insert(job.clone());
+        }
+        self.has_changed(&job);
+        self.ended_jobs.insert(job);
+    }
+
+    /// Follows up on ended runs: starts their dependent jobs, trims the run histories, and queues
+    /// the runs that were waiting for them.
+    pub(super) fn settle(&mut self, now: Timestamp) {
+        self.release_stopped();
+        let trimmed_later = self.follow_graphs(now);
+        let jobs = std::mem::take(&mut self.ended_jobs);
+        self.release_waiters();
+        if !jobs.is_empty() {
+            self.release_workspaces();
+        }
+        self.trim(jobs.difference(&trimmed_later));
+        for job in &jobs {
+            self.give_turn(job);
+            if self.state.runs_of(job).active.is_empty() {
+                self.known.get_mut().release(job);
+            }
+        }
+    }
+
+    /// Queues the job's oldest active run, and the runs created with it for other `withItems`
+    /// items. Does nothing if the job's concurrency policy is `Allow`, under which runs do not wait
+    /// for each other.
+    fn give_turn(&mut self, job: &JobName) {
+        let policy = self.known(job).map(|known| known.spec.policy.concurrency);
+        if policy == Some(ConcurrencyPolicy::Allow) {
+            return;
+        }
+        let (active, batch) = (&self.state.runs_of(job).active, |id: &RunId| {
+            self.state.run(*id).map(|run| run.batch(*id))
+        });
+        let Some(head) = self.next_in_turn(job) else { return };
+        let next = active.range(head..).take_while(|id| batch(id) == batch(&head)).copied();
+        next.collect::<Vec<_>>().into_iter().for_each(|next| self.enqueue(next));
+    }
+
+    pub(super) fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
+        self.counts.ended[ending as usize] += 1;
+        if let Some(ended) = self.state.run(run) {
+            let (job, batch) = (ended.job.clone(), ended.batch(run));
+            self.waiters.wake(&job);
+            self.ended_runs.0.push(EndedRun { job, run, batch, ending, detail: detail.clone() });
+        }
+        let reported = self.take_result(run);
+        let result = self.stored_result(run, &reported);
+        self.record(Change::End { run, ending, at, detail, result });
+        self.alert_ending(run, &reported.output, at);
+    }
+
+    /// Rebuilds the queues, concurrency counts and deadlines of all waiting runs.
+    pub(super) fn requeue_waiting(&mut self) {
+        (self.later, self.queue, self.turns, self.waiters) = Default::default();
+        self.release_workspaces();
+        self.recount_slots();
+        self.reset_deadlines();
+        self.review_open_graphs();
+        let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
+        let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
+        waiting.into_iter().for_each(|run| self.enqueue(run));
+    }
+
+    /// Queues a waiting run, unless it is blocked by anything other than its start time or a free
+    /// worker.
+    pub(super) fn enqueue(&mut self, id: RunId) {
+        let Some(run) = self.state.run(id) else { return };
+        let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
+        let Some(known) = self.known(&run.job) else { return };
+        let (spec, has_turn) = (&known.spec, self.has_turn(id, run));
+        let is_held = matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended);
+        if has_turn && !is_held {
+            // A clock that was set back must not extend the delay.
+            let longest = match run.failures {
+                0 => Duration::ZERO,
+                failures => spec.retries.wait_after(failures, &salt(&spec.name, id)),
+            };
+            let longest = longest.max(returning::backoff(run)).max(Duration::from_secs(1));
+            let longest = longest.max(spec.check_interval().unwrap_or_default());
+            if self.hold_for_other_schedules(id, spec) {
+                return;
+            }
+            let latest = self.clock.saturating_add(longest).unwrap_or(Timestamp::MAX);
+            let turn = Turn { place: at.min(latest), since: self.clock };
+            self.later.insert((self.turns.entry(id).or_insert(turn).place, id));
+        }
+    }
+
+    /// Whether the job's concurrency policy lets the run start. Runs created together for
+    /// `withItems` or `everyNode` do not block each other.
+    pub(super) fn has_turn(&self, id: RunId, run: &Run) -> bool {
+        let Some(known) = self.known(&run.job) else { return false };
+        if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {
+            return true;
+        }
+        let batch = run.batch(id);
+        if self.belongs_to_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
+            return false;
+        }
+        let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
+        let running = self.running.get(&run.job);
+        first == Some(batch)
+            && running.is_none_or(|running| running.keys().all(|it| *it == batch))
+            && self.stopping_run(&run.job).is_none()
+    }
+}
+
+/// The seed for a run's retry jitter, which spreads the retries of runs that fail together.
+fn salt(job: &str, run: RunId) -> String {
+    format!("{job}#{}", run.0)
+}

@@ -1,0 +1,169 @@
+//! Applies `missedRuns` and the start deadline to runs that had no worker or were paused.
+//!
+//! Missed runs do not pile up: all that come due while a run is waiting are coalesced into one.
+//! Manually requested runs are never missed.
+
+use documents::schedule::launch::ON_TIME;
+use documents::schedule::{Dropped, JobName, MissedRuns};
+use jiff::{SignedDuration, Timestamp};
+
+use super::workers::kind;
+use super::{BUDGET, Scheduler};
+use crate::state::{Cause, Change, DroppedRun, Ending, Phase, Run, RunId};
+
+/// Maximum number of waiting scheduled runs with `missedRuns: All`. Further ones are created later.
+const MAX_WAITING: usize = 100;
+/// The minimum interval between two scheduled times of a job.
+const SHORT: SignedDuration = SignedDuration::from_secs(1);
+
+/// Whether a job run is still waiting for its first attempt, and is not a rerun that a user
+/// requested.
+pub(super) fn is_new(run: &Run) -> bool {
+    matches!(run.phase, Phase::Waiting(_))
+        && run.tries.is_none()
+        && run.detail.is_empty()
+        && run.wait.is_none()
+}
+
+/// The suffix of the status message of a run that was skipped because a later run supersedes it
+/// under `missedRuns`.
+pub(super) const REPLACED: &str = "stands for it (missedRuns)";
+
+impl Scheduler {
+    /// How many more scheduled runs of a job may be created, given those that are already waiting.
+    /// Only one may wait unless the policy is `missedRuns: All`.
+    pub(super) fn waiting_capacity(&self, job: &str, missed: MissedRuns) -> usize {
+        let max = if missed == MissedRuns::All { MAX_WAITING } else { 1 };
+        let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
+        // Waiting runs are the newest.
+        let newest = self.state.runs_of(job).active.iter().rev();
+        let waiting = newest.filter(|id| self.state.run(**id).is_some_and(waits));
+        max - waiting.take(max).count()
+    }
+
+    /// Applies `missedRuns` and the start deadline to run `id`, which now has a worker. Returns the
+    /// run to start: `id` itself, a later run that supersedes it, or none.
+    pub(super) fn in_time(&mut self, id: RunId, now: Timestamp) -> Option<RunId> {
+        let run = self.state.run(id)?;
+        let Some(known) = self.known(&run.job) else { return Some(id) };
+        let (spec, scheduled) = (&known.spec, run.scheduled);
+        let due = now.saturating_sub(spec.policy.delay).unwrap_or(Timestamp::MIN);
+        let late = due.duration_since(scheduled);
+        if run.cause != Cause::Schedule || late < SHORT || !self.is_new_batch(id, run) {
+            return Some(id);
+        }
+        let job = self.state.job(&run.job)?;
+        let continues = spec.policy.missed != MissedRuns::All && !job.paused && !spec.suspended;
+        let next = known.schedule.filter(|_| continues);
+        let next = next.and_then(|schedule| schedule.next(&spec.zone, job.decided));
+        let reason = match spec.policy.longest_wait() {
+            Some(longest) if late > longest => Dropped::TooLate,
+            _ if next.is_some_and(|next| next <= due) => Dropped::Superseded,
+            _ => return Some(id),
+        };
+        self.drop_waiting(id, reason);
+        if spec.policy.missed == MissedRuns::All {
+            // Runs that already wait go before new ones.
+            self.has_changed(&spec.name);
+            return None;
+        }
+        self.start_later(&spec.name, now)
+    }
+
+    /// Drops a waiting scheduled run, and the runs created with it for other `withItems` items,
+    /// without leaving a history entry.
+    fn drop_waiting(&mut self, id: RunId, reason: Dropped) {
+        let Some(run) = self.state.run(id) else { return };
+        // A drop covers the runs due strictly before `at`.
+        let at = run.scheduled.saturating_add(SignedDuration::from_nanos(1));
+        let (job, at) = (run.job.clone(), at.unwrap_or(run.scheduled));
+        for run in self.batch(id) {
+            self.record(Change::Forget(run));
+        }
+        self.counts.dropped += 1;
+        self.record(Change::Drop(job.clone(), DroppedRun { at, reason }));
+        // Other runs may have waited for this one.
+        self.ended_jobs.insert(job);
+    }
+
+    /// Creates the job's due runs, and returns the first one if it may start.
+    fn start_later(&mut self, job: &JobName, now: Timestamp) -> Option<RunId> {
+        let kind = self.known(job).map(|known| kind(&known.spec))?;
+        let (mut left, mut decisions) = (BUDGET, Vec::new());
+        self.held.remove(job);
+        self.decide(job.clone(), kind, now, &mut left, &mut decisions);
+        let decisions = decisions.into_iter();
+        let runs = decisions.filter_map(|(job, decision)| self.carry_out(job, decision, now));
+        let first = runs.collect::<Vec<_>>().first().copied();
+        // A run that waits for other schedules is in no queue.
+        first.filter(|id| self.may_start(*id) && self.turns.contains_key(id))
+    }
+
+    /// Lets the new run `id` of a dependent job supersede that job's older runs: skips those that
+    /// have not started and are late or paused.
+    pub(super) fn stand_in(&mut self, id: RunId, now: Timestamp) {
+        let Some(run) = self.state.run(id).filter(|run| self.is_of_schedule(run)) else { return };
+        let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else { return };
+        if known.spec.policy.missed == MissedRuns::All {
+            return;
+        }
+        let is_held = job.paused || known.spec.suspended;
+        let scheduled = run.scheduled;
+        let is_missed = |old: RunId, run: &Run| {
+            // A run that waits for another run of its job is not late yet.
+            let turn = self.turns.get(&old).filter(|_| self.has_turn(old, run));
+            let is_late = || turn.is_some_and(|turn| now.duration_since(turn.since) > ON_TIME);
+            // An older graph run may have been repeated on request.
+            run.scheduled <= scheduled
+                && self.is_new_batch(old, run)
+                && self.is_of_schedule(run)
+                && (is_held || is_late())
+        };
+        let older = self.state.runs_of(&run.job).active.range(..id);
+        let older = older.filter_map(|old| Some((*old, self.state.run(*old)?)));
+        // The first run of a batch decides for the whole batch.
+        let older = older.filter(|(old, run)| run.batch(*old) == *old && is_missed(*old, run));
+        let older: Vec<RunId> = older.flat_map(|(old, _)| self.batch(old)).collect();
+        let turns = older.iter().filter_map(|old| self.turns.get(old).copied());
+        let turn = turns.min_by_key(|turn| turn.place);
+        for old in older {
+            let reason = format!("run {} {REPLACED}", id.0);
+            self.end(old, Ending::Skipped, reason, now);
+        }
+        // Inherit the queue position. Under overload the newest run would otherwise starve.
+        let Some(turn) = turn.filter(|_| !is_held && self.may_start(id)) else { return };
+        for id in self.batch(id) {
+            self.turns.insert(id, turn);
+            self.later.insert((turn.place, id));
+        }
+    }
+
+    /// The active runs that `withItems` or `everyNode` created together with `id`, or only `id`
+    /// itself.
+    pub(super) fn batch(&self, id: RunId) -> Vec<RunId> {
+        let Some(run) = self.state.run(id) else { return Vec::new() };
+        let first = run.batch(id);
+        let is_same =
+            |other: &RunId| self.state.run(*other).is_some_and(|it| it.batch(*other) == first);
+        // The runs of a batch have consecutive IDs.
+        let active = self.state.runs_of(&run.job).active.range(first..).copied();
+        active.take_while(is_same).collect()
+    }
+
+    /// Whether none of the runs created together for `withItems` or `everyNode` has started. The
+    /// first of them always starts before the others.
+    fn is_new_batch(&self, id: RunId, run: &Run) -> bool {
+        let is_new = |id: RunId| self.state.run(id).is_some_and(is_new);
+        is_new(run.batch(id)) && self.batch(id).into_iter().all(is_new)
+    }
+
+    /// Whether the run, or the root run of its dependency graph, was triggered by a schedule rather
+    /// than by a user.
+    fn is_of_schedule(&self, run: &Run) -> bool {
+        let first = match run.cause {
+            Cause::After(first) => self.state.run(first).map(|first| first.cause),
+            cause => Some(cause),
+        };
+        first == Some(Cause::Schedule)
+    }
+}

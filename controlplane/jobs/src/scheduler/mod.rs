@@ -1,0 +1,464 @@
+//! The scheduler's state machine, which is active on one node at a time.
+//!
+//! It decides the order in which runs start and what follows when they end. It reads no clock and
+//! does no I/O: the caller commits the changes, and then carries out the effects.
+//!
+//! ```text
+//! time, documents, reports, requests --> Scheduler --take--> changes --committed--> effects
+//! ```
+
+mod alerts;
+mod assignment;
+mod attempts;
+mod backfills;
+pub(super) mod blocked;
+mod cancellation;
+mod concurrency;
+mod counts;
+mod due;
+mod effects;
+mod every_node;
+mod fan_out;
+mod fleet;
+mod graphs;
+mod history;
+mod job_search;
+mod lifecycle;
+pub(super) mod listing;
+mod missed;
+mod overdue;
+mod parameters;
+mod queue;
+mod ranking;
+mod request_error;
+mod requests;
+mod restore;
+mod retention;
+mod returning;
+mod run_pages;
+mod sensors;
+mod spec_cache;
+pub(super) mod standby;
+mod status;
+mod successes;
+pub(super) mod timetable;
+mod watched;
+mod workers;
+mod workspaces;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use documents::job_index::Jobs;
+use documents::resources::JobDifference;
+use documents::schedule::{Decision, JobName};
+use jiff::{SignedDuration, Timestamp};
+
+pub use self::assignment::{UnknownWorker, WorkerHello};
+use self::attempts::Attempts;
+pub use self::backfills::Rerun;
+pub use self::concurrency::PoolStatus;
+use self::concurrency::{Slots, StoppingAttempt};
+pub use self::counts::{Counts, Lateness};
+pub(super) use self::due::next_check;
+pub use self::effects::{Effect, EndedRun, Launch};
+use self::fan_out::InputsCache;
+pub use self::fan_out::StepContext;
+use self::fleet::Fleet;
+use self::graphs::{Graph, GraphProgress};
+pub(crate) use self::job_search::{FoundJobs, JobOrder};
+pub use self::job_search::{JobCursor, JobSearch};
+use self::overdue::Deadlines;
+pub use self::parameters::ParameterError;
+use self::queue::{RunQueue, Turn};
+pub use self::request_error::{RequestError, UnknownJob};
+use self::restore::PendingPauses;
+pub(super) use self::restore::{Restore, token_floor};
+use self::retention::Expiries;
+use self::returning::GivenUp;
+pub use self::run_pages::RunFilter;
+use self::sensors::Waiters;
+use self::spec_cache::SharedKnownJobs;
+pub(super) use self::status::NO_SCHEDULER;
+pub use self::status::{JobStatus, RunStatus, WorkerStatus};
+use self::watched::Watched;
+pub use self::workers::Offer;
+use self::workers::kind;
+pub use self::workspaces::WorkspaceUse;
+use super::FastMap;
+use super::run_result::RunResult;
+use super::scheduler::standby::Standby;
+use super::scheduler::timetable::Timetable;
+use super::state::{Cause, Change, DroppedRun, FencingToken, Phase, RunId, State, WorkerId};
+
+/// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
+/// heartbeats are not starved.
+const BUDGET: usize = 10_000;
+/// The start delay above which a run counts as late.
+const LATE: SignedDuration = SignedDuration::from_secs(10);
+/// If the wall clock steps backward by more than this, the scheduler rebuilds its queues of waiting
+/// runs.
+const BACK: SignedDuration = SignedDuration::from_secs(1);
+
+/// The job scheduler: a deterministic state machine that produces changes and effects.
+pub struct Scheduler {
+    state: State,
+    jobs: Jobs,
+    known: SharedKnownJobs,
+    /// Dependency graphs, keyed by their root job.
+    graphs: HashMap<JobName, Arc<Graph>>,
+    /// Timer queues with the next due times of command jobs and of HTTP jobs. They are separate
+    /// because one kind may have no worker.
+    timetables: [Timetable; 2],
+    /// Jobs that are due but must wait until an active run ends.
+    held: HashSet<JobName>,
+    workers: Fleet,
+    /// Whether this scheduler only serves reads from a follower's state, and so knows no workers.
+    is_copy: bool,
+    given_up: GivenUp,
+    /// Runs that wait for a point in time, such as a retry.
+    later: BTreeSet<(Timestamp, RunId)>,
+    /// Runs that wait for a worker with capacity.
+    queue: RunQueue,
+    /// The current queue position of each waiting run. Entries of the scheduler's `later` and
+    /// `queue` fields that do not match it are stale, and are skipped.
+    turns: FastMap<RunId, Turn>,
+    attempts: Attempts,
+    /// Runs that were running when this scheduler took over, by worker, for workers that have not
+    /// connected yet.
+    unconfirmed: HashMap<WorkerId, Vec<RunId>>,
+    /// The number of running attempts by job and, within a job, by group of runs created together
+    /// for `withItems` or `everyNode`. A group is identified by its first run.
+    running: FastMap<JobName, BTreeMap<RunId, usize>>,
+    /// Jobs with newly ended runs, whose history must still be trimmed and whose next run queued.
+    /// This is done once per job, since thousands of runs may end together.
+    ended_jobs: BTreeSet<JobName>,
+    graph_progress: GraphProgress,
+    inputs_cache: InputsCache,
+    waiters: Waiters,
+    /// The worker that holds each workspace directory, by the root run of the dependency graph run
+    /// that uses it.
+    workspaces: BTreeMap<RunId, WorkerId>,
+    /// The workers that have shut down while holding workspaces, each with its deadline to
+    /// reconnect.
+    restarting: HashMap<WorkerId, Timestamp>,
+    /// The volume paths that any worker has allowed containers to mount since this scheduler
+    /// started.
+    offered_volumes: Vec<String>,
+    /// The active runs that backfills have created, including those of dependent steps, by job.
+    backfills: FastMap<JobName, BTreeSet<RunId>>,
+    slots: Slots,
+    stopping: Vec<StoppingAttempt>,
+    /// Runs that were reported as failed when their worker was declared lost, and that were
+    /// reinstated when it returned.
+    readopted: HashSet<RunId>,
+    deadlines: Deadlines,
+    expiries: Expiries,
+    /// The result that a worker has just reported for an attempt, with the attempt's fencing token.
+    /// Held here while the report is processed.
+    reported: Option<(FencingToken, RunResult)>,
+    /// The highest ID of a webhook notification that was delivered or abandoned.
+    last_notification: u64,
+    watched: Watched,
+    pending_pauses: PendingPauses,
+    /// The latest time that the caller has passed to the scheduler.
+    clock: Timestamp,
+    changes: Vec<Change>,
+    effects: Vec<Effect>,
+    counts: Counts,
+    /// Ended runs, double-buffered: first those that ended since the last [`Self::take`], then
+    /// those whose end that call returned for committing.
+    ended_runs: (Vec<EndedRun>, Vec<EndedRun>),
+}
+
+impl std::fmt::Debug for Scheduler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Scheduler({} jobs, {} attempts)", self.jobs.len(), self.attempts.len())
+    }
+}
+
+impl Scheduler {
+    /// Resumes from `state`, with the `jobs` of this configuration revision. Runs that were running
+    /// stay unconfirmed until their workers connect.
+    #[must_use]
+    pub fn new(state: State, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) -> Self {
+        let (mut scheduler, jobs) = (Self::without_jobs(state, now), jobs.into());
+        let gone = scheduler.state.jobs().filter(|name| !jobs.contains(name));
+        let gone: Vec<JobName> = gone.map(Into::into).collect();
+        scheduler.set_jobs(jobs, revision, now);
+        gone.into_iter().for_each(|name| scheduler.remove(name));
+        scheduler
+    }
+
+    /// Creates a scheduler from the due times that this node precomputed as a follower, instead of
+    /// reading every job.
+    pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
+        let Standby { jobs, revision, timetables, .. } = ready;
+        if revision == 0 || revision != state.documents() {
+            return Self::new(state, jobs, revision, now);
+        }
+        let mut scheduler = Self::without_jobs(state, now);
+        (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
+        scheduler.graphs = graphs::link(&scheduler.jobs.in_graphs());
+        scheduler.requeue_waiting();
+        scheduler.expiries.restart_sweep();
+        scheduler
+    }
+
+    /// Creates a read-only scheduler that serves queries from a copy of the state.
+    pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
+        Self { jobs, is_copy: true, ..Self::without_jobs(state, now) }
+    }
+
+    fn without_jobs(state: State, now: Timestamp) -> Self {
+        let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
+        let mut running: FastMap<JobName, BTreeMap<RunId, usize>> = FastMap::default();
+        for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
+            unconfirmed.entry(run.worker()).or_default().push(id);
+            let batches: &mut BTreeMap<_, _> = running.entry(run.job.clone()).or_default();
+            *batches.entry(run.batch(id)).or_default() += 1;
+        }
+        let workspaces = state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
+        let active = state.runs().filter(|(_, run)| run.ending().is_none());
+        let active: Vec<RunId> = active.map(|(id, _)| id).collect();
+        let mut scheduler = Self {
+            state,
+            jobs: Jobs::default(),
+            is_copy: false,
+            known: SharedKnownJobs::default(),
+            graphs: HashMap::new(),
+            timetables: Default::default(),
+            held: HashSet::new(),
+            workers: Fleet::default(),
+            given_up: GivenUp::default(),
+            later: BTreeSet::new(),
+            queue: RunQueue::default(),
+            turns: FastMap::default(),
+            attempts: Attempts::default(),
+            unconfirmed,
+            running,
+            ended_jobs: BTreeSet::new(),
+            graph_progress: GraphProgress::default(),
+            inputs_cache: None,
+            waiters: Waiters::default(),
+            workspaces,
+            restarting: HashMap::new(),
+            offered_volumes: Vec::new(),
+            backfills: FastMap::default(),
+            slots: Slots::default(),
+            stopping: Vec::new(),
+            readopted: HashSet::new(),
+            deadlines: Deadlines::default(),
+            expiries: Expiries::default(),
+            reported: None,
+            last_notification: 0,
+            watched: Watched::default(),
+            pending_pauses: PendingPauses::default(),
+            clock: now,
+            changes: Vec::new(),
+            effects: Vec::new(),
+            counts: Counts::default(),
+            ended_runs: Default::default(),
+        };
+        active.into_iter().for_each(|id| scheduler.index_backfill(id));
+        scheduler
+    }
+
+    /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
+    pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
+        let jobs = jobs.into();
+        let before = std::mem::replace(&mut self.jobs, jobs.clone());
+        let mut has_changed = !jobs.context().has_settings_of(before.context());
+        if has_changed || before.is_empty() {
+            self.expiries.restart_sweep();
+        }
+        let mut checks = [Vec::new(), Vec::new()];
+        jobs.compare(&before, |name, difference| {
+            has_changed = true;
+            match difference {
+                JobDifference::Changed => {
+                    let next = self.set_job(name, &before, now).into_iter();
+                    next.for_each(|(kind, at)| checks[kind].push((at, name)));
+                    if !before.is_empty() {
+                        self.review_history(name);
+                    }
+                }
+                JobDifference::Removed => self.remove(name.into()),
+            }
+        });
+        let tables = self.timetables.iter_mut().zip(checks);
+        tables.for_each(|(table, checks)| table.insert_all(checks));
+        self.apply_pending_pauses(now);
+        // Recorded last, so that a successor that sees this revision also has records of all its
+        // jobs.
+        if self.state.documents() != revision {
+            self.record(Change::Documents(revision));
+        }
+        // Most configuration changes do not affect jobs.
+        if has_changed {
+            self.graphs = graphs::link(&self.jobs.in_graphs());
+            self.graph_progress.followed.clear();
+            self.requeue_waiting();
+        }
+    }
+
+    /// Processes everything that is due. Returns false if work remains.
+    pub fn advance(&mut self, now: Timestamp) -> bool {
+        let is_back = now.saturating_add(BACK).is_ok_and(|later| later < self.clock);
+        let before = std::mem::replace(&mut self.clock, now);
+        if is_back {
+            self.requeue_waiting();
+        }
+        self.settle(now);
+        self.unwatch(before, now);
+        self.known.get_mut().age(now);
+        let (mut decisions, all) = self.due(now);
+        // Runs that are due together get their IDs in name order, on every node alike.
+        decisions.sort_by(|(a, _), (b, _)| a.cmp(b));
+        for (job, decision) in decisions {
+            self.carry_out(job, decision, now);
+        }
+        self.expire_waiters(now);
+        self.settle(now);
+        self.launch_within_limits(now);
+        self.check_deadlines(now);
+        self.expire_history(now);
+        all
+    }
+
+    /// Applies a decision about a due job. Returns the run that it creates, if any.
+    fn carry_out(&mut self, job: JobName, decision: Decision, now: Timestamp) -> Option<RunId> {
+        match decision {
+            Decision::Start { scheduled, .. } => {
+                self.counts.due += 1;
+                return Some(self.create(&job, scheduled, None, Cause::Schedule, now));
+            }
+            Decision::Drop { until, reason } => {
+                self.counts.due += 1;
+                self.counts.dropped += 1;
+                self.record(Change::Drop(job, DroppedRun { at: until, reason }));
+            }
+            Decision::WaitUntil(_) | Decision::WaitForEnd | Decision::Finished => {}
+        }
+        None
+    }
+
+    /// Returns and clears the pending state changes, and the worker instructions to send once those
+    /// changes are committed.
+    pub fn take(&mut self) -> (Vec<Change>, Vec<Effect>) {
+        self.settle(self.clock);
+        self.ended_runs.1 = std::mem::take(&mut self.ended_runs.0);
+        (std::mem::take(&mut self.changes), std::mem::take(&mut self.effects))
+    }
+
+    /// The runs ended by the changes that the last [`Self::take`] returned.
+    #[must_use]
+    pub fn ended_runs(&self) -> &[EndedRun] {
+        &self.ended_runs.1
+    }
+
+    /// When to call [`Self::advance`] next. The time may be early.
+    #[must_use]
+    pub fn next_wakeup(&self) -> Option<Timestamp> {
+        let waiting = self.later.first().map(|(at, _)| *at);
+        waiting.into_iter().chain(self.next_check()).min()
+    }
+
+    /// The current job state, including changes that have not been committed yet.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The number of running attempts.
+    #[must_use]
+    pub fn running(&self) -> usize {
+        self.attempts.len()
+    }
+
+    /// Event counters since this scheduler started.
+    #[must_use]
+    pub fn counts(&self) -> &Counts {
+        &self.counts
+    }
+
+    fn record(&mut self, change: Change) {
+        let run = change.run();
+        let before = run.and_then(|run| self.running_batch(run));
+        match &change {
+            Change::Remove(job) => _ = (self.running.remove(job), self.backfills.remove(job)),
+            Change::Open(first, _) | Change::Forget(first) => {
+                self.graph_progress.followed.remove(first);
+                if !matches!(change, Change::Open(_, true)) {
+                    self.release_graph(*first);
+                }
+            }
+            Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
+            _ => {}
+        }
+        if let Change::End { run, .. } | Change::Forget(run) = change {
+            self.unindex_backfill(run);
+        }
+        run.into_iter().for_each(|run| self.invalidate_inputs(run));
+        self.state.apply(change.clone());
+        if let Change::Create { run, .. } | Change::Retry { run, .. } | Change::Run(run, _) = change
+        {
+            self.index_backfill(run);
+        }
+        let after = run.and_then(|run| self.running_batch(run));
+        if before != after {
+            if let Some((run, (job, _))) = run.zip(after.as_ref().or(before.as_ref())) {
+                self.count_attempt(run, job, after.is_some());
+            }
+            before.into_iter().for_each(|(job, batch)| self.count_running(job, batch, false));
+            after.into_iter().for_each(|(job, batch)| self.count_running(job, batch, true));
+        }
+        if let Some(run) = run.filter(|run| !self.waits(*run)) {
+            self.turns.remove(&run);
+        }
+        self.changes.push(change);
+    }
+
+    fn waits(&self, id: RunId) -> bool {
+        self.state.run(id).is_some_and(|run| matches!(run.phase, Phase::Waiting(_)))
+    }
+
+    /// For a run that is currently running: its job, and the first of the runs created together
+    /// with it for `withItems` or `everyNode`.
+    fn running_batch(&self, id: RunId) -> Option<(JobName, RunId)> {
+        let run = self.state.run(id).filter(|run| run.phase == Phase::Running)?;
+        Some((run.job.clone(), run.batch(id)))
+    }
+
+    fn count_running(&mut self, job: JobName, batch: RunId, is_more: bool) {
+        let batches = self.running.entry(job.clone()).or_default();
+        let count = batches.entry(batch).or_default();
+        *count = if is_more { *count + 1 } else { count.saturating_sub(1) };
+        if *count == 0 {
+            batches.remove(&batch);
+        }
+        if batches.is_empty() {
+            self.running.remove(&job);
+        }
+    }
+
+    fn remove(&mut self, name: JobName) {
+        self.known.get_mut().forget(&name);
+        self.held.remove(&name);
+        let runs: Vec<RunId> = self.state.runs_of(&name).all().collect();
+        for run in runs {
+            if let Some((Phase::Running, Some(token), worker)) =
+                self.state.run(run).map(|run| (run.phase, run.token, run.worker()))
+            {
+                self.effects.push(Effect::Stop(worker, token));
+                self.keep_slots(token, run, name.clone());
+            }
+            self.readopted.remove(&run);
+            self.discard(run);
+            self.turns.remove(&run);
+        }
+        if self.state.job(&name).is_some() {
+            self.record(Change::Remove(name));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Users' requests to start, repeat, backfill, pause and cancel runs.
+
+use documents::schedule::{JobName, Outcome, Variables, instant};
+use documents::suggest::hint;
+use jiff::civil::DateTime;
+use jiff::{SignedDuration, Timestamp};
+
+use super::graphs::RunsToRepeat;
+use super::request_error::{RequestError, UnknownJob};
+use super::workers::kind;
+use super::{RunStatus, Scheduler};
+use crate::state::{Change, Ending, RunId};
+use crate::submissions::Submission;
+
+/// Maximum number of names searched for a spelling suggestion.
+const MAX_HINT_CANDIDATES: usize = 100_000;
+
+impl Scheduler {
+    /// Starts a run now, regardless of the schedule, or one per item of the job. Returns the first.
+    ///
+    /// # Errors
+    /// When the job or its pool does not exist, or no worker can run it.
+    pub fn run(&mut self, job: &str, now: Timestamp) -> Result<RunId, RequestError> {
+        self.run_with(job, &Variables::new(), now)
+    }
+
+    /// Repeats a failed run. In a graph, repeats all failed steps and then their dependents.
+    /// Returns a restarted run, `id` itself if possible.
+    ///
+    /// # Errors
+    /// When the run is unknown or active, or nothing has failed.
+    pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
+        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
+        let (first, job) = (run.graph(id), run.job.clone());
+        let ending = run.ending().ok_or(RequestError::StillActive(id))?;
+        let RunsToRepeat { mut failed, mut later } = self.runs_to_repeat(first);
+        let is_alone = ending.outcome() == Outcome::Failed
+            && !failed.iter().chain(&later).any(|other| *other == id);
+        if is_alone {
+            (failed, later) = (vec![id], Vec::new());
+        }
+        let same = failed.iter().find(|other| **other == id);
+        let Some(start) = same.or(failed.first()).copied() else {
+            return Err(match ending {
+                Ending::Succeeded => RequestError::Succeeded { run: id, job },
+                _ => RequestError::NoFailedStep { run: id, job },
+            });
+        };
+        if !is_alone {
+            self.record(Change::Open(first, true));
+        }
+        for id in later {
+            self.discard(id);
+            self.record(Change::Forget(id));
+        }
+        for id in failed {
+            let detail = "asked for once more".into();
+            self.record(Change::Retry { run: id, at: now, failures: 0, detail });
+            let job = self.state.run(id).map(|run| run.job.clone());
+            job.iter().for_each(|job| self.has_changed(job));
+            self.enqueue(id);
+        }
+        Ok(start)
+    }
+
+    /// The IDs from `first` to the newest: the runs that the current request has created.
+    pub(crate) fn runs_since(&self, first: RunId) -> Vec<RunId> {
+        (first.0..self.state.next_run().0).map(RunId).collect()
+    }
+
+    /// Pauses or resumes a job's schedule.
+    ///
+    /// # Errors
+    /// When there is no such job.
+    pub fn pause(&mut self, job: &str, paused: bool) -> Result<(), RequestError> {
+        let name = self.name(job)?;
+        if self.state.job(&name).is_some_and(|job| job.paused != paused) {
+            let change = if paused { Change::Pause } else { Change::Resume };
+            self.record(change(name.clone()));
+            self.recheck(&name);
+            self.requeue_waiting();
+        }
+        Ok(())
+    }
+
+    /// Remembers the response to a request with an idempotency key.
+    pub(crate) fn remember(&mut self, submission: Submission) {
+        self.record(Change::Submission(submission));
+    }
+
+    /// Cancels a run.
+    ///
+    /// # Errors
+    /// When the run is unknown or has ended.
+    pub fn cancel(&mut self, id: RunId, now: Timestamp) -> Result<(), RequestError> {
+        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
+        if let Some(ending) = run.ending() {
+            return Err(RequestError::AlreadyEnded { run: id, ending });
+        }
+        self.stop(id, "cancelled on request".into(), now);
+        Ok(())
+    }
+
+    /// Parses a time. A time without an offset is in the job's time zone.
+    ///
+    /// # Errors When the job does not exist, or the text is not a valid time.
+    pub fn instant(&self, job: &str, text: &str) -> Result<Timestamp, RequestError> {
+        let name = self.name(job)?;
+        let known = self.known(&name);
+        known
+            .and_then(|known| instant(text.trim(), &known.spec.zone))
+            .ok_or_else(|| RequestError::InvalidInstant(text.into()))
+    }
+
+    /// Parses the end of a range. A date without a time means the end of that day, but not later than `now`.
+    ///
+    /// # Errors When the job does not exist, or the text is not a valid time.
+    pub fn last_instant(
+        &self,
+        job: &str,
+        text: &str,
+        now: Timestamp,
+    ) -> Result<Timestamp, RequestError> {
+        let begin = self.instant(job, text)?;
+        let is_day = text.trim().bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+        if begin > now || !is_day {
+            return Ok(begin);
+        }
+        let tomorrow = text.trim().parse::<DateTime>().and_then(|day| day.tomorrow());
+        let tomorrow = tomorrow.map_err(|_| RequestError::InvalidInstant(text.into()))?;
+        let next = self.instant(job, &tomorrow.to_string())?;
+        Ok(next.saturating_sub(SignedDuration::from_nanos(1)).unwrap_or(next).min(now))
+    }
+
+    /// The runs of one job, the newest first.
+    ///
+    /// # Errors
+    /// When there is no such job.
+    pub fn runs_of(&self, job: &str) -> Result<Vec<RunStatus>, UnknownJob> {
+        Ok(self.run_list(Some(&self.name(job)?)))
+    }
+
+    /// The canonical name of an existing job.
+    pub(super) fn name(&self, job: &str) -> Result<JobName, UnknownJob> {
+        let job = job.strip_prefix("default/").unwrap_or(job);
+        if self.jobs.contains(job) {
+            return Ok(job.into());
+        }
+        let names = self.jobs.names().take(MAX_HINT_CANDIDATES);
+        Err(UnknownJob { name: job.into(), hint: hint(job, names) })
+    }
+
+    /// Checks that the job's pool exists, and that a worker can run the job.
+    pub(super) fn ensure_place(&self, job: &JobName) -> Result<(), RequestError> {
+        self.ensure_pool(job)?;
+        match self.known(job) {
+            Some(known) if !self.workers.can(kind(&known.spec)) => {
+                Err(RequestError::NoWorker(job.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn ensure_pool(&self, job: &JobName) -> Result<(), RequestError> {
+        let pool = self.known(job).and_then(|known| known.spec.active.pool.clone());
+        match pool.filter(|pool| !self.jobs.context().pools.contains_key(pool)) {
+            Some(pool) => Err(RequestError::MissingPool { job: job.clone(), pool }),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The scheduler's part of restoring a backup: fencing tokens stay ascending, and paused jobs stay
+//! paused.
+
+use std::collections::BTreeSet;
+
+use documents::schedule::JobName;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use crate::state::{Change, FencingToken};
+
+/// How long the scheduler waits for a job that a restored backup marks as paused to appear, so that
+/// it can pause the job. The job documents are normally restored within seconds.
+const PENDING: SignedDuration = SignedDuration::from_mins(5);
+
+/// The part of a backup that concerns the scheduler.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Restore {
+    /// The wall-clock time of the backup, in milliseconds since 1970.
+    pub(crate) at_ms: u64,
+    pub(crate) paused: BTreeSet<JobName>,
+    /// Whether the backup's job documents have been restored. Until then, existing jobs are not
+    /// paused, since the restore may still fail.
+    pub(crate) is_applied: bool,
+}
+
+/// Jobs from a backup that must be paused as soon as their documents are restored.
+#[derive(Debug, Default)]
+pub(super) struct PendingPauses {
+    jobs: BTreeSet<JobName>,
+    since: Timestamp,
+}
+
+/// Returns a fencing token higher than any that the backed-up cluster issued before the backup time
+/// `at_ms`, namely that time in microseconds. This is safe because the counter starts at 1, or at
+/// an earlier result of this function, and grows by less than a million per second.
+pub(crate) fn token_floor(at_ms: u64) -> FencingToken {
+    FencingToken(at_ms.saturating_mul(1_000).min(i64::MAX as u64))
+}
+
+impl Scheduler {
+    /// Raises the fencing token counter above any token issued before the backup, and pauses the
+    /// jobs that were paused in it. Called once before and once after the job documents are
+    /// restored.
+    pub(crate) fn restore(&mut self, restore: Restore, now: Timestamp) {
+        let Restore { at_ms, paused, is_applied } = restore;
+        let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);
+        self.record(self.state.skip_tokens(token_floor(at_ms.max(now_ms))));
+        let jobs = paused.into_iter().filter(|job| is_applied || self.state.job(job).is_none());
+        self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
+        self.apply_pending_pauses(now);
+        self.requeue_waiting();
+    }
+
+    pub(super) fn apply_pending_pauses(&mut self, now: Timestamp) {
+        let PendingPauses { jobs, since } = std::mem::take(&mut self.pending_pauses);
+        if now.duration_since(since) > PENDING {
+            return;
+        }
+        let (known, jobs): (BTreeSet<_>, _) =
+            jobs.into_iter().partition(|job| self.state.job(job).is_some());
+        self.pending_pauses = PendingPauses { jobs, since };
+        known.into_iter().for_each(|job| self.record(Change::Pause(job)));
+    }
+}

@@ -1,0 +1,133 @@
+//! Retention of ended runs (`keepRunsFor`), and the run results that the state stores.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use documents::schedule::{JobName, JobSpec};
+use jiff::{SignedDuration, Timestamp};
+
+use super::Scheduler;
+use crate::run_result::RunResult;
+use crate::state::{Phase, Run, RunId};
+
+/// Maximum number of runs per job that `keepRunsFor` retains.
+pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
+/// Number of runs visited per step of the background scan for expired run history. Steps are
+/// `SWEEP_PAUSE` apart.
+const SWEEP_RUNS: usize = 500;
+const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Expiries {
+    /// When the history of a job is to be trimmed again.
+    timers: BTreeSet<(Timestamp, JobName)>,
+    /// The time at which each job's run history is trimmed next. A job has at most one such timer.
+    by_job: HashMap<JobName, Timestamp>,
+    /// The next run to visit in the background scan that sets up the jobs' timers for trimming run
+    /// history. Setting them all up at once would delay a new scheduler's start.
+    sweep: Option<RunId>,
+    last_step: Timestamp,
+}
+
+impl Expiries {
+    /// Schedules the trimming of a job's run history at `at`, unless it is already scheduled
+    /// earlier. Each trim schedules the next one.
+    pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
+        if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
+            return;
+        }
+        if let Some(later) = self.by_job.insert(job.clone(), at) {
+            self.timers.remove(&(later, job.clone()));
+        }
+        self.timers.insert((at, job.clone()));
+    }
+
+    fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
+        self.timers.first().filter(|(at, _)| *at <= now)?;
+        let (_, job) = self.timers.pop_first()?;
+        self.by_job.remove(&job);
+        Some(job)
+    }
+
+    pub(super) fn restart_sweep(&mut self) {
+        self.sweep = Some(RunId(0));
+    }
+}
+
+/// The time at which an ended run expires from the run history, if runs are kept for `retention`.
+pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
+    let Phase::Ended(_, at) = run.phase else { return None };
+    at.saturating_add(retention).ok()
+}
+
+impl Scheduler {
+    /// Takes the result that a worker has just reported for this run's latest attempt. Returns an
+    /// empty result if there is none.
+    pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
+        let token = self.state.run(id).and_then(|run| run.token);
+        let reported = self.reported.take_if(|(reported, _)| Some(*reported) == token);
+        reported.map(|(_, result)| result).unwrap_or_default()
+    }
+
+    /// Returns the part of a run's result to store in the job state, if any. Output values are kept
+    /// only while its dependency graph is unfinished. The log tail is left out on a standalone
+    /// node, which has it in a local file.
+    pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
+        let run = self.state.run(id)?;
+        let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
+        let has_graph = self.state.run(run.graph(id)).is_some_and(|first| first.open);
+        stored.values = if has_graph { result.values.clone() } else { Default::default() };
+        (stored != RunResult::default()).then(|| stored.into())
+    }
+
+    /// The `keepRunsFor` of a job or of its namespace.
+    pub(super) fn retention(&self, spec: &JobSpec) -> Option<Duration> {
+        spec.keep_runs_for.or_else(|| self.jobs.context().defaults(&spec.name)?.keep_runs_for)
+    }
+
+    /// Drops the runs whose retention period has expired.
+    pub(super) fn expire_history(&mut self, now: Timestamp) {
+        self.sweep_history(now);
+        let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.pop_due(now)).collect();
+        self.trim(&jobs);
+    }
+
+    /// Schedules an immediate trim of a job's run history, if the job has a retention period
+    /// (`keepRunsFor`), or still has runs that an earlier one retained.
+    pub(super) fn review_history(&mut self, job: &str) {
+        if !self.state.runs_of(job).ended.is_empty()
+            && let Some(spec) = self.jobs.get(job)
+            && (self.retention(&spec).is_some() || self.expiries.by_job.contains_key(job))
+        {
+            self.expiries.insert(self.clock, &spec.name);
+        }
+    }
+
+    fn sweep_history(&mut self, now: Timestamp) {
+        let is_paused = now.duration_since(self.expiries.last_step).abs() < SWEEP_PAUSE;
+        let Some(from) = self.expiries.sweep.filter(|_| !is_paused) else { return };
+        let mut runs = self.state.runs_in(from..);
+        // The oldest ended run stands for its job.
+        let oldest = runs.by_ref().take(SWEEP_RUNS);
+        let oldest =
+            oldest.filter(|(id, run)| self.state.runs_of(&run.job).ended.first() == Some(id));
+        let jobs: Vec<JobName> = oldest.map(|(_, run)| run.job.clone()).collect();
+        self.expiries.sweep = runs.next().map(|(id, _)| id);
+        self.expiries.last_step = now;
+        drop(runs);
+        jobs.iter().for_each(|job| self.review_history(job));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_has_only_its_earliest_timer() {
+        let (mut expiries, job) = (Expiries::default(), JobName::from("a"));
+        let at = |second| Timestamp::from_second(second).unwrap();
+        [5, 6, 3, 4].into_iter().for_each(|second| expiries.insert(at(second), &job));
+        assert_eq!([2, 3, 9].map(|second| expiries.pop_due(at(second))), [None, Some(job), None]);
+    }
+}

@@ -1,0 +1,134 @@
+//! Handles a worker that returns after it was declared lost. Its attempts still count unless a
+//! newer attempt has started.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use documents::schedule::ConcurrencyPolicy;
+use jiff::Timestamp;
+
+use super::{Effect, Scheduler};
+use crate::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
+
+/// The status message of a run whose worker was declared lost. This stored text identifies the
+/// attempts to reinstate if the worker returns.
+const SILENT: &str = "its node was silent for too long";
+/// Number of times a run is retried without backoff after losing its worker.
+const IMMEDIATE_REPEATS: u32 = 2;
+/// Maximum exponent of the backoff before retrying a run whose worker was lost. The backoff doubles
+/// from 1 to 32 seconds.
+const MAX_BACKOFF_EXPONENT: u32 = 5;
+
+/// Size at which the index of attempts that were declared lost ([`GivenUp`]) is rebuilt from the
+/// job state, to drop outdated entries.
+const MAX_INDEXED: usize = 1_000_000;
+
+/// An index of the runs whose attempts may have been declared lost. It is built on first use.
+#[derive(Debug, Default)]
+pub(super) struct GivenUp(Option<HashMap<FencingToken, RunId>>);
+
+impl GivenUp {
+    pub(super) fn insert(&mut self, token: FencingToken, run: RunId) {
+        self.0.take_if(|index| index.len() >= MAX_INDEXED);
+        self.0.iter_mut().for_each(|index| _ = index.insert(token, run));
+    }
+
+    fn find(&mut self, token: FencingToken, state: &State) -> Option<RunId> {
+        let index = self.0.get_or_insert_with(|| {
+            let runs = state.runs().filter(|(_, run)| is_given_up(run));
+            runs.filter_map(|(id, run)| Some((run.token?, id))).collect()
+        });
+        index.get(&token).copied()
+    }
+}
+
+pub(super) fn is_given_up(run: &Run) -> bool {
+    matches!(run.phase, Phase::Waiting(_) | Phase::Ended(Ending::Unknown, _))
+        && run.detail == SILENT
+}
+
+/// The backoff before a lost attempt is retried, in case the run itself is crashing its nodes.
+pub(super) fn backoff(run: &Run) -> Duration {
+    let lost = run
+        .tries
+        .map_or(0, |tries| tries.count)
+        .saturating_sub(run.failures + run.wait.map_or(0, |wait| wait.checks));
+    let exponent = lost.checked_sub(IMMEDIATE_REPEATS + 1);
+    exponent.map_or(Duration::ZERO, |exponent| {
+        Duration::from_secs(1 << exponent.min(MAX_BACKOFF_EXPONENT))
+    })
+}
+
+impl Scheduler {
+    /// Declares a silent worker lost. Its attempts are reinstated if it returns before they are
+    /// retried.
+    pub fn give_up(&mut self, worker: WorkerId, now: Timestamp) {
+        self.lose(worker, SILENT, now);
+    }
+
+    /// Reinstates the attempts among `tokens` that were declared lost, but that `worker` still runs
+    /// or has results for.
+    pub(super) fn readopt(
+        &mut self,
+        worker: WorkerId,
+        tokens: &HashSet<FencingToken>,
+        now: Timestamp,
+    ) {
+        let unknown = tokens.iter().filter(|token| self.attempts.get(**token).is_none());
+        let ids: BTreeSet<RunId> =
+            unknown.filter_map(|token| self.given_up.find(*token, &self.state)).collect();
+        let runs = ids.into_iter().filter_map(|id| {
+            let run = self.state.run(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
+            if self.is_workspace_removed(run.graph(id)) {
+                return None;
+            }
+            Some((id, run.clone(), run.token.filter(|token| tokens.contains(token))?))
+        });
+        for (id, run, token) in runs.collect::<Vec<_>>() {
+            let must_stop = self.would_overlap(id, &run);
+            if run.ending().is_some() {
+                self.readopted.insert(id);
+                self.reopen_graph(run.graph(id), id);
+            }
+            // `Retry` makes an ended run active, which `Run` alone does not. Older releases know both.
+            let (job, failures) = (run.job.clone(), run.failures);
+            self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
+            let Some(active) = self.state.run(id).cloned() else { continue };
+            self.record(Change::Run(id, Run { phase: Phase::Running, ..active }));
+            self.confirm(id, token, worker);
+            self.has_changed(&job);
+            if must_stop {
+                // If it has ended already, its result still counts.
+                self.effects.push(Effect::Stop(worker, token));
+            }
+        }
+    }
+
+    /// Whether resuming this run would violate its job's concurrency policy, because another run of
+    /// the job has started meanwhile.
+    fn would_overlap(&self, id: RunId, run: &Run) -> bool {
+        let is_exclusive = self
+            .known(&run.job)
+            .is_some_and(|known| known.spec.policy.concurrency != ConcurrencyPolicy::Allow);
+        is_exclusive
+            && self
+                .running
+                .get(&run.job)
+                .is_some_and(|batches| batches.keys().any(|batch| *batch != run.batch(id)))
+    }
+
+    /// Undoes the skipping of steps in the dependency graph run whose root run is `first`, so that
+    /// they are evaluated again when `step` ends.
+    fn reopen_graph(&mut self, first: RunId, step: RunId) {
+        let later = self.runs_to_repeat(first).later;
+        let is_left_out = |id: &RunId| {
+            let ending = self.state.run(*id).and_then(Run::ending);
+            *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))
+        };
+        let left_out: Vec<RunId> = later.into_iter().filter(is_left_out).collect();
+        if !left_out.is_empty() {
+            self.record(Change::Open(first, true));
+        }
+        left_out.into_iter().for_each(|id| self.forget(id));
+    }
+}

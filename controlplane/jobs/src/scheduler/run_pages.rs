@@ -1,0 +1,66 @@
+//! Pages of the list of runs. One page takes bounded time, whatever the number of runs.
+
+use serde::{Deserialize, Serialize};
+
+use super::Scheduler;
+use super::request_error::UnknownJob;
+use super::status::state_name;
+use crate::api::RunList;
+use crate::state::{Run, RunId};
+
+/// Maximum number of runs that are compared with the filter for one page.
+const MAX_SCANNED: usize = 100_000;
+
+/// Selects the runs that a page lists.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RunFilter {
+    /// Selects only runs of this job.
+    pub job: Option<String>,
+    /// Selects only the run with this number.
+    pub run: Option<u64>,
+    /// Selects all steps of the graph run that contains the run with this number.
+    pub graph: Option<u64>,
+    /// Selects only runs in this state.
+    pub state: Option<String>,
+    /// Selects only runs with a lower number.
+    pub before: Option<u64>,
+    /// The maximum number of runs on the page.
+    pub limit: usize,
+}
+
+impl Scheduler {
+    /// The newest runs that match. `next` is set if older ones may match, too.
+    pub(crate) fn run_page(&self, filter: &RunFilter) -> Result<RunList, UnknownJob> {
+        let job = filter.job.as_deref().map(|job| self.name(job)).transpose()?;
+        let graph =
+            filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));
+        let start = filter.run.map(RunId).or(graph).unwrap_or(RunId(0));
+        let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
+        let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
+        let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
+            None => Box::new(self.state.runs_in(range).rev()),
+            Some(job) => {
+                let mut ids: Vec<_> =
+                    self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
+                ids.sort_unstable();
+                Box::new(ids.into_iter().rev().filter_map(|id| Some((id, self.state.run(id)?))))
+            }
+        };
+        let mut page = RunList::default();
+        for (scanned, (id, run)) in candidates.enumerate() {
+            if page.runs.len() >= filter.limit || scanned >= MAX_SCANNED {
+                page.next = Some(id.0 + 1);
+                break;
+            }
+            if graph.is_none_or(|first| run.graph(id) == first)
+                && filter
+                    .state
+                    .as_ref()
+                    .is_none_or(|state| state.eq_ignore_ascii_case(&state_name(run)))
+            {
+                page.runs.push(self.run_status(id, run));
+            }
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,220 @@
+//! `workspace: true`: binds all commands of one dependency graph run to one worker, which keeps a
+//! shared directory for them.
+//!
+//! The first attempt chooses the worker, which is recorded in the graph's root run. The directory
+//! is removed when the graph run ends. In case a worker missed that instruction, it lists its
+//! directories when it reconnects.
+
+use documents::schedule::pipeline::is_allowed_path;
+use documents::schedule::{Action, JobName, JobSpec};
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::workers::{Demand, RunRequirements, Target};
+use super::{Effect, Scheduler};
+use crate::state::{Change, Ending, Run, RunId, WorkerId};
+
+/// Time in which a worker that has shut down must return, or its workspaces are lost.
+const RESTART_GRACE: SignedDuration = SignedDuration::from_secs(60);
+/// Maximum number of volume paths of past and present workers that the scheduler remembers.
+const MAX_OFFERED_VOLUMES: usize = 1_024;
+
+/// The workspace directory that an attempt shares with the other steps of its dependency graph's
+/// run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkspaceUse {
+    /// The root run of the dependency graph's run. Its ID names the workspace directory.
+    pub run: RunId,
+    /// Whether an earlier step has succeeded in the workspace, in which case a missing directory
+    /// means that the workspace is lost.
+    pub must_exist: bool,
+}
+
+/// Whether this job is of a kind that runs in its dependency graph's shared workspace directory, if
+/// the graph has one.
+pub(super) fn can_use_workspace(spec: &JobSpec) -> bool {
+    matches!(spec.action, Action::Command(_)) && !spec.placement.every_node
+}
+
+impl Scheduler {
+    /// The worker requirements of a run, including those of its dependency graph.
+    pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> RunRequirements {
+        let (mut need, graph) = (RunRequirements::of(spec, run), self.graph_of(id));
+        need.demand.needs_pipelines |=
+            matches!(spec.action, Action::Command(_)) && graph.is_some_and(|it| it.uses_pipelines);
+        match self.workspace_owner(id).map(|first| self.workspaces.get(&first)) {
+            Some(Some(worker)) => need.target = Target::Only(*worker),
+            // The first attempt chooses a worker that suits all steps.
+            Some(None) => {
+                graph.iter().flat_map(|it| &it.demands).for_each(|it| need.demand.include(it))
+            }
+            None => {}
+        }
+        need
+    }
+
+    /// The root run of the dependency graph run whose workspace directory this run uses.
+    fn workspace_owner(&self, id: RunId) -> Option<RunId> {
+        let run = self.state.run(id)?;
+        let first = run.graph(id);
+        let has_workspace =
+            self.has_workspace(first) && can_use_workspace(&self.known(&run.job)?.spec);
+        has_workspace.then_some(first)
+    }
+
+    /// Whether the graph run that begins with run `first` has a workspace, or is to get one. A run
+    /// keeps its workspace if `workspace: true` is removed meanwhile.
+    fn has_workspace(&self, first: RunId) -> bool {
+        let known = || self.known(&self.state.run(first)?.job);
+        self.workspaces.contains_key(&first)
+            || known().is_some_and(|known| known.spec.pipeline.has_workspace)
+    }
+
+    /// Whether a dependency graph run with a workspace has ended, so that the workspace's files are
+    /// gone.
+    pub(super) fn is_workspace_removed(&self, first: RunId) -> bool {
+        self.has_workspace(first)
+            && !self.workspaces.contains_key(&first)
+            && self.state.run(first).is_some_and(|run| !run.open && run.ending().is_some())
+    }
+
+    /// Binds a run's workspace to `worker`, unless the workspace is already bound. Returns whether
+    /// the run may start on `worker`.
+    pub(super) fn claim_workspace(&mut self, id: RunId, worker: WorkerId) -> bool {
+        let Some(first) = self.workspace_owner(id) else { return true };
+        if let Some(bound) = self.workspaces.get(&first) {
+            return *bound == worker;
+        }
+        self.workspaces.insert(first, worker);
+        self.record(Change::Workspace(first, Some(worker)));
+        true
+    }
+
+    pub(super) fn workspace_use(&self, id: RunId) -> Option<WorkspaceUse> {
+        let first = self.workspace_owner(id)?;
+        let has_succeeded = |job: &JobName| {
+            let mut ended = self.state.runs_of(job).ended.range(first..);
+            self.known(job).is_some_and(|known| can_use_workspace(&known.spec))
+                && ended.any(|id| {
+                    let run = self.state.run(*id).filter(|run| run.graph(*id) == first);
+                    run.and_then(Run::ending) == Some(Ending::Succeeded)
+                })
+        };
+        let must_exist =
+            self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_succeeded));
+        Some(WorkspaceUse { run: first, must_exist })
+    }
+
+    /// Fails a run if earlier steps of its graph ran before `workspace: true` was set, so that their
+    /// files are missing. Returns whether the run was failed.
+    pub(super) fn end_if_workspace_is_new(&mut self, id: RunId, now: Timestamp) -> bool {
+        let is_unbound =
+            self.workspace_owner(id).is_some_and(|it| !self.workspaces.contains_key(&it));
+        let is_new = is_unbound && self.workspace_use(id).is_some_and(|it| it.must_exist);
+        if is_new {
+            let detail = format!(
+                "earlier steps ran before `workspace: true` was set; `corelane job run --again {}` starts over",
+                id.0
+            );
+            self.end(id, Ending::Failed, detail, now);
+        }
+        is_new
+    }
+
+    /// Keeps the workspaces of a worker that shuts down, since it may only be restarting.
+    pub(super) fn await_restart(&mut self, worker: WorkerId, now: Timestamp) {
+        self.restarting.retain(|_, until| *until > now);
+        if self.workspaces.values().any(|owner| *owner == worker) {
+            self.restarting.insert(worker, now.saturating_add(RESTART_GRACE).unwrap_or(now));
+        }
+    }
+
+    /// The status message for a run that is waiting because the worker with its workspace directory
+    /// has shut down; `None` for any other run.
+    pub(super) fn restart_reason(&self, id: RunId) -> Option<String> {
+        let worker = self.workspaces.get(&self.workspace_owner(id)?)?;
+        let until = self.restarting.get(worker)?;
+        Some(format!("its workspace is lost unless its worker ({worker}) returns by {until:.0}"))
+    }
+
+    /// Fails a waiting run if the worker with its workspace is lost, and returns whether it did.
+    /// `None` for a run without a workspace.
+    pub(super) fn end_if_workspace_lost(&mut self, id: RunId, now: Timestamp) -> Option<bool> {
+        let worker = *self.workspaces.get(&self.workspace_owner(id)?)?;
+        // The own worker of a standalone node cannot be lost, but joins after the scheduler has started.
+        let is_expected = self.workers.is_incomplete
+            || self.unconfirmed.contains_key(&worker)
+            || self.restarting.get(&worker).is_some_and(|until| now < *until)
+            || worker == WorkerId(0) && self.reachable() == 0;
+        let is_lost = self.workers.get(worker).is_none() && !is_expected;
+        if is_lost {
+            let detail = format!(
+                "the workspace is lost with its worker ({worker}); `corelane job run --again {}` starts over",
+                id.0
+            );
+            self.end(id, Ending::Failed, detail, now);
+        }
+        Some(is_lost)
+    }
+
+    pub(super) fn remember_volumes(&mut self, paths: &[String]) {
+        for path in paths {
+            if self.offered_volumes.len() < MAX_OFFERED_VOLUMES
+                && !self.offered_volumes.contains(path)
+            {
+                self.offered_volumes.push(path.clone());
+            }
+        }
+    }
+
+    /// Fails a waiting run if the only reason that no worker can take it is that none allows its
+    /// volume paths. Returns whether the run was failed. If a worker that has since left allowed
+    /// the paths, the run keeps waiting, since that worker may return.
+    pub(super) fn end_if_volumes_refused(
+        &mut self,
+        id: RunId,
+        need: &RunRequirements,
+        now: Timestamp,
+    ) -> bool {
+        let RunRequirements { demand, target, .. } = need;
+        let was_offered = |path: &String| is_allowed_path(path, &self.offered_volumes);
+        if demand.host_paths.iter().all(was_offered) || self.workers.is_incomplete {
+            return false;
+        }
+        let without_volumes = Demand { host_paths: Vec::new(), ..demand.clone() };
+        let is_refused = self.workers.suitable(demand, *target).is_empty()
+            && !self.workers.suitable(&without_volumes, *target).is_empty();
+        if is_refused {
+            let paths = demand.host_paths.join(", ");
+            let detail = format!("no suitable worker allows the volumes {paths} (--worker-volume)");
+            self.end(id, Ending::Failed, detail, now);
+        }
+        is_refused
+    }
+
+    /// Removes the workspaces of all graph runs that have ended.
+    pub(super) fn release_workspaces(&mut self) {
+        let is_open = |first: &RunId| self.state.run(*first).is_some_and(|run| run.open);
+        let closed: Vec<RunId> =
+            self.workspaces.keys().copied().filter(|it| !is_open(it)).collect();
+        closed.into_iter().for_each(|first| self.release_workspace(first));
+    }
+
+    /// Removes the workspace directory of a finished dependency graph run, unless one of its runs
+    /// is still active.
+    pub(super) fn release_workspace(&mut self, first: RunId) {
+        let Some(&worker) = self.workspaces.get(&first) else { return };
+        if let Some(run) = self.state.run(first) {
+            let steps = self.graph_of(first).map_or(std::slice::from_ref(&run.job), |it| &it.jobs);
+            let mut active =
+                steps.iter().flat_map(|job| self.state.runs_of(job).active.range(first..));
+            if active.any(|id| self.state.run(*id).is_some_and(|run| run.graph(*id) == first)) {
+                return;
+            }
+            self.record(Change::Workspace(first, None));
+        }
+        self.workspaces.remove(&first);
+        self.effects.push(Effect::RemoveWorkspace(worker, first));
+    }
+}

@@ -1,0 +1,436 @@
+//! The job service of a node: its worker, and the scheduler thread if this node is the scheduler.
+//!
+//! ```text
+//! standalone  documents --> scheduler --> log file --> own worker
+//! cluster     documents --> leader's scheduler --> Raft group --> workers of all nodes
+//! ```
+//! A standalone node starts no thread until it has a job. The data path never waits for these
+//! threads.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use documents::job_index::Jobs;
+use jiff::Timestamp;
+use net::peer_services::{JOB_CALLS, JOBS};
+use net::runtime::start_runtime;
+use raft::peer::{Endpoint, Service, Services};
+use raft::{Group, Settings};
+
+use super::job_state::{Documents, JobMetrics, JobState, RETRY_DELAY, lock};
+use super::replication::group::{GroupLog, JobsMachine, adopt};
+use super::replication::log::LogError;
+use super::replication::log_file::LogFile;
+use super::replication::member::Member;
+use super::scheduler::standby::Standby;
+use super::scheduler::{Offer, Scheduler};
+use super::scheduler_thread::{Input, SchedulerThread};
+use super::state::State;
+use super::transport::NodeTransport;
+use super::worker::{
+    Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
+};
+
+/// How long a new scheduler waits for this node to reach the configuration revision that the
+/// previous scheduler had.
+const DOCUMENTS: Duration = Duration::from_secs(5);
+
+/// How often a follower updates the job due times that it precomputes for a fast scheduler
+/// failover.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Timeout for committing the last results at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The node's settings for the job service.
+pub struct ServiceOptions {
+    /// The directory for the job log and output. `None` on a node without a data directory.
+    pub directory: Option<PathBuf>,
+    /// The capacity and labels of this node's worker.
+    pub offer: Offer,
+    /// Time without a heartbeat after which the scheduler considers this node's attempts lost.
+    pub worker_timeout: Duration,
+    /// The CAs for HTTPS requests.
+    pub trusted: Trusted,
+    /// Dry run: attempts succeed without starting anything. For trying schedules and for
+    /// benchmarks.
+    pub starts_nothing: bool,
+    /// Maximum number of bytes stored from the start of each attempt's output.
+    pub output_limit: u64,
+    /// The ID for the job log, if a new one is created.
+    pub random: u64,
+    /// Whether the node is shutting down.
+    pub is_ending: Arc<dyn Fn() -> bool + Send + Sync>,
+}
+
+/// Runs a node's job scheduler and worker.
+pub struct JobService {
+    pub(super) shared: Arc<JobState>,
+    threads: Mutex<Threads>,
+    ending: Arc<Ending>,
+}
+
+/// The shutdown stages of the scheduler thread.
+#[derive(Debug, Default)]
+pub(super) struct Ending {
+    /// Set when the service must start no new work.
+    soon: AtomicBool,
+    /// Set when the service must stop waiting for other nodes.
+    now: AtomicBool,
+}
+
+impl Ending {
+    fn is_soon(&self) -> bool {
+        self.soon.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_now(&self) -> bool {
+        self.now.load(Ordering::Acquire)
+    }
+}
+
+#[derive(Default)]
+struct Threads {
+    /// Whether the job service has been started with [`JobService::begin`].
+    has_started: bool,
+    scheduler: Option<JoinHandle<()>>,
+    worker: Option<WorkerThread>,
+}
+
+/// The cluster resources that the job service needs.
+pub struct Membership {
+    /// This node's settings for the Raft group `jobs`.
+    pub settings: Settings,
+    /// The configuration group, which defines the cluster's members.
+    pub config: Arc<Group>,
+    /// This node's endpoint for calls between nodes.
+    pub endpoint: Arc<Endpoint>,
+    /// Tells whether a node was removed from the cluster.
+    pub is_removed: raft::IsRemoved,
+    /// Whether this node bootstraps the group if it does not exist.
+    pub is_founder: Box<dyn Fn() -> bool + Send>,
+}
+
+impl std::fmt::Debug for JobService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JobService").finish_non_exhaustive()
+    }
+}
+
+impl JobService {
+    /// Creates an idle service without jobs or threads.
+    #[must_use]
+    pub fn new(options: ServiceOptions) -> Self {
+        let shared = Arc::new(JobState::new(options));
+        Self { shared, threads: Mutex::default(), ending: Arc::default() }
+    }
+
+    /// Starts the service with the jobs loaded at startup, unless newer ones were set since.
+    ///
+    /// # Errors
+    /// As for [`Self::set_jobs`].
+    pub fn begin(&self, jobs: Jobs, revision: u64) -> Result<(), String> {
+        self.shared.set_first_documents(Documents { jobs, revision });
+        lock(&self.threads).has_started = true;
+        self.start_if_needed()?;
+        self.shared.set_started();
+        Ok(())
+    }
+
+    /// Replaces all jobs with those of a configuration revision.
+    ///
+    /// # Errors
+    /// If these are the first jobs, and the job log cannot be opened.
+    pub fn set_jobs(&self, jobs: Jobs, revision: u64) -> Result<(), String> {
+        self.shared.set_documents(Documents { jobs, revision });
+        self.start_if_needed()
+    }
+
+    /// Starts the scheduler of a standalone node once there is a job.
+    fn start_if_needed(&self) -> Result<(), String> {
+        if self.shared.documents().jobs.is_empty() { Ok(()) } else { self.start_scheduler() }
+    }
+
+    /// Starts the scheduler of a standalone node, unless it is running.
+    pub(super) fn start_scheduler(&self) -> Result<(), String> {
+        let mut threads = lock(&self.threads);
+        // Cluster membership is unknown before `begin`.
+        let is_alone = threads.has_started && self.shared.member.get().is_none();
+        if is_alone && threads.scheduler.is_none() {
+            self.start_alone(&mut threads)?;
+        }
+        Ok(())
+    }
+
+    /// Sets this node's proxy listeners. An HTTP job whose URL has a host name is sent through
+    /// them, so that the node's routes apply, unless it sets `direct: true`.
+    pub fn set_listeners(&self, listeners: OwnListeners) {
+        *lock(&self.shared.own_listeners) = listeners;
+    }
+
+    /// Scheduler statistics for the metrics endpoint.
+    #[must_use]
+    pub fn metrics(&self) -> JobMetrics {
+        self.shared.metrics()
+    }
+
+    /// The Raft group of jobs, in a cluster.
+    pub fn group(&self) -> Option<&Group> {
+        self.shared.member.get().map(|member| &*member.group)
+    }
+
+    /// Why the scheduler on this node cannot commit changes.
+    pub fn failure(&self) -> Option<String> {
+        lock(&self.shared.failure).clone()
+    }
+
+    /// Shuts down. Waits for running attempts while `may_wait` returns true, and kills the rest.
+    pub fn close(&self, may_wait: impl Fn() -> bool) {
+        let Threads { scheduler, worker, .. } = std::mem::take(&mut *lock(&self.threads));
+        if let Some(worker) = worker {
+            let running = worker.running();
+            if running > 0 && may_wait() {
+                tracing::info!(
+                    "runs of jobs under way: {running}; waiting for them until --drain-timeout"
+                );
+            }
+            while worker.running() > 0 && may_wait() {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            // The worker reports its killed attempts, so that they restart elsewhere.
+            drop(worker);
+        }
+        self.ending.soon.store(true, Ordering::Release);
+        self.shared.notify(Input::Close);
+        let Some(thread) = scheduler else { return };
+        let end = Instant::now() + DRAIN_TIMEOUT;
+        while !thread.is_finished() && Instant::now() < end {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        self.ending.now.store(true, Ordering::Release);
+        if thread.join().is_err() {
+            tracing::error!("the thread that schedules jobs has failed");
+        }
+    }
+
+    fn directory(&self) -> Result<&Path, String> {
+        self.shared.options.directory.as_deref().ok_or_else(|| {
+            "a ScheduledJob needs a data directory for its runs; start the node with --data-dir DIR"
+                .into()
+        })
+    }
+
+    fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
+        let opened = LogFile::open(self.directory()?, self.shared.options.random);
+        let (log, state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        *lock(&self.shared.paused) = state.paused();
+        self.start_worker(threads, log.identity())?;
+        let (inputs, queue) = mpsc::channel();
+        let Documents { jobs, revision } = self.shared.documents();
+        let shared = self.shared.clone();
+        self.shared.set_scheduler(Some(inputs));
+        let run = move || {
+            let scheduler = Scheduler::new(state, jobs, revision, Timestamp::now());
+            SchedulerThread::new(scheduler, log, shared.clone(), 0).run(&queue);
+            shared.set_scheduler(None);
+        };
+        threads.scheduler = Some(thread(run)?);
+        Ok(())
+    }
+
+    fn start_worker(&self, threads: &mut Threads, identity: &str) -> Result<(), String> {
+        if threads.worker.is_none() {
+            let options = &self.shared.options;
+            let context = Context {
+                directory: self.shared.output_dir(),
+                identity: identity.to_owned(),
+                own_listeners: self.shared.own_listeners.clone(),
+                reaper: Default::default(),
+                engine: find_container_engine(),
+                allowed_volumes: options.offer.volumes.clone(),
+                workspaces: Workspaces::new(&self.shared.output_dir(), identity),
+                trusted: options.trusted.clone(),
+                dry_run: options.starts_nothing.then(|| -> DryRun { Box::new(|_| {}) }),
+                output_limit: options.output_limit,
+            };
+            let worker = WorkerThread::start(context, NodeTransport::new(self.shared.clone()));
+            threads.worker = Some(worker.map_err(|error| format!("jobs: {error}"))?);
+        }
+        Ok(())
+    }
+
+    /// Joins the cluster's Raft group `jobs`. Returns the services to offer on the peer port.
+    ///
+    /// # Errors
+    /// If the stored state cannot be read.
+    pub fn belong(&self, membership: Membership) -> Result<Services, String> {
+        let Membership { settings, config, endpoint, is_removed, is_founder } = membership;
+        let directory = self.directory()?.to_owned();
+        let runtime = start_runtime("jobs-group").map_err(|error| format!("no thread: {error}"))?;
+        let (node, machine) = (settings.node, JobsMachine::default());
+        let group = Group::start(settings, endpoint.clone(), Box::new(machine.clone()));
+        let group = Arc::new(runtime.block_on(group)?);
+        group.reject_removed(is_removed);
+        let mut threads = lock(&self.threads);
+        // Let the standalone scheduler commit its last changes before the cluster takes over.
+        self.shared.notify(Input::Close);
+        if threads.scheduler.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the thread that schedules jobs has failed");
+        }
+        let opened = LogFile::open(&directory, self.shared.options.random);
+        let identity = opened.map_err(|error| format!("jobs: {error}"))?.0.identity().to_owned();
+        let clocks = Default::default();
+        let member =
+            Member { node, group: group.clone(), runtime, machine, config, endpoint, clocks };
+        let member = Arc::new(member);
+        if self.shared.member.set(member.clone()).is_err() {
+            return Err("this node belongs to a cluster already".into());
+        }
+        self.shared.relay.enable(&self.shared);
+        member.runtime.spawn(member.endpoint.until_closed(member.clone().maintain(is_founder)));
+        self.start_worker(&mut threads, &identity)?;
+        let (shared, ending) = (self.shared.clone(), self.ending.clone());
+        threads.scheduler = Some(thread(move || schedule(&shared, &member, &directory, &ending))?);
+        Ok(Services::from([
+            (JOBS, group as Arc<dyn Service>),
+            (JOB_CALLS, self.shared.clone() as Arc<dyn Service>),
+        ]))
+    }
+}
+
+fn thread(run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, String> {
+    let started = std::thread::Builder::new().name("jobs".into()).spawn(run);
+    started.map_err(|error| format!("jobs: {error}"))
+}
+
+/// Runs the scheduler whenever this node leads the Raft group `jobs`.
+fn schedule(shared: &Arc<JobState>, member: &Member, directory: &Path, ending: &Arc<Ending>) {
+    let (mut reported, mut ready, mut looked) = (String::new(), Standby::default(), Instant::now());
+    while !ending.is_soon() {
+        if member.group.status().leader != Some(member.node) {
+            let documents = shared.known_documents();
+            let new = documents.filter(|documents| documents.revision != ready.revision);
+            if let Some(new) = new {
+                ready.follow_documents(new, &member.machine.state(), Timestamp::now());
+            }
+            if looked.elapsed() > LOOK {
+                ready.follow_runs(|| member.machine.lock_state(), Timestamp::now());
+                looked = Instant::now();
+            }
+            std::thread::sleep(RETRY_DELAY);
+            continue;
+        }
+        match take_over(shared, member, directory, ending, &mut ready) {
+            Ok(()) => reported.clear(),
+            Err(reason) => {
+                if reported != reason {
+                    tracing::warn!("this node does not schedule jobs yet: {reason}");
+                    reported = reason;
+                }
+                std::thread::sleep(RETRY_DELAY);
+            }
+        }
+    }
+}
+
+/// Runs the scheduler until another node becomes the leader or this node shuts down.
+fn take_over(
+    shared: &Arc<JobState>,
+    member: &Member,
+    directory: &Path,
+    ending: &Arc<Ending>,
+    ready: &mut Standby,
+) -> Result<(), String> {
+    let Member { node, group, runtime, machine, .. } = member;
+    let text = |error: LogError| error.to_string();
+    if machine.epoch() == 0 {
+        let (log, state) = LogFile::open(directory, 0).map_err(|error| error.to_string())?;
+        if state != State::default() && adopt(group, runtime, *node, &state).map_err(text)? {
+            log.forget().map_err(|error| error.to_string())?;
+            tracing::info!("the jobs of this node are the cluster's from here on");
+        }
+    }
+    let (mut log, state) = GroupLog::lead(member, ending.clone()).map_err(text)?;
+    let Some(documents) = documents(shared, &state, ending) else {
+        // Another voter may have that revision.
+        super::replication::log::Log::hand_over(&mut log);
+        let revision = state.documents();
+        return Err(format!("it does not serve revision {revision} of the configuration"));
+    };
+    let (inputs, queue) = mpsc::channel();
+    let (epoch, revision, now) = (log.epoch(), documents.revision, Timestamp::now());
+    ready.follow_documents(documents, &state, now);
+    let scheduler = Scheduler::take_over(state, std::mem::take(ready), now);
+    tracing::info!("this node schedules the jobs of the cluster");
+    shared.set_scheduler(Some(inputs));
+    // `close` may have looked for the queue just before it was set.
+    if ending.is_soon() {
+        shared.notify(Input::Close);
+    }
+    if shared.documents().revision != revision {
+        shared.notify(Input::Jobs); // the documents changed during the takeover
+    }
+    SchedulerThread::new(scheduler, log, shared.clone(), epoch).run(&queue);
+    shared.set_scheduler(None);
+    Ok(())
+}
+
+/// Waits until this node has job documents at least as new as the previous scheduler's, since jobs
+/// missing from older ones would be treated as deleted. `None` on timeout or shutdown.
+fn documents(shared: &JobState, state: &State, ending: &Ending) -> Option<Documents> {
+    let end = Instant::now() + DOCUMENTS;
+    while Instant::now() < end && !ending.is_soon() {
+        let known = shared.known_documents();
+        if let Some(known) = known.filter(|known| known.revision >= state.documents()) {
+            return Some(known);
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use documents::load_text;
+
+    fn jobs(name: &str) -> Jobs {
+        let text = format!(
+            "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {{name: {name}}}\n\
+             spec: {{schedule: '@yearly', http: {{url: 'http://a/'}}}}\n"
+        );
+        load_text("a.yaml", &text, 1).expect("a job").jobs
+    }
+
+    /// A configuration reload before the node is ready takes effect, even though the old and new
+    /// jobs both have revision 0, as jobs from files do.
+    #[test]
+    fn a_reload_before_readiness_takes_effect() {
+        let directory =
+            std::env::temp_dir().join(format!("corelane-jobs-{}", net::runtime::random()));
+        std::fs::create_dir_all(&directory).expect("a folder");
+        let service = JobService::new(ServiceOptions {
+            directory: Some(directory.clone()),
+            offer: Offer::default(),
+            worker_timeout: Duration::from_secs(10),
+            trusted: Arc::new(|| Err("nobody".into())),
+            starts_nothing: true,
+            output_limit: 0,
+            random: 1,
+            is_ending: Arc::new(|| false),
+        });
+        service.set_jobs(jobs("new"), 0).expect("nothing runs yet");
+        service.begin(jobs("old"), 0).expect("it schedules");
+        let names: Vec<_> =
+            service.shared.documents().jobs.iter().map(|it| it.name.clone()).collect();
+        assert_eq!(names, ["new".into()]);
+        service.set_jobs(Jobs::default(), 0).expect("as before");
+        service.begin(jobs("old"), 0).expect("as before");
+        assert!(service.shared.documents().jobs.is_empty(), "none is a number, too");
+        service.close(|| false);
+        std::fs::remove_dir_all(directory).expect("remove");
+    }
+}

@@ -1,0 +1,203 @@
+//! The replicated state of jobs and their runs, and the queries on it.
+//!
+//! The state depends only on committed changes: the same changes in the same order give the same state on
+//! each node and after each restart. The scheduler makes all decisions.
+
+mod apply;
+mod change;
+pub(super) mod instant;
+mod run;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+pub use self::change::Change;
+pub(super) use self::run::KEPT_CHECKS;
+pub use self::run::{
+    AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Wait,
+    WorkerId,
+};
+use documents::packed_map::PackedMap;
+use documents::schedule::JobName;
+
+use super::FastMap;
+pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
+use super::notifications::Notifications;
+use super::run_result::OutputBudget;
+use super::submissions::{Submission, Submissions};
+
+/// The jobs and their runs. Clones share the records of jobs and runs, and copy them on write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    /// Records of jobs by their names.
+    jobs: PackedMap,
+    /// The active and ended runs of each job that has any.
+    job_runs: FastMap<JobName, Arc<JobRuns>>,
+    runs: BTreeMap<RunId, Arc<Run>>,
+    last_run: RunId,
+    last_token: FencingToken,
+    documents: u64,
+    drained: BTreeSet<WorkerId>,
+    /// The workers that are cordoned rather than drained: they get no new attempts, but finish
+    /// their running ones. A subset of `drained`.
+    cordoned: BTreeSet<WorkerId>,
+    outputs: OutputBudget,
+    lists: OutputBudget,
+    notifications: Notifications,
+    submissions: Submissions,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            jobs: PackedMap::default(),
+            job_runs: FastMap::default(),
+            runs: BTreeMap::new(),
+            last_run: RunId(0),
+            last_token: FencingToken(0),
+            documents: 0,
+            drained: BTreeSet::new(),
+            cordoned: BTreeSet::new(),
+            outputs: OutputBudget::default(),
+            lists: OutputBudget::default(),
+            notifications: Notifications::default(),
+            submissions: Submissions::default(),
+        }
+    }
+}
+
+impl State {
+    /// The record of a job.
+    #[must_use]
+    pub fn job(&self, name: &str) -> Option<JobRecord> {
+        self.jobs.get(name).and_then(JobRecord::unpack)
+    }
+
+    /// The runs of a job; empty for an unknown job.
+    #[must_use]
+    pub fn runs_of(&self, job: &str) -> &JobRuns {
+        self.job_runs.get(job).map_or(JobRuns::NONE, |runs| &**runs)
+    }
+
+    /// The names of all jobs.
+    pub fn jobs(&self) -> impl Iterator<Item = &str> {
+        self.jobs.iter().map(|(name, _)| name)
+    }
+
+    /// The number of jobs.
+    #[must_use]
+    pub fn job_count(&self) -> usize {
+        self.jobs.len()
+    }
+
+    /// The run with this ID.
+    #[must_use]
+    pub fn run(&self, run: RunId) -> Option<&Run> {
+        self.runs.get(&run).map(|run| &**run)
+    }
+
+    /// All runs, the oldest first.
+    pub fn runs(&self) -> impl DoubleEndedIterator<Item = (RunId, &Run)> {
+        self.runs.iter().map(|(id, run)| (*id, &**run))
+    }
+
+    /// The runs with numbers in a range, the oldest first.
+    pub(super) fn runs_in(
+        &self,
+        range: impl RangeBounds<RunId>,
+    ) -> impl DoubleEndedIterator<Item = (RunId, &Run)> {
+        self.runs.range(range).map(|(id, run)| (*id, &**run))
+    }
+
+    /// The undelivered notifications, and the alerts of jobs.
+    #[must_use]
+    pub fn notifications(&self) -> &Notifications {
+        &self.notifications
+    }
+
+    /// The request that carried an idempotency key.
+    pub(super) fn submission(&self, key: &str) -> Option<&Submission> {
+        self.submissions.get(key)
+    }
+
+    /// The ID for the next run.
+    #[must_use]
+    pub fn next_run(&self) -> RunId {
+        RunId(self.last_run.0 + 1)
+    }
+
+    /// The fencing token for the next attempt.
+    #[must_use]
+    pub fn next_token(&self) -> FencingToken {
+        FencingToken(self.last_token.0 + 1)
+    }
+
+    /// Returns the change that raises all future fencing tokens above `floor`.
+    pub(super) fn skip_tokens(&self, floor: FencingToken) -> Change {
+        Change::Counters(self.last_run, self.last_token.max(floor))
+    }
+
+    /// The names of the paused jobs.
+    pub(super) fn paused(&self) -> BTreeSet<JobName> {
+        let paused = self
+            .jobs
+            .iter()
+            .filter(|(_, job)| JobRecord::unpack(job).is_some_and(|job| job.paused));
+        paused.map(|(name, _)| name.into()).collect()
+    }
+
+    /// The revision of the configuration that the jobs come from.
+    #[must_use]
+    pub fn documents(&self) -> u64 {
+        self.documents
+    }
+
+    /// The workers that get no new attempts, because they are drained or cordoned.
+    #[must_use]
+    pub fn drained(&self) -> &BTreeSet<WorkerId> {
+        &self.drained
+    }
+
+    /// Whether a worker that gets no new attempts is cordoned rather than drained.
+    #[must_use]
+    pub fn is_cordoned(&self, worker: WorkerId) -> bool {
+        self.cordoned.contains(&worker)
+    }
+
+    /// A copy that is only good for [`Self::snapshot`]. It lacks the indexes, which take most of the
+    /// time of a clone.
+    pub(super) fn clone_for_snapshot(&self) -> Self {
+        Self {
+            jobs: self.jobs.clone(),
+            job_runs: FastMap::default(),
+            runs: self.runs.clone(),
+            last_run: self.last_run,
+            last_token: self.last_token,
+            documents: self.documents,
+            drained: self.drained.clone(),
+            cordoned: self.cordoned.clone(),
+            outputs: OutputBudget::default(),
+            lists: OutputBudget::default(),
+            notifications: self.notifications.clone(),
+            submissions: self.submissions.clone(),
+        }
+    }
+
+    /// The changes that rebuild this state from an empty one.
+    pub fn snapshot(&self) -> impl Iterator<Item = Change> {
+        let counters = [Change::Counters(self.last_run, self.last_token)].into_iter();
+        let documents = Some(Change::Documents(self.documents)).filter(|_| self.documents > 0);
+        let drained = self.drained.iter().map(|worker| Change::Drain(*worker, true));
+        let counters = counters.chain(documents).chain(drained);
+        let counters = counters.chain(self.cordoned.iter().copied().map(Change::Cordon));
+        // Jobs precede runs, because a run is added to the lists of an existing job only.
+        let jobs = self.jobs.iter();
+        let jobs =
+            jobs.filter_map(|(name, job)| Some(Change::Job(name.into(), JobRecord::unpack(job)?)));
+        let runs = self.runs.iter().map(|(id, run)| Change::Run(*id, Run::clone(run)));
+        let notifications = self.notifications.snapshot().map(Change::Notification);
+        let submissions = self.submissions.iter().cloned().map(Change::Submission);
+        counters.chain(jobs).chain(runs).chain(notifications).chain(submissions)
+    }
+}

@@ -1,0 +1,218 @@
+//! Stores the head and the tail of an attempt's output in a file.
+
+use std::collections::VecDeque;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use super::mask::Masker;
+use super::output_path;
+use crate::protocol::{MAX_TAIL_BYTES, OutputRequest};
+
+/// Maximum bytes of output per response.
+pub(crate) const PART: u64 = 256 << 10;
+/// Bytes kept from the end of an attempt's output when the output exceeds its size limit.
+const END: usize = 64 << 10;
+/// The note that replaces the omitted middle of an oversized output. The number of omitted bytes
+/// goes between its two parts.
+const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
+/// Maximum number of digits of the byte count in the truncation notice, [`NOTE`].
+const DIGITS: usize = 20;
+
+/// The output file of an attempt. Masks Secrets and bounds the size.
+#[derive(Debug)]
+pub(super) struct Output {
+    file: File,
+    /// Number of bytes stored so far from the beginning of the attempt's output; at most `limit`.
+    written: u64,
+    /// Maximum number of bytes stored from the beginning of the output.
+    limit: u64,
+    end: VecDeque<u8>,
+    left_out: usize,
+    masker: Masker,
+    /// The last bytes of the attempt's output, which are reported with its result.
+    tail: VecDeque<u8>,
+}
+
+impl Output {
+    /// Creates an empty file that keeps the first `limit` bytes.
+    ///
+    /// # Errors
+    /// On an I/O error.
+    pub(super) fn create(path: &Path, limit: u64, masker: Masker) -> io::Result<Self> {
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let (end, tail) = Default::default();
+        Ok(Self { file, written: 0, limit, end, left_out: 0, masker, tail })
+    }
+
+    /// Appends output, with the values of Secrets masked.
+    pub(super) fn write(&mut self, bytes: &[u8]) {
+        let masked = self.masker.push(bytes);
+        self.append(&masked);
+    }
+
+    /// Completes the file, and returns the tail of the output and the number of bytes before it.
+    pub(super) fn finish(mut self) -> (String, Option<u64>) {
+        let rest = self.masker.finish();
+        self.append(&rest);
+        let is_continuation = |byte: &u8| byte & 0xc0 == 0x80;
+        let tail: Vec<u8> = self.tail.drain(..).skip_while(is_continuation).collect();
+        let total = self.written + (self.left_out + self.end.len()) as u64;
+        (
+            String::from_utf8_lossy(&tail).into_owned(),
+            total.checked_sub(tail.len() as u64).filter(|bytes| *bytes > 0),
+        )
+    }
+
+    /// Appends bytes to the output file. If the disk is full, the output is truncated as at its
+    /// size limit, and the attempt continues.
+    fn append(&mut self, bytes: &[u8]) {
+        self.tail.extend(&bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..]);
+        self.tail.drain(..self.tail.len().saturating_sub(MAX_TAIL_BYTES));
+        let room = usize::try_from(self.limit - self.written).unwrap_or(usize::MAX);
+        let (now, mut later) = bytes.split_at(bytes.len().min(room));
+        if self.store(now) {
+            self.written += now.len() as u64;
+        } else {
+            // Remove a partial write.
+            let _ = self.file.set_len(self.written);
+            let _ = self.file.seek(SeekFrom::Start(self.written));
+            (self.limit, later) = (self.written, bytes);
+        }
+        self.end.extend(later);
+        let surplus = self.end.len().saturating_sub(END);
+        self.end.drain(..surplus);
+        self.left_out += surplus;
+    }
+
+    /// Writes to the file, and returns whether that succeeded.
+    fn store(&mut self, bytes: &[u8]) -> bool {
+        let written = self.file.write_all(bytes);
+        if let Err(error) = &written {
+            tracing::warn!("some output of a job is lost: {error}");
+        }
+        written.is_ok()
+    }
+}
+
+/// Writes the tail, even if the node shuts down before the attempt ends.
+impl Drop for Output {
+    fn drop(&mut self) {
+        let mut end = Vec::new();
+        if self.left_out > 0 {
+            end = format!("{}{}{}", NOTE[0], self.left_out, NOTE[1]).into_bytes();
+        }
+        end.extend(&self.end);
+        self.store(&end);
+    }
+}
+
+/// The offset from which to read a finished output file of this length, so that the bytes read
+/// include any truncation notice for [`left_out`]. `None` if the file is too short to have one.
+pub(crate) fn note_place(length: u64) -> Option<u64> {
+    let longest = END + NOTE[0].len() + DIGITS + NOTE[1].len();
+    (length > END as u64).then(|| length.saturating_sub(longest as u64))
+}
+
+/// Parses the number of omitted bytes from the truncation notice of an output file, given the end
+/// of the file. `None` if there is no notice.
+pub(crate) fn left_out(last: &[u8]) -> Option<u64> {
+    let before = &last[..last.len().checked_sub(END)?];
+    let before = before.strip_suffix(NOTE[1].as_bytes())?;
+    let digits = before.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let (before, number) = before.split_at(before.len() - digits);
+    let number = std::str::from_utf8(number).ok()?.parse().ok();
+    number.filter(|_| before.ends_with(NOTE[0].as_bytes()))
+}
+
+/// Reads a chunk of an attempt's output. Empty if there is no file or no more data.
+///
+/// # Errors
+/// On an I/O error.
+pub(crate) fn read(dir: &Path, wanted: OutputRequest) -> io::Result<Vec<u8>> {
+    let path = output_path(dir, wanted.run, wanted.attempt);
+    let mut file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    file.seek(SeekFrom::Start(wanted.from))?;
+    let mut bytes = Vec::new();
+    file.take(PART).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: usize = 1 << 20;
+
+    /// The file that these writes produce, and the number of omitted bytes that it reports.
+    fn kept(writes: &[&[u8]]) -> (Vec<u8>, Option<u64>) {
+        let name = format!("corelane-output-{}-{}", std::process::id(), writes.len());
+        let path = std::env::temp_dir().join(name);
+        let mut output = Output::create(&path, LIMIT as u64, Masker::default()).unwrap();
+        writes.iter().for_each(|bytes| output.write(bytes));
+        drop(output);
+        let kept = std::fs::read(&path).unwrap();
+        std::fs::remove_file(path).unwrap();
+        let place = note_place(kept.len() as u64);
+        let missing = place.and_then(|place| left_out(&kept[place as usize..]));
+        (kept, missing)
+    }
+
+    #[test]
+    fn head_and_tail_are_kept() {
+        for size in [0, 10, END, END + 1, LIMIT + END] {
+            let written = vec![b'a'; size];
+            assert_eq!(kept(&[&written]), (written, None));
+        }
+        let mut writes = vec![&b"first"[..]];
+        writes.extend([&[b'x'; 10_000][..]; 200]);
+        writes.push(b"last");
+        let (kept, missing) = kept(&writes);
+        let kept = String::from_utf8(kept).unwrap();
+        let left_out = 5 + 2_000_000 + 4 - LIMIT - END;
+        assert!(kept.starts_with("firstx") && kept.ends_with("xlast"));
+        assert!(kept.contains(&format!("[corelane: {left_out} bytes are left out here]")));
+        assert_eq!(missing, Some(left_out as u64));
+    }
+
+    /// Bytes that the disk rejects count as omitted.
+    #[test]
+    fn a_full_disk_truncates_the_output() {
+        let mut output =
+            Output::create(Path::new("/dev/full"), LIMIT as u64, Masker::default()).unwrap();
+        output.write(b"first");
+        output.write(&vec![b'x'; END]);
+        assert_eq!((output.limit, output.written, output.left_out), (0, 0, 5));
+    }
+
+    #[test]
+    fn a_secret_in_two_writes_never_reaches_the_file_or_the_tail() {
+        let path = std::env::temp_dir().join(format!("corelane-masked-{}", std::process::id()));
+        let (written, expected) = ("key pä€sword ok", "key *** ok");
+        for split in 0..written.len() {
+            let masker = Masker::new(["pä€sword"].into_iter());
+            let mut output = Output::create(&path, LIMIT as u64, masker).unwrap();
+            output.write(&written.as_bytes()[..split]);
+            assert!(expected.as_bytes().starts_with(&std::fs::read(&path).unwrap()), "{split}");
+            output.write(&written.as_bytes()[split..]);
+            assert_eq!(output.finish(), (expected.into(), None));
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
+        }
+        std::fs::remove_file(path).unwrap();
+    }
+
+    #[test]
+    fn the_tail_begins_with_a_whole_character_and_counts_what_precedes_it() {
+        let mut output = Output::create(Path::new("/dev/null"), 10, Masker::default()).unwrap();
+        let end = "x".repeat(MAX_TAIL_BYTES - 1);
+        output.write(&vec![b'a'; 2 * END]);
+        output.write(format!("€{end}").as_bytes());
+        assert_eq!(output.finish(), (end, Some(2 * END as u64 + 3)));
+    }
+}

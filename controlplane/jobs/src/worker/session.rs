@@ -1,0 +1,173 @@
+//! A worker's sessions with the scheduler.
+//!
+//! A session begins with a heartbeat that lists all attempts, while no poll is in flight. Then
+//! polls and heartbeats run side by side until one fails.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::Worker;
+use crate::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
+use crate::scheduler::Offer;
+
+const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
+/// Maximum total size of the result texts in one heartbeat. JSON can make them six times as long.
+const MAX_RESULT_BYTES: usize = 1 << 20;
+const MAX_CHUNKS_PER_HEARTBEAT: usize = 8;
+/// How long a worker tries to deliver its last results when it exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A worker's connection to the scheduler, and the worker settings that the scheduler must know.
+pub(crate) trait Transport {
+    /// Time between heartbeats while the worker has no results to report.
+    const HEARTBEAT_INTERVAL: Duration;
+    /// Whether this is a standalone `corelane worker` process, which deregisters from the scheduler
+    /// when it exits, rather than a node's built-in worker.
+    const IS_LIGHT: bool;
+
+    fn offer(&self) -> Offer;
+    /// Time without a heartbeat after which the scheduler considers this worker lost.
+    fn timeout(&self) -> Duration;
+    fn is_draining(&self) -> bool;
+    /// Whether the scheduler could reassign this worker's attempts to another worker. If so, a
+    /// worker that loses contact with the scheduler must abort the attempts that need a lease.
+    fn is_clustered(&self) -> bool;
+    /// Selects the scheduler for a new session.
+    async fn connect(&self) -> Result<(), ProtocolError>;
+    /// Returns when the selected scheduler is known to be replaced.
+    async fn scheduler_changed(&self);
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Channel, ProtocolError>;
+    async fn poll(&self, poll: Poll) -> Result<Vec<Order>, ProtocolError>;
+    /// Backs off after a session has failed with `error`.
+    async fn pause_after(&self, error: &ProtocolError);
+}
+
+impl<T: Transport> Worker<T> {
+    /// Runs one session after the other. Returns only if the worker's token is rejected.
+    pub(super) async fn run_sessions(&self) -> ProtocolError {
+        loop {
+            let Err(error) = self.session().await;
+            match error {
+                ProtocolError::Rejected(_) => return error,
+                ProtocolError::Removed => self.abandon_all(),
+                ProtocolError::NoScheduler => {}
+                _ => tracing::debug!("the session with the scheduler has ended: {error}"),
+            }
+            self.transport.pause_after(&error).await;
+        }
+    }
+
+    async fn session(&self) -> Result<Infallible, ProtocolError> {
+        self.transport.connect().await?;
+        let exchange = async {
+            let channel = self.send_heartbeat(None, false).await?;
+            tokio::select! {
+                error = self.receive_orders(channel) => error,
+                error = self.send_heartbeats(channel) => error,
+            }
+        };
+        tokio::select! {
+            error = exchange => error,
+            () = self.transport.scheduler_changed() => Err(ProtocolError::SchedulerChanged),
+        }
+    }
+
+    async fn receive_orders(&self, channel: Channel) -> Result<Infallible, ProtocolError> {
+        // A channel can outlive a session.
+        if self.position.get().channel != channel {
+            self.position.set(Poll { channel, received: 0 });
+        }
+        loop {
+            let poll = self.position.get();
+            let orders = self.transport.poll(poll).await?;
+            self.position.set(Poll { channel, received: poll.received + orders.len() as u64 });
+            orders.into_iter().for_each(|order| self.execute(order));
+        }
+    }
+
+    async fn send_heartbeats(&self, channel: Channel) -> Result<Infallible, ProtocolError> {
+        loop {
+            let deadline = self.acknowledged.get() + T::HEARTBEAT_INTERVAL;
+            let was_draining = self.transport.is_draining();
+            while self.results.borrow().is_empty()
+                && self.chunks.borrow().is_empty()
+                && self.transport.is_draining() == was_draining
+                && tokio::time::timeout_at(deadline, self.changed.notified()).await.is_ok()
+            {
+            }
+            match self.send_heartbeat(Some(channel), false).await {
+                Ok(_) | Err(ProtocolError::Busy) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Sends one heartbeat, and drops the results that it has delivered.
+    async fn send_heartbeat(
+        &self,
+        channel: Option<Channel>,
+        is_exiting: bool,
+    ) -> Result<Channel, ProtocolError> {
+        let results = next_batch(&self.results.borrow());
+        let count = results.len();
+        let chunks = self.chunks.borrow().len().min(MAX_CHUNKS_PER_HEARTBEAT);
+        let mut heartbeat = Heartbeat {
+            session: self.session,
+            channel,
+            offer: self.transport.offer(),
+            is_draining: is_exiting || self.transport.is_draining(),
+            is_leaving: is_exiting && T::IS_LIGHT && count == self.results.borrow().len(),
+            results,
+            output: self.chunks.borrow_mut().drain(..chunks).collect(),
+            timeout: Some(self.transport.timeout()),
+            ..Heartbeat::default()
+        };
+        if channel.is_none() {
+            heartbeat.attempts.extend(self.attempts.borrow().keys());
+            heartbeat.attempts.extend(self.results.borrow().iter().map(|result| result.token));
+            heartbeat.stored_runs.extend(self.stored.borrow().iter().map(|(run, _)| *run));
+            heartbeat.stored_runs.dedup();
+            heartbeat.workspaces = self.context.workspaces.list();
+        }
+        let sent = Instant::now();
+        let channel = self.transport.heartbeat(heartbeat).await?;
+        self.acknowledged.set(sent);
+        self.results.borrow_mut().drain(..count);
+        Ok(channel)
+    }
+
+    /// Sends the remaining attempt results to the scheduler when the worker exits, so that
+    /// interrupted runs continue on another worker at once.
+    pub(super) async fn flush(&self) {
+        let flush = async {
+            let mut must_leave = T::IS_LIGHT;
+            while must_leave || !self.results.borrow().is_empty() {
+                let send = async {
+                    self.transport.connect().await?;
+                    self.send_heartbeat(None, true).await
+                };
+                match send.await {
+                    Ok(_) => must_leave = false,
+                    Err(ProtocolError::Rejected(_)) => return,
+                    Err(error) => self.transport.pause_after(&error).await,
+                }
+            }
+        };
+        let _ = timeout(FLUSH_TIMEOUT, flush).await;
+    }
+}
+
+/// The oldest results that fit into one heartbeat.
+fn next_batch(results: &[AttemptResult]) -> Vec<AttemptResult> {
+    let mut bytes = 0;
+    let fits = |result: &&AttemptResult| {
+        let had_room = bytes < MAX_RESULT_BYTES;
+        let outputs: usize =
+            result.outputs.iter().map(|(key, value)| key.len() + value.len()).sum();
+        bytes += result.detail.len() + result.output_tail.len() + outputs;
+        had_room
+    };
+    results.iter().take(MAX_RESULTS_PER_HEARTBEAT).take_while(fits).cloned().collect()
+}

@@ -1,0 +1,136 @@
+//! The source ranges of an Ingress. An unsupported access restriction denies all requests, since
+//! ignoring it would publish what its owner has protected.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use documents::resources::model::Id;
+use routing::config::access::{Access, AccessRule, Network};
+
+use super::annotations::{Annotations, NGINX};
+use super::snippets::{self, SNIPPETS};
+use super::{auth, rule};
+
+const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
+const DENY_LIST: &str = "denylist-source-range";
+/// Substrings that identify an Ingress annotation of any ingress controller as an access
+/// restriction.
+const RESTRICTIONS: [&str; 16] = [
+    "auth",
+    "jwt",
+    "whitelist",
+    "allowlist",
+    "allow-list",
+    "blacklist",
+    "denylist",
+    "deny-list",
+    "inbound-cidrs",
+    "security-groups",
+    "middlewares",
+    "plugins",
+    "modsecurity",
+    "owasp",
+    "waf",
+    "ssl-passthrough",
+];
+/// Words that indicate that an nginx configuration snippet in an annotation may reject requests.
+const SNIPPET_RESTRICTIONS: [&str; 10] = [
+    "allow",
+    "deny",
+    "auth",
+    "return",
+    "internal",
+    "limit_except",
+    "access",
+    "ssl",
+    "secure",
+    "reject",
+];
+/// nginx directives that only set response headers or configure the log. A word such as `deny` in
+/// their values is no access restriction.
+const HARMLESS_DIRECTIVES: [&str; 3] = ["add_header", "more_set_headers", "access_log"];
+
+/// Builds the access policy of an Ingress path. An unsupported access restriction denies all
+/// requests, except on ACME challenge paths. `auth_error` describes an invalid authentication
+/// annotation.
+pub(super) fn policy(
+    id: &Id,
+    annotations: &Annotations<'_>,
+    auth_error: Option<String>,
+    is_challenge: bool,
+) -> Option<Access> {
+    let closed = Access { policy: id.to_string(), ..Access::default() };
+    let is_canary = annotations.flag("canary") == Some(true);
+    let deny_all = |reason: String| {
+        if !is_canary {
+            annotations.warn("AccessDenied", format!("{reason}; all requests get 403"));
+        }
+        Some(closed.clone())
+    };
+    let mut denied = auth_error.and_then(deny_all);
+    for (key, _) in
+        annotations.of_controllers().filter(|(key, value)| is_unsupported(annotations, key, value))
+    {
+        annotations.mark_used(key);
+        if !is_challenge {
+            denied = deny_all(format!("{key} restricts access, and is not supported"));
+        }
+    }
+    let allow_list = ALLOW_LISTS.map(|name| annotations.list(name)).into_iter().flatten().next();
+    let mut access = Access { allows_others: allow_list.is_none(), ..closed.clone() };
+    for (list, allows) in [(annotations.list(DENY_LIST), false), (allow_list, true)] {
+        let Some(list) = list.filter(|list| !list.is_empty()) else { continue };
+        let Some(addresses) = list.iter().map(|it| network(it)).collect() else {
+            return deny_all(format!("the source ranges {} are malformed", list.join(",")));
+        };
+        access.rules.push(AccessRule { allows, addresses, ..AccessRule::default() });
+    }
+    let has_effect = !access.rules.is_empty() || !access.allows_others;
+    let access = denied.or(has_effect.then_some(access));
+    let has_auth = || annotations.get("auth-type").or(annotations.get("auth-url")).is_some();
+    if is_canary && (access.is_some() || has_auth()) {
+        let message = "a canary has only the access restrictions of its main Ingress";
+        annotations.warn("UnsupportedAnnotation", message.into());
+    }
+    access
+}
+
+fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool {
+    let name = key.rsplit('/').next().unwrap_or_default();
+    let is_supported = key.starts_with(NGINX)
+        && (ALLOW_LISTS.contains(&name)
+            || name == DENY_LIST
+            || auth::is_supported(annotations, name));
+    if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
+        return false;
+    }
+    let serves_redirects = key.strip_prefix(NGINX).is_some_and(|name| SNIPPETS.contains(&name));
+    let is_served =
+        |statement: &str| serves_redirects && rule::snippet_redirect(statement).is_some();
+    RESTRICTIONS.iter().any(|it| name.contains(it))
+        || name.contains("snippet")
+            && snippets::statements(value).iter().any(|it| !is_served(it) && may_reject(it))
+}
+
+/// Whether a directive or block of a snippet may reject requests.
+fn may_reject(statement: &str) -> bool {
+    let directives = statement.split([';', '{', '}', '\n']).filter(|directive| {
+        directive.split_whitespace().next().is_none_or(|it| !HARMLESS_DIRECTIVES.contains(&it))
+    });
+    let mut words = directives.flat_map(str::split_whitespace);
+    words.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
+}
+
+/// Parses a network. Like nginx, it ignores the address's bits beyond the prefix.
+fn network(text: &str) -> Option<Network> {
+    let Some((address, length)) = text.split_once('/') else { return text.parse().ok() };
+    let length: u32 = length.parse().ok()?;
+    let start: IpAddr = match address.parse().ok()? {
+        IpAddr::V4(ip) => {
+            Ipv4Addr::from(ip.to_bits() & !u32::MAX.checked_shr(length).unwrap_or(0)).into()
+        }
+        IpAddr::V6(ip) => {
+            Ipv6Addr::from(ip.to_bits() & !u128::MAX.checked_shr(length).unwrap_or(0)).into()
+        }
+    };
+    format!("{start}/{length}").parse().ok()
+}

@@ -1,0 +1,72 @@
+//! Copies keys between Redis servers and RDB files, as a blocking client.
+//!
+//! An import uses only ordinary commands, so either side can be any Redis or Valkey.
+//!
+//! ```text
+//! redis://HOST:PORT --SCAN--+--> Target --> node
+//! FILE.rdb ------RdbReader--+                node --CL.EXPORT--> RdbWriter --> FILE.rdb
+//! ```
+
+#![forbid(unsafe_code)]
+
+pub mod address;
+mod connection;
+pub mod counts;
+pub mod destination;
+mod expiry_hold;
+pub mod follow;
+mod keys;
+mod psync;
+mod replay;
+pub mod restore;
+pub mod server;
+pub mod source;
+pub mod target;
+pub mod users;
+
+use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
+
+use shards::rdb::{Entry, Value};
+use shards::time::UnixMs;
+
+/// The file name that stands for standard input or output.
+pub const STDIO_PATH: &str = "-";
+
+/// Data from the source that is not passed to the key sink: unsupported keys and function
+/// libraries.
+#[derive(Default)]
+pub struct LeftOut {
+    /// Counts of unsupported keys, by type.
+    keys: BTreeMap<&'static str, u64>,
+    /// Source code of function libraries, which are written after the keys.
+    pub libraries: Vec<Vec<u8>>,
+}
+
+impl LeftOut {
+    /// Removes and counts the entries of unsupported types.
+    fn remove_unsupported(&mut self, entries: &mut Vec<Entry>) {
+        entries.retain(|entry| match entry.value {
+            Value::Foreign(what) => {
+                *self.keys.entry(what).or_default() += 1;
+                false
+            }
+            _ => true,
+        });
+    }
+
+    /// Fails if keys were left out, and names their types.
+    pub fn result(&self) -> Result<(), String> {
+        if self.keys.is_empty() {
+            return Ok(());
+        }
+        let each: Vec<_> =
+            self.keys.iter().map(|(what, count)| format!("{what}: {count}")).collect();
+        Err(format!("keys of types that are not supported were left out ({})", each.join(", ")))
+    }
+}
+
+/// Returns the current wall-clock time.
+fn now() -> UnixMs {
+    UnixMs(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64)
+}

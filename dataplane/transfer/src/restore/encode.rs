@@ -1,0 +1,80 @@
+//! Encodes an imported key as the commands that create it, each of a bounded size.
+
+use shards::rdb::json_payload;
+use shards::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
+use shards::time::UnixMs;
+
+use super::words::{Words, text, words};
+
+/// Maximum items of a collection in one command.
+const COMMAND_ITEMS: usize = 1_000;
+/// Size in bytes after which no more items are added to a command.
+const COMMAND_BYTES: usize = 1 << 20;
+
+/// The commands that create an imported key with its expiry. With `replace`, they first delete any
+/// old value. A stream is sent entry by entry if its serialized form would exceed
+/// `max_argument_bytes`.
+pub fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Vec<Words> {
+    let key = &entry.key[..];
+    let expiry = entry.expires.map(|UnixMs(at)| text(at));
+    let restore = |payload| vec![b"RESTORE".to_vec(), key.to_vec(), text(0), payload];
+    let mut commands = Vec::from_iter(replace.then(|| words(&[b"DEL", key])));
+    match &entry.value {
+        Value::String(value) | Value::Item(value, _) => {
+            let mut set = words(&[b"SET", key, value]);
+            set.extend(expiry.into_iter().flat_map(|at| [b"PXAT".to_vec(), at]));
+            let Value::Item(_, meta) = entry.value else { return vec![set] };
+            let numbers = [meta.flags.into(), meta.cas, meta.state.into()].map(text);
+            return vec![set, [&words(&[b"CL.SETMETA", key])[..], &numbers].concat()];
+        }
+        Value::List(items) => {
+            add_items(&mut commands, &[b"RPUSH", key], items.iter().map(|item| [item.clone()]));
+        }
+        Value::Set(items) => {
+            add_items(&mut commands, &[b"SADD", key], items.iter().map(|item| [item.clone()]));
+        }
+        Value::SortedSet(members) => {
+            let items = members.iter().map(|(score, member)| [text(score), member.clone()]);
+            add_items(&mut commands, &[b"ZADD", key], items);
+        }
+        Value::Hash(fields) => {
+            let items = fields.iter().map(|(field, value, _)| [field.clone(), value.clone()]);
+            add_items(&mut commands, &[b"HSET", key], items);
+            for (field, _, expires) in fields {
+                let Some(UnixMs(at)) = expires else { continue };
+                commands.push(words(&[b"HPEXPIREAT", key, &text(at), b"FIELDS", b"1", field]));
+            }
+        }
+        Value::Stream(stream) => {
+            match Some(stream_payload(stream)).filter(|it| it.len() <= max_argument_bytes) {
+                Some(payload) => commands.push(restore(payload)),
+                None => commands.extend(stream_commands(key, stream)),
+            }
+        }
+        Value::Sketch(kind, buffer) => commands.push(restore(sketch_payload(*kind, buffer))),
+        Value::Json(value) => commands.push(restore(json_payload(value))),
+        Value::Foreign(_) => {}
+    }
+    commands.extend(expiry.map(|at| words(&[b"PEXPIREAT", key, &at])));
+    commands
+}
+
+/// Appends commands that start with `head` and together carry all `items`.
+fn add_items<const N: usize>(
+    commands: &mut Vec<Words>,
+    head: &[&[u8]],
+    items: impl Iterator<Item = [Vec<u8>; N]>,
+) {
+    let mut items = items.peekable();
+    while items.peek().is_some() {
+        let (mut command, mut bytes) = (words(head), 0);
+        for item in items.by_ref().take(COMMAND_ITEMS) {
+            bytes += item.iter().map(Vec::len).sum::<usize>();
+            command.extend(item);
+            if bytes >= COMMAND_BYTES {
+                break;
+            }
+        }
+        commands.push(command);
+    }
+}
