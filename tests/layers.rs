@@ -192,7 +192,7 @@ fn layers_run_one_way() {
 /// Returns the names of all crates that are compiled for the tests of a package.
 fn built_for(package: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--prefix", "none", "--package", package, "--manifest-path"])
+        .args(["tree", "--locked", "--prefix", "none", "--package", package, "--manifest-path"])
         .arg(support::root().join("Cargo.toml"))
         .output()
         .expect("run cargo tree");
