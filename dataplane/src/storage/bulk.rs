@@ -1,9 +1,8 @@
 //! Sequential reads and writes of large files: snapshots, and the journal during recovery.
 //!
-//! Several chunks are in flight at once on the glommio executor (`ring`). Without an executor, or
-//! once it stops responding, the calling thread does the I/O itself. Requests are idempotent, so
-//! repeating one is harmless. All I/O bypasses the page cache, where it would slow down the
-//! journal's syncs.
+//! Several chunks are in flight at once on the glommio executor (`ring`). The calling thread does
+//! the I/O itself if there is no executor, and repeats each request that the executor has not
+//! completed in full. All I/O bypasses the page cache, where it would slow down the journal's syncs.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +14,7 @@ use std::sync::Arc;
 use shards::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
-use super::ring::{Completion, Ring, RingFile};
+use super::ring::{Completion, Outcome, Ring, RingFile};
 
 /// Size of one read or write request for a large file.
 const PIECE_BYTES: usize = 1 << 20;
@@ -65,7 +64,8 @@ impl<D: Disk> Bulk<D> {
         let file = self.disk.create(path)?;
         let ring = self.ring.as_ref().map(|ring| ring.open(path));
         let (piece, pieces) = (Aligned::new(PIECE_BYTES), VecDeque::new());
-        Ok(BlockWriter { file, ring, piece, filled: 0, at: 0, pieces, later: Vec::new() })
+        let (later, timed_out) = (Vec::new(), Vec::new());
+        Ok(BlockWriter { file, ring, piece, filled: 0, at: 0, pieces, later, timed_out })
     }
 }
 
@@ -122,37 +122,23 @@ impl<D: Disk> BlockReader<D> {
         self.ask();
         let Some(Reading { at, response }) = self.pieces.pop_front() else { return Ok(None) };
         let wanted = PIECE_BYTES.min((self.len - at) as usize);
-        let came = match (response, &self.ring) {
-            (Some(response), Some(ring)) => ring.wait(response),
-            _ => None,
-        };
-        let piece = match came {
-            Some(piece) => piece?,
-            None => {
-                let mut piece = self.current.take().unwrap_or_else(|| Aligned::new(PIECE_BYTES));
-                read_all(&self.file, &mut piece, wanted, at)?;
+        let outcome = response.zip(self.ring.as_ref()).map(|(response, ring)| ring.wait(&response));
+        let piece = match outcome {
+            Some(Outcome::Read(piece)) if piece.len() >= wanted => piece,
+            _ => {
+                let reusable = self.current.take().filter(|piece| piece.len() == PIECE_BYTES);
+                let mut piece = reusable.unwrap_or_else(|| Aligned::new(PIECE_BYTES));
+                read_at_least(&self.file, &mut piece, wanted, at)?;
                 piece
             }
         };
-        if piece.len() < wanted {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
         Ok(Some(&self.current.insert(piece)[..wanted]))
     }
 }
 
-/// Reads at least `wanted` bytes, continuing after short reads.
-fn read_all<F: DiskFile>(file: &F, piece: &mut Aligned, wanted: usize, at: u64) -> io::Result<()> {
-    let mut read = file.read_at(piece, at)?;
-    while read < wanted {
-        let whole = read / BLOCK_BYTES * BLOCK_BYTES;
-        let mut rest = Aligned::new((wanted - whole).next_multiple_of(BLOCK_BYTES));
-        let more = file.read_at(&mut rest, at + whole as u64)?.min(piece.len() - whole);
-        if whole + more <= read {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        piece[whole..whole + more].copy_from_slice(&rest[..more]);
-        read = whole + more;
+fn read_at_least(file: &impl DiskFile, piece: &mut Aligned, len: usize, at: u64) -> io::Result<()> {
+    if file.read_all_at(piece, at)? < len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(())
 }
@@ -176,6 +162,8 @@ pub struct BlockWriter<D: Disk> {
     /// Pending overwrites of data that has already been submitted for writing, as file offsets and
     /// bytes. `finish` applies them.
     later: Vec<(u64, Box<[u8]>)>,
+    /// Writes that were repeated after a timeout. The executor may still execute them.
+    timed_out: Vec<Completion>,
 }
 
 impl<D: Disk> BlockWriter<D> {
@@ -229,12 +217,16 @@ impl<D: Disk> BlockWriter<D> {
         while !self.pieces.is_empty() {
             self.wait_for_oldest()?;
         }
+        if !self.later.is_empty() && self.timed_out.iter().any(Completion::is_pending) {
+            // A late write would restore the bytes that are about to be overwritten.
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "a write is still in flight"));
+        }
         for (at, bytes) in std::mem::take(&mut self.later) {
             let (block, from) = (at - at % BLOCK_BYTES as u64, at as usize % BLOCK_BYTES);
             // The overwrite may span two blocks.
             let len = (from + bytes.len()).next_multiple_of(BLOCK_BYTES);
             let mut piece = Aligned::new(len);
-            read_all(&self.file, &mut piece, len, block)?;
+            read_at_least(&self.file, &mut piece, len, block)?;
             piece[from..from + bytes.len()].copy_from_slice(&bytes);
             self.file.write_all_at(&piece, len, block)?;
         }
@@ -261,9 +253,14 @@ impl<D: Disk> BlockWriter<D> {
         let Some(Writing { at, len, piece, response }) = self.pieces.pop_front() else {
             return Ok(());
         };
-        match self.ring.as_ref().and_then(|ring| ring.wait(response)) {
-            Some(response) => response.map(drop),
-            None => self.file.write_all_at(&piece, len, at),
+        match self.ring.as_ref().map(|ring| ring.wait(&response)) {
+            Some(Outcome::Written(written)) if written == len => return Ok(()),
+            Some(Outcome::TimedOut) => self.timed_out.push(response),
+            _ => {}
         }
+        self.file.write_all_at(&piece, len, at)
     }
 }
+
+#[cfg(test)]
+mod tests;

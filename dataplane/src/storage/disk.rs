@@ -13,6 +13,9 @@ use std::path::{Path, PathBuf};
 
 use shards::journal::BLOCK_BYTES;
 
+/// Number of reads in a row that may bring no new bytes before the end of a file.
+const MAX_EMPTY_READS: u32 = 3;
+
 /// A file system: the real one, or a simulation.
 pub trait Disk: Clone + Send + 'static {
     /// An open file.
@@ -63,11 +66,12 @@ pub trait DiskFile: Send + 'static {
     /// Returns the underlying I/O error.
     fn size(&self) -> io::Result<u64>;
 
-    /// Reads at offset `at`, and returns the number of bytes read: 0 past the end.
+    /// Reads into `buffer[from..]` at offset `at`, and returns the number of bytes read. Like
+    /// `pread`, it may stop before the end of the file: use [`Self::read_all_at`].
     ///
     /// # Errors
     /// Returns the underlying I/O error.
-    fn read_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize>;
+    fn read_at(&self, buffer: &mut Aligned, from: usize, at: u64) -> io::Result<usize>;
 
     /// Writes up to `len` bytes of `buffer[from..]` at offset `at`, and returns the number written.
     ///
@@ -86,6 +90,28 @@ pub trait DiskFile: Send + 'static {
     /// # Errors
     /// Returns the underlying I/O error.
     fn truncate(&self, len: u64) -> io::Result<()>;
+
+    /// Fills a buffer from offset `at`, as far as the file reaches, and returns the number of bytes
+    /// read. The end is taken from the file's size, never from a short read.
+    ///
+    /// # Errors
+    /// Returns the I/O error, or `UnexpectedEof` if reads keep ending before the file does.
+    fn read_all_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize> {
+        let len = self.size()?.saturating_sub(at).min(buffer.len() as u64) as usize;
+        let (mut done, mut empty_reads) = (0, 0);
+        while done < len {
+            // Direct I/O must resume at a block boundary.
+            let from = done / BLOCK_BYTES * BLOCK_BYTES;
+            match self.read_at(buffer, from, at + from as u64) {
+                Ok(n) if from + n > done => (done, empty_reads) = (from + n, 0),
+                Ok(_) if empty_reads < MAX_EMPTY_READS => empty_reads += 1,
+                Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(len)
+    }
 
     /// Writes all of the first `len` bytes of a buffer.
     ///
@@ -204,13 +230,8 @@ impl DiskFile for File {
         Ok(self.metadata()?.len())
     }
 
-    fn read_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize> {
-        loop {
-            match FileExt::read_at(self, buffer, at) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => return read,
-            }
-        }
+    fn read_at(&self, buffer: &mut Aligned, from: usize, at: u64) -> io::Result<usize> {
+        FileExt::read_at(self, &mut buffer[from..], at)
     }
 
     fn write_at(&self, buffer: &Aligned, from: usize, len: usize, at: u64) -> io::Result<usize> {

@@ -35,7 +35,7 @@ impl From<FileHeader> for SegmentHead {
 /// Reconstructs a segment header from the first frame. Returns `None` if that is damaged too.
 pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<SegmentHead>> {
     let mut bytes = Aligned::new(MAX_FRAME_BYTES);
-    let len = disk.open(path)?.read_at(&mut bytes, BLOCK_BYTES as u64)?;
+    let len = disk.open(path)?.read_all_at(&mut bytes, BLOCK_BYTES as u64)?;
     let bytes = &bytes[..len];
     let frame =
         FrameHead::salt(bytes).and_then(|salt| Some((salt, FrameHead::open(bytes, salt)?.0)));
@@ -51,7 +51,7 @@ pub(super) fn of_segment<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Se
 /// too, the result matches no chunk.
 pub(super) fn of_snapshot<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<Salt>> {
     let mut bytes = Aligned::new(BLOCK_BYTES);
-    let len = disk.open(path)?.read_at(&mut bytes, BLOCK_BYTES as u64)?;
+    let len = disk.open(path)?.read_all_at(&mut bytes, BLOCK_BYTES as u64)?;
     Ok(bytes[..len].first_chunk::<CHUNK_HEAD_BYTES>().and_then(ChunkHead::salt))
 }
 
@@ -64,7 +64,7 @@ pub(super) fn owner<D: Disk>(disk: &D, root: &Path) -> Option<NodeId> {
         // Newest first, because old files may have been copied from another directory.
         disk.list(&dir).ok()?.iter().rev().find_map(|name| {
             let mut block = Aligned::new(BLOCK_BYTES);
-            let len = disk.open(&dir.join(name)).ok()?.read_at(&mut block, 0).ok()?;
+            let len = disk.open(&dir.join(name)).ok()?.read_all_at(&mut block, 0).ok()?;
             Some(FileHeader::decode(&block[..len], kind).ok()?.node)
         })
     })
@@ -79,7 +79,8 @@ pub(super) fn has_keys<D: Disk>(disk: &D, root: &Path) -> bool {
     };
     let has_frame = |path: &Path| {
         let mut block = Aligned::new(BLOCK_BYTES);
-        let read = disk.open(path).and_then(|file| file.read_at(&mut block, BLOCK_BYTES as u64));
+        let read =
+            disk.open(path).and_then(|file| file.read_all_at(&mut block, BLOCK_BYTES as u64));
         read.is_ok_and(|len| block[..len].iter().any(|byte| *byte != 0))
     };
     files(SNAPSHOTS).next().is_some() || files(JOURNAL).any(|path| has_frame(&path))

@@ -218,7 +218,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Reads a file's header. Returns `None` if it is corrupt and corruption is being skipped.
     fn header(&mut self, path: &Path, kind: FileKind) -> Result<Option<FileHeader>, RecoverError> {
         let mut block = Aligned::new(BLOCK_BYTES);
-        let read = self.bulk.disk().open(path).and_then(|file| file.read_at(&mut block, 0));
+        let read = self.bulk.disk().open(path).and_then(|file| file.read_all_at(&mut block, 0));
         let len = read.map_err(self.io(path))?;
         match FileHeader::decode(&block[..len], kind) {
             Ok(header) if header.node == self.identity.node => Ok(Some(header)),

@@ -1,14 +1,14 @@
 //! The glommio executor for reading and writing large files.
 //!
-//! It runs on its own thread, and completes independent requests in any order. A caller whose
-//! request times out does the I/O itself, and the executor is not used again.
+//! It runs on its own thread, and completes independent requests in any order. It makes one attempt
+//! at each: after an error or a short transfer, the caller does the I/O itself. So it does after a
+//! timeout, and then the executor is not used again.
 //!
 //! It is started only if io_uring is available, because glommio aborts the process otherwise. It
 //! has a single task queue, because with several, glommio 0.9 may sleep while one has work.
 
 #![forbid(unsafe_code)]
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,14 +22,31 @@ mod executor;
 /// Timeout of a read or write on the I/O executor. A merely slow disk can trigger it too, which is
 /// harmless: the caller repeats the I/O itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Result of a request: the bytes read, or an empty buffer for a write.
-type Outcome = io::Result<Aligned>;
+
+/// Result of a request.
+pub(super) enum Outcome {
+    /// The bytes read, which may be fewer than the file has.
+    Read(Aligned),
+    /// The number of bytes written.
+    Written(usize),
+    /// The executor could not do the I/O.
+    Failed,
+    /// The request has not completed in time, and may still be executed.
+    TimedOut,
+}
 
 /// Channel on which the executor reports whether it has started.
 type Started = flume::Sender<Result<(), String>>;
 
 /// Receiver of a pending request's result.
 pub(super) struct Completion(flume::Receiver<Outcome>);
+
+impl Completion {
+    /// Whether the executor may still execute the request.
+    pub(super) fn is_pending(&self) -> bool {
+        self.0.is_empty() && !self.0.is_disconnected()
+    }
+}
 
 enum Work {
     Read { at: u64, len: usize },
@@ -69,14 +86,17 @@ impl RingFile {
         Completion(coming)
     }
 
-    /// Waits for a request's result. On `None`, the caller must do the I/O itself.
-    pub(super) fn wait(&self, response: Completion) -> Option<Outcome> {
+    /// Waits for a request's result.
+    pub(super) fn wait(&self, response: &Completion) -> Outcome {
         let timeout = if self.responds() { TIMEOUT } else { Duration::ZERO };
-        response.0.recv_timeout(timeout).ok().or_else(|| {
+        response.0.recv_timeout(timeout).unwrap_or_else(|error| {
+            if error == flume::RecvTimeoutError::Disconnected {
+                return Outcome::Failed;
+            }
             if !self.ring.silent.swap(true, Ordering::Relaxed) {
                 tracing::warn!("bulk I/O executor timed out: falling back to blocking I/O");
             }
-            None
+            Outcome::TimedOut
         })
     }
 }
@@ -113,6 +133,34 @@ impl Ring {
             Arc::new(Self { requests, silent: AtomicBool::new(false), files: AtomicU64::new(0) }),
             thread,
         ))
+    }
+
+    /// Creates a handle whose executor responds to each request with `respond`, or leaves it pending
+    /// on `None`. `respond` gets the length of a request, and whether it is a write.
+    #[cfg(test)]
+    pub(super) fn fake(respond: fn(usize, bool) -> Option<Outcome>) -> Arc<Self> {
+        let (requests, inbox) = flume::unbounded();
+        std::thread::spawn(move || {
+            let mut pending = Vec::new();
+            for request in inbox {
+                let Request::Work { work, response, .. } = request else { continue };
+                let outcome = match work {
+                    Work::Read { len, .. } => respond(len, false),
+                    Work::Write { len, .. } => respond(len, true),
+                };
+                match outcome {
+                    Some(outcome) => drop(response.send(outcome)),
+                    None => pending.push(response),
+                }
+            }
+        });
+        Arc::new(Self { requests, silent: AtomicBool::new(false), files: AtomicU64::new(0) })
+    }
+
+    /// Makes all pending requests time out at once.
+    #[cfg(test)]
+    pub(super) fn time_out(&self) {
+        self.silent.store(true, Ordering::Relaxed);
     }
 
     /// Opens an existing file.

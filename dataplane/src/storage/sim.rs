@@ -27,6 +27,8 @@ pub struct Faults {
     pub capacity: Option<u64>,
     /// Whether writes may be cut short.
     pub short_writes: bool,
+    /// Whether every other read of a file is cut short, possibly to no bytes at all.
+    pub short_reads: bool,
     /// Number of file syncs that succeed before one reports success but loses its data.
     pub lying_sync: Option<u32>,
     /// Creating a file blocks while this is set.
@@ -37,6 +39,7 @@ pub struct Faults {
 #[derive(Clone, Default)]
 struct Content {
     len: u64,
+    was_read_short: bool,
     durable: HashMap<u64, Vec<u8>>,
     /// Each write of a block since the last sync, in order.
     pending: HashMap<u64, Vec<Vec<u8>>>,
@@ -238,10 +241,16 @@ impl DiskFile for SimFile {
         Ok(self.state()?.files[self.file].len)
     }
 
-    fn read_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize> {
-        let state = self.state()?;
-        let content = &state.files[self.file];
-        let len = buffer.len().min(content.len.saturating_sub(at) as usize);
+    fn read_at(&self, buffer: &mut Aligned, from: usize, at: u64) -> io::Result<usize> {
+        assert!(at.is_multiple_of(BLOCK_BYTES as u64) && from.is_multiple_of(BLOCK_BYTES));
+        let (mut state, buffer) = (self.state()?, &mut buffer[from..]);
+        let mut len = buffer.len().min(state.files[self.file].len.saturating_sub(at) as usize);
+        let is_short = state.faults.short_reads && !state.files[self.file].was_read_short;
+        if is_short && len > 0 {
+            len = if state.draw(3) == 0 { 0 } else { state.draw(len as u64) as usize };
+        }
+        let content = &mut state.files[self.file];
+        content.was_read_short = is_short;
         for (block, number) in buffer[..len].chunks_mut(BLOCK_BYTES).zip(at / BLOCK_BYTES as u64..)
         {
             match content.block(number) {

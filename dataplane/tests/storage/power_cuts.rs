@@ -298,6 +298,24 @@ fn segment(disk: &SimDisk, last: bool) -> PathBuf {
 }
 
 #[test]
+fn short_reads_change_nothing_that_is_recovered() {
+    for seed in 0..10 {
+        let mut world = World::new(seed);
+        for round in 0..40 {
+            world.write().expect("a sound disk");
+            if round == 20 {
+                world.snapshot().expect("a sound disk");
+            }
+        }
+        world.journal.close(NOW.unix_ms()).expect("a sound disk");
+        let (whole, keys) = restart(&world.disk).expect("sound");
+        world.disk.set_faults(Faults { short_reads: true, ..Faults::default() });
+        let (found, found_keys) = restart(&world.disk).expect("a short read is no damage");
+        assert!(found_keys == keys && found.end == whole.end && !found.torn, "seed {seed}");
+    }
+}
+
+#[test]
 fn damage_is_reported_with_its_offset() {
     let world = closed();
     world.disk.damage(&segment(&world.disk, false), 4096 + 100);

@@ -38,8 +38,12 @@ async fn serve(requests: &flume::Receiver<Request>) {
                 // If the file is not open, dropping the sender makes the caller do the I/O.
                 let Some(file) = files.get(&number).cloned() else { continue };
                 glommio::spawn_local(async move {
+                    let outcome = execute_io(&file, work).await.unwrap_or_else(|error| {
+                        tracing::debug!(%error, "repeating a request with blocking I/O");
+                        Outcome::Failed
+                    });
                     // The caller may have timed out.
-                    let _ = response.send(execute_io(&file, work).await);
+                    let _ = response.send(outcome);
                 })
                 .detach();
             }
@@ -56,8 +60,19 @@ async fn serve(requests: &flume::Receiver<Request>) {
 async fn open(path: &Path) -> io::Result<Rc<DmaFile>> {
     let major = rustix::fs::major(std::fs::metadata(path)?.dev());
     check_device(Path::new(&format!("/sys/dev/block/{major}:0")))?;
+    disable_polling(path).await?;
     let file = OpenOptions::new().read(true).write(true).dma_open(path).await;
     file.map(Rc::new).map_err(io::Error::from)
+}
+
+/// Keeps glommio from using its `IORING_SETUP_IOPOLL` ring for the device of a file.
+///
+/// That ring needs a device with poll queues, which few have. Newer kernels accept its requests for
+/// any device, but on Linux 6.1 with ext4 they then hang or read nothing. glommio has no setting for
+/// this: it tries a polled read on the first file that it opens on a device, and keeps the result.
+/// On a file that is only open for writing, that read fails before it reaches the file system.
+async fn disable_polling(path: &Path) -> io::Result<()> {
+    Ok(OpenOptions::new().write(true).dma_open(path).await?.close().await?)
 }
 
 /// Checks the files that glommio reads from a block device's sysfs directory, because glommio
@@ -88,19 +103,18 @@ fn check_device(device: &Path) -> io::Result<()> {
     }
 }
 
-async fn execute_io(file: &DmaFile, work: Work) -> Outcome {
+async fn execute_io(file: &DmaFile, work: Work) -> io::Result<Outcome> {
     match work {
         Work::Read { at, len } => {
             let read = file.read_at_aligned(at, len).await.map_err(io::Error::from)?;
             let mut piece = Aligned::new(read.len());
             piece.copy_from_slice(&read);
-            Ok(piece)
+            Ok(Outcome::Read(piece))
         }
         Work::Write { piece, len, at } => {
             let mut buffer = file.alloc_dma_buffer(len);
             buffer.as_bytes_mut().copy_from_slice(&piece[..len]);
-            let written = file.write_at(buffer, at).await.map_err(io::Error::from)?;
-            if written == len { Ok(Aligned::new(0)) } else { Err(io::ErrorKind::WriteZero.into()) }
+            Ok(Outcome::Written(file.write_at(buffer, at).await?))
         }
     }
 }
@@ -108,6 +122,23 @@ async fn execute_io(file: &DmaFile, work: Work) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_request_goes_through_the_polling_ring() {
+        let path = std::env::temp_dir().join(format!("corelane-{}-polling", std::process::id()));
+        std::fs::write(&path, [7; 4096]).unwrap();
+        LocalExecutorBuilder::new(Placement::Unbound).make().unwrap().run(async {
+            let file = open(&path).await.unwrap();
+            let write = Work::Write { piece: Aligned::new(4096).into(), len: 4096, at: 4096 };
+            assert!(matches!(execute_io(&file, write).await, Ok(Outcome::Written(4096))));
+            let read = execute_io(&file, Work::Read { at: 0, len: 8192 }).await;
+            assert!(matches!(read, Ok(Outcome::Read(piece)) if piece[4095..4097] == [7, 0]));
+            let stats = glommio::executor().io_stats();
+            assert_eq!(stats.main_ring.file_reads(), (1, 8192));
+            assert_eq!(stats.main_ring.file_writes(), (1, 4096));
+        });
+        std::fs::remove_file(path).unwrap();
+    }
 
     #[test]
     fn a_device_without_a_queue_is_left_to_plain_threads() {
