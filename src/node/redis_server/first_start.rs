@@ -5,7 +5,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -135,8 +135,13 @@ fn read(
     shard: &mut OfflineShard,
 ) -> Result<(), String> {
     let file = File::open(path).map_err(|error| error.to_string())?;
-    let (mut input, mut position) = (BufReader::with_capacity(1 << 20, file), 0);
-    let head = input.fill_buf().map_err(|error| error.to_string())?;
+    let mut head = Vec::new();
+    (&file)
+        .take(b"VALKEY".len() as u64)
+        .read_to_end(&mut head)
+        .map_err(|error| error.to_string())?;
+    let (mut input, mut position) =
+        (BufReader::with_capacity(1 << 20, head.as_slice().chain(file)), 0);
     if is_dump || head.starts_with(b"REDIS") || head.starts_with(b"VALKEY") {
         let mut reader = RdbReader::new(&mut input).map_err(|error| error.to_string())?;
         let started = now();

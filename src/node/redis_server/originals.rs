@@ -18,7 +18,7 @@ fn companion(dump: &Path, extension: &str) -> PathBuf {
 fn fingerprint(dump: &Path) -> io::Result<String> {
     let (file, mut checksum) = (File::open(dump)?, [0; 8]);
     let len = file.metadata()?.len();
-    file.read_at(&mut checksum, len.saturating_sub(8))?;
+    file.read_exact_at(&mut checksum[..len.min(8) as usize], len.saturating_sub(8))?;
     Ok(format!("{len}-{:016x}", u64::from_le_bytes(checksum)))
 }
 

@@ -145,9 +145,12 @@ impl Successor {
     }
 
     fn quote(&self) -> String {
-        let mut bytes = [0; MAX_QUOTED_BYTES];
-        let len = self.output.as_ref().and_then(|file| file.read_at(&mut bytes, 0).ok());
-        match String::from_utf8_lossy(&bytes[..len.unwrap_or(0)]).trim() {
+        let read = |file: &File| {
+            let mut bytes = vec![0; file.metadata()?.len().min(MAX_QUOTED_BYTES as u64) as usize];
+            file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+        };
+        let bytes = self.output.as_ref().and_then(|file| read(file).ok()).unwrap_or_default();
+        match String::from_utf8_lossy(&bytes).trim() {
             "" => String::new(),
             text => format!(": {text}"),
         }
