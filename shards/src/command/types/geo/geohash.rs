@@ -148,7 +148,7 @@ impl Shape {
         let (half_width, half_height, radius) = match self {
             Self::Circle { radius } => (radius, radius, radius),
             Self::Rectangle { width, height } => {
-                (width / 2.0, height / 2.0, width.hypot(height) / 2.0)
+                (width / 2.0, height / 2.0, hypotenuse(width, height) / 2.0)
             }
         };
         let latitudes = (half_height / EARTH_RADIUS_METERS).to_degrees();
@@ -193,4 +193,9 @@ fn first_step(radius: f64, latitude: f64) -> u32 {
         (0..32).take_while(|n| radius * 2_f64.powi(*n) < HALF_EQUATOR_METERS).count() as u32;
     let polar = u32::from(latitude.abs() > 66.0) + u32::from(latitude.abs() > 80.0);
     doublings.saturating_sub(1 + polar).clamp(1, MAX_STEP)
+}
+
+/// Replaces `f64::hypot`, which alone would make the program need glibc 2.35 instead of 2.34.
+pub(super) fn hypotenuse(a: f64, b: f64) -> f64 {
+    (a * a + b * b).sqrt()
 }

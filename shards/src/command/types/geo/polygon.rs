@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::command::types::options::{integer_or, require};
 use crate::command::{CommandError, Context};
 
-use super::geohash::{Point, Shape};
+use super::geohash::{Point, Shape, hypotenuse};
 use super::parse_point;
 
 /// The length of one degree at the equator, rounded up.
@@ -42,7 +42,7 @@ impl Polygon {
         }
         Point {
             longitude: f64::atan2(y, x).to_degrees(),
-            latitude: z.atan2(f64::hypot(x, y)).to_degrees(),
+            latitude: z.atan2(hypotenuse(x, y)).to_degrees(),
         }
     }
 
