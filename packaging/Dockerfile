@@ -4,9 +4,10 @@
 FROM debian:12-slim
 ARG TARGETARCH=amd64
 ADD corelane-*-linux-${TARGETARCH}.tar.gz /opt/
-# nft is for `corelane intercept`, which Kubernetes runs before an injected sidecar.
+# nft is for `corelane intercept`, which Kubernetes runs before an injected sidecar. ACME, token issuers,
+# webhooks and TLS backends need the public CAs.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends nftables \
+    && apt-get install -y --no-install-recommends ca-certificates nftables \
     && rm -rf /var/lib/apt/lists/*
 RUN mv /opt/corelane-* /opt/corelane \
     && ln -s /opt/corelane/corelane /opt/corelane/corelane-bench /usr/bin/ \
