@@ -4,6 +4,7 @@ mod changes;
 mod connections;
 mod definitions;
 mod memory;
+mod replay;
 mod scanning;
 mod sketches;
 mod table;

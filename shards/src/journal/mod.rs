@@ -41,5 +41,5 @@ pub use record::{Record, RecordError, SlotRange, TransferSource, split_records};
 pub use recorder::Recorder;
 pub use replay::{Gap, Replay};
 #[cfg(test)]
-pub(crate) use tests::replay_on_shards;
+pub(crate) use tests::{replay_on_shards, tiny_keys};
 pub use transfer::{CrossShardTransfer, TransferredValue, WholeValues};

@@ -1,6 +1,7 @@
 //! Round trips and corruption detection of records, frames and batches.
 
 mod collections;
+pub(crate) mod tiny_keys;
 
 use super::*;
 use crate::ids::{DbId, SlotId};

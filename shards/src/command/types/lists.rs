@@ -299,10 +299,7 @@ pub(crate) fn move_element(
     let element = element.to_vec();
     c.read::<List>(to)?;
     if from.bytes == to.bytes {
-        c.change(to, |list: &mut Change<'_, List>| {
-            list.pop(taken);
-            list.push(put, &element);
-        })?;
+        c.change(to, |list: &mut Change<'_, List>| list.rotate(taken, put, &element))?;
     } else {
         c.change(to, |list: &mut Change<'_, List>| list.push(put, &element))?;
         c.change(from, |list: &mut Change<'_, List>| list.pop(taken))?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use crate::ids::{DbId, ShardId};
-use crate::journal::{Loader, Position, Recorder, replay_on_shards};
+use crate::journal::{Loader, Position, Recorder, replay_on_shards, tiny_keys};
 use crate::partition::Partition;
 use crate::persistence::Persistence;
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
@@ -251,6 +251,27 @@ fn a_transaction_of_scripts_is_one_batch() {
     call(&mut node, client, "EXEC");
     node.drain();
     assert_eq!(node.journal.unwrap().batches.len(), 1);
+}
+
+#[test]
+fn the_journal_recreates_tiny_keys_across_shards() {
+    for seed in 0..30 {
+        let (mut node, mut rng) =
+            (Node::new(2 + seed as u16 % 3, seed), crate::rng::Rng::new(seed));
+        node.journal = Some(Journal::of(&mut node, usize::MAX));
+        let (client, mut copy) = (node.connect(), [shard().store]);
+        let (loaders, mut replayed) = ([Loader::new(Partition::SINGLE.slots(ShardId(0)))], 0);
+        for line in tiny_keys::script(&mut rng, 300) {
+            call(&mut node, client, &line);
+            node.drain();
+            for records in &node.journal.as_ref().unwrap().batches[replayed..] {
+                replayed += 1;
+                replay_on_shards(&mut copy, &loaders, Position(replayed as u64), records);
+            }
+            let original = tiny_keys::state(node.seats.iter().map(|seat| &seat.shard.store));
+            assert_eq!(tiny_keys::state(&copy), original, "seed {seed}: {line}");
+        }
+    }
 }
 
 proptest! {

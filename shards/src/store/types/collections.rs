@@ -95,6 +95,9 @@ impl Store {
     /// Runs `work` on the collection at `key`, which starts empty if the key is missing. Deletes
     /// the key if the collection ends up empty.
     ///
+    /// `work` must not empty the collection and fill it again. Its records are replayed one by
+    /// one, so the key would be deleted in between and lose its TTL.
+    ///
     /// # Errors
     /// Fails without a change if the key holds another type or memory is exhausted.
     pub(crate) fn change<T: Collection, R>(

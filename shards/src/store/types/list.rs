@@ -228,6 +228,20 @@ impl Change<'_, List> {
         }
     }
 
+    /// Moves `element`, which is at the end `taken`, to the end `put`.
+    pub(crate) fn rotate(&mut self, taken: End, put: End, element: &[u8]) {
+        // A replay deletes a list that a record empties, and its TTL with it. So the journal gets
+        // the push of an only element before its pop.
+        let suspended = if self.view().len() == 1 { self.log.take() } else { None };
+        self.pop(taken);
+        self.push(put, element);
+        if suspended.is_some() {
+            self.log = suspended;
+            self.note(Part::PushedRight, |out| put_string(out, element));
+            self.note_taken(0..1);
+        }
+    }
+
     fn note_taken(&mut self, ranks: Range<usize>) {
         self.note(Part::TakenOut, |out| {
             out.extend_from_slice(&(ranks.start as u64).to_le_bytes());
