@@ -11,7 +11,8 @@
 //! ```
 //!
 //! When the rate changes, the next hit scales the debt to the same share of the new capacity,
-//! rounded up. An empty bucket stays empty, and a full one stays full.
+//! rounded up. An empty bucket stays empty, and a full one stays full. The exception is
+//! a configured limit whose burst is raised: see [`Bucket::grow`].
 
 #![forbid(unsafe_code)]
 
@@ -26,11 +27,13 @@ pub struct Bucket {
     /// When the bucket is full again, in whole nanoseconds.
     full_at: u64,
     /// The sub-nanosecond part of the time at which the bucket is full (`full_at`), as the
-    /// numerator of a fraction over `parts_each`.
+    /// numerator of a fraction over [`Rate::parts`].
     parts: u64,
-    /// The denominator of the sub-nanosecond part of the time at which the bucket is full; `parts`
-    /// is the numerator. 0 in an unused bucket.
-    parts_each: u64,
+    /// The low bits of the denominator of `parts`, which suffice to notice another rate. 0 in an
+    /// unused bucket.
+    parts_each: u32,
+    /// The size of the bucket; 0 in an unused bucket.
+    burst: u32,
     /// The time that the empty bucket needs to refill, in nanoseconds, rounded up.
     capacity: u64,
 }
@@ -145,7 +148,26 @@ impl Bucket {
 
     #[inline]
     fn counts_as(&self, rate: &Rate) -> bool {
-        self.parts_each == rate.parts() && self.capacity == rate.capacity().rounded_up()
+        self.parts_each == rate.parts() as u32
+            && self.parts < rate.parts()
+            && self.burst == rate.burst().0
+            && self.capacity == rate.capacity().rounded_up()
+    }
+
+    /// Whether `rate` has a larger burst than the rate of the bucket's last hit.
+    #[inline]
+    pub(super) fn is_smaller_than(&self, rate: &Rate) -> bool {
+        self.burst < rate.burst().0
+    }
+
+    /// Converts the bucket to a rate with a larger burst. The number of used tokens stays, so the
+    /// difference is available at once.
+    pub(super) fn grow(&mut self, rate: &Rate, now: Nanos) {
+        let old_burst = u128::from(self.burst);
+        self.convert(rate, now);
+        let owed = u128::from(self.owed(now).rounded_up());
+        let ns = (owed * old_burst).div_ceil(rate.burst().0.into()) as u64;
+        self.owe(Debt { ns, parts: 0 }.min(rate.capacity()), now);
     }
 
     /// Converts the bucket to a new rate, keeping the same fraction of it used.
@@ -157,7 +179,8 @@ impl Bucket {
         // Clamp, since a backward clock step or the rounding may exceed the capacity.
         let ns = u64::try_from(share).unwrap_or(u64::MAX);
         let debt = Debt { ns, parts: 0 }.min(rate.capacity());
-        *self = Self { parts_each: rate.parts(), capacity: new, ..*self };
+        *self =
+            Self { parts_each: rate.parts() as u32, burst: rate.burst().0, capacity: new, ..*self };
         self.owe(debt, now);
     }
 }

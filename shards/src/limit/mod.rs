@@ -74,7 +74,8 @@ impl Limiter {
         Self { table, policies, stats, next_sweep: Nanos(0), recent: None, managed, rejections }
     }
 
-    /// Applies new policies. A [`Bucket`] whose rate changes keeps the same fraction used.
+    /// Applies new policies. A [`Bucket`] whose rate changes keeps the same fraction used, or the
+    /// same number of tokens if its burst is raised.
     pub fn set_policies(&mut self, policies: Arc<Policies>) {
         self.table.shares.set_limits(policies.plain_limits());
         self.policies = policies;
@@ -156,6 +157,9 @@ impl Limiter {
         cost: Tokens,
         now: Nanos,
     ) -> Option<Decision<'r>> {
+        if self.table.at(handle)?.is_smaller_than(rate) {
+            self.grow_if_configured(handle, rate, now);
+        }
         let bucket = self.table.at(handle)?;
         let mut decision = if cost == Tokens(0) {
             let mut look = *bucket;
@@ -169,6 +173,17 @@ impl Limiter {
             self.rejections.record(self.table.name_at(handle), now);
         }
         Some(decision)
+    }
+
+    /// Adds the difference of a raised burst to a bucket of a configured limit. Other buckets keep
+    /// their fill level: clients that alternate between two bursts would otherwise refill them.
+    #[cold]
+    fn grow_if_configured(&mut self, handle: BucketHandle, rate: &Rate, now: Nanos) {
+        if self.policies.rate_of(self.table.name_at(handle)) == Some(rate)
+            && let Some(bucket) = self.table.at(handle)
+        {
+            bucket.grow(rate, now);
+        }
     }
 
     /// Applies an admin API operation to a token bucket that this shard stores itself; `None` if

@@ -134,6 +134,7 @@ fn a_limit_replaced_at_run_time_holds_at_once() {
     assert_eq!(limiter.hit(client, &first, Tokens(2), Nanos(0)).verdict, Verdict::Admit);
     limiter.set_policies(policies(rate(10, 20)));
     let second = limiter.rate_of(client).unwrap();
+    assert_eq!(limiter.hit(client, &second, Tokens(18), Nanos(0)).verdict, Verdict::Admit);
     let verdict = limiter.hit(client, &second, Tokens(1), Nanos(0)).verdict;
     assert_eq!(verdict, Verdict::Refuse { retry_after: Nanos(100_000_000) });
     assert_eq!(limiter.rate_of(name(&hasher, b"apis")), None);
@@ -185,4 +186,28 @@ fn sweeps_are_paced() {
     assert_eq!(limiter.stats.limit_reclaimed.get(), 1_000);
     assert_eq!(limiter.stats.limit_buckets.get(), 0);
     assert!(limiter.stats.limit_memory_bytes.get() >= 1_000 * 64);
+}
+
+#[test]
+fn a_raised_burst_adds_the_difference_only_to_a_configured_limit() {
+    let (hasher, day) = (Hasher::new(1), Nanos(86_400 * Nanos::SECOND.0));
+    let rate = |tokens, burst| Rate::new(tokens, day, Tokens(burst)).unwrap();
+    for (new, taken, configured, other) in [
+        (rate(10, 1_000), 10, 990, 0),
+        (rate(1_000, 1_000), 10, 990, 0),
+        (rate(10, 100), 5, 95, 50),
+        (rate(10, 4), 5, 2, 2),
+        (rate(1_000, 10), 10, 0, 0),
+    ] {
+        let mut limiter = limiter(8);
+        let names = [name(&hasher, b"plan:acme"), name(&hasher, b"other")];
+        for name in names {
+            limiter.hit(name, &rate(10, 10), Tokens(taken), Nanos(0));
+        }
+        limiter.set_policies(Policies::new(vec![((*b"plan").into(), new)]).unwrap().into());
+        for _ in 0..2 {
+            let left = names.map(|it| limiter.hit(it, &new, Tokens(0), Nanos(0)).remaining().0);
+            assert_eq!(left, [configured, other], "{new:?}");
+        }
+    }
 }

@@ -27,11 +27,19 @@ impl Terms<'_> {
     }
 }
 
+/// The usage of a token bucket on a node whose policy has a larger burst than this node's. That
+/// policy may still be on its way here, and must then not add its difference a second time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PeerUsage {
+    burst: u32,
+    used: u32,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// A token bucket. Taking a token adds `period` to `debt`, and each nanosecond subtracts the
     /// rate. `burst` is the bucket size at which `debt` was computed, or 0 if that is unknown.
-    Bucket { debt: u128, period: u64, updated: i64, burst: u32 },
+    Bucket { debt: u128, period: u64, updated: i64, burst: u32, peer: PeerUsage },
     /// A fixed or sliding window. A fixed window never has a `previous` count.
     Window { ends: i64, current: u64, previous: u64 },
     /// A log of the expiry time and cost of each admitted request, oldest first.
@@ -42,7 +50,13 @@ impl State {
     /// Creates the state of a full bucket for `algorithm`.
     pub(super) fn new(algorithm: Algorithm) -> Self {
         match algorithm {
-            Algorithm::TokenBucket => Self::Bucket { debt: 0, period: 1, updated: 0, burst: 0 },
+            Algorithm::TokenBucket => Self::Bucket {
+                debt: 0,
+                period: 1,
+                updated: 0,
+                burst: 0,
+                peer: PeerUsage::default(),
+            },
             Algorithm::SlidingWindow | Algorithm::FixedWindow => {
                 Self::Window { ends: 0, current: 0, previous: 0 }
             }
@@ -61,11 +75,14 @@ impl State {
         }
         let (now, length) = (terms.time(), terms.period());
         match self {
-            Self::Bucket { debt, period, updated, burst } => {
-                // Like a plain token bucket, it keeps its fill level when its size changes.
+            Self::Bucket { debt, period, updated, burst, peer } => {
+                // A larger bucket keeps its used tokens, and a smaller one its fill level.
                 let old_burst = std::mem::replace(burst, terms.quota.burst);
-                if old_burst != *burst && old_burst != 0 {
+                if *burst < old_burst {
                     *debt = debt.saturating_mul((*burst).into()).div_ceil(old_burst.into());
+                } else if *burst > old_burst && *burst >= peer.burst {
+                    let used = std::mem::take(peer).used;
+                    *debt = (*debt).max(u128::from(used) * u128::from(*period));
                 }
                 if *period != length {
                     *debt = debt.div_ceil((*period).into()).saturating_mul(length.into());
@@ -104,6 +121,32 @@ impl State {
                     entries.pop_front();
                 }
             }
+        }
+    }
+
+    /// The usage in another node's copy of a token bucket, if its burst exceeds that of `terms`.
+    pub(super) fn usage_beyond(&self, terms: Terms<'_>) -> Option<PeerUsage> {
+        match self {
+            Self::Bucket { debt, period, burst, .. } if *burst > terms.quota.burst => {
+                let used = debt.div_ceil((*period).into()).try_into().unwrap_or(u32::MAX);
+                Some(PeerUsage { burst: *burst, used })
+            }
+            _ => None,
+        }
+    }
+
+    /// Keeps `usage` until this token bucket grows to the burst that it was counted under.
+    pub(super) fn expect_growth(&mut self, usage: PeerUsage) {
+        if let Self::Bucket { peer, .. } = self {
+            *peer = (*peer).max(usage);
+        }
+    }
+
+    /// The usage that [`Self::expect_growth`] has kept.
+    pub(super) fn peer_usage(&self) -> PeerUsage {
+        match self {
+            Self::Bucket { peer, .. } => *peer,
+            _ => PeerUsage::default(),
         }
     }
 
@@ -209,7 +252,7 @@ impl State {
     pub(super) fn encode(&self, now: i64, out: &mut Vec<u8>) {
         let relative = |time: i64| time.saturating_sub(now) as u64;
         match self {
-            Self::Bucket { debt, period, updated, burst } => {
+            Self::Bucket { debt, period, updated, burst, .. } => {
                 put(out, &[0, *debt as u64, (debt >> 64) as u64, *period, relative(*updated)]);
                 put(out, &[(*burst).into()]);
             }
@@ -232,6 +275,7 @@ impl State {
                 period: reader.number()?.max(1),
                 updated: absolute(reader.number()?),
                 burst: reader.tokens().unwrap_or(0),
+                peer: PeerUsage::default(),
             },
             1 => Self::Window {
                 ends: absolute(reader.number()?),

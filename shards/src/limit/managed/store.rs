@@ -211,11 +211,13 @@ impl Store {
             return;
         };
         let terms = Terms { rule, quota, now };
+        let (usage_beyond, expires) = (copy.state.usage_beyond(terms), copy.expires);
         copy.state.advance(terms);
         let is_better = match self.buckets.get(name) {
             Some(entry) => {
                 let mut own = entry.state.clone();
                 own.advance(terms);
+                copy.state.expect_growth(own.peer_usage());
                 copy.state.used(terms) > own.used(terms)
             }
             None => self.memory.of(name) < self.budget,
@@ -223,6 +225,10 @@ impl Store {
         if is_better {
             self.insert(name, copy, now.mono);
             insert_name(&mut self.unsaved, name);
+        }
+        if let Some((entry, usage)) = self.buckets.get_mut(name).zip(usage_beyond) {
+            entry.state.expect_growth(usage);
+            entry.expires = entry.expires.max(expires);
         }
     }
 }

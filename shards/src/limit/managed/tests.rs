@@ -230,13 +230,45 @@ fn an_overdraft_admits_any_cost_while_a_token_is_left() {
 }
 
 #[test]
-fn a_resized_token_bucket_keeps_its_fill_level_like_a_plain_one() {
-    for (old, taken, new, left) in [(5, 5, 50, 0), (10, 5, 100, 50), (100, 50, 10, 5)] {
+fn a_token_bucket_gains_a_raised_burst_and_keeps_its_fill_level_under_a_lowered_one() {
+    for (old, taken, new, left) in [(5, 5, 50, 45), (10, 5, 100, 95), (100, 50, 10, 5)] {
         let mut store = Store::new(16);
         take(&mut store, &rule(TokenBucket, old, old), taken, at(PERIOD));
         let saved = store.encode(b"l", Nanos(PERIOD));
         store.restore(&saved.name, &saved.state, Nanos(0), Nanos(PERIOD));
         assert_eq!(take(&mut store, &rule(TokenBucket, new, new), 0, at(PERIOD)).remaining, left);
+    }
+}
+
+#[test]
+fn a_raised_rate_of_a_window_or_log_adds_the_difference() {
+    for algorithm in [SlidingWindow, SlidingLog, FixedWindow, Concurrency] {
+        let mut store = Store::new(16);
+        take(&mut store, &rule(algorithm, 10, 10), 10, at(PERIOD));
+        let left = take(&mut store, &rule(algorithm, 1_000, 1_000), 0, at(PERIOD)).remaining;
+        assert_eq!(left, 990, "{algorithm:?}");
+    }
+}
+
+#[test]
+fn a_node_that_gets_a_raised_burst_late_does_not_add_it_again() {
+    let (old, new, now) = (rule(TokenBucket, 10, 10), rule(TokenBucket, 10, 1_000), at(PERIOD));
+    let copy = |from: &Store, to: &mut Store, rule: &LimitRule| {
+        to.merge(rule, b"l", &from.encode(b"l", now.mono).state, Nanos(0), now);
+    };
+    for has_earlier_copy in [false, true] {
+        let (mut early, mut late) = (Store::new(16), Store::new(16));
+        take(&mut early, &old, 10, now);
+        if has_earlier_copy {
+            copy(&early, &mut late, &old);
+        }
+        assert_eq!(take(&mut early, &new, 890, now).remaining, 100);
+        copy(&early, &mut late, &old);
+        assert!(take(&mut late, &old, 0, now).remaining <= 1);
+        copy(&late, &mut early, &new);
+        for store in [&mut early, &mut late] {
+            assert_eq!(take(store, &new, 0, now).remaining, 100);
+        }
     }
 }
 

@@ -128,3 +128,23 @@ fn members_that_leave_together_hand_all_buckets_over() {
         world.assert_all_answered();
     }
 }
+
+#[test]
+fn a_raised_burst_is_added_once_in_the_whole_cluster() {
+    for seed in 0..12 {
+        let scope = [Scope::Strict, Scope::Eventual][seed as usize % 2];
+        let mut rule = quota(Algorithm::TokenBucket, scope);
+        let mut world = World::new(seed, 3, 1, rule.clone());
+        world.bucket = format!("api:{seed}").into();
+        world.run(2_500, &[200]);
+        rule.quota.burst = 5 * QUOTA;
+        world.edit(rule, &[200]);
+        world.run(2_500, &[200]);
+        for index in 0..3 {
+            world.replace(index);
+            world.start_after_a_while(index);
+            world.run(1_500, &LOAD);
+        }
+        assert_eq!(world.total(), u64::from(5 * QUOTA), "seed {seed}");
+    }
+}
