@@ -7,6 +7,8 @@ use serde_json::Value;
 
 use super::features::{Feature, JOB_OPTIONS, JOB_PIPELINES};
 
+const GRAPH_OPTIONS: Feature = Feature { name: "overlapBackfills or allowMaskedOutputs", level: 5 };
+
 type Field = Option<IgnoredAny>;
 
 #[derive(Deserialize)]
@@ -30,6 +32,8 @@ struct Spec {
     wait_for: Field,
     workspace: Field,
     no_success_within: Field,
+    overlap_backfills: Field,
+    allow_masked_outputs: Field,
     #[serde(alias = "http")]
     command: Action,
 }
@@ -47,6 +51,9 @@ struct Action {
 /// release accepts the job.
 pub(super) fn feature_of(text: &str) -> Option<Feature> {
     let Document { spec } = serde_json::from_str(text).ok()?;
+    if spec.overlap_backfills.is_some() || spec.allow_masked_outputs.is_some() {
+        return Some(GRAPH_OPTIONS);
+    }
     let Action { env_from, image, headers_from, volumes } = spec.command;
     let pipeline_fields =
         [spec.with_items_from, spec.wait_for, spec.workspace, spec.no_success_within, volumes];
@@ -84,6 +91,14 @@ pub(super) fn has_webhook_options(notify: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn graph_options_need_level_5() {
+        for field in ["overlapBackfills", "allowMaskedOutputs"] {
+            let text = format!(r#"{{"spec":{{"{field}":false,"workspace":true,"http":{{}}}}}}"#);
+            assert_eq!(feature_of(&text), Some(GRAPH_OPTIONS));
+        }
+    }
 
     #[test]
     fn pipelines_need_level_4() {

@@ -23,6 +23,9 @@ pub struct Pipeline {
     /// Whether the steps of each dependency graph run share a workspace directory. Set only on the
     /// graph's root job.
     pub has_workspace: bool,
+    /// Whether dependent jobs may get output values in which a Secret was masked
+    /// (`allowMaskedOutputs`).
+    pub allows_masked_outputs: bool,
 }
 
 /// The output value of an upstream job that holds, as a JSON array, the items that a job fans out

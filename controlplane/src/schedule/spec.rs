@@ -70,6 +70,9 @@ pub struct ActiveLimits {
     /// Maximum number of concurrent runs (`maxActiveRuns`). On the root job of a dependency graph,
     /// it also limits concurrent runs of the whole graph.
     pub max_runs: Option<usize>,
+    /// Whether scheduled and manual graph runs ignore those of backfills when they count towards
+    /// `max_runs` (`overlapBackfills`).
+    pub overlaps_backfills: bool,
     /// The JobPool in which each run takes a slot: `db` in the `default` namespace, or `ops/db` in
     /// another.
     pub pool: Option<Arc<str>>,

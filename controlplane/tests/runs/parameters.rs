@@ -90,10 +90,15 @@ fn items_share_the_parameters_of_their_first_run() {
 }
 
 #[test]
-fn no_step_runs_with_a_masked_value() {
-    for (key, state, next) in [("FILE", "Failed", ""), ("UNUSED", "Succeeded", "upload")] {
+fn a_step_gets_a_masked_value_only_if_its_source_allows_it() {
+    for (key, is_allowed, state, next) in [
+        ("FILE", false, "Failed", ""),
+        ("FILE", true, "Succeeded", "upload"),
+        ("UNUSED", false, "Succeeded", "upload"),
+    ] {
         let upload = job("upload", "dependsOn: [dump], parameters: {FILE: ''}");
-        let mut harness = Harness::new(&[job("dump", "priority: 0"), upload]);
+        let dump = job("dump", &format!("allowMaskedOutputs: {is_allowed}"));
+        let mut harness = Harness::new(&[dump, upload]);
         harness.run("dump");
         let result = AttemptResult {
             outputs: [(key.into(), "/srv/***.sql".into())].into(),
@@ -104,5 +109,6 @@ fn no_step_runs_with_a_masked_value() {
         assert_eq!(harness.after(0), next);
         let dump = &harness.scheduler.run_list(Some("dump"))[0];
         assert_eq!((&*dump.state, dump.detail.starts_with(key)), (state, next.is_empty()));
+        assert_eq!(dump.detail.contains("allowMaskedOutputs"), next.is_empty());
     }
 }

@@ -194,9 +194,34 @@ fn a_success_that_crosses_the_cancellation_of_its_graph_is_cancelled() {
 }
 
 #[test]
-fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
+fn other_runs_wait_for_the_graph_of_a_backfill_and_then_go_first() {
+    for (etl, load) in
+        [("", ""), ("concurrencyPolicy: Forbid", ""), ("", "waitFor: {interval: 30s, timeout: 6h}")]
+    {
+        let mut harness = Harness::new(&[
+            job("etl", &format!("schedule: '0 2 * * *', maxActiveRuns: 1, {etl}")),
+            job("load", &format!("dependsOn: [etl], {load}")),
+        ]);
+        assert_eq!(backfill(&mut harness, None), "29");
+        harness.end("etl", Succeeded);
+        assert_eq!(harness.after(2 * 3_600), "load");
+        harness.fail_over();
+        if etl.is_empty() {
+            assert_eq!(harness.run("etl"), "load");
+        }
+        let manual = etl.is_empty().then_some("01");
+        for day in manual.into_iter().chain(["01", "30", "31"]) {
+            assert_eq!(harness.end("load", Succeeded), "etl");
+            assert_eq!(running_days(&harness), day, "{etl}{load}");
+            assert_eq!(harness.end("etl", Succeeded), "load");
+        }
+    }
+}
+
+#[test]
+fn overlap_backfills_lets_a_scheduled_run_pass_an_unfinished_graph() {
     let mut harness = Harness::new(&[
-        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1"),
+        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1, overlapBackfills: true"),
         job("load", "dependsOn: [etl]"),
     ]);
     assert_eq!(backfill(&mut harness, None), "29");
@@ -215,7 +240,7 @@ fn an_unfinished_graph_of_a_backfill_does_not_hold_up_a_scheduled_run() {
 #[test]
 fn a_step_of_a_backfill_neither_replaces_nor_is_replaced() {
     let mut harness = Harness::new(&[
-        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 2"),
+        job("etl", "schedule: '0 2 * * *', maxActiveRuns: 2, overlapBackfills: true"),
         job("load", "dependsOn: [etl], concurrencyPolicy: Replace"),
     ]);
     harness.after(2 * 3_600);

@@ -121,12 +121,14 @@ impl Scheduler {
         let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
         let Some(run) = attempt.map(|attempt| attempt.run) else { return };
         if result.ending == Ending::Succeeded
+            && !self.allows_masked_outputs(run)
             && let Some(key) = result.masked_outputs.iter().find(|key| self.is_passed_on(run, key))
         {
             result.ending = Ending::Failed;
             result.detail = format!(
                 "{key} in CORELANE_OUTPUT contains the value of a Secret, and dependent jobs would get it masked; \
-                 move that value from the Secret to env, or leave it out of {key}"
+                 move that value from the Secret to env, or leave it out of {key}, or set \
+                 spec.allowMaskedOutputs: true on this job to pass it on with ***"
             );
         }
         if let Err(error) = self.check_outputs(run, &result.outputs) {

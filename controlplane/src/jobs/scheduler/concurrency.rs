@@ -20,7 +20,7 @@ enum Limit {
     Job(JobName),
     /// `maxActiveRuns` for the unfinished runs of the graph that begins with this job.
     Graph(JobName),
-    /// Like `Graph`, but without the graph runs of backfills, which must not hold up other runs.
+    /// Like `Graph`, but without the graph runs of backfills, for `overlapBackfills`.
     RegularGraph(JobName),
     Pool(Arc<str>),
 }
@@ -122,10 +122,12 @@ impl Scheduler {
     /// The limit in which the graph run that begins with `first` needs a free slot to start.
     fn admission_limit(&self, first: RunId) -> Option<Limit> {
         let root = self.state.run(first).filter(|run| run.open)?;
-        self.known(&root.job)?.spec.active.max_runs?;
-        Some(match root.cause {
-            Cause::Backfill => Limit::Graph(root.job.clone()),
-            _ => Limit::RegularGraph(root.job.clone()),
+        let limits = &self.known(&root.job)?.spec.active;
+        limits.max_runs?;
+        Some(if limits.overlaps_backfills && root.cause != Cause::Backfill {
+            Limit::RegularGraph(root.job.clone())
+        } else {
+            Limit::Graph(root.job.clone())
         })
     }
 

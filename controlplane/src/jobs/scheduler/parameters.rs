@@ -173,6 +173,12 @@ impl Scheduler {
         })
     }
 
+    /// Whether the job of a run sets `allowMaskedOutputs`.
+    pub(super) fn allows_masked_outputs(&self, id: RunId) -> bool {
+        let known = self.state.run(id).and_then(|run| self.known(&run.job));
+        known.is_some_and(|it| it.spec.pipeline.allows_masked_outputs)
+    }
+
     /// The job as a run executes it: with its parameters as environment variables or headers.
     pub(super) fn with_parameters(&self, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
         let mut parameters =

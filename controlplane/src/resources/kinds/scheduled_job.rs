@@ -173,7 +173,14 @@ static SPEC: &[Field] = &[
         "maxActiveRuns",
         FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of runs at the same time; each item counts. On the first job of a graph \
-         it also limits the runs of the whole graph, but other runs may pass those of a backfill.",
+         it also limits the runs of the whole graph, including those of backfills.",
+    ),
+    with_default(
+        "overlapBackfills",
+        "false",
+        FieldType::Bool,
+        "On the first job of a graph: scheduled and manual runs do not wait for the unfinished \
+         graph runs of a backfill, and so can exceed `maxActiveRuns`.",
     ),
     optional(
         "pool",
@@ -245,6 +252,13 @@ static SPEC: &[Field] = &[
         FieldType::Bool,
         "On the first job of a graph: the commands of each run share the directory CORELANE_WORKSPACE \
          on one worker. It is removed when the run ends.",
+    ),
+    with_default(
+        "allowMaskedOutputs",
+        "false",
+        FieldType::Bool,
+        "Whether dependent jobs get a value of this job's CORELANE_OUTPUT in which a Secret was \
+         replaced by `***`. Otherwise the attempt fails.",
     ),
     optional(
         "nodeSelector",

@@ -38,6 +38,7 @@ pub(super) fn read(
         items_from: item_source(namespace, spec, reader),
         wait_for: spec.get("waitFor").map(|node| wait_for(namespace, node, reader)),
         has_workspace,
+        allows_masked_outputs: is_true(spec, "allowMaskedOutputs"),
     }
 }
 

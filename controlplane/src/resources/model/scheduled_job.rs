@@ -137,6 +137,7 @@ fn spec(
         parameters: parameters(node, reader),
         active: ActiveLimits {
             max_runs: node.get("maxActiveRuns").map(|_| limit("maxActiveRuns", 1)),
+            overlaps_backfills: is_true(node, "overlapBackfills"),
             pool: word("pool").map(|pool| job_name(&id.namespace, pool).into()),
         },
         alerts: Alerts {
