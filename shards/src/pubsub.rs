@@ -60,7 +60,7 @@ pub struct Publication {
     /// The message payload.
     pub payload: Arc<[u8]>,
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
-    /// Cluster port, only clients of that shard's port get the notification.
+    /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
 }
 

@@ -114,6 +114,9 @@ pub struct Settings {
     pub pubsub_limit: OutputLimit,
     /// The enabled keyspace notifications.
     pub notify: EventClasses,
+    /// Whether subscribers on a cluster port also get the keyspace notifications of other shards'
+    /// keys (`--cluster-key-events all`); fixed while the node runs.
+    pub broadcasts_key_events: bool,
     /// Milliseconds after which commands waiting for a script get BUSY. 0 is never.
     pub busy_reply_threshold: u64,
     /// Bytes of Lua memory that a script may allocate (`script-memory-limit`), on top of four times
@@ -215,6 +218,7 @@ impl Default for Settings {
             output_limit: OutputLimit { hard: 0, soft: 32 << 20, soft_seconds: 10 },
             pubsub_limit: OutputLimit { hard: 32 << 20, soft: 8 << 20, soft_seconds: 60 },
             notify: EventClasses::default(),
+            broadcasts_key_events: false,
             busy_reply_threshold: 5_000,
             script_memory_limit: crate::script::DEFAULT_MEMORY_LIMIT as u64,
             slowlog_slower_than: 10_000,

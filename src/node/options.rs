@@ -31,6 +31,9 @@ pub(crate) struct ServeOptions {
     /// Default: 127.0.0.1:7000, or none if a port is taken. `off`: none.
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:7000"))]
     pub(crate) cluster: Option<Listen>,
+    /// Key events that a subscriber on a port of --cluster gets.
+    #[arg(long, help_heading = CACHE, value_enum, default_value_t = ClusterKeyEvents::Shard)]
+    pub(crate) cluster_key_events: ClusterKeyEvents,
     /// Address for HTTP clients. Default: 127.0.0.1:8080, or none if the port is taken and no route
     /// needs it. Gateways listen on the same host with ports of their own. `off`: Gateways only, on
     /// 127.0.0.1.
@@ -284,6 +287,15 @@ pub(crate) enum Durability {
     Everysec,
     /// No acknowledged write. Each reply to a write waits for the disk.
     Always,
+}
+
+/// Values of `--cluster-key-events`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ClusterKeyEvents {
+    /// Those of the keys of that port's shard, as in Redis Cluster.
+    Shard,
+    /// Those of all keys of the node.
+    All,
 }
 
 /// The value of `--key-shards`.

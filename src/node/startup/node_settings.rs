@@ -12,7 +12,7 @@ use shards::settings::Settings;
 use shards::settings::lasting::add_value;
 
 use crate::node::config::{flag_file, keyspace};
-use crate::node::options::ServeOptions;
+use crate::node::options::{ClusterKeyEvents, ServeOptions};
 use crate::node::random::random_hex;
 
 const LOG_TARGET: &str = "corelane::node_settings";
@@ -35,6 +35,7 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     settings.durability = Durability::Everysec;
     settings.key_shards = options.key_shards.fixed().unwrap_or(0);
 
+    settings.broadcasts_key_events = options.cluster_key_events == ClusterKeyEvents::All;
     settings.cycles_key_shards = options.debug_cycle_key_shards;
     settings.connection_shards = options.connection_shards.unwrap_or(0);
     settings.durability =

@@ -405,3 +405,20 @@ fn a_key_event_arrives_only_on_the_port_of_its_key() {
         }
     }
 }
+
+#[test]
+fn cluster_key_events_all_delivers_each_event_once_on_every_port() {
+    let options = Options::default().arg("--cluster-key-events").arg("all");
+    let node = Node::start_with(options.arg("--shards").arg("3"));
+    let (mut writer, mut ports) = (node.client(), [0, 1, 2].map(|n| node.cluster_client(n)));
+    writer.call("CONFIG SET notify-keyspace-events E$");
+    for subscriber in &mut ports {
+        subscriber.call("SUBSCRIBE __keyevent@0__:set");
+    }
+    for key in ["a", "b", "c", "a", "b", "c"] {
+        writer.command(&["SET", key, "1"]);
+        for subscriber in &mut ports {
+            assert_eq!(subscriber.reply().items()[2].text(), key);
+        }
+    }
+}

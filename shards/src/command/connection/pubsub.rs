@@ -175,7 +175,8 @@ pub(crate) fn publish_message(
 pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], payload: &[u8]) {
     if !shard.subscriptions.is_empty() {
         let (channel, payload) = (channel.into(), payload.into());
-        let key_owner = Some(shard.port_partition().home(slot_of(key)));
+        let key_owner = (!shard.settings.broadcasts_key_events)
+            .then(|| shard.port_partition().home(slot_of(key)));
         queue_publication(
             shard,
             Publication { topic: Topic::Channel, channel, payload, key_owner },
