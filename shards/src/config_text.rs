@@ -16,6 +16,24 @@ pub fn lines(text: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     all.filter(|(_, line)| line.first().is_some_and(|first| *first != b'#'))
 }
 
+/// Extracts the password from a file's text: the first line, without the byte order mark that some
+/// editors add.
+pub fn first_line(text: &str) -> &str {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    text.split(['\r', '\n']).next().unwrap_or("")
+}
+
+/// Formats a word so that [`words`] reads it back: in quotes, unless it needs none.
+pub(crate) fn quoted(word: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"'\\".contains(byte);
+    let escape = |byte: &u8| match is_plain(byte) || *byte == b' ' {
+        true => char::from(*byte).to_string(),
+        false => format!("\\x{byte:02x}"),
+    };
+    let text: String = word.iter().map(escape).collect();
+    if !word.is_empty() && word.iter().all(is_plain) { text } else { format!("\"{text}\"") }
+}
+
 /// Splits a line at white space, with the quotes and escapes of Redis.
 ///
 /// # Errors
@@ -74,6 +92,13 @@ fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Result<&'a 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quoted_word_is_read_back() {
+        for word in [Vec::new(), b"plain".to_vec(), b"a b".to_vec(), (0..=255).collect()] {
+            assert_eq!(words(quoted(&word).as_bytes()), Ok(vec![word]));
+        }
+    }
 
     #[test]
     fn quotes_and_escapes_are_those_of_redis() {

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+pub(crate) mod config_file;
 pub mod lasting;
 mod parameters;
 mod redis_server;

@@ -405,7 +405,7 @@ impl<D: Driver> EventLoop<D> {
         if storage.attached.load(Ordering::Acquire) == self.shard.partition.shards() {
             let storage = self.commit.loading.take();
             self.commit.snapshots = storage.map(|storage| storage.snapshots);
-            self.shard.availability = Availability::Open;
+            self.shard.finish_loading();
         }
     }
 

@@ -103,6 +103,12 @@ impl ConfiguredUsers {
         }
     }
 
+    /// The default user that this configuration and `requirepass` result in.
+    pub(crate) fn effective_default(&self, settings: &Settings) -> User {
+        let derived = || User::initial_default().with_requirepass(settings);
+        self.default_user().unwrap_or_else(derived)
+    }
+
     /// The default user, if the configuration defines it.
     pub(crate) fn default_user(&self) -> Option<User> {
         User::decode(DEFAULT_USER, self.0.get(DEFAULT_USER)?).ok()

@@ -142,6 +142,24 @@ impl Users {
         }
     }
 
+    /// Ends a stored `nopass` of the default user if the node has started with a password for it.
+    pub(crate) fn restore_password(&mut self, settings: &Settings) {
+        let configured = Self::new(settings).default;
+        let stored = self.stored_default.as_mut().filter(|it| it.has_no_password());
+        if let Some(stored) = stored.filter(|_| !configured.has_no_password()) {
+            stored.take_passwords_of(&configured);
+            self.apply_settings(settings);
+        }
+    }
+
+    /// Whether a restart with `settings` would keep the default user's login.
+    pub(crate) fn keeps_login(&self, settings: &Settings) -> bool {
+        let mut restarted = Self::new(settings);
+        restarted.set(DEFAULT_USER, self.stored_default.clone(), settings);
+        restarted.restore_password(settings);
+        restarted.default.has_same_login(&self.default)
+    }
+
     /// Gives the default user the current `requirepass`.
     pub(crate) fn apply_settings(&mut self, settings: &Settings) {
         let stored = self.stored_default.clone().unwrap_or_else(User::initial_default);

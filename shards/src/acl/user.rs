@@ -124,6 +124,12 @@ impl User {
         Some(user)
     }
 
+    /// Replaces the default user's passwords with those of `other`.
+    pub(super) fn take_passwords_of(&mut self, other: &Self) {
+        self.credentials.clone_from(&other.credentials);
+        self.replaced_requirepass = other.replaced_requirepass;
+    }
+
     /// Applies one rule of ACL SETUSER. A selector in parentheses is one rule.
     pub(crate) fn apply(&mut self, rule: &[u8], all_channels: bool) -> Result<(), RuleError> {
         match rule.to_ascii_lowercase().as_slice() {

@@ -53,7 +53,18 @@ impl Shard {
         {
             self.apply_configured_users(&server.users, server.acl_file.is_some());
         }
+        if std::mem::take(&mut self.has_loaded_nopass) {
+            self.users.restore_password(&self.settings);
+        }
         !before.has_same_login(self.users.default_user())
+    }
+
+    /// Opens the shard to clients once its keys and users have been loaded from disk.
+    pub fn finish_loading(&mut self) {
+        let stored = self.store.catalog.get(Section::User, DEFAULT_USER);
+        let default = stored.and_then(|body| User::decode(DEFAULT_USER, body).ok());
+        self.has_loaded_nopass = default.is_some_and(|it| it.has_no_password());
+        self.availability = Availability::Open;
     }
 
     /// Whether an ACL user may log in with a password. `None` while the users may be outdated.

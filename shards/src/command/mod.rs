@@ -179,7 +179,7 @@ pub trait NodeApi {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Replaces a file atomically, for ACL SAVE.
+    /// Replaces a file atomically, for ACL SAVE and CONFIG REWRITE.
     ///
     /// # Errors
     /// If the file cannot be written.

@@ -96,6 +96,9 @@ pub struct Shard {
     /// Whether the configured users of `corelane redis-server` are waiting to be applied until the
     /// stored users have been loaded.
     pub(super) has_unapplied_users: bool,
+    /// Whether the default user was loaded from disk with `nopass`, which a configured password
+    /// overrides.
+    pub(super) has_loaded_nopass: bool,
     /// Whether a change of the configuration document has superseded a value that CONFIG REWRITE
     /// stored.
     pub(super) has_outdated_settings: bool,
@@ -129,6 +132,7 @@ impl Shard {
         let mut new = Self {
             users: Users::new(&settings),
             has_unapplied_users: settings.redis_server.is_some(),
+            has_loaded_nopass: false,
             has_outdated_settings: false,
             store,
             limiter,

@@ -5,6 +5,7 @@ mod connections;
 mod definitions;
 mod memory;
 mod replay;
+mod rewrite;
 mod scanning;
 mod sketches;
 mod table;

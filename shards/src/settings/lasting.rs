@@ -5,6 +5,7 @@
 //! parameter is changed in the document.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use super::{PARAMETERS, Rejection, Settings, parameter};
 use crate::journal::{Bytes, put_string, take_string};
@@ -14,8 +15,9 @@ use crate::persistence::Durability;
 /// name.
 pub type Values = BTreeMap<&'static str, Vec<u8>>;
 
-/// Parameters that are secret or describe one node, and that are therefore never shared or stored.
-const NODE_PARAMETERS: [&str; 7] = [
+/// Parameters that are secret or describe one node, and that are therefore never shared or stored
+/// with the keys.
+pub(super) const NODE_PARAMETERS: [&str; 7] = [
     "appendonly",
     "availability-zone",
     "bind",
@@ -79,10 +81,13 @@ impl StoredSetting {
 /// document and CONFIG REWRITE.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
-    /// Defaults of this node that differ from [`Settings::default`].
+    /// Defaults of this node that differ from [`Settings::default`], and the values with which the
+    /// parameters of one node start.
     pub defaults: Values,
     /// Values from the command line.
     pub flags: Values,
+    /// The path of `--requirepass-file`.
+    pub password_file: Option<PathBuf>,
     /// The upper bound of `maxclients` that the process's open file limit imposes.
     pub client_limit: Option<u32>,
     /// Parameters whose values were taken over from the previous process in an upgrade. Loading the
@@ -118,8 +123,23 @@ impl Sources {
     }
 
     /// The value that the parameter `name` would have after a restart.
-    fn lasting(&self, name: &str) -> Vec<u8> {
+    pub(crate) fn lasting(&self, name: &str) -> Vec<u8> {
         self.value_or_default(name, self.flags.get(name).or(self.current_stored(name)))
+    }
+
+    /// The value of `name` according to the configuration document and the defaults alone.
+    pub(super) fn documented(&self, name: &str) -> Vec<u8> {
+        self.value_or_default(name, None)
+    }
+
+    /// Records that CONFIG REWRITE has written `values` to the configuration file.
+    pub(crate) fn adopt(&mut self, values: &Values) {
+        for (name, value) in values {
+            let is_of_node = NODE_PARAMETERS.contains(name);
+            let source = if is_of_node { &mut self.defaults } else { &mut self.document };
+            source.insert(name, value.clone());
+            self.stored.remove(name);
+        }
     }
 
     fn value_or_default(&self, name: &str, value: Option<&Vec<u8>>) -> Vec<u8> {
@@ -133,7 +153,7 @@ impl Sources {
     }
 }
 
-fn get(settings: &Settings, name: &str) -> Vec<u8> {
+pub(super) fn get(settings: &Settings, name: &str) -> Vec<u8> {
     parameter(name).map_or_else(Vec::new, |parameter| (parameter.get)(settings))
 }
 
@@ -143,7 +163,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     settable.filter(|name| !NODE_PARAMETERS.contains(name) && main_name(name) == *name)
 }
 
-fn main_name(name: &'static str) -> &'static str {
+pub(super) fn main_name(name: &'static str) -> &'static str {
     ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, main)| main)
 }
 
@@ -187,6 +207,22 @@ impl Settings {
         [defaults, document, flags].iter().flat_map(Values::keys).for_each(|it| self.restore(it));
     }
 
+    /// Records the values with which the parameters of one node have started, and which they would
+    /// therefore have after a restart.
+    pub fn record_node_parameters(&mut self) {
+        for name in NODE_PARAMETERS {
+            self.sources.defaults.insert(name, get(self, name));
+        }
+    }
+
+    /// The changed parameters that storing them with the keys would not keep: those of one node,
+    /// and those that a flag sets.
+    pub(crate) fn unstorable_changes(&self) -> impl Iterator<Item = &'static str> {
+        let flags = self.sources.flags.keys().copied().filter(|name| *name != "databases");
+        let all = NODE_PARAMETERS.into_iter().chain(flags);
+        all.filter(|name| get(self, name) != self.sources.lasting(name))
+    }
+
     /// Applies the values in which the configuration `document` differs from the previous one,
     /// except `databases` and the parameters that a flag sets.
     pub fn change_document(&mut self, document: Values) {
@@ -220,7 +256,7 @@ impl Settings {
             if value == sources.lasting(name) {
                 continue;
             }
-            if value == sources.value_or_default(name, None) {
+            if value == sources.documented(name) {
                 sources.stored.remove(name);
             } else {
                 let replaces = sources.document.get(name).cloned();

@@ -1,6 +1,6 @@
 //! The settings that only a node of `corelane redis-server` has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,6 +18,10 @@ pub struct RedisServer {
     pub appendonly: bool,
     /// The path of the configuration file, or empty.
     pub config_file: String,
+    /// The file that CONFIG REWRITE edits: `config_file` without links, if it is a regular file.
+    pub rewritten_file: Option<PathBuf>,
+    /// The names of the directives on the command line.
+    pub command_line: Arc<BTreeSet<String>>,
     /// The file of ACL LOAD and ACL SAVE.
     pub acl_file: Option<PathBuf>,
     /// The ACL users that the `user` directives or `acl_file` defined at startup.

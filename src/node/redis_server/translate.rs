@@ -332,7 +332,11 @@ impl Directives {
             (name.into(), self.last(name).map_or(default.into(), Directive::text))
         };
         let dir = ("dir".into(), self.dir.display().to_string());
+        let rewritten_file = self.file.as_ref().and_then(|it| it.canonicalize().ok());
+        let command_line = self.list.iter().filter(|it| it.origin == Origin::CommandLine);
         Ok(RedisServer {
+            rewritten_file: rewritten_file.filter(|it| it.is_file()),
+            command_line: Arc::new(command_line.map(|it| it.name.clone()).collect()),
             protected_mode: self.is_yes("protected-mode", true)?,
             appendonly,
             config_file: self.file.as_ref().map_or_else(String::new, |it| it.display().to_string()),

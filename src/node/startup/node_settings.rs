@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use controlplane::resources::model::Keyspace;
 use dataplane::net;
 use shards::command::{ClusterNode, NodeInfo};
+pub(crate) use shards::config_text::first_line;
 use shards::persistence::Durability;
 use shards::settings::Settings;
 use shards::settings::lasting::add_value;
@@ -65,6 +66,7 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
     }
     if let Some(path) = &options.requirepass_file {
         settings.requirepass = password(path)?;
+        settings.sources.password_file = Some(path.clone());
     }
     options.replica.configure(&mut settings)?;
     options.memcached.configure(&mut settings)?;
@@ -91,13 +93,6 @@ pub(crate) fn limit_clients(settings: &mut Settings, shards: usize) -> Result<u6
     }
     settings.sources.client_limit = left.try_into().ok();
     Ok(left)
-}
-
-/// Extracts the password from a file's text: the first line, without the byte order mark that some
-/// editors add.
-pub(crate) fn first_line(text: &str) -> &str {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    text.split(['\r', '\n']).next().unwrap_or("")
 }
 
 fn password(path: &Path) -> Result<Vec<u8>, String> {

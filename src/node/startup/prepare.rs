@@ -91,6 +91,7 @@ impl Prepared {
         };
         let cluster = ports::nodes(&addresses.cluster, &addresses.cluster_tls)?.into();
         record_addresses(&mut settings, options, &addresses);
+        settings.record_node_parameters();
         let (links, peers) = PeerLinks::new(cores.len());
         let shards = ShardSetup {
             peers,

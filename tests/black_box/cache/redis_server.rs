@@ -17,6 +17,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 struct Server {
     client: Client,
     process: Daemon,
+    address: SocketAddr,
 }
 
 impl Server {
@@ -29,7 +30,7 @@ impl Server {
             LIMIT,
             || !matches!(client.call("DBSIZE"), reply if reply.is_error() && reply.text().contains("LOADING")),
         );
-        Self { client, process }
+        Self { client, process, address }
     }
 
     fn corelane(dir: &Folder, args: &[&str]) -> Self {
@@ -154,4 +155,114 @@ fn a_server_without_a_journal_loads_and_writes_its_dump() {
     assert_eq!(server.client.until_closed(), b"");
     assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS old new").int(), 2);
     assert!(dir.path("corelane-data/dump.rdb.original").exists());
+}
+
+/// Removes the data directory, as the restore of a backup does.
+fn remove_data(dir: &Folder) {
+    fs::remove_dir_all(dir.path("corelane-data")).expect("a data directory");
+}
+
+#[test]
+fn config_rewrite_writes_every_setting_to_the_file() {
+    const PASSWORD: &str = "a \"new\"\none";
+    let dir = Folder::new();
+    dir.write("more.conf", "save 900 1\nrequirepass included\n");
+    dir.write("redis.conf", "# mine\nprotected-mode no\nrequirepass old\ninclude more.conf");
+    let mut server = Server::corelane(&dir, &["redis.conf"]);
+    server.run(&["AUTH included"]);
+    wait_until_loaded(&mut server);
+    let settings = |server: &mut Server| {
+        let reply = server.client.call("CONFIG GET *");
+        let pairs = reply.items().chunks(2).map(|pair| (pair[0].text(), pair[1].text()));
+        pairs.filter(|(name, _)| name != "port").collect::<Vec<_>>()
+    };
+    let texts = [
+        ("requirepass", PASSWORD),
+        ("save", "60 5"),
+        ("appendfsync", "always"),
+        ("availability-zone", "east 1"),
+        ("client-output-buffer-limit", "pubsub 1 2 3"),
+        ("latency-tracking-info-percentiles", ""),
+        ("notify-keyspace-events", "Ex"),
+    ];
+    for (name, value) in texts {
+        assert_eq!(server.client.command(&["CONFIG", "SET", name, value]), Value::ok(), "{name}");
+    }
+    for (name, value) in settings(&mut server) {
+        let other = match (&*value, value.parse::<i64>()) {
+            _ if name.ends_with("-shards") || name == "maxmemory" => continue,
+            ("yes", _) => "no".into(),
+            ("no", _) => "yes".into(),
+            (_, Ok(number)) => (number - 1).abs().to_string(),
+            _ => continue,
+        };
+        // Some parameters are read-only.
+        server.client.command(&["CONFIG", "SET", &name, &other]);
+    }
+    server.run(&["CONFIG SET timeout 900 busy-reply-threshold 900", "CONFIG REWRITE"]);
+    let before = settings(&mut server);
+    assert!(before.contains(&("protected-mode".into(), "yes".into())));
+    drop(server);
+    remove_data(&dir);
+
+    let mut server = Server::corelane(&dir, &["redis.conf"]);
+    assert!(server.client.call("SET k v").text().starts_with("NOAUTH"));
+    assert_eq!(server.client.command(&["AUTH", PASSWORD]), Value::ok());
+    assert_eq!(settings(&mut server), before);
+    let text = fs::read_to_string(dir.path("redis.conf")).expect("the file");
+    assert!(text.starts_with("# mine\n") && !text.contains("requirepass old"), "{text}");
+}
+
+/// Waits for the keys of a server that has told its client only NOAUTH so far.
+fn wait_until_loaded(server: &mut Server) {
+    eventually("the keys are loaded", LIMIT, || !server.client.call("DBSIZE").is_error());
+}
+
+/// Whether a new client can log in with `credentials`, and whether it needs to.
+fn logins(server: &Server, credentials: &str) -> (bool, bool) {
+    let connect = || Client::connect(server.address);
+    let needs_login = connect().call("PING").is_error();
+    (connect().call(&format!("AUTH {credentials}")) == Value::ok(), needs_login)
+}
+
+/// Starts a server with a password, and waits until it has loaded its stored users.
+fn protected(dir: &Folder, args: &[&str]) -> Server {
+    let server = Server::corelane(dir, args);
+    eventually("the start is complete", LIMIT, || {
+        fs::read_to_string(dir.path("log")).is_ok_and(|log| log.contains("Ready to accept"))
+    });
+    server
+}
+
+#[test]
+fn config_rewrite_writes_users_to_the_file() {
+    let dir = Folder::new();
+    dir.write("redis.conf", "user default on nopass ~* &* +@all\nuser gone on >old +@all\n");
+    Server::corelane(&dir, &["redis.conf"]).run(&[
+        "ACL SETUSER app on >secret ~app:* +get (~other:* +set)",
+        "ACL DELUSER gone",
+        "ACL SETUSER default >word",
+        "CONFIG REWRITE",
+        "CONFIG REWRITE",
+    ]);
+    remove_data(&dir);
+    let server = protected(&dir, &["redis.conf"]);
+    for (credentials, is_valid) in [("word", true), ("app secret", true), ("gone old", false)] {
+        assert_eq!(logins(&server, credentials), (is_valid, true), "{credentials}");
+    }
+}
+
+#[test]
+fn nopass_does_not_outlast_a_restart_with_a_password() {
+    let (dir, flags) = (Folder::new(), ["--requirepass", "word", "--appendonly", "yes"]);
+    let mut server = protected(&dir, &flags);
+    server.run(&["AUTH word"]);
+    wait_until_loaded(&mut server);
+    server.run(&["ACL SETUSER default nopass", "SET k v", "WAITAOF 1 0 0"]);
+    drop(server);
+    let mut server = protected(&dir, &flags);
+    server.run(&["AUTH word"]);
+    wait_until_loaded(&mut server);
+    assert_eq!(server.client.call("GET k").text(), "v");
+    assert_eq!(logins(&server, "wrong"), (false, true));
 }

@@ -14,7 +14,7 @@ use crate::store::Section;
 
 /// Name prefix of the stored entries in [`Section::Setting`] that record ACL users as a
 /// configuration file defined them.
-const CONFIGURED: &[u8] = b"user ";
+pub(super) const CONFIGURED: &[u8] = b"user ";
 
 fn acl_file(c: &Context<'_>) -> Result<PathBuf, CommandError> {
     c.shard.settings.redis_server.as_ref().and_then(|it| it.acl_file.clone()).ok_or(CommandError::Text(
@@ -46,7 +46,7 @@ pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {
 }
 
 /// A user's line in an ACL file. It omits `alldbs`, which is the default and which Redis rejects.
-fn file_line(description: &[u8]) -> Vec<u8> {
+pub(super) fn file_line(description: &[u8]) -> Vec<u8> {
     let words = description.split(|byte| *byte == b' ').enumerate();
     let kept = words.filter(|(number, word)| *number < 2 || *word != b"alldbs");
     [Vec::from_iter(kept.map(|(_, word)| word)).join(&b' '), vec![b'\n']].concat()

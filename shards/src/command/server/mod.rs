@@ -15,6 +15,7 @@ pub(super) mod latency;
 pub(super) mod latency_graph;
 pub(super) mod memory;
 pub(super) mod replication;
+mod rewrite_file;
 pub(super) mod saving;
 pub(super) mod slow_log;
 pub(super) mod stored_settings;

@@ -1,5 +1,5 @@
 //! CONFIG REWRITE, and the settings that it has persisted alongside ACL users and function
-//! libraries.
+//! libraries. The command keeps every setting, or fails.
 //!
 //! The command runs on shard 0, whose copy of these definitions is the one that is journaled and
 //! written to snapshots. Every shard that loads or replicates such settings publishes them to the
@@ -8,26 +8,83 @@
 
 use std::sync::atomic::Ordering;
 
+use super::rewrite_file;
 use crate::command::{Availability, CommandError, Context, NodeApi, Shard};
+use crate::config_text::first_line;
 use crate::ids::ShardId;
 use crate::persistence::Durability;
 use crate::settings::Settings;
-use crate::settings::lasting::{self, StoredSetting};
+use crate::settings::lasting::{self, StoredSetting, Values};
 use crate::store::Section;
 
-pub(crate) fn rewrite(c: &mut Context<'_>) -> Result<(), CommandError> {
-    if c.shard.settings.durability == Durability::None && c.shard.replication.is_none() {
-        return Err(CommandError::Text(match &c.shard.settings.redis_server {
-            Some(server) if !server.config_file.is_empty() => {
-                "ERR Settings are stored with the keys, which needs appendonly or save points"
-            }
-            _ => "ERR The server is running without a config file",
-        }));
+/// Why CONFIG REWRITE cannot keep the current settings.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RewriteError {
+    #[error("The server is running without a config file")]
+    NoFile,
+    #[error("Rewriting config file: {0}")]
+    File(#[from] std::io::Error),
+    #[error(
+        "CONFIG REWRITE cannot keep '{0}', since a restart takes it from the command line; change \
+         it there, or set it back"
+    )]
+    Parameter(&'static str),
+    #[error(
+        "CONFIG REWRITE cannot keep the password of the default user ('requirepass'), since a \
+         restart takes it from --requirepass-file; change it there first"
+    )]
+    Password,
+    #[error(
+        "CONFIG REWRITE cannot keep the password of the default user, since a restart takes it \
+         from aclfile; run ACL SAVE first"
+    )]
+    AclFile,
+    #[error(
+        "CONFIG REWRITE cannot keep the changes of a user that an included file or the command \
+         line defines"
+    )]
+    ForeignUser,
+}
+
+impl From<RewriteError> for CommandError {
+    fn from(error: RewriteError) -> Self {
+        Self::Other(format!("ERR {error}"))
     }
+}
+
+/// Whether the node has a journal or replicas, with whose keys it can store settings.
+pub(super) fn can_store(shard: &Shard) -> bool {
+    shard.settings.durability != Durability::None || shard.replication.is_some()
+}
+
+/// Checks that storing the settings of `corelane serve` with the keys keeps all of them.
+fn check_storable(c: &Context<'_>) -> Result<(), RewriteError> {
+    let settings = &c.shard.settings;
+    if !can_store(c.shard) {
+        return Err(RewriteError::NoFile);
+    }
+    if let Some(name) = settings.unstorable_changes().find(|name| *name != "requirepass") {
+        return Err(RewriteError::Parameter(name));
+    }
+    let file = settings.sources.password_file.as_ref().and_then(|it| c.node.read_file(it).ok());
+    let edited = file.map(|text| first_line(&String::from_utf8_lossy(&text)).into());
+    let requirepass = edited.unwrap_or_else(|| settings.sources.lasting("requirepass"));
+    let restarted = Settings { requirepass, ..settings.clone() };
+    if c.shard.users.keeps_login(&restarted) { Ok(()) } else { Err(RewriteError::Password) }
+}
+
+pub(crate) fn rewrite(c: &mut Context<'_>) -> Result<(), CommandError> {
     c.shard.check_writable()?;
+    let written = if c.shard.settings.redis_server.is_some() {
+        rewrite_file::rewrite(c)?
+    } else {
+        check_storable(c)?;
+        Values::new()
+    };
     c.shard.check_new_formats()?;
     let settings = c.node.change_settings(&mut |old| {
         let mut new = old.clone();
+        new.sources.adopt(&written);
         new.store_current();
         Ok(new)
     })?;

@@ -100,8 +100,8 @@ pub(super) const ALL: &[CommandSpec] = &[
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
         .request_policy(RequestPolicy::FirstShard)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .doc("2.8.0", "O(1)", "Stores the changes of CONFIG SET with the keys, so that they survive a \
-            restart and a failover."),
+        .doc("2.8.0", "O(1)", "Keeps the changes of CONFIG SET through a restart and a failover, or \
+            fails."),
     command("config|set", -4, "( <parameter> <value> ) ...", config::config_set)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE], KeySpec::NONE)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])

@@ -1,0 +1,98 @@
+//! CONFIG REWRITE of `corelane redis-server`: writes changed settings and users to the
+//! configuration file, where they outlast the data directory.
+//!
+//! Without a writable file, the command succeeds only if the keys can carry all changes.
+#![forbid(unsafe_code)]
+
+use std::collections::BTreeSet;
+
+use super::acl_file::{CONFIGURED, file_line};
+use super::stored_settings::{RewriteError, can_store};
+use crate::acl::file::ConfiguredUsers;
+use crate::acl::{DEFAULT_USER, User};
+use crate::command::{Context, Shard};
+use crate::settings::config_file::{Edits, UNWRITABLE, defines_user};
+use crate::settings::lasting::Values;
+use crate::store::Section;
+
+/// Rewrites the configuration file, and returns the parameters that it has written.
+pub(super) fn rewrite(c: &mut Context<'_>) -> Result<Values, RewriteError> {
+    let settings = &c.shard.settings;
+    if let Some(name) = settings.unstorable_changes().find(|name| UNWRITABLE.contains(name)) {
+        return Err(RewriteError::Parameter(name));
+    }
+    let mut edits = Edits { parameters: settings.changes_for_file(), ..Edits::default() };
+    match settings.redis_server.as_ref().and_then(|it| it.acl_file.as_ref()) {
+        Some(path) => check_acl_file(c.shard, &c.node.read_file(path)?)?,
+        None => edits.users.extend(changed_users(c.shard)),
+    }
+    // The stored users are lost with the data directory, and the server would then be open.
+    let needs_file = !can_store(c.shard)
+        || edits.users.contains_key(DEFAULT_USER)
+        || settings.unstorable_changes().next().is_some();
+    match write(c, &mut edits) {
+        Ok(()) => {
+            record_users(c.shard, &edits);
+            Ok(edits.parameters)
+        }
+        Err(error) if needs_file => Err(error),
+        Err(_) => Ok(Values::new()),
+    }
+}
+
+/// Applies `edits` to the file, and removes those from them that the file cannot take.
+fn write(c: &Context<'_>, edits: &mut Edits) -> Result<(), RewriteError> {
+    let server = c.shard.settings.redis_server.as_ref();
+    let path = server.and_then(|it| it.rewritten_file.as_ref()).ok_or(RewriteError::NoFile)?;
+    let text = c.node.read_file(path)?;
+    // A second definition of a user would stop the next start.
+    let is_foreign =
+        |name: &[u8]| configured(c.shard, name).is_some() && !defines_user(&text, name);
+    for (name, _) in edits.users.extract_if(.., |name, _| is_foreign(name)) {
+        if name == DEFAULT_USER || !can_store(c.shard) {
+            return Err(RewriteError::ForeignUser);
+        }
+    }
+    if !edits.parameters.is_empty() || !edits.users.is_empty() {
+        c.node.replace_file(path, &edits.apply(&text))?;
+    }
+    Ok(())
+}
+
+/// Checks that a restart with the ACL file `text` would keep the default user's login.
+fn check_acl_file(shard: &Shard, text: &[u8]) -> Result<(), RewriteError> {
+    let users = ConfiguredUsers::parse(text, &shard.settings).map_err(|_| RewriteError::AclFile)?;
+    let restarted = users.effective_default(&shard.settings);
+    restarted.has_same_login(shard.users.default_user()).then_some(()).ok_or(RewriteError::AclFile)
+}
+
+/// The user `name` as the configuration last defined it.
+fn configured(shard: &Shard, name: &[u8]) -> Option<User> {
+    User::decode(name, shard.store.catalog.get(Section::Setting, &[CONFIGURED, name].concat())?)
+        .ok()
+}
+
+/// The users that differ from the configuration, each with the arguments of its `user` directive.
+fn changed_users(shard: &Shard) -> impl Iterator<Item = (Vec<u8>, Vec<Vec<u8>>)> {
+    let markers = shard.store.catalog.iter(Section::Setting);
+    let mut names: BTreeSet<_> = markers.filter_map(|it| it.0.strip_prefix(CONFIGURED)).collect();
+    names.extend(shard.users.all().into_iter().map(|user| &*user.name));
+    names.into_iter().filter_map(|name| {
+        let derived = || ConfiguredUsers::default().effective_default(&shard.settings);
+        let old = configured(shard, name).or_else(|| (name == DEFAULT_USER).then(derived));
+        let new = shard.users.get(name).map(|user| user.describe());
+        let line = new.as_deref().map(file_line).unwrap_or_default();
+        let args = line.trim_ascii_end().split(|byte| *byte == b' ').skip(1).map(Vec::from);
+        (new != old.map(|user| user.describe())).then(|| (name.to_vec(), args.collect()))
+    })
+}
+
+/// Records the written users as configured, so that a restart keeps later changes of ACL SETUSER.
+fn record_users(shard: &mut Shard, edits: &Edits) {
+    for (name, args) in &edits.users {
+        let mut parsed = ConfiguredUsers::default();
+        let added = parsed.add(args.iter().map(Vec::as_slice), &shard.settings);
+        let body = added.ok().and_then(|()| parsed.0.remove(name)).unwrap_or_default();
+        shard.define(Section::Setting, &[CONFIGURED, name].concat(), &body);
+    }
+}

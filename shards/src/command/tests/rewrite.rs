@@ -1,0 +1,62 @@
+//! Tests that CONFIG REWRITE fails on a node without a configuration file if a restart would lose a
+//! setting.
+
+use super::*;
+use crate::persistence::Durability;
+use crate::settings::RedisServer;
+
+/// The reply to CONFIG REWRITE after `commands`, on a node that has started with `settings`.
+fn rewrite_after(settings: &Settings, commands: &str) -> String {
+    let (durability, has_dynamic_key_shards) = (Durability::Everysec, true);
+    let mut settings = Settings { durability, has_dynamic_key_shards, ..settings.clone() };
+    settings.record_node_parameters();
+    let mut client = Client::new(settings);
+    client.session.authenticated = true;
+    commands.split(';').for_each(|line| assert_eq!(client.run_line(line), "+OK", "{line}"));
+    client.run_line("CONFIG REWRITE")
+}
+
+#[test]
+fn a_changed_parameter_of_one_node_or_of_a_flag_is_an_error() {
+    let mut serve = Settings::default();
+    serve.sources.flags.insert("maxmemory", b"0".into());
+    let redis = Settings { redis_server: Some(RedisServer::default()), ..serve.clone() };
+    for change in [
+        "requirepass word",
+        "bind 127.0.0.2",
+        "availability-zone east",
+        "key-shards 2",
+        "connection-shards 2",
+        "maxmemory 1gb",
+    ] {
+        let (name, line) = (change.split(' ').next().unwrap(), format!("CONFIG SET {change}"));
+        let reply = rewrite_after(&serve, &line);
+        assert!(reply.starts_with("-ERR") && reply.contains(name), "{reply}");
+        assert!(rewrite_after(&redis, &line).starts_with("-ERR"), "{change}");
+    }
+    for line in
+        ["CONFIG SET protected-mode yes", "CONFIG SET appendonly yes", "ACL SETUSER default >word"]
+    {
+        assert!(rewrite_after(&redis, line).starts_with("-ERR"), "{line}");
+    }
+    for settings in [serve, redis] {
+        let lines =
+            "CONFIG SET timeout 5 bind 127.0.0.2;CONFIG SET bind 127.0.0.1;ACL SETUSER a on";
+        assert_eq!(rewrite_after(&settings, lines), "+OK");
+    }
+}
+
+#[test]
+fn a_password_is_accepted_if_the_stored_default_user_keeps_it() {
+    let protected = Settings { requirepass: b"file".into(), ..Settings::default() };
+    let rotation = "ACL SETUSER default resetpass >own;CONFIG SET requirepass new";
+    for (settings, commands, is_kept) in [
+        (&protected, "ACL SETUSER default resetpass >own", true),
+        (&protected, "ACL SETUSER default nopass", false),
+        (&protected, "CONFIG SET requirepass \\e", false),
+        (&protected, rotation, false),
+        (&Settings::default(), rotation, true),
+    ] {
+        assert_eq!(rewrite_after(settings, commands) == "+OK", is_kept, "{commands}");
+    }
+}
