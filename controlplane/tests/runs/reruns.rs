@@ -219,6 +219,25 @@ fn other_runs_wait_for_the_graph_of_a_backfill_and_then_go_first() {
 }
 
 #[test]
+fn the_retries_and_items_of_a_started_backfill_do_not_wait_for_a_run_that_waits_for_them() {
+    for (fields, ending) in [("withItems: [a, b]", Succeeded), ("retries: {limit: 1}", Failed)] {
+        let fields = format!("maxActiveRuns: 1, concurrencyPolicy: Forbid, {fields}");
+        let mut harness = Harness::new(&[
+            job("etl", &format!("schedule: '0 2 * * *', {fields}")),
+            job("load", "dependsOn: [etl]"),
+        ]);
+        assert_eq!(backfill(&mut harness, None), "29");
+        harness.after(2 * 3_600);
+        harness.end("etl", ending);
+        assert_eq!(harness.after(60), "etl", "{fields}");
+        assert_eq!(running_days(&harness), "29");
+        assert_eq!(harness.end("etl", Succeeded), "load");
+        harness.end("load", Succeeded);
+        assert_eq!(running_days(&harness), "01");
+    }
+}
+
+#[test]
 fn overlap_backfills_lets_a_scheduled_run_pass_an_unfinished_graph() {
     let mut harness = Harness::new(&[
         job("etl", "schedule: '0 2 * * *', maxActiveRuns: 1, overlapBackfills: true"),

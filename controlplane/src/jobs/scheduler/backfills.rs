@@ -205,8 +205,11 @@ impl Scheduler {
     }
 
     /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
-    /// or else the oldest backfill run.
+    /// or else the oldest backfill run. An [admitted](Self::admitted_backfill) one precedes both.
     pub(super) fn next_in_turn(&self, job: &str) -> Option<RunId> {
+        if let Some(admitted) = self.admitted_backfill(job) {
+            return Some(admitted);
+        }
         let (active, regular) = (&self.state.runs_of(job).active, self.regular_run_count(job));
         let first = *active.first()?;
         match self.backfills.get(job).filter(|runs| regular > 0 && runs.contains(&first)) {

@@ -131,6 +131,19 @@ impl Scheduler {
         })
     }
 
+    /// An active run of `job` that begins a backfill's graph run, and that holds a slot for which
+    /// regular runs wait. Its retries and items must not wait for those runs in turn.
+    pub(super) fn admitted_backfill(&self, job: &str) -> Option<RunId> {
+        let backfills = self.backfills.get(job)?;
+        let spec = &self.known(job).filter(|it| !it.spec.active.overlaps_backfills)?.spec;
+        let holders = self.slots.holders.get(&Limit::Graph(spec.name.clone()))?;
+        holders.iter().find_map(|first| {
+            // The runs of a batch have consecutive IDs.
+            let active = *backfills.range(first..).next()?;
+            (self.state.run(active)?.batch(active) == *first).then_some(active)
+        })
+    }
+
     fn free_slots(&self, limit: &Limit) -> usize {
         let capacity = match limit {
             Limit::Pool(pool) => self.jobs.context().pools.get(pool).copied().unwrap_or(0),

@@ -242,7 +242,10 @@ impl Scheduler {
             return true;
         }
         let batch = run.batch(id);
-        if self.belongs_to_backfill(id, run) && self.regular_run_count(&run.job) > 0 {
+        if self.belongs_to_backfill(id, run)
+            && self.regular_run_count(&run.job) > 0
+            && self.admitted_backfill(&run.job).is_none()
+        {
             return false;
         }
         let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
