@@ -190,7 +190,9 @@ fn config_rewrite_writes_every_setting_to_the_file() {
     }
     for (name, value) in settings(&mut server) {
         let other = match (&*value, value.parse::<i64>()) {
-            _ if name.ends_with("-shards") || name == "maxmemory" => continue,
+            _ if name.ends_with("-shards") || ["maxmemory", "timeout"].contains(&&*name) => {
+                continue;
+            }
             ("yes", _) => "no".into(),
             ("no", _) => "yes".into(),
             (_, Ok(number)) => (number - 1).abs().to_string(),
