@@ -4,6 +4,8 @@ mod changes;
 mod connections;
 mod definitions;
 mod memory;
+mod replay;
+mod rewrite;
 mod scanning;
 mod sketches;
 mod table;
