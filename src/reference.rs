@@ -191,6 +191,10 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_filter", "create the HTTPFilter that the route names, or correct its `spec`"),
     ("bad_rewrite", "correct the client, or the RegexRewrite of the route"),
     (
+        "missing_identity",
+        "give the caller the claim or name that the route's rewrite or `Host` template uses",
+    ),
+    (
         "no_file",
         "check `root` and `stripPrefix`; some files are [never served](../proxy/static-files.md#files-that-are-never-served)",
     ),

@@ -39,6 +39,7 @@ pub mod suggest;
 pub mod table;
 
 pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
+pub use compile::rewrite_warnings;
 pub use compile::{AuthSources, BackendTls, CertificateSource, ListenerCertificate};
 pub use configuration::compiler::Compiler;
 pub use configuration::load::{

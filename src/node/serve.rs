@@ -120,7 +120,7 @@ fn serve(
         replication::announced(options, &addresses),
     )?;
     let mesh = Arc::new(MeshInbox::open(options, mesh_gateway, log)?);
-    let requests = Requests::listen();
+    let requests = Requests::listen(served.clone());
     let node = NodeServices {
         options,
         shards: &shards,

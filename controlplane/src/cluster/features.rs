@@ -22,7 +22,7 @@ use crate::resources::{JOB, has_identity_fields};
 
 /// The feature level (compatibility version) of this release. Each release with new features raises
 /// it by one. Releases that predate feature levels count as 0.
-pub(crate) const LEVEL: u32 = 4;
+pub(crate) const LEVEL: u32 = 5;
 
 /// How often to poll members whose feature level (compatibility version) is unknown or lower than
 /// this node's.
@@ -159,6 +159,10 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         items(&grant["spec"]["from"])
             .any(|it| it["kind"] == "TLSRoute" || it["kind"] == "GRPCRoute")
     }),
+    gateway_feature("AccessPolicy", |policy| policy["spec"].get("clientPathOnly").is_some()),
+    gateway_feature("AuthPolicy", |policy| {
+        policy["spec"]["forward"].get("clientPathOnly").is_some()
+    }),
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),
@@ -181,6 +185,11 @@ pub(crate) fn exceeds_level(kind: &str, document: &Value, level: u32) -> bool {
 const fn identity_feature(kind: &'static str) -> DocumentFeature {
     let name = "authentication, a plan of a limit, or a policy for a Gateway";
     DocumentFeature { feature: Feature { name, level: 4 }, kind, is_used: has_identity_fields }
+}
+
+const fn gateway_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> DocumentFeature {
+    let name = "this option of a policy or of the Cache filter";
+    DocumentFeature { feature: Feature { name, level: 5 }, kind, is_used }
 }
 
 const fn mesh_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> DocumentFeature {

@@ -41,6 +41,7 @@ pub(crate) use extensions::{Extensions, resolve_extensions};
 pub(crate) use gateway_policies::{GatewayPolicies, ListenerPolicies};
 pub(crate) use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
+pub use rewrite_warnings::rewrite_warnings;
 pub(crate) use routes::lay_out_rule;
 pub(crate) use url_backends::urls;
 pub(crate) use warnings::{Conflict, conflicts};

@@ -1,22 +1,58 @@
-//! Finds URLRewrite filters that lead to a path which an AccessPolicy protects.
-//!
-//! The proxy checks the new path against that policy, which may deny more than the author expects.
+//! Finds rewrites whose result a policy judges, and may therefore deny more than the author expects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 
+use routing::config::access::{Access, is_below};
 use routing::config::filters::{Filter, Filters, PathChange, Rewrite};
-use routing::config::{CompiledConfig, RuleId};
+use routing::config::template::Part;
+use routing::config::{CompiledConfig, RouteRow, RuleId};
 
 use crate::resources::model::Id;
 use crate::resources::{Diagnostic, DocumentIndex};
 
-/// A rule whose rewritten requests reach a path that a policy protects.
+/// A rule whose rewritten requests a policy judges by their new path.
 #[derive(Clone, Debug)]
 pub(crate) struct Bypass {
     route: String,
     rule: String,
+    /// The type of the filter.
+    filter: &'static str,
     policy: String,
-    path: String,
+    check: Check,
+}
+
+#[derive(Clone, Debug)]
+enum Check {
+    /// An AccessPolicy protects this path.
+    Access(String),
+    /// This path belongs to a rule with an AuthPolicy that the rewriting rule lacks.
+    Auth(String),
+    /// The service of an AuthPolicy is asked about each rewritten path.
+    Forward,
+}
+
+/// A filter that changes the path.
+struct PathRewrite {
+    rule: RuleId,
+    filter: &'static str,
+    /// The change. For a regular expression, it is an estimate from the replacement's fixed start.
+    change: PathChange,
+    /// Whether the result can be any path below the target of `change`, whatever the client's was.
+    is_estimate: bool,
+}
+
+/// The rules of a configuration, and their matches in order of precedence.
+struct Rules<'c> {
+    config: &'c CompiledConfig,
+    filters: &'c BTreeMap<RuleId, Filters>,
+    rows_by_host: HashMap<String, Vec<RouteRow<'c>>>,
+    rows_by_rule: BTreeMap<RuleId, Vec<RouteRow<'c>>>,
+}
+
+/// A message for each rule whose rewritten requests a policy judges by their new path.
+pub fn rewrite_warnings(config: &CompiledConfig) -> Vec<String> {
+    bypasses(config).iter().map(ToString::to_string).collect()
 }
 
 pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
@@ -24,73 +60,245 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     let filters: BTreeMap<RuleId, Filters> =
         rules.filter_map(|rule| Some((rule, config.rule(rule).filters()?))).collect();
     let rewrites = filters.iter().flat_map(|(rule, filters)| {
-        filters.all().filter_map(|filter| match filter {
-            Filter::Rewrite(Rewrite { path: Some(change), .. }) => Some((*rule, change)),
-            _ => None,
-        })
+        filters.all().filter_map(|filter| PathRewrite::of(*rule, filter))
     });
     let rewrites: Vec<_> = rewrites.collect();
-    if rewrites.is_empty() || filters.values().all(|it| it.access.is_empty()) {
+    if rewrites.is_empty() || filters.values().all(|it| it.access.is_empty() && it.auth.is_empty())
+    {
         return Vec::new();
     }
-    // The paths that a policy names, and those of the rules that have it.
-    let mut protected: Vec<(RuleId, &str, &str)> = Vec::new();
-    for (rule, filters) in &filters {
-        for access in &filters.access {
-            let paths = access.rules.iter().flat_map(|it| &it.paths);
-            protected.extend(paths.map(|path| (*rule, &*access.policy, &**path)));
-        }
+    let (rows_by_host, rows_by_rule) = Default::default();
+    let mut rules = Rules { config, filters: &filters, rows_by_host, rows_by_rule };
+    for row in config.route_rows() {
+        rules.rows_by_rule.entry(row.rule).or_default().push(row.clone());
+        rules.rows_by_host.entry(row.host.clone()).or_default().push(row);
     }
-    let named = protected.len();
-    for row in config.route_rows().filter(|row| row.path_type != "RegularExpression") {
-        let policies = filters.get(&row.rule).into_iter().flat_map(|it| &it.access);
-        protected.extend(policies.map(|access| (row.rule, &*access.policy, row.path)));
-    }
-    let bypass = |(rule, change): (RuleId, &PathChange)| {
-        let view = config.rule(rule);
-        let is_bypassed = |(n, (owner, policy, path)): &(usize, &(RuleId, &str, &str))| {
-            let has_policy = filters[&rule].access.iter().any(|it| it.policy == *policy);
-            let mut backends = config.rule(*owner).backends();
-            reaches(change, path)
-                && (*n < named || !has_policy)
-                && backends.any(|backend| view.backends().any(|own| own == backend))
-        };
-        let (_, (_, policy, path)) = protected.iter().enumerate().find(is_bypassed)?;
-        let [route, rule, policy, path] =
-            [view.route(), view.name(), policy, path].map(String::from);
-        Some(Bypass { route, rule, policy, path })
+    let protected = rules.protected_paths();
+    let warn = |rewrite: &PathRewrite| {
+        let view = config.rule(rewrite.rule);
+        let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
+        let access = rules.entered_path(rewrite, &protected).or_else(|| rules.denied_path(rewrite));
+        let checks = access.into_iter().chain(rules.forward_policy(rewrite.rule));
+        checks.map(move |(policy, check)| Bypass {
+            route: route.into(),
+            rule: rule.into(),
+            filter,
+            policy: policy.into(),
+            check,
+        })
     };
-    rewrites.into_iter().filter_map(bypass).collect()
+    rewrites.iter().flat_map(warn).collect()
 }
 
-/// Whether the path rewrite can move a request from outside the prefix `protected` to inside it.
-fn reaches(change: &PathChange, protected: &str) -> bool {
-    let is_below = |path: &str, prefix: &str| {
-        let rest = path.strip_prefix(prefix.trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
-    let overlaps = |prefix: &str| is_below(prefix, protected) || is_below(protected, prefix);
-    protected != "/"
-        && match change {
-            PathChange::Full(to) => is_below(to, protected),
-            PathChange::Prefix(from, to) => overlaps(to) && !overlaps(from),
+impl PathRewrite {
+    fn of(rule: RuleId, filter: &Filter) -> Option<Self> {
+        let (filter, change, is_estimate) = match filter {
+            Filter::Rewrite(Rewrite { path: Some(change), .. }) => {
+                ("URLRewrite", change.clone(), false)
+            }
+            Filter::RegexRewrite(it) if it.redirect.is_none() => {
+                let change = match &it.replacement.0[..] {
+                    [Part::Text(all)]
+                        if it.pattern.starts_with('^') && it.pattern.ends_with('$') =>
+                    {
+                        PathChange::Full(all.clone())
+                    }
+                    [Part::Text(start), ..] if it.pattern.starts_with(['^', '/']) => {
+                        PathChange::Prefix("/".into(), start.clone())
+                    }
+                    _ => PathChange::Prefix("/".into(), "/".into()),
+                };
+                ("RegexRewrite", change, true)
+            }
+            _ => return None,
+        };
+        Some(Self { rule, filter, change, is_estimate })
+    }
+
+    /// Whether the rewrite can move a request from outside the prefix `protected` to inside it.
+    fn reaches(&self, protected: &str) -> bool {
+        let is_under = |path: &str, prefix: &str| is_below(path.as_bytes(), prefix.as_bytes());
+        let overlaps = |prefix: &str| is_under(prefix, protected) || is_under(protected, prefix);
+        protected != "/"
+            && match &self.change {
+                PathChange::Full(to) => is_under(to, protected),
+                PathChange::Prefix(from, to) => {
+                    overlaps(to) && (self.is_estimate || !overlaps(from))
+                }
+            }
+    }
+
+    /// A path to which the rewrite may turn `path`.
+    fn result(&self, path: &str) -> String {
+        let mut out = Vec::new();
+        self.change.apply(if self.is_estimate { b"/" } else { path.as_bytes() }, &mut out);
+        String::from_utf8_lossy(&out).into()
+    }
+}
+
+/// A path that an AccessPolicy of `rule` names, or else a path of that rule.
+struct ProtectedPath<'c> {
+    rule: RuleId,
+    policy: &'c str,
+    path: &'c str,
+    is_named: bool,
+}
+
+impl<'c> Rules<'c> {
+    /// The AccessPolicies of a rule that judge rewritten paths.
+    fn policies(&self, rule: RuleId) -> impl Iterator<Item = &'c Access> + use<'c> {
+        let all = self.filters.get(&rule).into_iter().flat_map(|it| &it.access);
+        all.filter(|access| !access.is_client_path_only)
+    }
+
+    fn rows(&self, rule: RuleId) -> &[RouteRow<'c>] {
+        self.rows_by_rule.get(&rule).map_or(&[], Vec::as_slice)
+    }
+
+    fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
+        let backends = |rule| self.config.rule(rule).backends();
+        one == other || backends(one).any(|it| backends(other).any(|own| own == it))
+    }
+
+    fn protected_paths(&self) -> Vec<ProtectedPath<'c>> {
+        let mut protected = Vec::new();
+        for &rule in self.filters.keys() {
+            for Access { policy, rules, .. } in self.policies(rule) {
+                let named = rules.iter().flat_map(|it| &it.paths).map(|path| (&**path, true));
+                let rows =
+                    self.rows(rule).iter().filter(|row| row.path_type != "RegularExpression");
+                let paths = named.chain(rows.map(|row| (row.path, false)));
+                protected.extend(paths.map(|(path, is_named)| ProtectedPath {
+                    rule,
+                    policy,
+                    path,
+                    is_named,
+                }));
+            }
         }
+        protected.sort_by_key(|it| !it.is_named);
+        protected
+    }
+
+    /// Finds a protected path into which the rewrite leads.
+    fn entered_path(
+        &self,
+        rewrite: &PathRewrite,
+        protected: &[ProtectedPath<'c>],
+    ) -> Option<(&'c str, Check)> {
+        let found = protected.iter().find(|it| {
+            rewrite.reaches(it.path)
+                && (it.is_named || self.policies(rewrite.rule).all(|own| own.policy != it.policy))
+                && self.share_backend(it.rule, rewrite.rule)
+        })?;
+        Some((found.policy, Check::Access(found.path.into())))
+    }
+
+    /// Finds a path that the rule accepts, but whose rewritten form a policy may deny. It tries the
+    /// paths of the rule's matches, and those that its policies name.
+    fn denied_path(&self, rewrite: &PathRewrite) -> Option<(&'c str, Check)> {
+        let (rule, rows) = (rewrite.rule, self.rows(rewrite.rule));
+        let named = self.policies(rule).flat_map(|it| &it.rules).flat_map(|it| &it.paths);
+        let named = named.map(String::as_str).filter(|path| rows.iter().any(|it| fits(it, path)));
+        named.chain(rows.iter().map(|row| row.path)).find_map(|path| {
+            let result = rewrite.result(path);
+            let neighbours = self.rows_by_host.get(&rows.first()?.host)?;
+            let owner = neighbours.iter().find(|row| fits(row, &result))?.rule;
+            if !self.share_backend(rule, owner) {
+                return None;
+            }
+            let is_stricter = |access: &&Access| {
+                let was_passed = self.policies(rule).any(|own| own.policy == access.policy);
+                may_deny(access, &result) && !(was_passed && decides_alike(access, path, &result))
+            };
+            match self.policies(owner).find(is_stricter) {
+                Some(access) => Some((&*access.policy, Check::Access(result))),
+                None => Some((self.missing_auth(rule, owner)?, Check::Auth(result))),
+            }
+        })
+    }
+
+    /// An AuthPolicy that the requests of `owner` must pass, but those of `rule` need not.
+    fn missing_auth(&self, rule: RuleId, owner: RuleId) -> Option<&'c str> {
+        let auth = |rule| self.filters.get(&rule).into_iter().flat_map(|it| &it.auth);
+        let mut required = auth(owner).filter(|it| !it.is_optional || it.forward.is_some());
+        required.find(|it| auth(rule).all(|own| own.policy != it.policy)).map(|it| &*it.policy)
+    }
+
+    fn forward_policy(&self, rule: RuleId) -> Option<(&'c str, Check)> {
+        let mut policies = self.filters.get(&rule)?.auth.iter();
+        let found =
+            policies.find(|it| it.forward.as_ref().is_some_and(|it| !it.is_client_path_only));
+        Some((&found?.policy, Check::Forward))
+    }
+}
+
+/// Whether a match may accept `path`.
+fn fits(row: &RouteRow<'_>, path: &str) -> bool {
+    match row.path_type {
+        "Exact" => row.path == path,
+        "RegularExpression" => true,
+        _ => is_below(path.as_bytes(), row.path.as_bytes()),
+    }
+}
+
+fn applies_to(paths: &[String], path: &str) -> bool {
+    paths.is_empty() || paths.iter().any(|prefix| is_below(path.as_bytes(), prefix.as_bytes()))
+}
+
+/// Whether a policy denies some request for `path`.
+fn may_deny(access: &Access, path: &str) -> bool {
+    let mut rules = access.rules.iter().filter(|rule| applies_to(&rule.paths, path));
+    let decisive = rules.find(|rule| {
+        let lists = [&rule.identities, &rule.methods, &rule.consumers];
+        let matches_all = lists.iter().all(|list| list.is_empty())
+            && rule.addresses.is_empty()
+            && rule.claims.is_empty();
+        !rule.allows || matches_all
+    });
+    !decisive.map_or(access.allows_others, |rule| rule.allows)
+}
+
+/// Whether the same rules of a policy apply to two paths.
+fn decides_alike(access: &Access, one: &str, other: &str) -> bool {
+    access.rules.iter().all(|rule| applies_to(&rule.paths, one) == applies_to(&rule.paths, other))
 }
 
 impl Bypass {
-    /// Returns the warning that a URL rewrite reaches a protected path, with the source location of
-    /// the route or the AccessPolicy. `None` if the document index `known` has neither.
+    /// Returns the warning with the source location of the route or the policy. `None` if the
+    /// document index `known` has neither.
     pub(super) fn warning(&self, known: &DocumentIndex) -> Option<Diagnostic> {
-        let Self { route, rule, policy, path } = self;
         let place = |kind, name: &str| {
             let (namespace, name) = name.split_once('/')?;
             known.place(kind, &Id { namespace: namespace.into(), name: name.into() })
         };
-        let location = place("HTTPRoute", route).or_else(|| place("AccessPolicy", policy))?;
-        let text = format!(
-            "the URLRewrite in rule {rule} of HTTPRoute {route} leads to {path}, but AccessPolicy \
-             {policy} protects that path, and also applies to the rewritten requests"
-        );
-        Some(Diagnostic::new(location, text))
+        let kind =
+            if matches!(self.check, Check::Access(_)) { "AccessPolicy" } else { "AuthPolicy" };
+        let location = place("HTTPRoute", &self.route).or_else(|| place(kind, &self.policy))?;
+        Some(Diagnostic::new(location, self.to_string()))
+    }
+}
+
+impl fmt::Display for Bypass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { route, rule, filter, policy, check } = self;
+        write!(f, "the {filter} in rule {rule} of HTTPRoute {route} ")?;
+        match check {
+            Check::Access(path) => write!(
+                f,
+                "leads to {path}, but AccessPolicy {policy} protects that path, and also applies to \
+                 the rewritten requests unless it has clientPathOnly: true"
+            ),
+            Check::Auth(path) => write!(
+                f,
+                "leads to {path}, but AuthPolicy {policy} protects that path, so the rewritten \
+                 requests get 403 unless their rule has that policy, too"
+            ),
+            Check::Forward => write!(
+                f,
+                "changes the path, so the service of AuthPolicy {policy} must also allow the new \
+                 one, unless the policy has forward.clientPathOnly: true"
+            ),
+        }
     }
 }

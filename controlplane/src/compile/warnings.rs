@@ -32,7 +32,8 @@ pub(crate) fn conflicts(model: &Model, config: &CompiledConfig) -> Vec<Conflict>
         })
     });
     let mesh = ineffective(model).into_iter().map(Conflict::Ineffective);
-    let rewrites = if model.access.is_empty() { Vec::new() } else { bypasses(config) };
+    let has_policies = !(model.access.is_empty() && model.auth.is_empty());
+    let rewrites = if has_policies { bypasses(config) } else { Vec::new() };
     let overlaps = overlaps(config).into_iter().map(Conflict::Overlap);
     overlaps
         .chain(unprotected)

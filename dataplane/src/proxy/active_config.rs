@@ -29,6 +29,7 @@ use super::backend::members::Members;
 use super::backend::share::IdleCount;
 use super::backend::target::{AddressText, Target};
 use super::observe::request_counts::RequestCounts;
+use super::policy::ledger::LimitTag;
 use super::policy::limit_plan::LimitPlan;
 use super::policy::rule_plan::RulePlan;
 use crate::driver::clock;
@@ -117,6 +118,8 @@ pub struct ActiveConfig {
     pub(super) patterns: Patterns,
     /// The rate of each configured rate limit.
     pub(super) rates: Vec<Rate>,
+    /// The identity of each rate limit, which is the same in other versions of the configuration.
+    pub(super) limit_tags: Vec<LimitTag>,
     /// The precomputed, constant part of each rate limit's `RateLimit` response headers.
     pub(super) constant_fields: Vec<Box<[u8]>>,
     /// The conditions (`when`) and request costs of each rate limit that has any.

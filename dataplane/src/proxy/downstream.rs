@@ -77,7 +77,9 @@ impl HttpProxy {
                 }
             }
             Downstream::Subrequest(parent) if !head.is_interim() => {
-                self.forward_auth_head(parent, head.status, bytes)
+                if let Some(auth) = self.exchanges.authentication(parent) {
+                    auth.receive_head(head.status, fields, bytes);
+                }
             }
             Downstream::HealthCheck(kind) if !head.is_interim() => {
                 self.check_head_received(id, kind, head.status)
@@ -108,7 +110,11 @@ impl HttpProxy {
                 }
             }
             Some(Downstream::HealthCheck(_)) => self.check_data_received(id, data.bytes),
-            Some(Downstream::Subrequest(parent)) => self.forward_auth_data(parent, data.bytes),
+            Some(Downstream::Subrequest(parent)) => {
+                if let Some(auth) = self.exchanges.authentication(parent) {
+                    auth.receive_data(data.bytes);
+                }
+            }
             Some(Downstream::CacheFill) => self.fill_data(id, data.bytes),
             Some(Downstream::Mirror) | None => {}
         }

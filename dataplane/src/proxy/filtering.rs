@@ -1,23 +1,28 @@
 //! Calls the hooks of a request's filters, and acts on their verdicts.
 
-use std::sync::Arc;
-
 use shards::time::Nanos;
 
 use super::body_stream::{BodyStream, Source};
+use super::buffers::Buffers;
+use super::cache::ShardCache;
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
 use super::files::Completion;
 use super::filter::{
-    FilterState, Filtering, Origin, Request, RequestContext, ResponseContext, Services, Verdict,
+    FilterPlan, FilterState, Filtering, Origin, Request, RequestContext, ResponseContext, Services,
+    Verdict,
 };
 use super::grpc::GrpcStatus;
 use super::phases::{Incoming, RequestAction, Resume, Routed};
+use super::policy::access::AccessCheck;
+use super::policy::limit_keys::balancing_key;
+use super::rule_phases::PhaseContext;
 use super::{ActiveConfig, HttpProxy};
 use crate::driver::Driver;
 use crate::http::write::Scheme;
 use crate::http::{Fields, Framing, KnownHeader, Method, ResponseHead};
 use crate::shard::Context;
+use crate::telemetry::ProxyStats;
 
 /// How often a shard frees the unused resources of its filters: static file cache entries, open
 /// files and compression encoders.
@@ -36,6 +41,15 @@ pub(super) struct FilterRuntime {
     pub(super) next_sweep: Option<Nanos>,
 }
 
+/// Where the request filters have stopped.
+pub(super) enum FilterStep {
+    /// A filter has rewritten the request to this path and query, which the policies must allow
+    /// before the next filter runs. The buffer goes back with [`Filtering::return_target`].
+    Rewritten(Vec<u8>),
+    /// The request has passed all filters if `None`.
+    Done(Option<RequestAction>),
+}
+
 impl FilterRuntime {
     pub(super) fn new(descriptors: u64) -> Self {
         Self { services: Services::new(descriptors), spare: Vec::new(), next_sweep: None }
@@ -46,76 +60,62 @@ impl FilterRuntime {
     pub(super) fn config_changed(&mut self) {
         self.spare.clear();
     }
-}
 
-impl HttpProxy {
     /// Creates a request's filter state for the filters of its route rule, unless it already
     /// exists.
-    pub(super) fn begin_filters(&mut self, routed: &Routed<'_>) {
-        let (served, id) = (self.served.get(), routed.incoming.id);
-        let plan = served.rule_plans[routed.rule.0 as usize].filters.as_ref();
-        let (Some(plan), Some(exchange)) =
-            (plan.filter(|plan| plan.has_filters), self.exchanges.get(id))
-        else {
-            return;
-        };
-        if exchange.routing.filters.is_some() {
+    pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) {
+        let (served, rule) = (cx.served, cx.routed.rule);
+        let Some(plan) = cx.plan().filter(|plan| plan.has_filters) else { return };
+        if cx.exchange.routing.filters.is_some() {
             return;
         }
-        // A reused reference saves a write to the count that all shards share.
-        let mut filtering = match self.filters.spare.pop() {
+        let mut filtering = match self.spare.pop() {
             Some(mut spare) => {
-                if !Arc::ptr_eq(&spare.plan, plan) {
-                    spare.plan = plan.clone();
-                }
-                (spare.backend, spare.passed) = (None, 0);
+                spare.reuse_for(plan);
                 spare
             }
             None => Box::new(Filtering::new(plan.clone(), None)),
         };
-        for (name, value) in exchange.identity().headers.iter() {
-            filtering.state.request.headers.add_trusted(name, value);
+        let Filtering { backend, state, .. } = &mut *filtering;
+        for (name, value) in cx.exchange.identity().headers.iter() {
+            state.request.headers.add_trusted(name, value);
         }
-        exchange
-            .auth_cookies()
-            .for_each(|it| filtering.state.response.add_default("Set-Cookie", it));
+        cx.exchange.auth_cookies().for_each(|it| state.response.add_default("Set-Cookie", it));
         if let Some(session) = &plan.session {
-            let request = routed.for_filters(served, &self.scratch.fields, exchange);
-            (filtering.state.session, filtering.backend) =
-                session.resume(&request, (served, routed.rule), self.now);
+            (state.session, *backend) =
+                session.resume(&cx.client_request(), (served, rule), cx.now);
         }
-        if plan.needs_backend() && filtering.backend.is_none() {
-            filtering.backend = served.config.rule(routed.rule).pick_position(self.random.next());
+        if plan.needs_backend() && backend.is_none() {
+            let permitted = cx.exchange.holdings.permitted_backend(served, rule).map(|it| it.0);
+            *backend =
+                permitted.or_else(|| served.config.rule(rule).pick_position(cx.random.next()));
         }
-        let Filtering { plan, backend, state, .. } = &mut *filtering;
-        self.with_context(routed, state, false, |cx| {
+        self.with_context(cx, (plan, state), false, |cx| {
             plan.chain(*backend).for_each(|filter| filter.prepare(cx));
         });
-        self.attach_filters(id, filtering);
+        cx.exchange.routing.filters = Some(filtering);
     }
 
-    /// Runs the request filters of the request's rule and backend. Returns `None` if the request
-    /// goes on to a backend.
-    pub(super) fn run_filters(
+    /// Runs the remaining request filters of the request's rule and backend, up to the next rewrite.
+    pub(super) fn run(
         &mut self,
-        routed: &Routed<'_>,
+        cx: &mut PhaseContext<'_>,
         is_delayed: bool,
-    ) -> Result<Option<RequestAction>, ProxyError> {
-        self.begin_filters(routed);
-        let id = routed.incoming.id;
-        let Some(mut filtering) = self.exchanges.get(id).and_then(|it| it.routing.filters.take())
-        else {
-            return Ok(None);
+    ) -> Result<FilterStep, ProxyError> {
+        self.begin(cx);
+        let Some(mut filtering) = cx.exchange.routing.filters.take() else {
+            return Ok(FilterStep::Done(None));
         };
-        let verdict = self.call_request_hooks(routed, &mut filtering, is_delayed);
+        let verdict = self.call_request_hooks(cx, &mut filtering, is_delayed);
         if let Some((backend, key)) = &mut filtering.state.mirror {
-            *key = self.hash_key(routed, *backend);
+            *key = balancing_key(cx.served, (cx.exchange, cx.routed), *backend, cx.scratch);
         }
-        let Some(exchange) = self.exchanges.get(id) else { return Ok(None) };
+        cx.apply_timeouts();
+        let exchange = &mut *cx.exchange;
         let filtering = exchange.routing.filters.insert(filtering);
-        exchange.deadlines.apply(self.served.get().rule_plans[routed.rule.0 as usize].timeouts);
-        Ok(Some(match verdict {
-            Verdict::Continue | Verdict::CheckPath | Verdict::CheckFile => return Ok(None),
+        Ok(FilterStep::Done(Some(match verdict {
+            Verdict::Continue | Verdict::CheckFile => return Ok(FilterStep::Done(None)),
+            Verdict::CheckPath => return Ok(FilterStep::Rewritten(filtering.lend_target())),
             Verdict::Fail(error) => return Err(error),
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
@@ -125,74 +125,104 @@ impl HttpProxy {
             Verdict::Delay(delay) => {
                 // The route's timeout runs during the delay, but no backend is late.
                 exchange.deadlines.idle_timeout = FOREVER;
-                RequestAction::Wait(Wait::Delay(self.now.mono.after(delay)))
+                RequestAction::Wait(Wait::Delay(cx.now.mono.after(delay)))
             }
             Verdict::Wait => RequestAction::Wait(Wait::Filter),
-        }))
+        })))
     }
 
-    /// Runs the request hooks of the remaining filters in order, until one responds, fails or makes
-    /// the request wait.
+    /// Runs the request hooks of the remaining filters in order, until one rewrites the path,
+    /// responds, fails or makes the request wait.
     fn call_request_hooks(
         &mut self,
-        routed: &Routed<'_>,
-        Filtering { plan, backend, passed, state, .. }: &mut Filtering,
+        cx: &mut PhaseContext<'_>,
+        filtering: &mut Filtering,
         is_delayed: bool,
     ) -> Verdict {
+        if filtering.has_unchecked_rewrite() {
+            return Verdict::CheckPath;
+        }
+        let Filtering { plan, backend, passed, state, .. } = filtering;
         for filter in plan.chain(*backend).skip(*passed) {
             let mut verdict =
-                self.with_context(routed, state, is_delayed, |cx| filter.on_request(cx));
-            if let Some(Verdict::CheckFile) = verdict {
-                verdict = match self.check_file_path(routed, &state.file_path) {
-                    Ok(()) => self.with_context(routed, state, false, |cx| filter.on_request(cx)),
-                    Err(error) => Some(Verdict::Fail(error)),
+                self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx));
+            if let Verdict::CheckFile = verdict {
+                let is_rewritten = !state.request.target.is_empty();
+                verdict = match AccessCheck::new(cx).check_file(&state.file_path, is_rewritten) {
+                    Ok(()) => {
+                        self.with_context(cx, (plan, state), false, |cx| filter.on_request(cx))
+                    }
+                    Err(error) => Verdict::Fail(error),
                 };
             }
-            match verdict {
-                Some(Verdict::Continue) | None => {}
-                Some(Verdict::CheckPath) => {
-                    if let Err(error) =
-                        self.check_other_path(routed, state.request.rewritten_path())
-                    {
-                        return Verdict::Fail(error);
-                    }
-                }
-                Some(verdict) => return verdict,
+            *passed += usize::from(matches!(verdict, Verdict::Continue | Verdict::CheckPath));
+            if !matches!(verdict, Verdict::Continue) {
+                return verdict;
             }
-            *passed += 1;
         }
         Verdict::Continue
     }
 
     fn with_context<T>(
         &mut self,
-        routed: &Routed<'_>,
-        state: &mut FilterState,
+        cx: &mut PhaseContext<'_>,
+        (plan, state): (&FilterPlan, &mut FilterState),
         is_delayed: bool,
         hook: impl FnOnce(&mut RequestContext<'_>) -> T,
-    ) -> Option<T> {
-        let exchange = self.exchanges.get(routed.incoming.id)?;
-        let mut extra_headers = std::mem::take(&mut exchange.response.extra_headers);
+    ) -> T {
+        let mut extra_headers = std::mem::take(&mut cx.exchange.response.extra_headers);
         let result = hook(&mut RequestContext {
-            request: routed.for_filters(self.served.get(), &self.scratch.fields, exchange),
+            request: cx.routed.for_filters(cx.served, &cx.scratch.fields, cx.exchange),
+            auth: &plan.auth,
             state,
             extra_headers: &mut extra_headers,
-            services: &mut self.filters.services,
-            random: &mut self.random,
-            exchange: routed.incoming.id,
-            now: self.now,
+            services: &mut self.services,
+            random: cx.random,
+            exchange: cx.routed.incoming.id,
+            now: cx.now,
             is_delayed,
         });
-        exchange.response.extra_headers = extra_headers;
-        Some(result)
+        cx.exchange.response.extra_headers = extra_headers;
+        result
     }
 
-    fn attach_filters(&mut self, id: ExchangeId, filtering: Box<Filtering>) {
-        if let Some(exchange) = self.exchanges.get(id) {
-            exchange.routing.filters = Some(filtering);
+    /// Releases the filters of an exchange that ends, or that begins again.
+    #[inline]
+    pub(super) fn end(
+        &mut self,
+        exchange: &mut Exchange,
+        cache: &mut ShardCache,
+        buffers: &mut Buffers,
+        now: Nanos,
+    ) {
+        let Some(mut filtering) = exchange.routing.filters.take() else { return };
+        if let Some(stream) = filtering.stream.take() {
+            stream.release(&mut self.services, buffers);
+        }
+        cache.end_request(&mut filtering.state.cache, now);
+        if self.spare.len() < MAX_SPARE {
+            filtering.state.reset();
+            self.spare.push(filtering);
         }
     }
 
+    /// Submits the queued file jobs, and periodically releases unused filter resources.
+    pub(super) fn maintain(&mut self, driver: &impl Driver, stats: &ProxyStats, now: Nanos) {
+        let Self { services, next_sweep, .. } = self;
+        if next_sweep.take_if(|at| *at <= now).is_some() {
+            services.files.sweep(now);
+            services.encoders.trim();
+        }
+        if services.files.holds_resources() || services.encoders.has_idle() {
+            next_sweep.get_or_insert(now.after(SWEEP_INTERVAL));
+        }
+        stats.compressed.set(services.encoders.taken);
+        stats.not_compressed.set(services.encoders.denied);
+        services.files.submit(driver);
+    }
+}
+
+impl HttpProxy {
     /// Runs the response filters on a backend's final head. Returns the head to forward, or `None`
     /// if a filter has replaced the response.
     pub(super) fn filter_backend_response(
@@ -270,21 +300,6 @@ impl HttpProxy {
         true
     }
 
-    /// Releases the filters of an exchange that ends, or that is routed again.
-    #[inline]
-    pub(super) fn end_filters(&mut self, id: ExchangeId) {
-        let filtering = self.exchanges.get(id).and_then(|it| it.routing.filters.take());
-        let Some(mut filtering) = filtering else { return };
-        if let Some(stream) = filtering.stream.take() {
-            stream.release(&mut self.filters.services, &mut self.io.buffers);
-        }
-        self.cache.end_request(&mut filtering.state.cache, self.now.mono);
-        if self.filters.spare.len() < MAX_SPARE {
-            filtering.state.reset();
-            self.filters.spare.push(filtering);
-        }
-    }
-
     /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
     /// without an I/O event.
     #[inline]
@@ -306,22 +321,6 @@ impl HttpProxy {
                 (Some(_), Completion::Read(Err(error))) => self.abort_exchange(cx, id, error),
             }
         }
-    }
-
-    /// Submits the queued file jobs, and periodically releases unused filter resources.
-    pub(super) fn maintain_filter_services(&mut self, driver: &impl Driver) {
-        let FilterRuntime { services, next_sweep, .. } = &mut self.filters;
-        let now = self.now.mono;
-        if next_sweep.take_if(|at| *at <= now).is_some() {
-            services.files.sweep(now);
-            services.encoders.trim();
-        }
-        if services.files.holds_resources() || services.encoders.has_idle() {
-            next_sweep.get_or_insert(now.after(SWEEP_INTERVAL));
-        }
-        self.stats.compressed.set(services.encoders.taken);
-        self.stats.not_compressed.set(services.encoders.denied);
-        services.files.submit(driver);
     }
 }
 

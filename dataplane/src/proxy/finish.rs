@@ -31,7 +31,8 @@ impl HttpProxy {
             Err(_) if exchange.request.head.is_grpc => 200,
             Err(error) => error.status(),
         };
-        (exchange.routing.ticket, exchange.routing.wait) = (None, None);
+        exchange.holdings.release_backend();
+        exchange.routing.wait = None;
         if !self.filter_local_response(id, outcome.is_err()) {
             self.write_local_response(id, outcome);
         }
@@ -173,8 +174,10 @@ impl HttpProxy {
             self.drop_mirror(copy);
         }
         self.finish_record(id);
-        self.end_authentication(id);
-        self.end_filters(id);
+        if let Some(exchange) = self.exchanges.get(id) {
+            self.auth.end(exchange, &mut self.subrequests);
+            self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
+        }
         self.exchanges.close(id, &mut self.io.buffers);
     }
 }

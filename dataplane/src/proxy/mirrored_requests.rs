@@ -70,7 +70,8 @@ impl HttpProxy {
         let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
         let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
         copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
-        (copy.attempt.target, copy.routing.ticket) = (Some(target), ticket);
+        copy.attempt.target = Some(target);
+        copy.holdings.set_permit(ticket);
         let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
         copy.attempt.replay.start(&mut self.io.buffers, write);
         self.mirrors.open.push((copy_id, backend));

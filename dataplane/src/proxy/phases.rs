@@ -1,25 +1,26 @@
 //! The request phases, from the parsed head to endpoint selection, in execution order.
 //!
 //! ```text
-//! admit -> match -> authenticate -> access -> limits -> filters -> cache -> balance -> endpoint
-//!   ^                    |                      |          |         |         \--a full Service waits
-//!   |                    |                      |          \---------+--responds, or waits
-//!   \-------- waits <--a thread or service, or another shard, decides
+//! admit -> match -> the phases of the rule (`rule_phases`) -> balance -> endpoint
+//!   ^                    |                                       |
+//!   \------- waits <-----+--responds                             \--a full Service waits
 //! ```
 
 use routing::config::{BackendId, CompiledConfig, PortId, RuleId};
 use routing::route::{self, Headers, NoRoute, RouteMatch};
 use shards::command::Shard;
+use shards::time::Nanos;
 
-use super::HttpProxy;
 use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
 use super::peer::Peer;
 use super::policy::circuit_breaker::Rejection;
-use super::policy::limit_keys::{self, KeySource};
-use super::policy::limits::{Buckets, LimitReply};
+use super::policy::limit_keys::balancing_key;
+use super::policy::limits::LimitReply;
 use super::policy::rule_plan::PreselectedBackend;
+use super::rule_phases::RequestTarget;
+use super::{ActiveConfig, HttpProxy};
 use crate::http::{self, Fields, Framing, KnownHeader, Method, RequestHead};
 
 /// Maximum number of Corelane proxies that a request may have passed, for loop detection (RFC 9110
@@ -64,6 +65,9 @@ pub(super) enum RequestAction {
     Respond(u16),
     /// The response cache has a response for the request.
     Cached,
+    /// The request waits for a subrequest to this backend, with this timeout. The head is in the
+    /// buffer of [`super::subrequest::Subrequests::begin_head`].
+    Subrequest(BackendId, Nanos),
     Wait(Wait),
 }
 
@@ -95,6 +99,42 @@ impl Headers for Forwarded<'_> {
     }
 }
 
+impl<'a> Routed<'a> {
+    /// The normalized path and the query that the client sent.
+    #[inline]
+    pub(super) fn target(&self) -> RequestTarget<'a> {
+        let Incoming { bytes, head, .. } = self.incoming;
+        RequestTarget { path: self.path, query: head.target.query.map(|query| query.of(bytes)) }
+    }
+
+    /// The spelling of the path that the backend gets, unless a filter rewrites it.
+    pub(super) fn forwarded_path(&self) -> &'a [u8] {
+        let Incoming { bytes, head, .. } = self.incoming;
+        if self.is_path_normalized { self.path } else { head.target.path(bytes) }
+    }
+
+    /// Rejects a request whose `Content-Length` exceeds the limit of its rule.
+    #[inline]
+    pub(super) fn check_body_length(&self, served: &ActiveConfig) -> Result<(), ProxyError> {
+        let Framing::Length(len) = self.incoming.head.body else { return Ok(()) };
+        let own = served.options(self.rule).and_then(|options| options.max_body_bytes);
+        let is_allowed = len <= own.unwrap_or(served.settings.max_body_bytes);
+        is_allowed.then_some(()).ok_or(ProxyError::BodyTooLarge)
+    }
+}
+
+impl ActiveConfig {
+    #[inline]
+    pub(super) fn find_rule(
+        &self,
+        port: PortId,
+        query: &route::Request<'_>,
+        headers: &Forwarded<'_>,
+    ) -> Result<RouteMatch, NoRoute> {
+        route::find_match(&self.config, &self.patterns, port, query, headers)
+    }
+}
+
 impl ProxyError {
     /// The error for a request that matches no route of `config`.
     pub(super) fn of_no_route(reason: NoRoute, config: &CompiledConfig) -> Self {
@@ -120,8 +160,9 @@ impl HttpProxy {
     ) -> Result<RequestAction, ProxyError> {
         self.admit(incoming)?;
         let routed = self.match_rule(incoming, path)?;
-        // An error also gets the headers and the error pages of its rule.
-        self.apply_rule(shard, &routed, resume).inspect_err(|_| self.begin_filters(&routed))
+        self.apply_rule(shard, &routed, resume).inspect_err(|_| {
+            self.rule_phases(shard, &routed).iter_mut().for_each(|it| it.prepare_error());
+        })
     }
 
     /// The first step of routing: rejects requests that cannot be routed, and drops headers that
@@ -176,8 +217,8 @@ impl HttpProxy {
         }) {
             return Err(ProxyError::Misdirected);
         }
-        let found = self
-            .find_rule(port, &query, bytes)
+        let found = served
+            .find_rule(port, &query, &Forwarded { bytes, fields: &self.scratch.fields })
             .map_err(|it| ProxyError::of_no_route(it, &served.config))?;
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
@@ -189,23 +230,6 @@ impl HttpProxy {
             normalized.map_err(ProxyError::Malformed)?;
         }
         Ok(Routed { incoming, port, query, path, is_path_normalized, rule: found.rule })
-    }
-
-    #[inline]
-    pub(super) fn find_rule(
-        &self,
-        port: PortId,
-        query: &route::Request<'_>,
-        bytes: &[u8],
-    ) -> Result<RouteMatch, NoRoute> {
-        let (served, fields) = (self.served.get(), &self.scratch.fields);
-        route::find_match(
-            &served.config,
-            &served.patterns,
-            port,
-            query,
-            &Forwarded { bytes, fields },
-        )
     }
 
     /// Chooses the error for a request on a listener without routes. If the listener has been
@@ -229,7 +253,7 @@ impl HttpProxy {
         }
     }
 
-    /// Runs the phases of the matched rule: access, limits, filters and balancing.
+    /// Runs the phases of the matched rule, unless it has none, and selects the endpoint.
     #[inline]
     fn apply_rule(
         &mut self,
@@ -237,50 +261,34 @@ impl HttpProxy {
         routed: &Routed<'_>,
         resume: Resume,
     ) -> Result<RequestAction, ProxyError> {
-        let (head, rule) = (routed.incoming.head, routed.rule);
-        if self.served.get().has_access_policies {
-            if let Some(next) = self.authenticate(routed)? {
-                return Ok(next);
-            }
-            self.check_access(routed)?;
+        let (served, rule) = (self.served.get(), routed.rule);
+        let shortcut = served.rule_plans[rule.0 as usize].shortcut;
+        // The policies and caches of other rules concern this one, too.
+        let has_phases = shortcut.is_none()
+            || served.has_access_policies
+            || served.has_caches && routed.incoming.head.method != Method::Get;
+        let selected = match resume {
+            Resume::Target(target) => Some(target)
+                .filter(|it| (it.rule, it.generation) == (rule, served.config.generation())),
+            _ => None,
+        };
+        if !has_phases {
+            routed.check_body_length(served)?;
+        } else if let Some(mut phases) = self.rule_phases(shard, routed)
+            && let Some(next) = phases.run(resume, selected.is_some())?
+        {
+            return Ok(next);
         }
-        if head.method != Method::Get && self.served.get().has_caches {
-            self.prepare_invalidation(routed);
-        }
-        let served = self.served.get();
-        if let Framing::Length(len) = head.body {
-            let own = served.options(rule).and_then(|options| options.max_body_bytes);
-            if len > own.unwrap_or(self.settings.max_body_bytes) {
-                return Err(ProxyError::BodyTooLarge);
-            }
-        }
-        let target = match (served.rule_plans[rule.0 as usize].shortcut, resume) {
+        let target = match (shortcut, selected) {
             (Some(PreselectedBackend::Endpoint(target)), _) => target,
-            (_, Resume::Target(target))
-                if (target.rule, target.generation) == (rule, served.config.generation()) =>
-            {
-                self.session_target(routed.incoming.id).unwrap_or(target)
-            }
+            (_, Some(target)) => self.session_target(routed.incoming.id).unwrap_or(target),
             (Some(PreselectedBackend::Backend(backend)), _) => {
                 self.choose_endpoint(rule, backend, 0)?
             }
-            (None, _) => {
-                let reply =
-                    if let Resume::LimitChecked(reply) = resume { Some(reply) } else { None };
-                if !self.check_limits(Buckets::of(shard), routed, reply)? {
-                    return Ok(RequestAction::Wait(Wait::LimitCheck));
-                }
-                if let Some(next) = self.run_filters(routed, matches!(resume, Resume::Delayed))? {
-                    return Ok(next);
-                }
-                if let Some(next) = self.consult_cache(routed)? {
-                    return Ok(next);
-                }
-                let Some(target) = self.balance(routed)? else {
-                    return Ok(RequestAction::Wait(Wait::ServiceQueue));
-                };
-                target
-            }
+            (None, _) => match self.balance(routed)? {
+                Some(target) => target,
+                None => return Ok(RequestAction::Wait(Wait::ServiceQueue)),
+            },
         };
         Ok(RequestAction::Forward(Destination {
             target,
@@ -302,30 +310,19 @@ impl HttpProxy {
         if let Some(target) = served.rule_plans[rule.0 as usize].only {
             return Ok(self.enter(id, (rule, target.backend), 0)?.then_some(target));
         }
-        let filters = self.exchanges.peek(id).and_then(|it| it.routing.filters.as_ref());
+        let exchange = self.exchanges.peek(id).ok_or(ProxyError::ClientGone)?;
+        let filters = exchange.routing.filters.as_ref();
         let chosen = filters.map_or(Ok(None), |filters| filters.chosen_backend())?;
-        let config = &served.config;
         let backend = chosen
-            .or_else(|| route::pick(config, rule, self.random.next()).ok())
+            .or_else(|| Some(exchange.holdings.permitted_backend(served, rule)?.1))
+            .or_else(|| route::pick(&served.config, rule, self.random.next()).ok())
             .ok_or(ProxyError::NoBackend)?;
-        let key = self.hash_key(routed, backend);
+        let key = balancing_key(served, (exchange, routed), backend, &mut self.scratch);
         self.enter(id, (rule, backend), key)?
             .then(|| {
                 self.session_target(id).map_or_else(|| self.choose_endpoint(rule, backend, key), Ok)
             })
             .transpose()
-    }
-
-    /// The request's key for a backend with consistent hashing. 0 for any other backend.
-    #[inline]
-    pub(super) fn hash_key(&mut self, routed: &Routed<'_>, backend: BackendId) -> u64 {
-        let (config, exchange) =
-            (&self.served.get().config, self.exchanges.peek(routed.incoming.id));
-        let Some((part, exchange)) = config.backend(backend).hash_key().zip(exchange) else {
-            return 0;
-        };
-        let source = KeySource::new(exchange, routed, config.rule(routed.rule).route_bytes());
-        limit_keys::key_hash(&mut self.scratch.text, part, &source, &self.scratch.fields)
     }
 
     #[inline]
@@ -352,14 +349,13 @@ impl HttpProxy {
             return Ok(true);
         };
         let is_refresh = exchange.is_background_refresh();
-        let ticket = &mut exchange.routing.ticket;
-        if ticket.as_ref().is_some_and(|ticket| ticket.is_of(breaker)) {
+        if exchange.holdings.has_permit_of(breaker) {
             return Ok(true); // it has waited, and the configuration has changed meanwhile
         }
         breaker.retry_budget.deposit(served.config.backend(to.1).retry_budget_percent(), now);
-        *ticket = None; // for another backend of an earlier configuration
+        exchange.holdings.set_permit(None); // for another backend of an earlier configuration
         match served.enter(to.1, now) {
-            Ok(granted) => *ticket = granted,
+            Ok(granted) => exchange.holdings.set_permit(granted),
             Err(Rejection::Open) => return Err(ProxyError::CircuitOpen),
             // The client of a background refresh gets the stale response instead of a wait.
             Err(Rejection::Full) if is_refresh => {

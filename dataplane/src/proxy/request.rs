@@ -13,6 +13,7 @@ use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
 use super::phases::{Destination, Incoming, RequestAction, Resume};
+use super::policy::limit_headers;
 use super::rls::RLS_LISTENER;
 use super::state::Scratch;
 use super::{HttpProxy, grpc};
@@ -111,6 +112,10 @@ impl HttpProxy {
             Ok(RequestAction::Forward(destination)) => destination,
             Ok(RequestAction::Respond(status)) => return self.respond_locally(id, Ok(status)),
             Ok(RequestAction::Cached) => return self.serve_cached(id),
+            Ok(RequestAction::Subrequest(backend, timeout)) => {
+                self.open_subrequest(id, backend, timeout);
+                return self.hold_head(id, &bytes[..head.len], Wait::Filter);
+            }
             Ok(RequestAction::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
             Err(error) => return self.respond_with_error(id, error),
         };
@@ -165,16 +170,10 @@ impl HttpProxy {
         let version = exchange.request.head.version;
         let generation = self.served.get().config.generation();
         if exchange.routing.matched.is_some_and(|(own, _)| own != generation) {
-            // The request begins again with the rule of the new configuration.
-            exchange.response.extra_headers.clear();
-            exchange.routing.late_charges = None;
-            // Asking a service again would never end while configurations change faster than it responds.
-            let has_verdict =
-                exchange.routing.auth.as_ref().is_some_and(|it| it.has_forward_response());
-            if !(has_verdict && self.served.get().has_access_policies) {
-                self.end_authentication(id);
-            }
-            self.end_filters(id);
+            // The request begins again with the rule of the new configuration, and keeps its holdings.
+            limit_headers::retain_fields(&mut exchange.response.extra_headers);
+            self.auth.restart(exchange, self.served.get(), &mut self.subrequests);
+            self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
         }
         match http::request(&held, &mut HeadScan::default(), &self.limits, &mut self.scratch.fields)
         {

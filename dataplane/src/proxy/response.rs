@@ -153,7 +153,7 @@ impl HttpProxy {
             let status = fields.named(bytes, b"grpc-status").next();
             response.grpc_status = status.map(|value| GrpcStatus::parse(value.of(bytes)));
         }
-        if let Some(charges) = &mut exchange.routing.late_charges {
+        if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
             charges.read_head(fields, bytes);
         }
         if let Some(invalidation) = exchange.routing.invalidation.take() {
@@ -210,7 +210,7 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.deadlines.last_progress = self.now.mono;
-        if let Some(charges) = &mut exchange.routing.late_charges {
+        if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
             charges.read_body(data.bytes);
         }
         if exchange.stream().is_some() {
@@ -224,9 +224,7 @@ impl HttpProxy {
     #[inline]
     pub(super) fn forward_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        if let Some(charges) = exchange.routing.late_charges.take() {
-            charges.finish(trailers);
-        }
+        exchange.holdings.limits.finish_late_charges(trailers);
         if exchange.stream().is_some() {
             return self.queue_backend_end(id, trailers);
         }

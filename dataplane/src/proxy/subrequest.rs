@@ -19,6 +19,8 @@ use crate::driver::Driver;
 use crate::http::Method;
 use crate::shard::Context;
 
+const LOG_TARGET: &str = "dataplane::proxy::auth::forward";
+
 /// An ID that no rule has. Subrequests use it, so that no setting of the parent's rule applies to them.
 const NO_RULE: RuleId = RuleId(u32::MAX);
 
@@ -67,7 +69,7 @@ impl HttpProxy {
         parent: ExchangeId,
         backend: BackendId,
         timeout: Nanos,
-    ) -> ExchangeId {
+    ) {
         let Subrequests { head, unsent, peer, .. } = &mut self.subrequests;
         let peer = peer.get_or_insert_with(Peer::none).clone();
         let (id, exchange) = self.exchanges.open(Downstream::Subrequest(parent), peer);
@@ -77,7 +79,9 @@ impl HttpProxy {
         exchange.deadlines = Deadlines::new(self.now.mono, timeout, FOREVER);
         exchange.attempt.replay.start(&mut self.io.buffers, |out| out.extend_from_slice(head));
         unsent.push((id, backend, self.served.get().config.generation()));
-        id
+        if let Some(auth) = self.exchanges.authentication(parent) {
+            auth.subrequest_opened(id);
+        }
     }
 
     /// Sends new subrequests, and cancels abandoned ones.
@@ -112,7 +116,12 @@ impl HttpProxy {
     pub(super) fn close_subrequest(&mut self, id: ExchangeId, parent: ExchangeId) {
         let error = self.exchanges.peek(id).and_then(|it| it.response.error);
         self.exchanges.close(id, &mut self.io.buffers);
-        self.forward_auth_ended(parent, error);
+        let auth = self.exchanges.authentication(parent);
+        if let Some(cause) = auth.and_then(|auth| auth.subrequest_ended(error)).map(|it| it.label())
+            && self.observers.may_warn(self.now.mono)
+        {
+            tracing::warn!(target: LOG_TARGET, cause, "a forward authentication service has failed; requests get 403");
+        }
         self.subrequests.resumable.push(parent);
     }
 

@@ -3,17 +3,19 @@
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use controlplane::api::{CallError, Process};
 use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
-use crate::node::upgrade::requests::{REQUEST, Response, socket_address};
+use crate::node::upgrade::requests::{REQUEST, Response, WARNINGS_REQUEST, socket_address};
 use crate::stdout::print_text;
 
 /// Exit status for a node that needs a restart instead. The Debian package depends on it.
 const UNSUPPORTED: u8 = 3;
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Flags of `corelane upgrade`.
 #[derive(Debug, Args)]
@@ -57,12 +59,26 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).map_err(|_| RequestError::NoResponse)?;
     match serde_json::from_str(&line).map_err(|_| RequestError::NoResponse)? {
-        Response::Upgraded { pid } => print_text(&format!(
-            "upgraded: process {pid} serves; process {old} ends with its last request\n"
-        ))
-        .map_err(RequestError::Failed),
+        Response::Upgraded { pid } => {
+            // The old process may be of a release that knows no warnings, so the new one is asked.
+            for warning in warnings_of(pid).unwrap_or_default() {
+                eprintln!("warning: {warning}");
+            }
+            print_text(&format!(
+                "upgraded: process {pid} serves; process {old} ends with its last request\n"
+            ))
+            .map_err(RequestError::Failed)
+        }
         Response::Failed { reason } => Err(RequestError::Failed(reason)),
     }
+}
+
+/// A node's warnings about its routes. An earlier release closes the connection instead.
+fn warnings_of(pid: u32) -> io::Result<Vec<String>> {
+    let mut stream = connect(pid)?;
+    stream.set_read_timeout(Some(WARNINGS_TIMEOUT))?;
+    stream.write_all(WARNINGS_REQUEST)?;
+    Ok(serde_json::from_reader(BufReader::new(stream))?)
 }
 
 fn pid_of(server: &Server) -> Result<u32, RequestError> {

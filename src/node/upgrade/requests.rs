@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use dataplane::proxy::ActiveConfig;
+use dataplane::publish::Publisher;
 use rustix::net::sockopt::socket_peercred;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,9 @@ use super::UpgradeError;
 
 /// The bytes that `corelane upgrade` sends to the node's upgrade socket to request an upgrade.
 pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
+/// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
+/// differently from earlier releases. The response is a JSON list of messages.
+pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -53,7 +58,7 @@ pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
 
 impl Requests {
     /// Opens the upgrade request socket. If that fails, SIGUSR2 still works.
-    pub(crate) fn listen() -> Self {
+    pub(crate) fn listen(served: Publisher<ActiveConfig>) -> Self {
         let (sender, events) = mpsc::channel();
         let requester = Requester { events: sender, is_busy: Arc::default() };
         let own = requester.clone();
@@ -61,7 +66,7 @@ impl Requests {
             .and_then(|address| UnixListener::bind_addr(&address))
             .and_then(|listener| {
                 let thread = std::thread::Builder::new().name("upgrade".into());
-                thread.spawn(move || own.accept(&listener))
+                thread.spawn(move || own.accept(&listener, &served))
             });
         if let Err(error) = started {
             tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
@@ -81,7 +86,7 @@ impl Requester {
         let _ = self.events.send(Event::Upgrade(client));
     }
 
-    fn accept(&self, listener: &UnixListener) {
+    fn accept(&self, listener: &UnixListener, served: &Publisher<ActiveConfig>) {
         for client in listener.incoming() {
             let Ok(mut client) = client else {
                 std::thread::sleep(ACCEPT_BACKOFF);
@@ -98,6 +103,10 @@ impl Requester {
                 .and_then(|()| client.read_exact(&mut request));
             if read.is_ok() && request == *REQUEST {
                 self.request(Some(client));
+            } else if read.is_ok() && request == *WARNINGS_REQUEST {
+                let warnings = controlplane::rewrite_warnings(served.subscribe().get().config());
+                let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
+                let _ = serde_json::to_writer(client, &warnings); // the client may have left
             }
         }
     }

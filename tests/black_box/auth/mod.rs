@@ -4,8 +4,10 @@
 mod explain;
 mod forward;
 mod plans;
+mod preflights;
 mod quotas;
 mod response_cache;
+mod rewrites;
 mod secrets;
 mod tokens;
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use support::http_node::{Folder, reload};
-use support::{Options, eventually};
+use support::{Options, eventually, http};
 
 use super::secrets::{USERS, basic, htpasswd};
 use super::{Issuer, LIMIT, Mock, policy, response, routes, secret, send, start};
@@ -54,4 +54,79 @@ fn the_fetch_that_fills_the_cache_is_charged() {
         start(&dir, Options::default(), &(routes(&rule) + &policy("RateLimitPolicy", limit)));
     eventually("the budget is used up", LIMIT, || send(node.http[0], "GET /", &[]).status == 429);
     assert_eq!(backend.heads().len(), 1);
+}
+
+/// A backend that responds with the head of each request, and with the headers in its `X-Reply`.
+fn echo_with_reply() -> Mock {
+    Mock::start(|head| {
+        let reply = http::header(head, "x-reply").unwrap_or("A: b").replace('|', "\r\n");
+        response(200, &format!("{reply}\r\n"), head)
+    })
+}
+
+#[test]
+fn filters_that_move_the_caller_do_not_share_responses() {
+    let set = |name: &str, value: &str| {
+        format!(
+            "{{type: HeaderTemplate, headerTemplate: {{request: [{{name: {name}, value: '${{{value}}}'}}]}}}}"
+        )
+    };
+    let edit = |change: &str| {
+        format!("{{type: RequestHeaderModifier, requestHeaderModifier: {{{change}}}}}")
+    };
+    let rename = |from: &str| {
+        set("X-New", &format!("header:{from}")) + ", " + &edit(&format!("remove: [{from}]"))
+    };
+    let user = set("X-User", "client.consumer") + ", " + &edit("remove: [X-Key]");
+    let query = |query: &str| {
+        format!(
+            "{{type: RegexRewrite, regexRewrite: {{pattern: '^.*$', replacement: '$0?{query}'}}}}"
+        )
+    };
+    let english = edit("set: [{name: Accept-Language, value: en}]");
+    // Filters, the request with `WHO` for its user, the response's `Vary`, and whether it is shared.
+    // A response with `Vary` is `public`.
+    let cases = [
+        (rename("X-Api-Key"), "/ X-Api-Key: WHO", None, false),
+        (rename("Authorization"), "/ Authorization: WHO", None, false),
+        (rename("Cookie"), "/ Cookie: WHO", None, false),
+        (rename("X-Original-URL"), "/ X-Original-URL: WHO", None, false),
+        (rename("X-Org"), "/ X-Org: WHO", Some("X-Org"), false),
+        (rename("X-Org"), "/ X-Org: WHO", Some("X-New"), false),
+        (set("X-New", "query:key"), "/?key=WHO A: b", None, false),
+        (user.clone(), "/ X-Key: WHO", Some("X-Key"), false),
+        (user.clone(), "/ X-Key: WHO\r\nConnection: X-Key", Some("X-Key"), false),
+        (user.clone(), "/ X-Key: WHO", Some("Authorization"), false),
+        (query("t=${client.consumer}"), "/ X-Key: WHO", Some("A"), false),
+        (query("t=${client.consumer}?"), "/?t=WHO X-Key: WHO", Some("A"), false),
+        (user, "/ X-Key: WHO", Some("A"), true),
+        (query("t=1&${query}"), "/?utm=WHO A: b", None, true),
+        (edit("remove: [X-Org]"), "/ X-Org: WHO", Some("X-Org"), true),
+        (english, "/ X-Key: WHO\r\nAccept-Language: WHO", Some("Accept-Language"), true),
+    ];
+    let (dir, backend) = (Folder::new(), echo_with_reply());
+    let rules = cases.iter().enumerate().map(|(n, (filters, ..))| {
+        format!(
+            "{{matches: [{{path: {{value: /{n}}}}}], backendRefs: [{{url: '{}'}}], \
+             filters: [{filters}, {{type: Cache, cache: {{defaultTTL: 1h, ignoreQuery: true}}}}]}}",
+            backend.url()
+        )
+    });
+    let documents = routes(&rules.collect::<Vec<_>>().join(", "))
+        + &policy("AuthPolicy", "optional: true, apiKey: {secretRef: {name: keys}, header: X-Key}")
+        + &secret("keys", &json!({"ann": "ann", "bob": "bob"}));
+    let node = start(&dir, Options::default(), &documents);
+    for (n, (filters, request, vary, is_shared)) in cases.iter().enumerate() {
+        let reply = vary
+            .map_or("A: b".into(), |it| format!("Cache-Control: public, max-age=999|Vary: {it}"));
+        let [ann, bob] = ["ann", "bob"].map(|who| {
+            let request = request.replace("WHO", who);
+            let (target, headers) = request.split_once(' ').expect("a target");
+            let headers = [headers, &format!("X-Reply: {reply}")];
+            let response = send(node.http[0], &format!("GET /{n}{target}"), &headers);
+            assert_eq!(response.status, 200, "{filters}");
+            response.text()
+        });
+        assert_eq!(ann == bob, *is_shared, "{filters} for {request}, with Vary {vary:?}");
+    }
 }

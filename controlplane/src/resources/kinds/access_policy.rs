@@ -82,6 +82,12 @@ pub(super) static KIND: Kind = Kind {
                 "Refuses nothing, and counts the requests that it would refuse in \
                  corelane_http_dry_run_denials_total.",
             ),
+            with_default(
+                "clientPathOnly",
+                "false",
+                FieldType::Bool,
+                "Judges only the path that the client sent, and not the result of a rewrite.",
+            ),
         ]),
         "The specification.",
     )],

@@ -92,6 +92,12 @@ static FORWARD: FieldType = FieldType::Object(&[
          whose name ends with User, Username, User-Id or Email.",
     ),
     with_default("timeout", "5s", FieldType::Text(&DURATION), "Time for the whole response."),
+    with_default(
+        "clientPathOnly",
+        "false",
+        FieldType::Bool,
+        "Asks only about the path that the client sent, and not again about the result of a rewrite.",
+    ),
 ]);
 
 pub(super) static KIND: Kind = Kind {

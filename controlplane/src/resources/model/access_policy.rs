@@ -28,11 +28,13 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Acc
     let part = |name: &str| spec.and_then(|spec| spec.get(name));
     let rules = part("rules").map_or(&[][..], Node::items).iter().enumerate();
     let rules = rules.map(|(n, node)| rule(&id, (n, node), reader)).collect();
+    let is_set = |name| matches!(part(name).map(|node| &node.value), Some(Value::Bool(true)));
     let access = Access {
         policy: id.to_string(),
         rules,
         allows_others: part("defaultAction").and_then(Node::text) == Some("Allow"),
-        is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),
+        is_dry_run: is_set("dryRun"),
+        is_client_path_only: is_set("clientPathOnly"),
     };
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
     let gateways = gateways(part("targetRefs").map_or(&[][..], Node::items), reader);

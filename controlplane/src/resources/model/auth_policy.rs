@@ -69,7 +69,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Aut
     };
     let auth = Auth {
         policy: id.to_string(),
-        is_optional: matches!(spec.get("optional").map(|it| &it.value), Some(Value::Bool(true))),
+        is_optional: is_set(spec, "optional"),
         jwt: spec.get("jwt").and_then(|node| read_jwt(node, reader)),
         api_key: spec.get("apiKey").map(|node| {
             reject_reserved("spec.apiKey.header", node.get("header"), reader);
@@ -133,6 +133,10 @@ fn text<'a>(node: &'a Node, field: &str) -> Option<&'a str> {
     node.get(field)?.text()
 }
 
+fn is_set(node: &Node, field: &str) -> bool {
+    matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
+}
+
 fn items<'a>(node: &'a Node, field: &str) -> &'a [Node] {
     node.get(field).map_or(&[], Node::items)
 }
@@ -188,7 +192,8 @@ fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
     let parsed =
         parsed.map_err(|it| reader.error(url.at, format!("spec.forward.url: {it}"))).ok()?;
     let consumer_header = text(node, "consumerHeader").map(String::from).or(parsed.consumer_header);
-    Some(Forward { consumer_header, timeout_ns: timeout.0, ..parsed })
+    let is_client_path_only = is_set(node, "clientPathOnly");
+    Some(Forward { consumer_header, timeout_ns: timeout.0, is_client_path_only, ..parsed })
 }
 
 fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut ModelReader<'_>) {

@@ -29,6 +29,7 @@ use crate::proxy::backend::share::IdleCount;
 use crate::proxy::backend::target::AddressText;
 use crate::proxy::filter::{FilterPlan, PlanInputs};
 use crate::proxy::observe::request_counts::CountRegistry;
+use crate::proxy::policy::ledger::LimitTag;
 use crate::proxy::policy::limit_headers::{self, QuotaWindow};
 use crate::proxy::policy::limit_plan::LimitPlan;
 use crate::proxy::policy::rule_plan::RulePlan;
@@ -292,6 +293,7 @@ impl EndpointRegistry {
         let plans =
             limits.clone().map(|it| Some(it.plan()).filter(|plan| *plan != Plan::default()));
         let limit_plans = plans.map(|plan| plan.map(LimitPlan::from)).collect();
+        let limit_tags = limits.clone().map(LimitTag::of).collect();
         let constant_fields =
             limits.map(|it| limit_headers::constant_fields(it.name(), it.window())).collect();
         let ports = listeners.iter().map(|number| config.port(*number)).collect();
@@ -359,6 +361,7 @@ impl EndpointRegistry {
             has_caches,
             patterns,
             rates,
+            limit_tags,
             constant_fields,
             limit_plans,
             policies: Arc::new(policies.with_counts(&counts.limits)),

@@ -16,23 +16,24 @@ mod methods;
 mod phase;
 mod plan;
 mod queue;
+mod rewrites;
+mod subrequest_head;
 mod token_cache;
 mod url;
 mod workers;
-
-use std::sync::Arc;
 
 use credentials::TokenError;
 use routing::identity::{ANONYMOUS, Identity, Pairs};
 use shards::time::Nanos;
 
 pub(super) use methods::{Attempt, Method};
+pub(super) use phase::Authenticator;
 pub(super) use plan::{AuthPlan, RuleAuth};
 
 use super::error::ProxyError;
-use super::exchange::{Exchange, ExchangeId};
-use super::filter::FilterPlan;
-use forward::ForwardResponse;
+use super::exchange::{Exchange, ExchangeId, Exchanges};
+use forward::{ForwardCall, ForwardResponse};
+use rewrites::RewriteCheck;
 use token_cache::TokenCache;
 use workers::{Job, Workers};
 
@@ -60,11 +61,9 @@ pub(super) struct Authentication {
     is_preflight: bool,
     /// The request's token or password verification job, until it is submitted to a worker thread.
     job: Option<Job>,
-    /// The request to a forward authentication service, while it is open.
-    subrequest: Option<ExchangeId>,
-    /// The filters and policies of the route rule that sent the forward authentication subrequest.
-    /// Kept until the request resumes, to detect a configuration change.
-    asking_plan: Option<Arc<FilterPlan>>,
+    /// The latest call to a forward authentication service.
+    call: Option<ForwardCall>,
+    rewrite: RewriteCheck,
     response: ForwardResponse,
     /// The `Set-Cookie` headers for the client from forward authentication services that have
     /// accepted the request.
@@ -143,8 +142,10 @@ impl AuthRuntime {
     /// reused.
     fn recycle(&mut self, mut auth: Box<Authentication>) {
         if self.spare.len() < MAX_SPARE {
-            let Authentication { mut identity, mut log_fields, mut identity_headers, .. } =
-                std::mem::take(&mut *auth);
+            let Authentication {
+                mut identity, mut log_fields, mut identity_headers, rewrite, ..
+            } = std::mem::take(&mut *auth);
+            auth.rewrite = rewrite.recycled();
             identity.clear();
             log_fields.clear();
             identity_headers.clear();
@@ -152,6 +153,13 @@ impl AuthRuntime {
                 (identity, log_fields, identity_headers);
             self.spare.push(auth);
         }
+    }
+}
+
+impl Exchanges {
+    /// The authentication state of an open exchange.
+    pub(super) fn authentication(&mut self, id: ExchangeId) -> Option<&mut Authentication> {
+        self.get(id)?.routing.auth.as_deref_mut()
     }
 }
 

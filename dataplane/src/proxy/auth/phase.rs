@@ -5,14 +5,18 @@ use shards::time::Nanos;
 
 use super::workers::{Job, VerificationResult};
 use super::{
-    Attempt, AuthPlan, Authentication, Method, MethodProgress, Outcome, Rejection, RuleAuth,
+    Attempt, AuthPlan, AuthRuntime, Authentication, Method, MethodProgress, Outcome, Rejection,
+    RuleAuth, forward,
 };
 use crate::driver::Driver;
 use crate::http::{self, Fields};
-use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, Wait};
-use crate::proxy::phases::{Incoming, RequestAction, Resume, Routed};
+use crate::proxy::exchange::{Exchange, Exchanges, Wait};
+use crate::proxy::filtering::FilterRuntime;
+use crate::proxy::phases::{Incoming, RequestAction, Resume};
+use crate::proxy::rule_phases::{PhaseContext, PhaseResult, RequestTarget};
+use crate::proxy::subrequest::Subrequests;
+use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
 
 /// How long a request waits for its token's signing key to be fetched.
@@ -20,7 +24,7 @@ const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
 const KEYS_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 
 /// Why a request does not proceed past authentication: it must wait, or it is rejected.
-enum AuthInterrupt {
+pub(super) enum AuthInterrupt {
     Wait(Wait),
     /// The forward authentication service of the current policy must be asked.
     NeedsSubrequest,
@@ -31,6 +35,7 @@ enum AuthInterrupt {
 impl RuleAuth {
     /// Whether the request is a CORS preflight that a filter answers itself, and that therefore
     /// needs no credentials.
+    #[inline]
     pub(in crate::proxy) fn exempts(
         &self,
         method: http::Method,
@@ -45,74 +50,100 @@ impl RuleAuth {
     }
 }
 
-impl HttpProxy {
+/// The authentication resources of a shard, as one request uses them.
+pub(in crate::proxy) struct Authenticator<'a> {
+    runtime: &'a mut AuthRuntime,
+    subrequests: &'a mut Subrequests,
+    /// Whether the result goes into the access log.
+    is_logged: bool,
+}
+
+impl<'a> Authenticator<'a> {
+    pub(in crate::proxy) fn new(
+        runtime: &'a mut AuthRuntime,
+        subrequests: &'a mut Subrequests,
+        is_logged: bool,
+    ) -> Self {
+        Self { runtime, subrequests, is_logged }
+    }
+
     /// Runs the request's AuthPolicies. Returns `None` once all of them have accepted the request.
     pub(in crate::proxy) fn authenticate(
         &mut self,
-        routed: &Routed<'_>,
-    ) -> Result<Option<RequestAction>, ProxyError> {
-        let Incoming { id, bytes, head, .. } = routed.incoming;
-        self.discard_outdated_verdict(routed);
-        let served = self.served.get();
-        let (Some(rule), Some(exchange)) = (served.auth(routed.rule), self.exchanges.get(id))
-        else {
-            return Ok(None);
-        };
-        rule.omit_forged_headers(&mut self.scratch.fields, bytes);
-        let spare = &mut self.auth.spare;
-        let mut auth = exchange.routing.auth.take().or_else(|| spare.pop()).unwrap_or_default();
-        if !exchange.request.is_complete {
+        cx: &mut PhaseContext<'_>,
+        filters: &mut FilterRuntime,
+    ) -> PhaseResult {
+        let Incoming { bytes, head, .. } = cx.routed.incoming;
+        let rule = cx.served.auth(cx.routed.rule);
+        if cx.exchange.routing.auth.as_mut().is_some_and(|auth| auth.is_verdict_outdated(rule)) {
+            self.runtime.end(cx.exchange, self.subrequests);
+        }
+        let Some(rule) = rule else { return Ok(None) };
+        rule.omit_forged_headers(&mut cx.scratch.fields, bytes);
+        let spare = &mut self.runtime.spare;
+        let mut auth = cx.exchange.routing.auth.take().or_else(|| spare.pop()).unwrap_or_default();
+        if !cx.exchange.request.is_complete {
             auth.identity_headers.clone_from(&rule.identity_headers);
         }
-        auth.is_preflight = rule.exempts(head.method, bytes, &self.scratch.fields);
-        let stop =
-            if auth.is_preflight { None } else { self.try_policies(routed, &mut auth).err() };
-        let served = self.served.get();
-        let (Some(rule), Some(exchange)) = (served.auth(routed.rule), self.exchanges.get(id))
-        else {
-            return Ok(None);
-        };
-        let auth = exchange.routing.auth.insert(auth);
-        if self.observers.log.is_on() {
-            let denier = rule
-                .policies
-                .get(auth.passed)
-                .filter(|_| matches!(stop, Some(AuthInterrupt::Reject(_))));
-            auth.write_log_fields(&rule.logged_claims, denier);
+        auth.is_preflight = rule.exempts(head.method, bytes, &cx.scratch.fields);
+        let policies = if auth.is_preflight { &[] } else { &rule.policies[..] };
+        let stop = self.try_policies(cx, policies, &mut auth).err().map(|it| (auth.passed, it));
+        if self.is_logged {
+            auth.write_log_fields(&rule.logged_claims, None);
         }
-        let Some(stop) = stop else { return Ok(None) };
-        exchange.deadlines.apply(served.rule_plans[routed.rule.0 as usize].timeouts);
-        let (policy, headers) = (&rule.policies[auth.passed], &mut exchange.response.extra_headers);
-        match stop {
-            AuthInterrupt::Wait(wait) => Ok(Some(RequestAction::Wait(wait))),
-            AuthInterrupt::NeedsSubrequest => {
-                self.ask_forward_service(routed).map(|()| Some(RequestAction::Wait(Wait::Filter)))
-            }
-            AuthInterrupt::Reject(Some(Rejection::Forward)) => {
-                if auth.response.lacks_challenge() {
-                    policy.write_challenges(None, headers);
-                }
-                self.relay_forward_response(routed).map(Some)
-            }
-            AuthInterrupt::Reject(rejection) => {
-                let error = rejection.map_or(ProxyError::NoCredentials, Rejection::error);
-                if error.status() == 401 {
-                    policy.write_challenges(rejection, headers);
-                }
-                Err(error)
-            }
-        }
+        cx.exchange.routing.auth = Some(auth);
+        stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, None).map(Some))
     }
 
-    /// Lets a request begin its authentication again if its policies have changed during a subrequest.
-    #[inline]
-    fn discard_outdated_verdict(&mut self, routed: &Routed<'_>) {
-        let id = routed.incoming.id;
-        let auth = self.exchanges.get(id).and_then(|it| it.routing.auth.as_mut());
-        let Some(plan) = auth.and_then(|auth| auth.asking_plan.take()) else { return };
-        if !self.served.get().auth(routed.rule).is_some_and(|it| it.has_same_policies(&plan.auth)) {
-            self.end_authentication(id);
+    /// Asks the forward authentication services about a rewritten path. Returns `None` once all of
+    /// them have allowed it.
+    pub(in crate::proxy) fn check_rewrite(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        filters: &mut FilterRuntime,
+        target: RequestTarget<'_>,
+    ) -> PhaseResult {
+        let rule = cx.served.auth(cx.routed.rule).filter(|rule| rule.has_forward());
+        let auth = cx.exchange.routing.auth.as_mut().filter(|_| target.path != cx.routed.path);
+        let stop = rule.zip(auth).and_then(|(rule, it)| it.check_rewrite(rule, target.path).err());
+        stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, Some(target)).map(Some))
+    }
+
+    /// Makes the request wait for the policy at `position`, or rejects it. `rewritten` is the
+    /// target in question, unless that is the client's.
+    fn interrupt(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        filters: &mut FilterRuntime,
+        (position, stop): (usize, AuthInterrupt),
+        rewritten: Option<RequestTarget<'_>>,
+    ) -> Result<RequestAction, ProxyError> {
+        cx.apply_timeouts();
+        let rejection = match stop {
+            AuthInterrupt::Wait(wait) => return Ok(RequestAction::Wait(wait)),
+            AuthInterrupt::NeedsSubrequest => {
+                return forward::ask(cx, position, rewritten, self.subrequests.begin_head());
+            }
+            AuthInterrupt::Reject(rejection) => rejection,
+        };
+        let (rule, auth) = (cx.served.auth(cx.routed.rule), cx.exchange.routing.auth.as_mut());
+        let (rule, auth) = rule.zip(auth).ok_or(ProxyError::AuthUnavailable)?;
+        let (policy, headers) = (&rule.policies[position], &mut cx.exchange.response.extra_headers);
+        if self.is_logged {
+            auth.write_log_fields(&rule.logged_claims, Some(policy));
         }
+        if rejection == Some(Rejection::Forward) {
+            if auth.response.lacks_challenge() {
+                policy.write_challenges(None, headers);
+            }
+            filters.begin(cx);
+            return forward::relay_rejection(cx.exchange);
+        }
+        let error = rejection.map_or(ProxyError::NoCredentials, Rejection::error);
+        if error.status() == 401 {
+            policy.write_challenges(rejection, headers);
+        }
+        Err(error)
     }
 
     /// Evaluates the request's AuthPolicies, resuming at the first authentication method that has
@@ -120,19 +151,20 @@ impl HttpProxy {
     #[inline]
     fn try_policies(
         &mut self,
-        routed: &Routed<'_>,
+        cx: &PhaseContext<'_>,
+        policies: &[AuthPlan],
         auth: &mut Authentication,
     ) -> Result<(), AuthInterrupt> {
-        let policies = self.served.get().auth(routed.rule).map_or(&[][..], |rule| &rule.policies);
+        let Incoming { id, bytes, .. } = cx.routed.incoming;
         while let Some(policy) = policies.get(auth.passed) {
-            let presented = policy.presented(routed.incoming.bytes, &self.scratch.fields);
+            let presented = policy.presented(bytes, &cx.scratch.fields);
             let presented =
                 presented.map_err(|rejection| AuthInterrupt::Reject(Some(rejection)))?;
             let attempt = match (auth.progress.outcome.take(), Method::ALL.get(auth.progress.tried))
             {
                 (Some(outcome), _) => Attempt::Decided(outcome),
                 (None, Some(method)) => {
-                    let cache = (Some(&self.auth.tokens), self.now.wall_us);
+                    let cache = (Some(&self.runtime.tokens), cx.now.wall_us);
                     policy.attempt(*method, presented, cache, &mut auth.identity)
                 }
                 (None, None) if policy.config.is_optional && auth.progress.rejection.is_none() => {
@@ -144,11 +176,8 @@ impl HttpProxy {
                 Attempt::Decided(outcome) => outcome,
                 Attempt::NeedsSubrequest => return Err(AuthInterrupt::NeedsSubrequest),
                 Attempt::Verify(mut job) => {
-                    let (id, now) = (routed.incoming.id, self.now.mono);
-                    auth.progress.await_keys(&mut job, now)?;
-                    let client =
-                        self.exchanges.peek(id).map_or(routed.incoming.peer.ip, |it| it.client_ip);
-                    if self.auth.workers.enqueue(id, &job, client, now) {
+                    auth.progress.await_keys(&mut job, cx.now.mono)?;
+                    if self.runtime.workers.enqueue(id, &job, cx.exchange.client_ip, cx.now.mono) {
                         auth.job = Some(job);
                         return Err(AuthInterrupt::Wait(Wait::Filter));
                     }
@@ -159,7 +188,9 @@ impl HttpProxy {
         }
         Ok(())
     }
+}
 
+impl HttpProxy {
     /// Whether a worker thread has finished verifying credentials. This must be polled, since a
     /// result wakes the shard without an I/O event.
     #[inline]
@@ -189,25 +220,46 @@ impl HttpProxy {
             self.resume_request(cx, id, Wait::Filter, Resume::Start);
         }
     }
+}
 
+impl AuthRuntime {
     /// Submits the credentials queued in this event loop iteration to the worker threads for
     /// verification.
     #[inline]
-    pub(in crate::proxy) fn submit_verifications(&mut self, driver: &impl Driver) {
+    pub(in crate::proxy) fn submit_verifications(
+        &mut self,
+        driver: &impl Driver,
+        exchanges: &mut Exchanges,
+        now: Nanos,
+    ) {
         let take_job = |id| {
-            let routing = &mut self.exchanges.get(id)?.routing;
+            let routing = &mut exchanges.get(id)?.routing;
             routing.wait.and(routing.auth.as_mut()?.job.take())
         };
-        self.auth.workers.submit(driver, self.now.mono, take_job);
+        self.workers.submit(driver, now, take_job);
     }
 
-    /// Releases an exchange's authentication state and abandons its subrequest, when the exchange
-    /// ends or is routed again.
+    /// Prepares a request that begins again under the new configuration `served`. It keeps the
+    /// response of a forward authentication service, because asking again would never end while
+    /// configurations change faster than the service responds.
+    pub(in crate::proxy) fn restart(
+        &mut self,
+        exchange: &mut Exchange,
+        served: &ActiveConfig,
+        subrequests: &mut Subrequests,
+    ) {
+        let auth = exchange.routing.auth.as_mut().filter(|_| served.has_access_policies);
+        if !auth.is_some_and(|auth| auth.keep_verdict()) {
+            self.end(exchange, subrequests);
+        }
+    }
+
+    /// Releases an exchange's authentication state and abandons its subrequest.
     #[inline]
-    pub(in crate::proxy) fn end_authentication(&mut self, id: ExchangeId) {
-        if let Some(auth) = self.exchanges.get(id).and_then(|it| it.routing.auth.take()) {
-            self.subrequests.abandon(auth.subrequest);
-            self.auth.recycle(auth);
+    pub(in crate::proxy) fn end(&mut self, exchange: &mut Exchange, subrequests: &mut Subrequests) {
+        if let Some(auth) = exchange.routing.auth.take() {
+            subrequests.abandon(auth.call.as_ref().and_then(|call| call.subrequest));
+            self.recycle(auth);
         }
     }
 }

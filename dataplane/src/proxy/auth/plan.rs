@@ -48,8 +48,9 @@ impl RuleAuth {
         (config, rule): (&CompiledConfig, RuleView<'_>),
         inputs: &AuthInputs,
     ) -> Self {
+        let answers_preflights = filters.list.iter().any(|it| matches!(it, Filter::Cors(_)));
         if filters.auth.is_empty() {
-            return Self::default();
+            return Self { answers_preflights, ..Self::default() };
         }
         let issuers = filters.auth.iter().filter_map(|auth| auth.jwt.as_ref());
         let claims = issuers.flat_map(|jwt| {
@@ -75,7 +76,7 @@ impl RuleAuth {
             policies: filters.auth.iter().map(|auth| AuthPlan::new(auth, config, inputs)).collect(),
             logged_claims,
             template_headers,
-            answers_preflights: filters.list.iter().any(|it| matches!(it, Filter::Cors(_))),
+            answers_preflights,
         }
     }
 
@@ -83,6 +84,19 @@ impl RuleAuth {
     /// by the path and add headers.
     pub(in crate::proxy) fn has_forward(&self) -> bool {
         self.policies.iter().any(|policy| policy.config.forward.is_some())
+    }
+
+    /// Whether a request header has credentials, or tells the backend who the caller is.
+    pub(in crate::proxy) fn is_identity_header(&self, name: &[u8]) -> bool {
+        let own = self.identity_headers.split(|byte| *byte == b',');
+        own.chain([&b"authorization"[..], b"cookie"]).any(|it| it.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether only a forward authentication service may set this request header.
+    pub(in crate::proxy) fn is_set_by_service(&self, name: &[u8]) -> bool {
+        let services = self.policies.iter().filter_map(|policy| policy.config.forward.as_ref());
+        let mut names = services.flat_map(|it| &it.response_headers);
+        names.any(|own| own.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// Whether `other` has the same AuthPolicies, credentials and templated headers, so that a

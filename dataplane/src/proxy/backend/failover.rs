@@ -42,7 +42,7 @@ impl HttpProxy {
         let ticket = served.enter(backend, now).ok()?;
         // The request's final outcome counts for the new backend's circuit breaker.
         served.note_outcome(&failed, true, now);
-        self.exchanges.get(id)?.routing.ticket = ticket;
+        self.exchanges.get(id)?.holdings.set_permit(ticket);
         Some(next)
     }
 }

@@ -11,9 +11,10 @@ use super::headers::{Headers, ParsedHeaders};
 use super::key::{Url, push_query};
 use super::shard::{Message, ShardCache};
 use crate::http::{self, Method};
+use crate::proxy::ActiveConfig;
 use crate::proxy::filter::FilterPlan;
-use crate::proxy::phases::{Incoming, Routed};
-use crate::proxy::{ActiveConfig, HttpProxy};
+use crate::proxy::phases::{Forwarded, Incoming};
+use crate::proxy::rule_phases::PhaseContext;
 
 /// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.
 const MAX_SPARE: usize = 256;
@@ -54,19 +55,26 @@ impl ActiveConfig {
     }
 }
 
-impl HttpProxy {
+impl ShardCache {
     /// Prepares the invalidation of the request's URL, if the method is unsafe.
-    pub(in crate::proxy) fn prepare_invalidation(&mut self, routed: &Routed<'_>) {
-        let Incoming { id, bytes, head, .. } = routed.incoming;
-        if matches!(head.method, Method::Get | Method::Head | Method::Options | Method::Trace) {
-            return;
+    #[inline]
+    pub(in crate::proxy) fn prepare_invalidation(&mut self, cx: &mut PhaseContext<'_>) {
+        let method = cx.routed.incoming.head.method;
+        let is_safe =
+            matches!(method, Method::Get | Method::Head | Method::Options | Method::Trace);
+        if !is_safe && cx.served.has_caches {
+            self.record_url(cx);
         }
+    }
+
+    fn record_url(&mut self, cx: &mut PhaseContext<'_>) {
+        let (routed, served, exchange) = (cx.routed, cx.served, &mut *cx.exchange);
+        let Incoming { bytes, head, .. } = routed.incoming;
         let as_get = route::Request { method: b"GET", ..routed.query };
-        let get_rule = self.find_rule(routed.port, &as_get, bytes).ok().map(|it| it.rule);
-        let served = self.served.get();
+        let headers = Forwarded { bytes, fields: &cx.scratch.fields };
+        let get_rule = served.find_rule(routed.port, &as_get, &headers).ok().map(|it| it.rule);
         let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let spare = exchange.routing.invalidation.take().or_else(|| self.cache.spare.pop());
+        let spare = exchange.routing.invalidation.take().or_else(|| self.spare.pop());
         let mut invalidation = spare.unwrap_or_default();
         // A reused reference saves a write to the count that all shards share.
         if invalidation.plan.as_ref().map(Arc::as_ptr) != plan.map(Arc::as_ptr) {
@@ -82,9 +90,7 @@ impl HttpProxy {
         }
         exchange.routing.invalidation = Some(invalidation);
     }
-}
 
-impl ShardCache {
     /// Unless the response is an error, invalidates the URL of its unsafe request, and the URLs on
     /// the same host that its `Location` and `Content-Location` name.
     pub(in crate::proxy) fn finish_invalidation(

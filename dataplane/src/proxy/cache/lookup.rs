@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use shards::time::Nanos;
 
 use super::freshness::Reuse;
-use super::key::{CacheRule, EditedRequest};
 use super::mix;
 use super::object::Object;
 use super::reader::Entry;
@@ -15,11 +14,12 @@ use super::shard::{Grant, Lookup, Message, ShardCache};
 use super::shared::Stamp;
 use super::state::{CONDITIONS, Fetch, Role, State};
 use super::status::{CacheStatus, Forward};
+use super::views::RequestViews;
 use crate::http::{KnownHeader, Method};
-use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
-use crate::proxy::phases::{Incoming, RequestAction, Routed};
+use crate::proxy::phases::{Incoming, RequestAction};
+use crate::proxy::rule_phases::{PhaseContext, PhaseResult};
 
 /// Maximum number of times that one request waits after a cache miss, for the shard that owns its
 /// URL or for another request's fetch. After that it goes directly to the backend.
@@ -38,47 +38,47 @@ enum Decision {
 struct Search<'a> {
     cache: &'a mut ShardCache,
     state: &'a mut State,
-    edited: EditedRequest<'a>,
-    rule: &'a Arc<CacheRule>,
+    views: &'a RequestViews<'a>,
     exchange: ExchangeId,
     now: Nanos,
 }
 
-impl HttpProxy {
+impl ShardCache {
     /// Looks the request up in the response cache, if its rule has a Cache filter. Returns `None`
     /// if the request continues to a backend.
-    pub(in crate::proxy) fn consult_cache(
+    pub(in crate::proxy) fn consult(
         &mut self,
-        routed: &Routed<'_>,
-    ) -> Result<Option<RequestAction>, ProxyError> {
-        let Incoming { id, peer, bytes, head } = routed.incoming;
+        cx: &mut PhaseContext<'_>,
+        is_draining: bool,
+    ) -> PhaseResult {
+        let (routed, exchange) = (cx.routed, &mut *cx.exchange);
+        let Incoming { id, peer, .. } = routed.incoming;
         // Purges reach neither sidecars nor a process that an upgrade has replaced.
-        let is_off = self.draining || peer.direction.is_some();
-        let Some(exchange) = self.exchanges.get(id) else { return Ok(None) };
-
+        let is_off = is_draining || peer.direction.is_some();
         let Some(mut filtering) = exchange.routing.filters.take_if(|it| it.plan.has_cache) else {
             return Ok(None);
         };
         let (state, edits) = (&mut filtering.state.cache, &filtering.state.request);
         let mut decision = Decision::Forward;
         if let (Some(rule), Role::None) = (filtering.plan.cache(filtering.backend), &state.role) {
-            let request = routed.for_filters(self.served.get(), &self.scratch.fields, exchange);
-            let edited = EditedRequest { request: &request, edits };
+            let views = RequestViews {
+                client: &routed.for_filters(cx.served, &cx.scratch.fields, exchange),
+                forwarded_path: routed.forwarded_path(),
+                has_certificate: peer.has_certificate(),
+                edits,
+                backend_group: filtering.plan.backend_group(filtering.backend),
+                rule,
+            };
             if state.request.key.is_empty() {
-                let sent_path =
-                    if routed.is_path_normalized { routed.path } else { head.target.path(bytes) };
-                state.request.read(edited, sent_path, rule, self.cache.tables());
-                state.request.push_backend_group(filtering.plan.backend_group(filtering.backend));
-                state.request.credentials.is_authenticated |=
-                    peer.has_certificate() || exchange.identity().is_authenticated();
+                state.request.read(&views, self.tables());
             }
             let is_eligible =
                 exchange.request.is_complete && !exchange.request.head.is_grpc && !is_off;
-            let (cache, now) = (&mut self.cache, self.now.mono);
-            decision = Search { cache, state, edited, rule, exchange: id, now }.decide(is_eligible);
+            let (views, now) = (&views, cx.now.mono);
+            decision = Search { cache: self, state, views, exchange: id, now }.decide(is_eligible);
             exchange.record.cache = Some(state.status.outcome(true));
             if let Some(unused) = state.grant.take() {
-                self.cache.decline(&unused);
+                self.decline(&unused);
             }
         }
         exchange.routing.filters = Some(filtering);
@@ -99,7 +99,7 @@ impl Search<'_> {
     /// Decides whether a request is served from the cache, waits, or goes to the backend.
     /// `is_eligible` says that the request has no body, and that the cache is in use.
     fn decide(&mut self, is_eligible: bool) -> Decision {
-        let (head, fields) = (self.edited.request.head, self.edited.request.fields);
+        let (head, fields) = (self.views.client.head, self.views.client.fields);
         let is_for_backend = head.upgrade.is_some()
             || fields.has(KnownHeader::IfMatch)
             || fields.has(KnownHeader::IfUnmodifiedSince);
@@ -118,7 +118,7 @@ impl Search<'_> {
 
     fn look_up(&mut self) -> Decision {
         let directives = self.state.request.directives;
-        let is_head = self.edited.request.head.method == Method::Head;
+        let is_head = self.views.client.head.method == Method::Head;
         let awaited = match &self.state.grant {
             Some(Grant::Response(object)) => Some(object.clone()),
             Some(Grant::Validated(object)) if object.is_live() => Some(object.clone()),
@@ -168,7 +168,7 @@ impl Search<'_> {
         }
         if is_head {
             self.state.role = Role::Pass;
-            self.state.request.copy_headers(self.edited);
+            self.state.request.copy_headers(self.views);
             return Decision::Forward;
         }
         self.miss()
@@ -192,7 +192,7 @@ impl Search<'_> {
                 continue;
             }
             if *object.vary != *written_vary {
-                request.copy_headers(self.edited);
+                request.copy_headers(self.views);
                 request.write_variant(&object.vary, variant);
                 written_vary = &object.vary;
             }
@@ -230,9 +230,9 @@ impl Search<'_> {
     }
 
     fn serve(&mut self) -> Decision {
-        let fields = self.edited.request.fields;
+        let fields = self.views.client.fields;
         if CONDITIONS.into_iter().any(|header| fields.has(header)) {
-            self.state.request.copy_headers(self.edited);
+            self.state.request.copy_headers(self.views);
         }
         self.state.entry.iter().for_each(|entry| entry.object.state.count_hit());
         Decision::Serve
@@ -283,7 +283,7 @@ impl Search<'_> {
     fn ask_home(&mut self, claim: Option<u64>) -> Decision {
         let url_hash = self.state.request.url_hash;
         self.state.waits += 1;
-        self.state.request.copy_headers(self.edited);
+        self.state.request.copy_headers(self.views);
         let version = self.cache.local.get(&url_hash).map_or(0, |variants| variants.version);
         let lookup = Lookup { url_hash, version, claim, exchange: self.exchange };
         self.cache.tell_home(url_hash, Message::Lookup(lookup));
@@ -295,9 +295,9 @@ impl Search<'_> {
     }
 
     fn fetch(&mut self, adjust: impl FnOnce(&mut Fetch)) -> Decision {
-        self.state.request.copy_headers(self.edited);
+        self.state.request.copy_headers(self.views);
         let mut fetch = Fetch {
-            rule: self.rule.clone(),
+            rule: self.views.rule.clone(),
             stamp: self.stamp(),
             started: self.now,
             claim: None,

@@ -30,6 +30,7 @@ mod object;
 mod purge;
 mod queues;
 mod reader;
+mod request;
 mod serve;
 mod shard;
 mod shared;
@@ -37,6 +38,7 @@ mod split;
 mod state;
 mod status;
 mod turn;
+mod views;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};

@@ -56,7 +56,8 @@ impl HttpProxy {
         let (services, memory) = (&mut self.filters.services, &self.cache.shared.memory);
         let Some(reply) = exchange.prepare_reply(&entry, services, memory) else { return };
         exchange.deadlines.attempt = self.now.mono.after(FOREVER);
-        (exchange.routing.ticket, exchange.routing.wait) = (None, None);
+        exchange.holdings.release_backend();
+        exchange.routing.wait = None;
         exchange.response.status = reply.status;
         exchange.deadlines.last_progress = self.now.mono;
         self.write_cached_head(id, &entry, &reply);

@@ -140,14 +140,15 @@ impl HttpProxy {
     /// Ends a backend request that was only filling the cache. Its result is reported only to the
     /// circuit breaker, since the client's request was logged separately.
     pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
-        let Some(Exchange { attempt, .. }) = self.exchanges.peek(id) else { return };
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let attempt = &exchange.attempt;
         self.cache.transfers.fills -= 1;
         if let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
             && !(has_failed && attempt.is_exempt)
         {
             self.served.get().note_outcome(target, has_failed, self.now.mono);
         }
-        self.end_filters(id);
+        self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
         self.exchanges.close(id, &mut self.io.buffers);
     }
 }
@@ -156,8 +157,7 @@ impl HttpProxy {
 /// the exchange `fill`, which writes the response into the cache.
 fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
     fill.attempt = take(&mut client.attempt);
-    fill.routing.ticket = client.routing.ticket.take();
-    fill.routing.late_charges = client.routing.late_charges.take();
+    client.holdings.hand_over_fetch(&mut fill.holdings);
     (fill.request.head, fill.request.is_complete) = (client.request.head, true);
     fill.response.status = take(&mut client.response.status);
     fill.deadlines = Deadlines { ..client.deadlines };

@@ -7,8 +7,9 @@ use shards::time::Nanos;
 
 use super::body::Writer;
 use super::headers::Headers;
-use super::key::{CacheRequest, CacheRule};
+use super::key::CacheRule;
 use super::reader::Entry;
+use super::request::CacheRequest;
 use super::shard::Grant;
 use super::shared::Stamp;
 use super::status::CacheStatus;

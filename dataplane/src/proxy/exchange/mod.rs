@@ -25,12 +25,10 @@ use super::buffers::Buffers;
 use super::error::ProxyError;
 use super::filter::Filtering;
 use super::grpc::GrpcStatus;
+use super::holdings::Holdings;
 use super::observe::record::Record;
 use super::observe::request_id::RequestId;
 use super::peer::Peer;
-use super::policy::circuit_breaker::Ticket;
-use super::policy::late_charge::LateCharges;
-use super::policy::managed_limits::Reservation;
 use super::rls::RlsCall;
 use crate::driver::ConnKey;
 use crate::http::h2::StreamId;
@@ -72,6 +70,7 @@ pub(super) struct Exchange {
     pub(super) client_address: Address,
     pub(super) request: Request,
     pub(super) routing: Routing,
+    pub(super) holdings: Holdings,
     pub(super) attempt: Attempt,
     pub(super) response: Response,
     pub(super) deadlines: Deadlines,
@@ -131,16 +130,6 @@ pub(super) struct Routing {
     pub(super) matched: Option<(u64, RuleId)>,
     pub(super) auth: Option<Box<Authentication>>,
     pub(super) filters: Option<Box<Filtering>>,
-    /// The request's permit under its Service's `maxParallelRequests`.
-    pub(super) ticket: Option<Ticket>,
-    /// How many of the rule's rate limits have been checked so far. Valid for the configuration
-    /// version in `limits_generation`.
-    pub(super) limits_checked: usize,
-    pub(super) limits_generation: u64,
-    /// Rate limit tokens that the request has reserved. They are returned when the request ends.
-    pub(super) reservation: Option<Box<Reservation>>,
-    /// The rate limits to charge with the cost that the response reports (`chargeAfter`).
-    pub(super) late_charges: Option<Box<LateCharges>>,
     /// The cached URL that a successful response to this unsafe request invalidates.
     pub(super) invalidation: Option<Box<super::cache::Invalidation>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
@@ -238,6 +227,7 @@ impl Exchange {
             peer,
             request: Request::default(),
             routing: Routing::default(),
+            holdings: Holdings::default(),
             attempt: Attempt::default(),
             response: Response::default(),
             deadlines: Deadlines::default(),
@@ -250,7 +240,8 @@ impl Exchange {
     fn reopen(&mut self, downstream: Downstream, peer: Rc<Peer>) {
         let client_id = std::mem::take(&mut self.request.client_id);
         let extra_headers = std::mem::take(&mut self.response.extra_headers);
-        *self = Self::new(downstream, peer);
+        let holdings = std::mem::take(&mut self.holdings);
+        *self = Self { holdings, ..Self::new(downstream, peer) };
         (self.request.client_id, self.response.extra_headers) = (client_id, extra_headers);
         self.request.client_id.clear();
         self.response.extra_headers.clear();
@@ -264,8 +255,8 @@ impl Exchange {
         buffers.put(&mut self.routing.held_head);
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
-        (self.routing.ticket, self.routing.filters, self.routing.reservation) = (None, None, None);
-        (self.routing.late_charges, self.routing.invalidation) = (None, None);
+        (self.routing.filters, self.routing.invalidation) = (None, None);
+        self.holdings.release();
     }
 
     /// The retry policy of the request's rule.

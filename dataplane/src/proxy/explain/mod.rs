@@ -130,7 +130,7 @@ impl Walk<'_> {
 
     fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
         let headers = Forwarded { bytes: self.request.head, fields: &self.fields };
-        route::find_match(&self.served.config, &self.served.patterns, port, query, &headers)
+        self.served.find_rule(port, query, &headers)
     }
 
     /// Chooses the listener on the URL's port, or else any other listener, since a load balancer

@@ -11,6 +11,7 @@ use crate::http::write::Address;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
 use crate::proxy::policy::limit_keys::{KeySource, write_bucket_name};
+use crate::proxy::policy::limit_plan::depends_on_caller;
 
 const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
@@ -189,6 +190,13 @@ impl Walk<'_> {
             peer: None,
             identity: &self.identity,
         };
+        let auth = served.rule_plans[rule.0 as usize].filters.as_ref().map(|plan| &plan.auth);
+        if let Some(auth) = auth
+            && auth.exempts(self.head.method, self.request.head, &self.fields)
+            && depends_on_caller((limit, plan), auth, &source, &self.fields)
+        {
+            return (true, "does not apply to a preflight, since it depends on the caller".into());
+        }
         let uses_consumer = limit.keys().any(|part| matches!(part, KeyPart::Consumer))
             || plan.is_some_and(|plan| plan.names_consumers());
         if self.is_consumer_unknown && uses_consumer {

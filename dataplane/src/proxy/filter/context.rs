@@ -10,6 +10,7 @@ use super::edits::{HeaderEdits, RequestEdits};
 use super::static_files;
 use crate::http::write::Scheme;
 use crate::http::{Fields, RequestHead};
+use crate::proxy::auth::RuleAuth;
 use crate::proxy::cache::{self, Lines};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::files::Files;
@@ -40,6 +41,7 @@ pub(in crate::proxy) struct Request<'a> {
 /// The context passed to a filter's request hooks.
 pub(in crate::proxy) struct RequestContext<'a> {
     pub(in crate::proxy) request: Request<'a>,
+    pub(in crate::proxy) auth: &'a RuleAuth,
     pub(in crate::proxy) state: &'a mut FilterState,
     /// Header lines for the response that no filter can remove.
     pub(in crate::proxy) extra_headers: &'a mut Vec<u8>,

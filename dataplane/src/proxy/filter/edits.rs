@@ -31,6 +31,8 @@ pub(in crate::proxy) struct RequestEdits {
     pub(in crate::proxy) authority: Vec<u8>,
     /// The new path with its query. Empty if both are unchanged.
     pub(in crate::proxy) target: Vec<u8>,
+    /// The query parameters that rewrites have added to `target`, each list after a `&`.
+    pub(in crate::proxy) added_query: Vec<u8>,
 }
 
 /// Appends a header line.
@@ -139,7 +141,7 @@ impl HeaderEdits {
 }
 
 /// Removes header lines by name from `lines[start..]`, except from its last `tail` bytes.
-fn remove_lines(
+pub(in crate::proxy) fn remove_lines(
     lines: &mut Vec<u8>,
     mut start: usize,
     tail: usize,
@@ -176,6 +178,7 @@ impl RequestEdits {
         self.headers.clear();
         self.authority.clear();
         self.target.clear();
+        self.added_query.clear();
     }
 }
 

@@ -4,8 +4,9 @@ use routing::config::extension_filters as config;
 use routing::config::filters::HeaderChange;
 use routing::config::template::Template;
 
-use super::template::{Syntax, render};
+use super::template::{Syntax, lacks_identity, render};
 use super::{HeaderEdits, Request, RequestContext, Verdict};
+use crate::proxy::error::ProxyError;
 
 /// Changes headers to literal values.
 #[derive(Debug)]
@@ -64,6 +65,9 @@ impl HeaderTemplate {
         let edits = &mut cx.state.request;
         for header @ (name, template) in &self.0.request {
             if name.eq_ignore_ascii_case("host") {
+                if lacks_identity(template, &cx.request, cx.auth) {
+                    return Verdict::Fail(ProxyError::MissingIdentity);
+                }
                 edits.authority.clear();
                 render(template, (&cx.request, Syntax::Authority), |_| b"", &mut edits.authority);
             } else {

@@ -38,7 +38,7 @@ use routing::config::filters as config;
 use shards::time::Nanos;
 
 pub(super) use context::{FilterState, Origin, Request, RequestContext, ResponseContext, Services};
-pub(super) use edits::{HeaderEdits, RequestEdits, push_line};
+pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
 pub(super) use static_files::{Selection, parse_range, push_content_range};
@@ -75,7 +75,7 @@ pub(super) enum Filter {
 #[derive(Debug)]
 pub(super) enum Verdict {
     Continue,
-    /// The filter has rewritten the path. The request continues only if the AccessPolicies also
+    /// The filter has rewritten the path. The request continues only if the policies also
     /// allow the new path.
     CheckPath,
     /// Checks the AccessPolicies for a static file's alternative path ([`FilterState::file_path`]),

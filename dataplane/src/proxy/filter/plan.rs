@@ -69,6 +69,8 @@ pub(in crate::proxy) struct Filtering {
     pub(in crate::proxy) backend: Option<usize>,
     /// How many filters the request has passed.
     pub(in crate::proxy) passed: usize,
+    /// Whether the policies have yet to allow the path of the latest rewrite.
+    has_unchecked_rewrite: bool,
     pub(in crate::proxy) state: FilterState,
     /// The response body stream, if a filter generates or transforms the body.
     pub(in crate::proxy) stream: Option<BodyStream>,
@@ -216,7 +218,31 @@ fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> 
 
 impl Filtering {
     pub(in crate::proxy) fn new(plan: Arc<FilterPlan>, backend: Option<usize>) -> Self {
-        Self { plan, backend, passed: 0, state: FilterState::default(), stream: None }
+        let state = FilterState::default();
+        Self { plan, backend, passed: 0, has_unchecked_rewrite: false, state, stream: None }
+    }
+
+    /// Prepares a pooled value, whose state has been reset, for a request with these filters.
+    pub(in crate::proxy) fn reuse_for(&mut self, plan: &Arc<FilterPlan>) {
+        // A reused reference saves a write to the count that all shards share.
+        if !Arc::ptr_eq(&self.plan, plan) {
+            self.plan = plan.clone();
+        }
+        (self.backend, self.passed, self.has_unchecked_rewrite) = (None, 0, false);
+    }
+
+    pub(in crate::proxy) fn has_unchecked_rewrite(&self) -> bool {
+        self.has_unchecked_rewrite
+    }
+
+    /// Takes the rewritten path and query, for the policies to check.
+    pub(in crate::proxy) fn lend_target(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.state.request.target)
+    }
+
+    /// Gives back the result of [`Self::lend_target`]. Unless it is allowed, no later filter runs.
+    pub(in crate::proxy) fn return_target(&mut self, target: Vec<u8>, is_allowed: bool) {
+        (self.state.request.target, self.has_unchecked_rewrite) = (target, !is_allowed);
     }
 
     /// Whether the rule's backend at `position` has the same filters as the chosen backend, and so

@@ -5,7 +5,7 @@ use routing::route::rewrite::CapturePattern;
 
 use super::edits::push_query;
 use super::redirect::local_path;
-use super::template::{Syntax, end_authority, render};
+use super::template::{Syntax, end_authority, lacks_identity, render, render_added_query};
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
@@ -57,6 +57,9 @@ impl RegexRewrite {
         let Some(captures) = found.filter(|_| path.starts_with(b"/")) else {
             return Verdict::Continue;
         };
+        if config.redirect.is_none() && lacks_identity(&config.replacement, request, cx.auth) {
+            return Verdict::Fail(ProxyError::MissingIdentity);
+        }
         let (matched, group) = (captures.range(0), |number| &path[captures.range(number)]);
         let ([target, normalized], is_url) =
             (&mut cx.services.scratch, config.replacement.is_url());
@@ -86,7 +89,11 @@ impl RegexRewrite {
             return Verdict::Fail(ProxyError::BadRewrite);
         }
         let mut own_query = own_query.filter(|_| config.keeps_query);
+        let added_query = normalized;
+        added_query.clear();
         if let Some(query) = &config.query {
+            added_query.push(b'&');
+            render_added_query(query, request, group, added_query);
             target.push(b'?');
             render(query, (request, Syntax::Query), group, target);
             if let Some(own_query) = own_query.take().filter(|it| !it.is_empty()) {
@@ -97,6 +104,7 @@ impl RegexRewrite {
         push_query(target, own_query);
         let Some(status) = config.redirect else {
             cx.state.request.target.clone_from(target);
+            cx.state.request.added_query.extend_from_slice(added_query);
             return Verdict::CheckPath;
         };
         push_line(cx.extra_headers, "Location", local_path(target));

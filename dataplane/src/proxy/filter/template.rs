@@ -6,6 +6,7 @@ use routing::route::query;
 
 use super::Request;
 use crate::http::write::{Scheme, decimal};
+use crate::proxy::auth::RuleAuth;
 
 /// The part of a message into which a template is rendered. Determines which bytes of its variables
 /// are percent-encoded.
@@ -38,6 +39,40 @@ pub(super) fn render<'g>(
             Part::Variable(variable) => writer.variable(variable, request),
         }
     }
+}
+
+/// Renders the parameters that a query template adds, without its copy of the client's `${query}`.
+pub(super) fn render_added_query<'g>(
+    template: &Template,
+    request: &Request<'_>,
+    group: impl Fn(u8) -> &'g [u8],
+    out: &mut Vec<u8>,
+) {
+    for part in &template.0 {
+        let mut writer = Writer { out, syntax: Syntax::Query, is_encoded: true };
+        match part {
+            Part::Text(text) => writer.out.extend_from_slice(text.as_bytes()),
+            Part::Group(number) => writer.write(group(*number)),
+            Part::Variable(Variable::Query) => {}
+            Part::Variable(variable) => writer.variable(variable, request),
+        }
+    }
+}
+
+/// Whether a template has a part of the caller's identity that is missing or empty. In a path or a
+/// host, the client's own text would take its place, as in `/t//acme/x` for `/t/${claim:org}/`.
+pub(super) fn lacks_identity(template: &Template, request: &Request<'_>, auth: &RuleAuth) -> bool {
+    let identity = request.identity;
+    template.0.iter().any(|part| match part {
+        Part::Variable(Variable::Consumer) => identity.consumer().is_empty(),
+        Part::Variable(Variable::ClientIdentity) => request.identities.is_empty(),
+        Part::Variable(Variable::Claim(name)) => identity.has_claim(name.as_bytes(), b""),
+        Part::Variable(Variable::Header(name)) => {
+            auth.is_set_by_service(name.as_bytes())
+                && identity.header(name.as_bytes()).all(<[u8]>::is_empty)
+        }
+        _ => false,
+    })
 }
 
 /// Adds a slash to a URL that ends with its host, so that `next` cannot extend that host.

@@ -10,11 +10,11 @@ use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 use routing::route::{self, aliases::Alias, aliases::escaped};
 
+use crate::proxy::ActiveConfig;
 use crate::proxy::auth::Authentication;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::ExchangeId;
-use crate::proxy::phases::Routed;
-use crate::proxy::{ActiveConfig, HttpProxy};
+use crate::proxy::phases::Forwarded;
+use crate::proxy::rule_phases::PhaseContext;
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 
@@ -28,27 +28,35 @@ enum Scope {
     NamingPath,
 }
 
-impl HttpProxy {
-    /// Rejects a request that a policy denies.
-    pub(in crate::proxy) fn check_access(&mut self, routed: &Routed<'_>) -> Result<(), ProxyError> {
-        let (id, rule, original) = (routed.incoming.id, routed.rule, routed.query.path);
-        self.enforce(id, (rule, Scope::All), &routed.query, original)?;
-        self.each_alias(original, |proxy, path| {
-            let query = route::Request { path, ..routed.query };
-            proxy.enforce(id, (rule, Scope::All), &query, original)?;
-            match proxy.find_rule(routed.port, &query, routed.incoming.bytes) {
-                Ok(other) if other.rule != rule => {
-                    proxy.enforce(id, (other.rule, Scope::All), &query, original)
-                }
+/// The AccessPolicies of a configuration, applied to one request.
+pub(in crate::proxy) struct AccessCheck<'c, 'a> {
+    cx: &'c mut PhaseContext<'a>,
+    /// Whether the path comes from a rewrite, which policies with `clientPathOnly` do not judge.
+    is_rewritten: bool,
+}
+
+impl<'c, 'a> AccessCheck<'c, 'a> {
+    pub(in crate::proxy) fn new(cx: &'c mut PhaseContext<'a>) -> Self {
+        Self { cx, is_rewritten: false }
+    }
+
+    /// Rejects a request if a policy denies the path that its client sent.
+    pub(in crate::proxy) fn check_request(mut self) -> Result<(), ProxyError> {
+        let routed = self.cx.routed;
+        let (rule, original) = (routed.rule, routed.query.path);
+        self.enforce((rule, Scope::All), original, original)?;
+        self.each_alias(original, |check, path| {
+            check.enforce((rule, Scope::All), path, original)?;
+            match check.rule_of(path) {
+                Some(other) if other != rule => check.enforce((other, Scope::All), path, original),
                 _ => Ok(()),
             }
         })?;
-        let received = routed.incoming.head.target.path(routed.incoming.bytes);
-        let is_preserved = !routed.is_path_normalized && routed.incoming.peer.direction.is_none();
-        if is_preserved && received != routed.path {
+        let received = routed.forwarded_path();
+        if routed.incoming.peer.direction.is_none() && received != routed.path {
             let path = &decode_unreserved(received)[..];
-            self.enforce(id, (rule, Scope::All), &route::Request { path, ..routed.query }, path)?;
-            return self.check_other_path(routed, path);
+            self.enforce((rule, Scope::All), path, path)?;
+            return self.check_other_path(path, Scope::All);
         }
         Ok(())
     }
@@ -56,46 +64,34 @@ impl HttpProxy {
     /// Checks the AccessPolicies for a rewritten path, which the backend receives instead of the
     /// routed one. Rejects the request if the client could not have requested that path from the
     /// backend directly.
-    pub(in crate::proxy) fn check_other_path(
-        &mut self,
-        routed: &Routed<'_>,
-        original: &[u8],
-    ) -> Result<(), ProxyError> {
-        self.check_path(routed, original, Scope::All)
+    pub(in crate::proxy) fn check_rewrite(self, path: &[u8]) -> Result<(), ProxyError> {
+        Self { is_rewritten: true, ..self }.check_other_path(path, Scope::All)
     }
 
-    /// Rejects a request for a static file if an AccessPolicy denies the file's alternative path
-    /// `original`, such as a directory's index file.
-    pub(in crate::proxy) fn check_file_path(
-        &mut self,
-        routed: &Routed<'_>,
-        original: &[u8],
+    /// Rejects a request for a static file if an AccessPolicy denies the file's alternative `path`,
+    /// such as that of a directory's index file.
+    pub(in crate::proxy) fn check_file(
+        self,
+        path: &[u8],
+        is_rewritten: bool,
     ) -> Result<(), ProxyError> {
-        self.check_path(routed, original, Scope::NamingPath)
+        if !self.cx.served.has_access_policies {
+            return Ok(());
+        }
+        Self { is_rewritten, ..self }.check_other_path(path, Scope::NamingPath)
     }
 
     /// Checks the AccessPolicies for a path other than the one that the client sent, such as a
     /// rewritten one. If the request's own rule also matches that path, `own_scope` selects which
     /// of its policies apply.
-    fn check_path(
-        &mut self,
-        routed: &Routed<'_>,
-        original: &[u8],
-        own_scope: Scope,
-    ) -> Result<(), ProxyError> {
-        if !self.served.get().has_access_policies {
-            return Ok(());
-        }
-        let (id, rule) = (routed.incoming.id, routed.rule);
-        let check = |proxy: &mut Self, path: &[u8]| {
-            let query = route::Request { path, ..routed.query };
-            proxy.enforce(id, (rule, Scope::NamingPath), &query, original)?;
-            match proxy.find_rule(routed.port, &query, routed.incoming.bytes).map(|it| it.rule) {
-                Ok(other) if other == rule => {
-                    proxy.enforce(id, (rule, own_scope), &query, original)
-                }
-                Ok(other) if proxy.served.get().share_backend(rule, other) => {
-                    proxy.enforce(id, (other, Scope::All), &query, original)
+    fn check_other_path(&mut self, original: &[u8], own_scope: Scope) -> Result<(), ProxyError> {
+        let rule = self.cx.routed.rule;
+        let check = |check: &mut Self, path: &[u8]| {
+            check.enforce((rule, Scope::NamingPath), path, original)?;
+            match check.rule_of(path) {
+                Some(other) if other == rule => check.enforce((rule, own_scope), path, original),
+                Some(other) if check.cx.served.share_backend(rule, other) => {
+                    check.enforce((other, Scope::All), path, original)
                 }
                 _ => Ok(()),
             }
@@ -104,36 +100,40 @@ impl HttpProxy {
         self.each_alias(original, check)
     }
 
+    /// The rule that the request would match with another path.
+    fn rule_of(&self, path: &[u8]) -> Option<RuleId> {
+        let PhaseContext { routed, served, scratch, .. } = &*self.cx;
+        let headers = Forwarded { bytes: routed.incoming.bytes, fields: &scratch.fields };
+        let query = route::Request { path, ..routed.query };
+        served.find_rule(routed.port, &query, &headers).ok().map(|found| found.rule)
+    }
+
     fn each_alias(
         &mut self,
         path: &[u8],
         check: impl Fn(&mut Self, &[u8]) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        let mut text = std::mem::take(&mut self.scratch.text);
+        let mut text = std::mem::take(&mut self.cx.scratch.text);
         let verdict = Alias::of(path).iter().try_for_each(|alias| {
             alias.write(path, &mut text);
             check(self, &text)
         });
         text.clear();
-        self.scratch.text = text;
+        self.cx.scratch.text = text;
         verdict
     }
 
     fn enforce(
         &mut self,
-        id: ExchangeId,
         (rule, scope): (RuleId, Scope),
-        &route::Request { method, path, .. }: &route::Request<'_>,
+        path: &[u8],
         original_path: &[u8],
     ) -> Result<(), ProxyError> {
-        let served = self.served.get();
-        let plan = &served.rule_plans[rule.0 as usize];
-        let (Some(plan), Some(exchange)) = (&plan.filters, self.exchanges.get(id)) else {
-            return Ok(());
-        };
+        let (served, routed, exchange) = (self.cx.served, self.cx.routed, &mut *self.cx.exchange);
+        let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };
+        let method = routed.query.method;
         // A path that belongs to another rule must not be a way around that rule's authentication.
-        let own = exchange.routing.matched.map(|(_, own)| own).filter(|own| *own != rule);
-        if own.is_some_and(|own| plan.auth.first_missing_in(served.auth(own)).is_some()) {
+        if rule != routed.rule && plan.auth.first_missing_in(served.auth(routed.rule)).is_some() {
             return Err(ProxyError::Denied);
         }
         let is_preflight = exchange.is_exempt_preflight();
@@ -149,6 +149,7 @@ impl HttpProxy {
         };
         for (index, access) in plan.access.iter().enumerate() {
             if scope == Scope::NamingPath && !access.names_path(path)
+                || self.is_rewritten && access.is_client_path_only
                 || is_preflight && access.uses_identity()
                 || access.allows(&caller)
             {
@@ -160,7 +161,7 @@ impl HttpProxy {
             }
             if exchange.record.dry_run_denied_by.is_none() {
                 exchange.record.dry_run_denied_by = Some((plan.clone(), index));
-                self.stats.would_deny.add(1);
+                self.cx.stats.would_deny.add(1);
                 tracing::debug!(
                     target: LOG_TARGET, policy = access.policy,
                     client = %caller.ip,

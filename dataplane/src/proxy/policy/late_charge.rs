@@ -38,8 +38,8 @@ impl Exchange {
     /// splicing and compression by the backend.
     #[inline]
     pub(in crate::proxy) fn reads_response_body(&self) -> bool {
-        let mut pending = self.routing.late_charges.iter().flat_map(|charges| &charges.pending);
-        pending.any(PendingCharge::reads_body)
+        let charges = self.holdings.limits.late_charges();
+        charges.is_some_and(|it| it.pending.iter().any(PendingCharge::reads_body))
     }
 
     /// Whether a `chargeAfter` rate limit reads its cost from the response body, but the body's

@@ -11,7 +11,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use routing::balance;
-use routing::config::{KeyPart, LimitView};
+use routing::config::{BackendId, KeyPart, LimitView};
 use routing::identity::Identity;
 use routing::route::path::normalize;
 use routing::route::query;
@@ -19,9 +19,12 @@ use shards::limit::MAX_BUCKET_NAME_BYTES;
 use shards::store::Hasher;
 
 use crate::http::Fields;
+use crate::proxy::ActiveConfig;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::peer::Peer;
 use crate::proxy::phases::Routed;
+use crate::proxy::rule_phases::RequestTarget;
+use crate::proxy::state::Scratch;
 
 /// Maximum length of a key value in a bucket name. Longer values are truncated and hashed.
 const MAX_VALUE_BYTES: usize = 128;
@@ -46,11 +49,13 @@ pub(crate) struct KeySource<'a> {
 }
 
 impl<'a> KeySource<'a> {
+    #[inline]
     pub(in crate::proxy) fn new(
         exchange: &'a Exchange,
         routed: &Routed<'a>,
-        route: &'a [u8],
+        served: &'a ActiveConfig,
     ) -> Self {
+        let route = served.config.rule(routed.rule).route_bytes();
         let (ip, ip_text) = (exchange.client_ip, exchange.client_address.text());
         let (method, query, peer) =
             (routed.query.method, routed.query.query, Some(routed.incoming.peer));
@@ -65,6 +70,12 @@ impl<'a> KeySource<'a> {
             peer,
             identity: exchange.identity(),
         }
+    }
+
+    /// The same request with another path and query, such as those of a rewrite.
+    #[inline]
+    pub(super) fn at(self, RequestTarget { path, query }: RequestTarget<'a>) -> Self {
+        Self { path, query: query.unwrap_or_default(), ..self }
     }
 
     /// The values of a header as the backend gets it from the client or an authentication service.
@@ -89,6 +100,18 @@ pub(in crate::proxy) fn write_bucket_name(
     out.extend_from_slice(limit.name_bytes());
     limit.keys().for_each(|part| value(out, part, request, fields));
     shorten(out);
+}
+
+/// The request's key for a backend with consistent hashing. 0 for any other backend.
+#[inline]
+pub(in crate::proxy) fn balancing_key(
+    served: &ActiveConfig,
+    (exchange, routed): (&Exchange, &Routed<'_>),
+    backend: BackendId,
+    scratch: &mut Scratch,
+) -> u64 {
+    let Some(part) = served.config.backend(backend).hash_key() else { return 0 };
+    key_hash(&mut scratch.text, part, &KeySource::new(exchange, routed, served), &scratch.fields)
 }
 
 /// Hashes one attribute of a request, such as a header or the client's IP address. The result is

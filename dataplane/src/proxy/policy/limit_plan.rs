@@ -7,11 +7,13 @@ use std::sync::Arc;
 use routing::config::access::is_below;
 use routing::config::input::Key;
 use routing::config::limits::{Condition, LateCharge, Plan};
+use routing::config::{KeyPart, LimitView};
 use routing::route::aliases::Alias;
 use routing::route::query;
 
 use super::limit_keys::KeySource;
 use crate::http::Fields;
+use crate::proxy::auth::RuleAuth;
 
 /// The conditions (`when`) under which one rate limit applies to a request, and how the request's
 /// cost is determined.
@@ -66,6 +68,35 @@ impl LimitPlan {
     pub(in crate::proxy) fn uses_path(&self) -> bool {
         self.conditions.iter().any(|condition| matches!(condition, Condition::OneOf(Key::Path, _)))
     }
+}
+
+/// Whether the key or a condition of a limit identifies the caller in a way that a CORS preflight
+/// cannot, since browsers send it without credentials and without the application's headers.
+pub(in crate::proxy) fn depends_on_caller(
+    (limit, plan): (LimitView<'_>, Option<&LimitPlan>),
+    auth: &RuleAuth,
+    preflight: &KeySource<'_>,
+    fields: &Fields,
+) -> bool {
+    let has_auth = !auth.policies.is_empty();
+    let lacks_certificate = preflight.peer.is_none_or(|peer| peer.identities().is_empty());
+    // Nobody has verified a preflight's credentials, so they must not select a consumer's bucket.
+    let is_caller_header = |name: &[u8]| {
+        auth.is_identity_header(name) || preflight.header(fields, name).next().is_none()
+    };
+    let is_in_key = limit.keys().any(|part| match part {
+        KeyPart::Consumer | KeyPart::Claim(_) => has_auth,
+        KeyPart::ClientIdentity => lacks_certificate,
+        KeyPart::Header(name) => is_caller_header(name),
+        _ => false,
+    });
+    is_in_key
+        || plan.iter().flat_map(|plan| &plan.conditions).any(|condition| match condition {
+            Condition::OneOf(Key::Consumer | Key::Claim(_), _) => has_auth,
+            Condition::OneOf(Key::ClientIdentity, _) => lacks_certificate,
+            Condition::OneOf(Key::Header(name), _) => is_caller_header(name.as_bytes()),
+            _ => false,
+        })
 }
 
 /// Whether an attribute of a request has the `expected` value. Any of several values counts, so that

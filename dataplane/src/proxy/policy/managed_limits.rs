@@ -53,6 +53,12 @@ pub(in crate::proxy) struct Reservation {
 }
 
 impl Reservation {
+    /// Links this reservation to the request's earlier ones.
+    pub(super) fn after(mut self, earlier: Option<Box<Self>>) -> Box<Self> {
+        self.earlier = earlier;
+        Box::new(self)
+    }
+
     /// Marks the reserved rate limit tokens as spent, once the request has passed all its limits.
     /// Concurrency slots are still returned on drop.
     pub(in crate::proxy) fn commit(&mut self) {
@@ -92,7 +98,7 @@ impl HttpProxy {
         let id = ExchangeId { index: number as u32, generation: (number >> 32) as u32 };
         let rule = self.served.get().policies.managed(bucket);
         if let Some(rule) = rule.filter(|rule| rule.reserves() && outcome.ticket != 0) {
-            let mut reservation = Reservation {
+            let reservation = Reservation {
                 bucket: bucket.to_vec(),
                 release: Some(Operation::Release { cost, ticket: outcome.ticket }),
                 is_slot: rule.algorithm == Algorithm::Concurrency,
@@ -100,8 +106,7 @@ impl HttpProxy {
                 earlier: None,
             };
             if let Some(exchange) = self.exchanges.get(id) {
-                reservation.earlier = exchange.routing.reservation.take();
-                exchange.routing.reservation = Some(Box::new(reservation));
+                exchange.holdings.limits.reserve(reservation);
             }
         }
         self.limit_checks.replies.push((id, Ok(LimitReply::Managed(outcome))));

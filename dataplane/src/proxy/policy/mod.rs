@@ -5,6 +5,8 @@ mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;
 pub(super) mod late_charge;
+pub(super) mod ledger;
+pub(super) mod limit_check;
 pub(super) mod limit_headers;
 pub(super) mod limit_keys;
 pub(super) mod limit_plan;

@@ -230,7 +230,7 @@ impl HttpProxy {
         let Outcome::Admitted(ticket) = outcome else {
             return self.respond_with_error(id, ProxyError::PendingTimeout);
         };
-        exchange.routing.ticket = Some(ticket);
+        exchange.holdings.set_permit(Some(ticket));
         exchange.deadlines.idle_timeout = self.settings.response_timeout;
         exchange.deadlines.last_progress = self.now.mono;
         exchange.restart_body_check(self.now.mono);

@@ -117,7 +117,7 @@ impl HttpProxy {
         // Envoy does not report the end of its request, so concurrency slots have to expire.
         if let Some(exchange) = self.exchanges.get(id).filter(|_| call.response.overall_code == OK)
         {
-            exchange.routing.reservation.iter_mut().for_each(|reservation| reservation.forfeit());
+            exchange.holdings.limits.forfeit();
         }
         self.respond_to_rls_call(id, &call.response);
     }

@@ -30,6 +30,8 @@ pub struct Access {
     pub allows_others: bool,
     /// Whether denials are only counted and logged.
     pub is_dry_run: bool,
+    /// Whether the policy judges only the path that the client sent, and not a rewritten one.
+    pub is_client_path_only: bool,
 }
 
 /// One rule of an AccessPolicy. An empty list matches everything.

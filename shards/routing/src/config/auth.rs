@@ -93,6 +93,8 @@ pub struct Forward {
     /// Whether the client gets the cookies that the authentication service sets when it accepts a
     /// request.
     pub passes_cookies: bool,
+    /// Whether the service judges only the path that the client sent, and not a rewritten one.
+    pub is_client_path_only: bool,
 }
 
 /// One part of a URL template: fixed text, or a value taken from the request.

@@ -119,7 +119,8 @@ fn forward(
     let sign_in = sign_in.map(|url| sign_in_url(url, parameter.unwrap_or("rd"))).transpose()?;
     let service = service(url, origin, headers.into_iter().map(String::from).collect());
     let service = service.map_err(|error| format!("auth-url: {error}"))?;
-    Ok(Forward { is_post, sign_in, passes_cookies: true, ..service })
+    // As with ingress-nginx, the service sees the path before `rewrite-target`.
+    Ok(Forward { is_post, sign_in, passes_cookies: true, is_client_path_only: true, ..service })
 }
 
 /// Parses `auth-url`. Values from the request may appear only in its path and query, since a client

@@ -1,0 +1,103 @@
+//! Writes the request to a forward authentication service.
+//!
+//! It has the headers that nginx's `auth_request` and Traefik's `forwardAuth` are usually configured
+//! to send, so services that are written for either of them work.
+
+use routing::config::auth::Forward;
+
+use super::url::write_url;
+use crate::http::KnownHeader;
+use crate::http::write::is_same_name;
+use crate::proxy::filter::{Request, push_line};
+use crate::proxy::mesh::{self, Direction};
+use crate::proxy::peer::Peer;
+use crate::proxy::rule_phases::RequestTarget;
+
+/// Client headers that are not sent to the authentication service: the subrequest sets its own, or
+/// they describe the client's body or the requested resource. A name that ends with a dash is a
+/// prefix.
+const WITHHELD: [&str; 10] = [
+    "host",
+    "expect",
+    "range",
+    "if-",
+    "content-",
+    "forwarded",
+    "x-forwarded-",
+    "x-original-",
+    "x-real-ip",
+    "x-request-id",
+];
+
+fn is_withheld(name: &[u8]) -> bool {
+    WITHHELD.iter().any(|own| {
+        let len = if own.ends_with('-') { own.len().min(name.len()) } else { name.len() };
+        is_same_name(&name[..len], own.as_bytes())
+    })
+}
+
+pub(super) fn write_subrequest(
+    out: &mut Vec<u8>,
+    forward: &Forward,
+    request: &Request<'_>,
+    (peer, RequestTarget { path, query }): (&Peer, RequestTarget<'_>),
+) {
+    let Request { bytes, head, fields, .. } = *request;
+    let (verb, length) =
+        if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
+    [verb, &forward.target].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+    write_url(&forward.target_rest, request, out);
+    for part in [" HTTP/1.1\r\nHost: ", &forward.host, "\r\n", length] {
+        out.extend_from_slice(part.as_bytes());
+    }
+    for field in fields.iter() {
+        let name = field.name.of(bytes);
+        // The service needs the client's credentials, even if it replaces them for the backend.
+        let is_credential =
+            field.known == KnownHeader::Authorization || is_same_name(name, b"cookie");
+        if is_credential || !field.hop && !is_withheld(name) {
+            [name, b": ", field.value.of(bytes), b"\r\n"]
+                .iter()
+                .for_each(|it| out.extend_from_slice(it));
+        }
+    }
+    let (method, authority) = (head.name.of(bytes), head.authority.of(bytes));
+    for (name, value) in [
+        ("X-Forwarded-Method", method),
+        ("X-Original-Method", method),
+        ("X-Forwarded-Proto", request.scheme.name()),
+        ("X-Forwarded-Host", authority),
+        ("X-Forwarded-For", request.client_address),
+        ("X-Real-IP", request.client_address),
+        ("X-Request-Id", request.id),
+        // A service behind this proxy must not be asked in an endless loop.
+        ("Via", b"1.1 corelane"),
+    ] {
+        push_line(out, name, value);
+    }
+    if peer.direction == Some(Direction::Inbound) {
+        mesh::write_client_cert(peer, out);
+    }
+    let write_target = |out: &mut Vec<u8>| {
+        out.extend_from_slice(path);
+        if let Some(query) = query {
+            out.push(b'?');
+            out.extend_from_slice(query);
+        }
+        out.extend_from_slice(b"\r\n");
+    };
+    for name in ["X-Forwarded-Uri: ", "X-Original-URI: "] {
+        out.extend_from_slice(name.as_bytes());
+        write_target(out);
+    }
+    for part in [b"X-Original-URL: ", request.scheme.name(), b"://", authority] {
+        out.extend_from_slice(part);
+    }
+    // The URL of `OPTIONS *` has no path (RFC 9112 section 3.3).
+    if path == b"*" {
+        out.extend_from_slice(b"\r\n");
+    } else {
+        write_target(out);
+    }
+    out.extend_from_slice(b"\r\n");
+}

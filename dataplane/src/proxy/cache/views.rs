@@ -1,0 +1,204 @@
+//! Decides which requests may share a response: their cache key, their credentials, and the inputs
+//! of their `Vary` variants.
+//!
+//! Filters can move the caller's identity between headers, the path and the query. All decisions
+//! therefore see the request as the client sent it, the request that the backend gets, and the caller.
+//!
+//! ```text
+//! key: host, path and query | LF | rule, backend, scheme, authority, rewrites, forwarding headers
+//! ```
+//!
+//! The first part is the client's URL, by which responses are placed, invalidated and purged.
+
+use std::sync::Arc;
+
+use routing::route::query;
+
+use super::directives::Directives;
+use super::freshness::Credentials;
+use super::headers::{Lines, is_any};
+use super::key::{CacheRule, push_host, push_query};
+use crate::http::KnownHeader;
+use crate::http::write::is_same_name;
+use crate::proxy::filter::{Request, RequestEdits};
+use crate::proxy::rule_phases::RequestTarget;
+
+/// Headers besides `X-Forwarded-*` with which some backends build URLs or choose the resource.
+const ROUTING_HEADERS: [&str; 9] = [
+    "x-host",
+    "x-http-method",
+    "x-http-method-override",
+    "x-method-override",
+    "x-original-host",
+    "x-original-uri",
+    "x-original-url",
+    "x-rewrite-url",
+    "x-script-name",
+];
+/// Headers whose syntax ignores whitespace around commas and semicolons (RFC 9110 section 12.5).
+pub(super) const NEGOTIATION_HEADERS: [&str; 4] =
+    ["accept", "accept-charset", "accept-encoding", "accept-language"];
+
+/// The name and value of a header.
+type Header<'a> = (&'a [u8], &'a [u8]);
+
+/// Both views of a request, and its caller.
+pub(super) struct RequestViews<'a> {
+    /// The request as the client sent it, with the result of authentication.
+    pub(super) client: &'a Request<'a>,
+    pub(super) has_certificate: bool,
+    /// The path that the backend gets, unless a filter rewrites it.
+    pub(super) forwarded_path: &'a [u8],
+    /// The changes that turn the client's request into the backend's.
+    pub(super) edits: &'a RequestEdits,
+    /// The set of the rule's backends whose responses are interchangeable for this request.
+    pub(super) backend_group: usize,
+    pub(super) rule: &'a Arc<CacheRule>,
+}
+
+impl<'a> RequestViews<'a> {
+    /// The headers that the backend gets, except for those that the proxy generates.
+    pub(super) fn backend_headers(&self) -> impl Iterator<Item = Header<'a>> {
+        let (Request { fields, bytes, .. }, edits) = (self.client, &self.edits.headers);
+        let own = fields.iter().filter(|field| !field.hop);
+        let own = own.map(move |field| (field.name.of(bytes), field.value.of(bytes)));
+        let added = Lines(edits.added())
+            .iter()
+            .map(|(name, line)| (name, line[name.len() + 1..].trim_ascii()));
+        own.filter(move |(name, _)| !edits.removes(name)).chain(added)
+    }
+
+    /// The client's headers that the backend does not get, but on which its response may depend:
+    /// credentials, the inputs of templates, and any that an AuthPolicy may have read.
+    pub(super) fn withheld_headers(&self) -> impl Iterator<Item = Header<'a>> {
+        let (Request { fields, bytes, identity, .. }, edits) = (self.client, &self.edits.headers);
+        let rule = self.rule;
+        fields.iter().filter_map(move |field| {
+            let name = field.name.of(bytes);
+            let is_input = || {
+                is_credential_header(name)
+                    || !field.hop && rule.copies_header(name)
+                    || identity.is_authenticated() && !is_any(name, &NEGOTIATION_HEADERS)
+            };
+            ((field.hop || edits.removes(name)) && is_input())
+                .then(|| (name, field.value.of(bytes)))
+        })
+    }
+
+    /// Appends the client's URL, which is the first part of the key.
+    pub(super) fn write_url(&self, key: &mut Vec<u8>) {
+        let client = self.client;
+        push_host(key, client.head.host.of(client.bytes));
+        key.extend_from_slice(client.path);
+        push_query(key, client.query(), &self.rule.config.ignored_query);
+    }
+
+    /// Appends the rest of the key, and returns the credentials that either view has.
+    pub(super) fn write_key(&self, key: &mut Vec<u8>) -> Credentials {
+        let Request { head, bytes, fields, scheme, identity, .. } = *self.client;
+        key.push(b'\n');
+        key.extend_from_slice(&self.rule.fingerprint.to_le_bytes());
+        key.extend_from_slice(&(self.backend_group as u16).to_le_bytes());
+        key.push(scheme as u8);
+        // The backend gets the authority as it was sent, and may not ignore its case.
+        key.extend_from_slice(head.authority.of(bytes));
+        key.push(b' ');
+        key.extend_from_slice(&self.edits.authority);
+        key.push(b' ');
+        self.write_backend_target(key);
+        let mut credentials = Credentials {
+            has_cookie: fields.has(KnownHeader::Cookie),
+            is_authenticated: self.has_certificate || identity.is_authenticated(),
+        };
+        let mut note = |name: &[u8]| {
+            credentials.has_cookie |= name.eq_ignore_ascii_case(b"cookie");
+            credentials.is_authenticated |= is_credential_header(name);
+        };
+        for (name, value) in self.backend_headers() {
+            note(name);
+            push_if_routing(key, name, value);
+        }
+        for (name, value) in self.withheld_headers() {
+            note(name);
+            if self.rule.copies_header(name) {
+                push_if_routing(key, name, value);
+            }
+        }
+        credentials
+    }
+
+    /// Appends what the backend's path and query add to the client's URL. `ignoreQuery` covers the
+    /// client's query, but not the values that filters add or copy from it.
+    fn write_backend_target(&self, key: &mut Vec<u8>) {
+        if !self.edits.target.is_empty() {
+            let rewritten = RequestTarget::parse(&self.edits.target);
+            key.extend_from_slice(rewritten.path);
+            push_query(key, rewritten.query, &self.rule.config.ignored_query);
+            key.push(b' ');
+            key.extend_from_slice(&self.edits.added_query);
+        } else if self.forwarded_path != self.client.path {
+            key.extend_from_slice(self.forwarded_path);
+        }
+        for name in self.rule.copied_parameters() {
+            let mut values = query::values(self.client.query().unwrap_or_default(), name);
+            key.push(b' ');
+            key.extend_from_slice(values.next().unwrap_or_default());
+        }
+    }
+
+    /// Appends the names that AuthPolicies and the client's certificate give the caller.
+    pub(super) fn write_caller(&self, out: &mut Vec<u8>) {
+        let Request { identity, identities, .. } = *self.client;
+        let consumer = Some(identity.consumer()).filter(|name| !name.is_empty());
+        // A service that names no consumer may still tell the backend who the caller is.
+        let headers = identity.headers.iter().filter(|_| consumer.is_none());
+        let names = consumer.into_iter().chain(headers.flat_map(|(name, value)| [name, value]));
+        for name in names.chain(identities.iter().map(|name| name.as_bytes())) {
+            out.extend_from_slice(&(name.len() as u32).to_le_bytes());
+            out.extend_from_slice(name);
+        }
+    }
+
+    /// The client's `Cache-Control`.
+    pub(super) fn directives(&self) -> Directives {
+        let Request { fields, bytes, .. } = *self.client;
+        Directives::parse(fields.all(KnownHeader::CacheControl).map(|it| it.of(bytes)))
+    }
+}
+
+/// Whether a header authenticates its request, with or without an AuthPolicy.
+pub(super) fn is_credential_header(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"authorization") || is_same_name(name, b"x-api-key")
+}
+
+/// Appends a header to a key if backends build URLs from it, or choose the resource by it.
+fn push_if_routing(key: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+    let mut push = |value: &[u8]| {
+        key.push(b'\n');
+        key.extend(name.iter().map(u8::to_ascii_lowercase));
+        key.push(b':');
+        key.extend_from_slice(value);
+    };
+    if name.eq_ignore_ascii_case(b"forwarded") {
+        let pairs = value.split(|byte| b",;".contains(byte)).map(<[u8]>::trim_ascii);
+        let is_address = |pair: &[u8]| {
+            is_any(pair.split(|byte| *byte == b'=').next().unwrap_or_default(), &["for", "by"])
+        };
+        pairs.filter(|pair| !is_address(pair)).for_each(push);
+    } else if is_routing_header(name) {
+        push(value);
+    }
+}
+
+/// Whether a backend may use this header to build URLs or choose the resource, as with
+/// `X-Forwarded-Host`. Underscores count as dashes, as they do for CGI-style backends.
+fn is_routing_header(name: &[u8]) -> bool {
+    let mut lower = [0; 32];
+    let [b'x' | b'X', b'-' | b'_', ..] = name else { return false };
+    let normalized =
+        name.iter().map(|byte| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() });
+    lower.iter_mut().zip(normalized).for_each(|(place, byte)| *place = byte);
+    let lower = &lower[..name.len().min(lower.len())];
+    lower.starts_with(b"x-forwarded-") && lower != b"x-forwarded-for"
+        || is_any(lower, &ROUTING_HEADERS)
+}

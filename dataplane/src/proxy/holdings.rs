@@ -1,0 +1,68 @@
+//! Everything that a request has taken from others, and must give back or pay for.
+//!
+//! An exchange has one [`Holdings`]. It outlives retries and restarts of the request phases, so
+//! nothing is taken twice. Each part is released when it is dropped, so nothing is released twice.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use routing::breaker::Breaker;
+use routing::config::{BackendId, RuleId};
+
+use super::ActiveConfig;
+use super::policy::circuit_breaker::Ticket;
+use super::policy::ledger::LimitLedger;
+
+/// The tokens, late charges and permit of one request.
+#[derive(Debug, Default)]
+pub(super) struct Holdings {
+    pub(super) limits: LimitLedger,
+    /// The permit under the `maxParallelRequests` of the request's Service.
+    permit: Option<Ticket>,
+}
+
+impl Holdings {
+    /// Whether the request has a permit of the Service with this circuit breaker.
+    pub(super) fn has_permit_of(&self, breaker: &Arc<Breaker>) -> bool {
+        self.permit.as_ref().is_some_and(|permit| permit.is_of(breaker))
+    }
+
+    /// The position and ID of the rule's backend for which the request has a permit. A request that
+    /// begins again after its wait goes there, so that it does not queue a second time.
+    #[inline]
+    pub(super) fn permitted_backend(
+        &self,
+        served: &ActiveConfig,
+        rule: RuleId,
+    ) -> Option<(usize, BackendId)> {
+        let permit = self.permit.as_ref()?;
+        let backends = served.config.rule(rule).backends().enumerate();
+        let mut resolved = backends.filter_map(|(position, id)| Some((position, id?)));
+        resolved.find(|(_, id)| served.breaker(*id).is_some_and(|it| permit.is_of(it)))
+    }
+
+    /// Replaces the request's permit, and releases the previous one.
+    pub(super) fn set_permit(&mut self, permit: Option<Ticket>) {
+        self.permit = permit;
+    }
+
+    /// Releases what only a request to a backend needs, since the response has another source.
+    pub(super) fn release_backend(&mut self) {
+        self.permit = None;
+    }
+
+    /// Moves the parts that belong to the backend request to `fill`, which continues that request
+    /// without a client. Tokens and concurrency slots stay with the client.
+    pub(super) fn hand_over_fetch(&mut self, fill: &mut Self) {
+        fill.permit = self.permit.take();
+        self.limits.hand_over_late_charges(&mut fill.limits);
+    }
+
+    /// Releases everything, and keeps the buffers for another request.
+    #[inline]
+    pub(super) fn release(&mut self) {
+        self.release_backend();
+        self.limits.settle();
+    }
+}

@@ -1,0 +1,118 @@
+//! The account of one request with its rate limits.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use routing::config::LimitView;
+use routing::config::limits::LateCharge;
+use shards::store::Hasher;
+
+use super::late_charge::LateCharges;
+use super::managed_limits::{Releases, Reservation};
+use crate::proxy::error::ProxyError;
+
+/// Identifies a rate limit in all versions of the configuration: a hash of its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LimitTag(u64);
+
+impl LimitTag {
+    pub(crate) fn of(limit: LimitView<'_>) -> Self {
+        Self(Hasher::new(0).hash(limit.name_bytes()).short())
+    }
+}
+
+/// The rate limits that have charged a request, and the tokens that it may still return or owe.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct LimitLedger {
+    /// The limits that were asked for tokens, in that order. None of them is asked again.
+    charged: Vec<LimitTag>,
+    /// Whether all limits that were asked have admitted the request.
+    is_admitted: bool,
+    /// The rejection that the request has waited for. Earlier phases run again before it applies.
+    rejection: Option<ProxyError>,
+    reservation: Option<Box<Reservation>>,
+    late_charges: Option<Box<LateCharges>>,
+}
+
+impl LimitLedger {
+    pub(super) fn is_charged_by(&self, limit: LimitTag) -> bool {
+        self.charged.contains(&limit)
+    }
+
+    /// The limit that was asked last. If the request waits for a decision, it is that limit's.
+    pub(super) fn last_charged(&self) -> Option<LimitTag> {
+        self.charged.last().copied()
+    }
+
+    /// Records that a limit is asked for tokens.
+    pub(super) fn begin_charge(&mut self, limit: LimitTag) {
+        self.charged.push(limit);
+        self.is_admitted = false;
+    }
+
+    /// Records that all limits so far have admitted the request, which then keeps its tokens.
+    pub(super) fn admit(&mut self) {
+        self.is_admitted = true;
+    }
+
+    /// Records the decision that the request has waited for.
+    pub(super) fn record_decision(&mut self, decision: Result<(), ProxyError>) {
+        self.rejection = decision.err();
+    }
+
+    /// Fails if the decision that the request has waited for was a rejection.
+    pub(super) fn check_decision(&self) -> Result<(), ProxyError> {
+        self.rejection.map_or(Ok(()), Err)
+    }
+
+    pub(super) fn reserve(&mut self, reservation: Reservation) {
+        self.reservation = Some(reservation.after(self.reservation.take()));
+    }
+
+    /// Gives up the reserved tokens. Concurrency slots are left to expire.
+    pub(in crate::proxy) fn forfeit(&mut self) {
+        self.reservation.iter_mut().for_each(|reservation| reservation.forfeit());
+    }
+
+    /// Records that the cost which the response reports is owed to `bucket` (`chargeAfter`).
+    pub(super) fn owe(&mut self, bucket: &[u8], source: &Arc<LateCharge>, releases: &Releases) {
+        self.late_charges.get_or_insert_with(|| LateCharges::new(releases)).add(bucket, source);
+    }
+
+    #[inline]
+    pub(super) fn late_charges(&self) -> Option<&LateCharges> {
+        self.late_charges.as_deref()
+    }
+
+    /// The `chargeAfter` limits that wait for the response to report its cost.
+    #[inline]
+    pub(in crate::proxy) fn late_charges_mut(&mut self) -> Option<&mut LateCharges> {
+        self.late_charges.as_deref_mut()
+    }
+
+    /// Charges the `chargeAfter` limits at the end of the response, which has these trailers.
+    #[inline]
+    pub(in crate::proxy) fn finish_late_charges(&mut self, trailers: &[u8]) {
+        if let Some(charges) = self.late_charges.take() {
+            charges.finish(trailers);
+        }
+    }
+
+    pub(in crate::proxy) fn hand_over_late_charges(&mut self, to: &mut Self) {
+        to.late_charges = self.late_charges.take();
+    }
+
+    /// Closes the account: frees concurrency slots, pays the late charges whose cost is known, and
+    /// returns the `allOrNothing` tokens of a request that was not admitted.
+    #[inline]
+    pub(in crate::proxy) fn settle(&mut self) {
+        if let Some(mut reservation) = self.reservation.take()
+            && self.is_admitted
+        {
+            reservation.commit();
+        }
+        (self.late_charges, self.rejection, self.is_admitted) = (None, None, false);
+        self.charged.clear();
+    }
+}

@@ -1,0 +1,243 @@
+//! The `limits` phase: takes a request's tokens from its buckets.
+//!
+//! The shard that owns a bucket decides. If that is another shard, the request waits for its reply.
+//! A rule's limits are checked in order. The phase runs again after each wait, reload and rewrite,
+//! and skips the limits in the request's ledger, so each limit charges once.
+
+#![forbid(unsafe_code)]
+
+use routing::config::{KeyPart, LimitId, LimitView};
+use shards::fault;
+use shards::limit::managed::Operation;
+use shards::limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
+
+use super::limit_headers::{LimitStatus, ceil_seconds, write_fields};
+use super::limit_keys::{KeySource, write_bucket_name};
+use super::limit_plan::depends_on_caller;
+use super::limits::{Buckets, LimitReply, PendingLimitChecks};
+use super::managed_limits::note_outcome;
+use crate::proxy::error::ProxyError;
+use crate::proxy::peer::KnownBucket;
+use crate::proxy::phases::Incoming;
+use crate::proxy::rule_phases::{PhaseContext, RequestTarget};
+use crate::proxy::{ActiveConfig, LimitResult};
+
+/// The rate limiter of a shard, as one request uses it.
+pub(in crate::proxy) struct LimitCheck<'a> {
+    buckets: Buckets<'a>,
+    pending: &'a mut PendingLimitChecks,
+}
+
+impl<'a> LimitCheck<'a> {
+    pub(in crate::proxy) fn new(buckets: Buckets<'a>, pending: &'a mut PendingLimitChecks) -> Self {
+        Self { buckets, pending }
+    }
+
+    /// Records the decision that the request has waited for, unless a new configuration has taken
+    /// that limit from its rule. [`Self::charge`] acts on it.
+    pub(in crate::proxy) fn receive(
+        &self,
+        cx: &mut PhaseContext<'_>,
+        reply: Result<LimitReply, ProxyError>,
+    ) {
+        let (served, ledger) = (cx.served, &mut cx.exchange.holdings.limits);
+        let is_awaited =
+            |id: &LimitId| Some(served.limit_tags[id.0 as usize]) == ledger.last_charged();
+        let Some(id) = served.config.rule(cx.routed.rule).limits().find(is_awaited) else { return };
+        let headers = &mut cx.exchange.response.extra_headers;
+        ledger.record_decision(reply.and_then(|reply| {
+            let decided = note_reply(headers, served, id, reply);
+            match reply.is_counted() {
+                true => decided,
+                false => self.count(served, id, reply.is_dry_run_rejection(), decided),
+            }
+        }));
+    }
+
+    /// Charges the rule's limits that apply to the request with this path and query, and have not
+    /// charged it yet. Returns `false` if the request must wait for a decision.
+    pub(in crate::proxy) fn charge(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        target: RequestTarget<'_>,
+    ) -> Result<bool, ProxyError> {
+        let served = cx.served;
+        cx.exchange.holdings.limits.check_decision()?;
+        for id in served.config.rule(cx.routed.rule).limits() {
+            if cx.exchange.holdings.limits.is_charged_by(served.limit_tags[id.0 as usize]) {
+                continue;
+            }
+            let Some(cost) = cost_of(cx, id, target) else { continue };
+            let is_decided = self.charge_limit(cx, id, cost, target);
+            cx.scratch.text.clear();
+            if !is_decided? {
+                return Ok(false);
+            }
+        }
+        cx.exchange.holdings.limits.admit();
+        Ok(true)
+    }
+
+    /// Takes `cost` from the request's bucket of one limit, and leaves the bucket's name in
+    /// `scratch.text`. Returns `false` if the request must wait for the decision.
+    #[inline]
+    fn charge_limit(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        id: LimitId,
+        cost: Tokens,
+        target: RequestTarget<'_>,
+    ) -> Result<bool, ProxyError> {
+        let (served, index, now) = (cx.served, id.0 as usize, cx.now.mono);
+        let late_charge = served.limit_plans[index].as_ref().and_then(|it| it.late_charge.as_ref());
+        let managed = served.policies.managed_at(index);
+        let is_free = cost == Tokens(0) && late_charge.is_none();
+        if is_free && !managed.is_some_and(LimitRule::may_block) {
+            return Ok(true);
+        }
+        let Incoming { id: exchange, peer, .. } = cx.routed.incoming;
+        let (tag, generation) = (served.limit_tags[index], served.config.generation());
+        let known = peer.bucket.get().filter(|it| (it.generation, it.limit) == (generation, id));
+        if let Some(decision) = known
+            .and_then(|it| self.buckets.limiter.hit_at(it.handle, &served.rates[index], cost, now))
+        {
+            cx.exchange.holdings.limits.begin_charge(tag);
+            let headers = &mut cx.exchange.response.extra_headers;
+            let decided = note_decision(headers, &served.constant_fields[index], &decision);
+            return self.count(served, id, false, decided).map(|()| true);
+        }
+        let (source, name) =
+            (KeySource::new(cx.exchange, cx.routed, served).at(target), &mut cx.scratch.text);
+        write_bucket_name(name, served.config.limit(id), &source, &cx.scratch.fields);
+        if is_free && !managed.is_some_and(|rule| rule.blocks(name)) {
+            return Ok(true);
+        }
+        let ledger = &mut cx.exchange.holdings.limits;
+        ledger.begin_charge(tag);
+        if let Some(source) = late_charge {
+            ledger.owe(name, source, &self.pending.releases);
+        }
+        let Some(managed) = managed else { return self.take_from_plain_bucket(cx, id, cost) };
+        let limiter = &mut *self.buckets.limiter;
+        let Some(outcome) = limiter.decide_locally(name, cost.0, now) else {
+            self.pending.releases.submit(limiter);
+            limiter.submit(name, Operation::Take { cost: cost.0, lease: 0 }, exchange.as_waiter());
+            return Ok(false);
+        };
+        let decided = note_outcome(&mut cx.exchange.response.extra_headers, managed, &outcome);
+        self.count(served, id, outcome.is_dry_run_rejection, decided).map(|()| true)
+    }
+
+    /// Takes `cost` from the plain token bucket whose name is in `scratch.text`. Returns `false` if
+    /// another shard owns the bucket, and was asked.
+    #[inline]
+    fn take_from_plain_bucket(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        id: LimitId,
+        cost: Tokens,
+    ) -> Result<bool, ProxyError> {
+        let (served, index, name) = (cx.served, id.0 as usize, &cx.scratch.text);
+        let Incoming { id: exchange, peer, .. } = cx.routed.incoming;
+        let (limit, at) = (served.config.limit(id), self.buckets.hasher.hash(name));
+        let home = self.buckets.partition.home(at.slot);
+        if home != self.buckets.me {
+            self.pending.push(exchange, (home, at), name, limit, cost.0);
+            return Ok(false);
+        }
+        let name = BucketName::new(name, at).ok_or(ProxyError::NoBucket)?;
+        let decision = self.buckets.limiter.hit(name, &served.rates[index], cost, cx.now.mono);
+        // A trusted proxy sends the requests of many clients, each with its own bucket.
+        let is_same = served.config.rule(cx.routed.rule).limits().next() == Some(id)
+            && !peer.is_trusted
+            && has_one_bucket(limit);
+        if let Some(handle) = decision.place.filter(|_| is_same) {
+            let generation = served.config.generation();
+            peer.bucket.set(Some(KnownBucket { generation, limit: id, handle }));
+        }
+        let headers = &mut cx.exchange.response.extra_headers;
+        let decided = note_decision(headers, &served.constant_fields[index], &decision);
+        self.count(served, id, false, decided).map(|()| true)
+    }
+
+    /// Counts a decision in the limit's metrics, and passes it on.
+    fn count(
+        &self,
+        served: &ActiveConfig,
+        id: LimitId,
+        is_dry_run_rejection: bool,
+        decided: Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        let result = LimitResult::new(decided.is_ok(), is_dry_run_rejection);
+        served.count_limit(id, self.buckets.me, result);
+        decided
+    }
+}
+
+/// The tokens that a request costs under a limit. `None` if the limit does not apply to it.
+#[inline]
+fn cost_of(cx: &PhaseContext<'_>, id: LimitId, target: RequestTarget<'_>) -> Option<Tokens> {
+    let (served, fields) = (cx.served, &cx.scratch.fields);
+    let (limit, plan) = (served.config.limit(id), served.limit_plans[id.0 as usize].as_ref());
+    let source = || KeySource::new(cx.exchange, cx.routed, served).at(target);
+    let Incoming { bytes, head, .. } = cx.routed.incoming;
+    if let Some(auth) = cx.plan().map(|plan| &plan.auth)
+        && auth.exempts(head.method, bytes, fields)
+        && depends_on_caller((limit, plan), auth, &source(), fields)
+    {
+        return None;
+    }
+    let Some(plan) = plan else { return Some(Tokens(limit.cost())) };
+    let cost = || Tokens(plan.method_cost(cx.routed.query.method).unwrap_or(limit.cost()));
+    plan.unmet_condition(&source(), fields).is_none().then(cost)
+}
+
+/// Adds the rate-limit headers for a reply about limit `id`, and rejects the request if it is over
+/// the limit.
+fn note_reply(
+    headers: &mut Vec<u8>,
+    served: &ActiveConfig,
+    id: LimitId,
+    reply: LimitReply,
+) -> Result<(), ProxyError> {
+    let index = id.0 as usize;
+    match reply {
+        LimitReply::Managed(outcome) => served
+            .policies
+            .managed_at(index)
+            .map_or(Ok(()), |rule| note_outcome(headers, rule, &outcome)),
+        LimitReply::Shard(reply) => {
+            write_fields(
+                headers,
+                &served.constant_fields[index],
+                reply.status(served.config.limit(id)),
+            );
+            let is_limited = reply.limited && !fault::is_active("remote_limit_ignored");
+            if is_limited { Err(ProxyError::Limited) } else { Ok(()) }
+        }
+    }
+}
+
+/// Whether all requests of a connection use the same bucket of a rate limit.
+fn has_one_bucket(limit: LimitView<'_>) -> bool {
+    limit.keys().all(|key| matches!(key, KeyPart::ClientAddress { .. }))
+}
+
+/// Adds the rate-limit headers for a bucket's decision, and rejects the request if it is over the
+/// limit.
+fn note_decision(
+    out: &mut Vec<u8>,
+    constant: &[u8],
+    decision: &Decision<'_>,
+) -> Result<(), ProxyError> {
+    let retry_after = match decision.verdict {
+        Verdict::TableFull => return Err(ProxyError::NoBucket),
+        Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
+        Verdict::Admit | Verdict::ExceedsBurst => None,
+    };
+    let (remaining, more_after) = decision.left();
+    let limited = decision.verdict != Verdict::Admit;
+    let (remaining, more_after) = (remaining.0.into(), ceil_seconds(more_after));
+    write_fields(out, constant, LimitStatus { limited, remaining, retry_after, more_after });
+    if limited { Err(ProxyError::Limited) } else { Ok(()) }
+}

@@ -1,0 +1,157 @@
+//! No rewrite leads past a policy that depends on the path.
+
+use std::process::Command;
+
+use serde_json::json;
+use support::commands::run_with;
+use support::http_node::{Folder, errors, reload};
+use support::upgrade::Installation;
+use support::{Node, Options, http, tools};
+
+use super::{Issuer, LIMIT, Mock, policy, response, routes, send, start};
+
+const TO_V2: &str =
+    "{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /v2}}}";
+
+fn regex(pattern: &str, replacement: &str) -> String {
+    format!(
+        "{{type: RegexRewrite, regexRewrite: {{pattern: '{pattern}', replacement: '{replacement}'}}}}"
+    )
+}
+
+fn rule(prefix: &str, filters: &str, backend: &str) -> String {
+    format!(
+        "{{matches: [{{path: {{value: {prefix}}}}}], filters: [{filters}], backendRefs: [{{url: '{backend}'}}]}}"
+    )
+}
+
+fn statuses<const N: usize>(node: &Node, paths: [&str; N]) -> [u16; N] {
+    paths.map(|path| send(node.http[0], &format!("GET {path}"), &[]).status)
+}
+
+#[test]
+fn the_service_judges_both_paths() {
+    let service = Mock::start(|head| match http::header(head, "x-forwarded-uri").expect("a URI") {
+        "/admin" | "/en/secret" => response(403, "", "no"),
+        "/account" => response(401, "", ""),
+        uri => response(200, &format!("X-User: {uri}\r\n"), ""),
+    });
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let documents = |more: &str| {
+        let forward = format!("url: '{}', responseHeaders: [X-User]{more}", service.url());
+        routes(&rule("/", &regex("^/en(/.*)", "$1"), &backend.url()))
+            + &policy("AuthPolicy", &format!("optional: true, forward: {{{forward}}}"))
+    };
+    let node = start(&dir, Options::default(), &documents(""));
+    assert_eq!(statuses(&node, ["/en/admin", "/en/secret", "/en/account"]), [403, 403, 401]);
+    assert!(backend.heads().is_empty());
+    let asked = service.heads().len();
+    let head = send(node.http[0], "GET /en/a?b", &[]).text();
+    assert!(head.starts_with("GET /a?b ") && head.contains("X-User: /en/a?b\r\n"), "{head}");
+    assert_eq!(head.matches("X-User").count(), 1);
+    assert_eq!((statuses(&node, ["/a"]), service.heads().len()), ([200], asked + 3));
+    dir.write("a.yaml", &documents(", clientPathOnly: true"));
+    assert!(reload(&node));
+    assert_eq!(statuses(&node, ["/en/admin", "/en/secret"]), [200, 403]);
+}
+
+#[test]
+fn a_limit_for_a_path_counts_its_rewritten_requests_once() {
+    for algorithm in ["tokenBucket", "slidingLog"] {
+        let (dir, backend) = (Folder::new(), Mock::echo());
+        let limits = format!(
+            "limits: [{{name: all, rate: 6, period: 1000h}}, {{name: admin, algorithm: {algorithm}, \
+             rate: 3, period: 1000h, key: [path], when: {{path: [/admin, /en/admin/both]}}}}]"
+        );
+        let documents = routes(&rule("/", &regex("^/(en|de)(/.*)", "$2"), &backend.url()))
+            + &policy("RateLimitPolicy", &limits);
+        let node = start(&dir, Options::default(), &documents);
+        let both = send(node.http[0], "GET /en/admin/both", &[]);
+        assert_eq!(both.head.matches("RateLimit: \"admin\";r=2").count(), 1, "{}", both.head);
+        let paths = ["/en/admin", "/admin", "/de/admin", "/en/admin", "/en/a", "/a"];
+        assert_eq!(statuses(&node, paths), [200, 200, 200, 429, 200, 429], "{algorithm}");
+    }
+}
+
+#[test]
+fn a_missing_claim_selects_no_other_tenant() {
+    let issuer = Issuer::start(&json!({"own": {"org": "own"}, "none": {}, "empty": {"org": ""}}));
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let host =
+        "{type: HeaderTemplate, headerTemplate: {request: [{name: Host, value: '${claim:org}'}]}}";
+    let rules = [("/", &*regex("^/", "/t/${claim:org}/")), ("/host", host)]
+        .map(|(prefix, filter)| rule(prefix, filter, &backend.url()));
+    let documents = routes(&rules.join(", ")) + &policy("AuthPolicy", &issuer.method());
+    let node = start(&dir, Options::default(), &documents);
+    let get = |request, token| send(node.http[0], request, &[&issuer.bearer(token)]);
+    assert!(get("GET /acme/x", "own").text().starts_with("GET /t/own/acme/x "));
+    assert!(get("GET /host", "own").text().contains("Host: own\r\n"));
+    for token in ["none", "empty"] {
+        assert_eq!(["GET /acme/x", "GET /host"].map(|it| get(it, token).status), [403; 2]);
+    }
+    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (2, 4));
+}
+
+#[test]
+fn an_access_policy_can_judge_only_the_clients_path() {
+    let (dir, backend, installation) = (Folder::new(), Mock::echo(), Installation::new());
+    let documents = |more: &str| {
+        routes(&rule("/", TO_V2, &backend.url()))
+            + &policy("AccessPolicy", &format!("rules: [{{paths: [/orders]}}]{more}"))
+    };
+    let mut node =
+        start(&dir, installation.options(Options::default()), &documents(", clientPathOnly: true"));
+    assert_eq!(statuses(&node, ["/orders", "/other", "//orders/../x"]), [200, 403, 403]);
+    dir.write("a.yaml", &documents(""));
+    assert!(reload(&node));
+    assert_eq!(statuses(&node, ["/orders"]), [403]);
+    let upgrade = run_with(node.admin, &["upgrade"], "");
+    assert!(upgrade.err.contains("HTTPRoute default/shop leads to /v2/orders"), "{}", upgrade.err);
+    assert!(node.wait(LIMIT).success());
+}
+
+#[test]
+fn validate_names_the_routes_whose_rewrites_a_policy_judges() {
+    let url = "http://127.0.0.1:1";
+    let access = |spec: &str| policy("AccessPolicy", spec);
+    let catch_all =
+        format!("{}, {{name: rest, backendRefs: [{{url: '{url}'}}]}}", rule("/api", TO_V2, url));
+    let of_rest = |kind, spec: &str| {
+        policy(kind, spec).replace("name: shop}", "name: shop, sectionName: rest}")
+    };
+    let (all, api) = (rule("/", TO_V2, url), rule("/api", TO_V2, url));
+    let forward = |more: &str| policy("AuthPolicy", &format!("forward: {{url: '{url}'{more}}}"));
+    for (rules, policy, warning) in [
+        (&all, access("rules: [{paths: [/orders]}]"), Some("/v2/orders, but AccessPolicy")),
+        (&all, access("rules: [{paths: [/orders]}], clientPathOnly: true"), None),
+        (&all, access("rules: [{addresses: [10.0.0.0/8]}]"), None),
+        (&all, access("rules: [{action: Deny, paths: [/admin]}], defaultAction: Allow"), None),
+        (&api, access("rules: [{paths: [/api/orders]}]"), None),
+        (
+            &rule("/", &regex("^/", "/v2/"), url),
+            access("rules: [{paths: [/a]}]"),
+            Some("RegexRewrite"),
+        ),
+        (
+            &catch_all,
+            of_rest("AccessPolicy", "rules: [{methods: [GET]}]"),
+            Some("/v2, but AccessPolicy"),
+        ),
+        (
+            &catch_all,
+            of_rest("AuthPolicy", &format!("jwt: {{issuer: '{url}'}}")),
+            Some("/v2, but AuthPolicy"),
+        ),
+        (&api, forward(""), Some("must also allow the new one")),
+        (&api, forward(", clientPathOnly: true"), None),
+    ] {
+        let dir = Folder::new();
+        let file = dir.write("a.yaml", &(routes(rules) + &policy));
+        let output =
+            tools::run(Command::new(support::node::binary()).arg("validate").arg(file), LIMIT);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
+        assert_eq!(text.contains("HTTPRoute default/shop"), warning.is_some(), "{policy}{text}");
+        assert!(text.contains(warning.unwrap_or_default()), "{policy}{text}");
+    }
+}
