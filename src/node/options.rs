@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::light::JOIN_VARIABLE;
 use controlplane::{Join, ProxyFlag};
-use dataplane::net::trusted::{Network, TrustedProxies};
+use dataplane::net::trusted::{AddressEntry, Network, TrustedProxies};
 use shards::limit;
 use shards::persistence;
 
@@ -122,6 +122,13 @@ pub(crate) struct ServeOptions {
     /// Expect a PROXY protocol header (version 1 or 2) on connections from trusted proxies.
     #[arg(long, help_heading = PROXY, requires = "trusted_proxy")]
     pub(crate) proxy_protocol: bool,
+    /// The only header in which trusted proxies name the client, such as X-Real-IP. Default:
+    /// X-Forwarded-For, or else Forwarded.
+    #[arg(long, help_heading = PROXY, value_name = "NAME", requires = "trusted_proxy", value_parser = header_name)]
+    pub(crate) client_address_header: Option<String>,
+    /// Which address in that header is the client: last-untrusted (the default), last or first.
+    #[arg(long, help_heading = PROXY, value_name = "ENTRY", requires = "trusted_proxy", value_parser = address_entry)]
+    pub(crate) client_address_entry: Option<AddressEntry>,
     /// DNS server for the host names of backends. Default: those in /etc/resolv.conf. Can be repeated.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = dns_server)]
     pub(crate) dns: Vec<SocketAddr>,
@@ -310,11 +317,32 @@ fn key_shards(text: &str) -> Result<KeyShards, &'static str> {
     }
 }
 
+fn header_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    match !text.is_empty() && text.bytes().all(is_allowed) {
+        true => Ok(text.into()),
+        false => Err("expected the name of a header, as in X-Real-IP"),
+    }
+}
+
+fn address_entry(text: &str) -> Result<AddressEntry, &'static str> {
+    match text {
+        "last-untrusted" => Ok(AddressEntry::LastUntrusted),
+        "last" => Ok(AddressEntry::Last),
+        "first" => Ok(AddressEntry::First),
+        _ => Err("expected last-untrusted, last or first"),
+    }
+}
+
 impl ServeOptions {
     /// The proxies whose forwarding headers are trusted.
     pub(crate) fn trusted(&self) -> Arc<TrustedProxies> {
-        let networks = self.trusted_proxy.clone();
-        Arc::new(TrustedProxies { networks, send_header: self.proxy_protocol })
+        Arc::new(TrustedProxies {
+            networks: self.trusted_proxy.clone(),
+            send_header: self.proxy_protocol,
+            address_header: self.client_address_header.clone(),
+            address_entry: self.client_address_entry.unwrap_or_default(),
+        })
     }
 
     /// Address for HTTPS clients, if there is a certificate.

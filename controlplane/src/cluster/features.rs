@@ -22,7 +22,7 @@ use crate::resources::{JOB, has_identity_fields};
 
 /// The feature level (compatibility version) of this release. Each release with new features raises
 /// it by one. Releases that predate feature levels count as 0.
-pub(crate) const LEVEL: u32 = 4;
+pub(crate) const LEVEL: u32 = 5;
 
 /// How often to poll members whose feature level (compatibility version) is unknown or lower than
 /// this node's.
@@ -58,6 +58,9 @@ const RULE_EXTENSIONS: Feature =
     Feature { name: "this filter, or the retry or sessionPersistence of a rule,", level: 3 };
 
 const FILTER_OPTIONS: Feature = Feature { name: "this filter, or an option of it,", level: 4 };
+
+const MATCH_SELECTORS: Feature =
+    Feature { name: "a header match whose name begins with a colon", level: 5 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
 struct DocumentFeature {
@@ -98,6 +101,13 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
             })
         },
     },
+    DocumentFeature {
+        feature: Feature { name: "addressSource of an AccessPolicy", level: 5 },
+        kind: "AccessPolicy",
+        is_used: |policy| policy["spec"].get("addressSource").is_some(),
+    },
+    DocumentFeature { feature: MATCH_SELECTORS, kind: "HTTPRoute", is_used: has_match_selector },
+    DocumentFeature { feature: MATCH_SELECTORS, kind: "GRPCRoute", is_used: has_match_selector },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "HTTPRoute", is_used: has_new_route_syntax },
     DocumentFeature { feature: ROUTE_SYNTAX, kind: "GRPCRoute", is_used: has_new_route_syntax },
     DocumentFeature {
@@ -194,6 +204,12 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 fn has_service(references: &Value) -> bool {
     items(references).any(|reference| reference["kind"] == "Service")
+}
+
+fn has_match_selector(route: &Value) -> bool {
+    let matches = items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["matches"]));
+    let mut headers = matches.flat_map(|it| items(&it["headers"]));
+    headers.any(|header| header["name"].as_str().is_some_and(|name| name.starts_with(':')))
 }
 
 fn has_new_route_syntax(route: &Value) -> bool {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use base::time::Nanos;
 use routing::config::access::Network;
 use routing::config::{RoutePathError, route_path};
+use routing::route::selector::Selector;
 
 use super::schema::Format;
 
@@ -157,6 +158,17 @@ pub(crate) static HEADER_VALUE: Format = Format {
 /// The format of an HTTP header name.
 pub(crate) static HEADER: Format =
     Format { expect: "the name of a header, as in X-Version", accepts: is_token };
+
+/// The format of the name in a header match.
+pub(crate) static MATCHED_HEADER: Format = Format {
+    expect: "the name of a header, as in X-Version, or :method, :path, :query, :any:NAME or :all:NAME",
+    accepts: |text| match Selector::parse(text.as_bytes()) {
+        Selector::Header(name) | Selector::AnyLine(name) | Selector::AllLines(name) => {
+            str::from_utf8(name).is_ok_and(is_token)
+        }
+        Selector::Method | Selector::Target | Selector::Query => true,
+    },
+};
 
 /// The format of a query parameter name.
 pub(crate) static PARAMETER: Format =

@@ -15,6 +15,23 @@ pub struct TrustedProxies {
     pub networks: Vec<Network>,
     /// Whether trusted proxies start their connections with a PROXY protocol header.
     pub send_header: bool,
+    /// The only header from which the client's address is taken. By default that is
+    /// X-Forwarded-For, or else Forwarded.
+    pub address_header: Option<String>,
+    /// Which of several addresses in the header is the client.
+    pub address_entry: AddressEntry,
+}
+
+/// The position of the client in the list of addresses that a trusted proxy forwards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AddressEntry {
+    /// The rightmost address that is not a trusted proxy.
+    #[default]
+    LastUntrusted,
+    /// The rightmost address.
+    Last,
+    /// The leftmost address. A client can choose it, unless the outermost proxy replaces the header.
+    First,
 }
 
 impl TrustedProxies {
@@ -23,23 +40,30 @@ impl TrustedProxies {
         self.networks.iter().any(|network| network.has(ip))
     }
 
-    /// The client of a request from a trusted proxy: the rightmost untrusted address in its
-    /// forwarding header. X-Forwarded-For takes precedence over Forwarded.
+    /// The client of a request from a trusted proxy, according to its forwarding header.
     pub(crate) fn client(&self, bytes: &[u8], fields: &Fields) -> Option<IpAddr> {
-        let known = match fields.has(KnownHeader::XForwardedFor) {
-            true => KnownHeader::XForwardedFor,
-            false => KnownHeader::Forwarded,
+        let name = match &self.address_header {
+            Some(name) => name.as_bytes(),
+            None if fields.has(KnownHeader::XForwardedFor) => b"x-forwarded-for",
+            None if fields.has(KnownHeader::Forwarded) => b"forwarded",
+            None => return None,
         };
+        let is_forwarded = name.eq_ignore_ascii_case(b"forwarded");
+        let lines = || fields.named(bytes, name).map(|line| line.of(bytes));
+        let is_comma = |byte: &u8| *byte == b',';
+        if self.address_entry == AddressEntry::First {
+            let mut elements = lines().flat_map(|line| line.split(is_comma));
+            return elements.find_map(|element| address(element, is_forwarded));
+        }
         let mut client = None;
         // Walk the header lines from the last one, which was added most recently.
-        let lines = fields.all(known).count();
-        for n in (0..lines).rev() {
-            let Some(line) = fields.all(known).nth(n) else { continue };
-            for element in line.of(bytes).rsplit(|byte| *byte == b',') {
+        for n in (0..lines().count()).rev() {
+            let Some(line) = lines().nth(n) else { continue };
+            for element in line.rsplit(is_comma) {
                 // Entries before an unparsable one cannot be trusted.
-                let Some(ip) = address(element, known) else { return client };
+                let Some(ip) = address(element, is_forwarded) else { return client };
                 client = Some(ip);
-                if !self.has(ip) {
+                if self.address_entry == AddressEntry::Last || !self.has(ip) {
                     return client;
                 }
             }
@@ -50,9 +74,9 @@ impl TrustedProxies {
 
 /// Parses the address in an X-Forwarded-For element, or after `for=` in a Forwarded element (RFC
 /// 7239 section 4). Either may have a port.
-fn address(element: &[u8], known: KnownHeader) -> Option<IpAddr> {
+fn address(element: &[u8], is_forwarded: bool) -> Option<IpAddr> {
     let mut text = std::str::from_utf8(element).ok()?.trim();
-    if known == KnownHeader::Forwarded {
+    if is_forwarded {
         let is_for =
             |part: &str| part.get(..4).is_some_and(|name| name.eq_ignore_ascii_case("for="));
         text = &text.split(';').map(str::trim).find(|part| is_for(part))?[4..];
@@ -72,7 +96,7 @@ mod tests {
 
     fn trusted(networks: &[&str]) -> TrustedProxies {
         let networks = networks.iter().map(|text| text.parse().expect("a network")).collect();
-        TrustedProxies { networks, send_header: false }
+        TrustedProxies { networks, ..TrustedProxies::default() }
     }
 
     #[test]

@@ -82,6 +82,7 @@ pub(super) enum Resume {
 /// A request's headers as used for route matching: only those that will be forwarded.
 pub(super) struct Forwarded<'a> {
     pub(super) bytes: &'a [u8],
+    pub(super) head: &'a RequestHead,
     pub(super) fields: &'a Fields,
 }
 
@@ -92,6 +93,16 @@ impl Headers for Forwarded<'_> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
         only.map(|span| span.of(self.bytes))
+    }
+
+    fn received(&self, name: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.fields.named(self.bytes, name).map(|span| span.of(self.bytes))
+    }
+
+    fn target(&self) -> Option<&[u8]> {
+        let target = &self.head.target;
+        let Some(query) = target.query else { return Some(target.path(self.bytes)) };
+        self.bytes.get(target.path.start as usize..(query.start + query.len) as usize)
     }
 }
 
@@ -177,7 +188,7 @@ impl HttpProxy {
             return Err(ProxyError::Misdirected);
         }
         let found = self
-            .find_rule(port, &query, bytes)
+            .find_rule(port, &query, &incoming)
             .map_err(|it| ProxyError::of_no_route(it, &served.config))?;
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
@@ -196,7 +207,7 @@ impl HttpProxy {
         &self,
         port: PortId,
         query: &route::Request<'_>,
-        bytes: &[u8],
+        &Incoming { bytes, head, .. }: &Incoming<'_>,
     ) -> Result<RouteMatch, NoRoute> {
         let (served, fields) = (self.served.get(), &self.scratch.fields);
         route::find_match(
@@ -204,7 +215,7 @@ impl HttpProxy {
             &served.patterns,
             port,
             query,
-            &Forwarded { bytes, fields },
+            &Forwarded { bytes, head, fields },
         )
     }
 

@@ -69,6 +69,12 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::List { of: &RULE, least: 0 },
                 "Rules, of which the first matching one decides.",
             ),
+            optional(
+                "addressSource",
+                one_of(&["Client", "Peer"]),
+                "The address that addresses are compared with; by default Client, which a trusted \
+                 proxy can forward. Peer is that of the connection, or of its PROXY header.",
+            ),
             with_default(
                 "defaultAction",
                 "Deny",

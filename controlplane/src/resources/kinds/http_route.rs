@@ -4,7 +4,7 @@ use super::GATEWAY_API;
 use super::filters::FILTER;
 use super::rule_options::{RETRY, SESSION_PERSISTENCE};
 use crate::resources::formats::{
-    ANY, DURATION, HEADER, HEADER_VALUE, HOSTNAME, NAME, PARAMETER, PATTERN, SECTION,
+    ANY, DURATION, HEADER_VALUE, HOSTNAME, MATCHED_HEADER, NAME, PARAMETER, PATTERN, SECTION,
 };
 use crate::resources::schema::{
     Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported_except,
@@ -50,8 +50,9 @@ pub(super) static HEADER_MATCH: FieldType = FieldType::Object(&[
     with_default("type", "Exact", one_of(&["Exact", "RegularExpression"]), PATTERNS),
     required(
         "name",
-        FieldType::Text(&HEADER),
-        "Name of the header. Upper and lower case are equal.",
+        FieldType::Text(&MATCHED_HEADER),
+        "Name of the header. Upper and lower case are equal. A name that begins with a colon \
+         selects a part of the request as it was received.",
     ),
     required("value", FieldType::Text(&HEADER_VALUE), "Complete value of the header."),
 ]);

@@ -30,6 +30,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Acc
     let rules = rules.map(|(n, node)| rule(&id, (n, node), reader)).collect();
     let access = Access {
         policy: id.to_string(),
+        uses_peer_address: part("addressSource").and_then(Node::text) == Some("Peer"),
         rules,
         allows_others: part("defaultAction").and_then(Node::text) == Some("Allow"),
         is_dry_run: matches!(part("dryRun").map(|node| &node.value), Some(Value::Bool(true))),

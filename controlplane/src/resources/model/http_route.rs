@@ -313,17 +313,18 @@ fn a_match(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Match {
 }
 
 /// Deduplicates header matches: of names that differ only in case, the Gateway API keeps only the
-/// first.
+/// first. Our own names, such as `:query`, may be repeated.
 fn distinct_headers<'n>(
     path: &str,
     items: &'n [Node],
     reader: &mut ModelReader<'_>,
 ) -> Vec<&'n Node> {
-    reader.ensure_unique(path, "name", named(items, "name"));
+    let headers = named(items, "name").filter(|(.., name)| !name.starts_with(':'));
+    reader.ensure_unique(path, "name", headers);
     let (mut first_of, mut distinct) = (HashMap::new(), Vec::new());
     for (n, node, name) in named(items, "name") {
         let first = *first_of.entry(name.to_ascii_lowercase()).or_insert(n);
-        if first == n {
+        if first == n || name.starts_with(':') {
             distinct.push(node);
         } else {
             let text = format!("{path}[{n}] is ignored, since {path}[{first}] has the same name");

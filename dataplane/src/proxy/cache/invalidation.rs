@@ -62,7 +62,8 @@ impl HttpProxy {
             return;
         }
         let as_get = route::Request { method: b"GET", ..routed.query };
-        let get_rule = self.find_rule(routed.port, &as_get, bytes).ok().map(|it| it.rule);
+        let get_rule =
+            self.find_rule(routed.port, &as_get, &routed.incoming).ok().map(|it| it.rule);
         let served = self.served.get();
         let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
         let Some(exchange) = self.exchanges.get(id) else { return };

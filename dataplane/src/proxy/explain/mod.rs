@@ -129,7 +129,8 @@ impl Walk<'_> {
     }
 
     fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
-        let headers = Forwarded { bytes: self.request.head, fields: &self.fields };
+        let headers =
+            Forwarded { bytes: self.request.head, head: &self.head, fields: &self.fields };
         route::find_match(&self.served.config, &self.served.patterns, port, query, &headers)
     }
 

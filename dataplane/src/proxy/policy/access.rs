@@ -36,7 +36,7 @@ impl HttpProxy {
         self.each_alias(original, |proxy, path| {
             let query = route::Request { path, ..routed.query };
             proxy.enforce(id, (rule, Scope::All), &query, original)?;
-            match proxy.find_rule(routed.port, &query, routed.incoming.bytes) {
+            match proxy.find_rule(routed.port, &query, &routed.incoming) {
                 Ok(other) if other.rule != rule => {
                     proxy.enforce(id, (other.rule, Scope::All), &query, original)
                 }
@@ -90,7 +90,7 @@ impl HttpProxy {
         let check = |proxy: &mut Self, path: &[u8]| {
             let query = route::Request { path, ..routed.query };
             proxy.enforce(id, (rule, Scope::NamingPath), &query, original)?;
-            match proxy.find_rule(routed.port, &query, routed.incoming.bytes).map(|it| it.rule) {
+            match proxy.find_rule(routed.port, &query, &routed.incoming).map(|it| it.rule) {
                 Ok(other) if other == rule => {
                     proxy.enforce(id, (rule, own_scope), &query, original)
                 }
@@ -148,6 +148,8 @@ impl HttpProxy {
             original_path,
         };
         for (index, access) in plan.access.iter().enumerate() {
+            let ip = if access.uses_peer_address { exchange.peer.ip } else { caller.ip };
+            let caller = Caller { ip, ..caller };
             if scope == Scope::NamingPath && !access.names_path(path)
                 || is_preflight && access.uses_identity()
                 || access.allows(&caller)

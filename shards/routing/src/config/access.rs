@@ -24,6 +24,8 @@ pub struct Network {
 pub struct Access {
     /// `namespace/name` of the policy.
     pub policy: String,
+    /// Whether `addresses` are compared with the connection's peer, even if that is a trusted proxy.
+    pub uses_peer_address: bool,
     /// The policy's rules. The first matching rule decides.
     pub rules: Vec<AccessRule>,
     /// Whether requests that match no rule are allowed.

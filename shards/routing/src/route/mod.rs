@@ -25,6 +25,7 @@ pub mod query;
 mod re2;
 pub mod rewrite;
 mod search;
+pub mod selector;
 #[cfg(test)]
 mod tests;
 
@@ -51,6 +52,16 @@ pub trait Headers {
     /// The value of the header with the lower-case `name`. Gateway API leaves the handling of
     /// repeated headers to the implementation.
     fn get(&self, name: &[u8]) -> Option<&[u8]>;
+
+    /// All lines of the header with the lower-case `name`, even those that are not forwarded.
+    fn received(&self, name: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.get(name).into_iter()
+    }
+
+    /// The path and query as received.
+    fn target(&self) -> Option<&[u8]> {
+        None
+    }
 }
 
 /// An empty set of request headers.

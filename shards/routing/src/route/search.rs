@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use super::selector::Selector;
 use super::{Headers, NoRoute, Patterns, Request, RouteMatch, host_hash, path_hash, query};
 use crate::config::hash_table::{self, hash_exact};
 use crate::config::{
@@ -215,14 +216,13 @@ fn meets<H: Headers + ?Sized>(
     (route_match.string_prefix.len.to_native() == 0
         || request.path.starts_with(bytes(&route_match.string_prefix)))
         && (method.is_empty() || method == request.method)
-        && route_match
-            .headers
-            .of(&config.field_matches)
-            .iter()
-            .all(|condition| headers.get(bytes(&condition.name)) == Some(bytes(&condition.value)))
+        && route_match.headers.of(&config.field_matches).iter().all(|condition| {
+            let is_equal = |value: &[u8]| value == config.bytes(&condition.value);
+            Selector::parse(bytes(&condition.name)).matches(request, headers, is_equal)
+        })
         && route_match.header_patterns.of(&config.field_patterns).iter().all(|condition| {
-            let value = headers.get(bytes(&condition.name));
-            value.is_some_and(|value| patterns.matches(condition.pattern.to_native(), value))
+            let is_match = |value: &[u8]| patterns.matches(condition.pattern.to_native(), value);
+            Selector::parse(bytes(&condition.name)).matches(request, headers, is_match)
         })
         && route_match.params.of(&config.field_matches).iter().all(|condition| {
             query::has(request.query, bytes(&condition.name), bytes(&condition.value))
