@@ -3,21 +3,22 @@
 //! The rules of each branch cover all requests that reach it. Listing the rules of the conditional
 //! branch before those of the other is therefore enough, and no matcher needs a negation.
 
-use super::model::{Action, Handler, Matcher, PathChange, Rule};
+use super::model::{AccessList, Action, Handler, Matcher, PathChange, Rule};
 use super::path_set::PathSet;
 use super::report::{Directive, Report, Unsupported, unsupported};
+use super::trust::Trust;
 
-/// The methods that a route can match.
-pub(super) const METHODS: [&str; 8] =
-    ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH"];
+/// The methods that the field `method` of a route can match.
+const METHODS: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH"];
 
 /// A request condition in the nginx or Caddy configuration.
 #[derive(Clone, Debug)]
 pub(super) enum Condition {
     Constant(bool),
     Request(Matcher),
-    /// The client address is in one of the listed networks.
-    Client(Vec<String>),
+    /// The client address is in one of the listed networks. Without trusted proxies, it is the
+    /// address of the connection's peer.
+    Client(Vec<String>, Option<Trust>),
     /// The requested file exists. A directory counts only if `or_directory` is set.
     FileExists {
         or_directory: bool,
@@ -69,16 +70,12 @@ impl Matcher {
             [] => both.methods.clone_from(&other.methods),
             _ => both.methods.retain(|it| other.methods.is_empty() || other.methods.contains(it)),
         }
-        for (own, added) in [(&mut both.headers, &other.headers), (&mut both.query, &other.query)] {
-            for pair in added {
-                match own.iter().find(|(name, _)| *name == pair.0) {
-                    Some(same) if same == pair => {}
-                    Some(_) => {
-                        return unsupported(format!("a match has one condition for {}", pair.0));
-                    }
-                    None => own.push(pair.clone()),
-                }
+        both.headers.extend(other.headers.iter().filter(|it| !self.headers.contains(it)).cloned());
+        for pair in other.query.iter().filter(|it| !self.query.contains(it)) {
+            if self.query.iter().any(|(name, _)| *name == pair.0) {
+                return unsupported(format!("a match has one condition for {}", pair.0));
             }
+            both.query.push(pair.clone());
         }
         Ok(Some(both))
     }
@@ -115,39 +112,42 @@ impl Condition {
     pub(super) fn compares_branches(&self) -> bool {
         match self {
             Self::Constant(_) | Self::Request(_) => false,
-            Self::Client(_) | Self::FileExists { .. } => true,
+            Self::Client(..) | Self::FileExists { .. } => true,
             Self::Not(inner) => inner.compares_branches(),
             Self::All(all) => all.iter().any(Self::compares_branches),
         }
     }
 
-    /// Builds a condition that holds for the request methods accepted by `is_matched`.
-    pub(super) fn method(is_matched: impl Fn(&str) -> bool) -> Self {
-        // Routes cannot name other methods, such as PROPFIND, so those get the result of a made-up one.
-        let is_negated = is_matched("OTHER");
-        let methods = METHODS.into_iter().filter(|it| is_matched(it) != is_negated);
-        let methods: Vec<String> = methods.map(String::from).collect();
-        let listed = match methods.is_empty() {
-            true => Self::Constant(false),
-            false => Self::Request(Matcher { methods, ..Matcher::all() }),
-        };
-        listed.negated_if(is_negated)
+    /// Builds a condition that holds if the whole request method matches `regex`.
+    pub(super) fn method(regex: String) -> Result<Self, Unsupported> {
+        let matched = PathSet::pattern(regex.clone())?;
+        let methods: Vec<String> =
+            METHODS.into_iter().filter(|it| matched.contains(it)).map(String::from).collect();
+        if methods.is_empty() || !matched.has_only_texts_of(&PathSet::pattern(methods.join("|"))?) {
+            return Self::has_header(":method", regex);
+        }
+        Ok(Self::Request(Matcher { methods, ..Matcher::all() }))
+    }
+
+    /// Builds a condition that holds if the header is present, and its whole value matches `regex`.
+    pub(super) fn has_header(name: &str, regex: String) -> Result<Self, Unsupported> {
+        PathSet::pattern(regex.clone())?;
+        // The value of a match cannot be empty or have blanks at its ends.
+        let is_valid = !regex.is_empty() && regex.trim() == regex;
+        let regex = if is_valid { regex } else { format!("({regex})") };
+        let headers = vec![(name.to_ascii_lowercase(), regex)];
+        Ok(Self::Request(Matcher { headers, ..Matcher::all() }))
     }
 
     /// Builds a condition that holds if the header's whole value matches `regex`. A missing header
     /// counts as empty.
     pub(super) fn header(name: &str, regex: String) -> Result<Self, Unsupported> {
         let matches_empty = PathSet::pattern(regex.clone())?.contains("");
-        let has = |regex| {
-            Self::Request(Matcher {
-                headers: vec![(name.to_ascii_lowercase(), regex)],
-                ..Matcher::all()
-            })
-        };
+        let is_empty = Self::has_header(name, ".+".into())?.negated_if(true);
         Ok(match regex.as_str() {
-            "" => has(".+".into()).negated_if(true),
-            _ if matches_empty => Self::any(vec![has(regex), has(".+".into()).negated_if(true)]),
-            _ => has(regex),
+            "" => is_empty,
+            _ if matches_empty => Self::any(vec![Self::has_header(name, regex)?, is_empty]),
+            _ => Self::has_header(name, regex)?,
         })
     }
 
@@ -166,7 +166,12 @@ impl Condition {
         if is_negated { Self::Not(self.into()) } else { self }
     }
 
-    fn branch(&self, within: &Matcher, then: Branch<'_>, otherwise: Branch<'_>) -> Rules {
+    pub(super) fn branch(
+        &self,
+        within: &Matcher,
+        then: Branch<'_>,
+        otherwise: Branch<'_>,
+    ) -> Rules {
         match self {
             Self::Constant(true) => then(within),
             Self::Constant(false) => otherwise(within),
@@ -187,7 +192,9 @@ impl Condition {
                 Some(both) => Ok([then(&both)?, otherwise(within)?].concat()),
                 None => otherwise(within),
             },
-            Self::Client(networks) => by_client(networks, then(within)?, otherwise(within)?),
+            Self::Client(networks, trust) => {
+                by_client((networks, trust.as_ref()), then(within)?, otherwise(within)?)
+            }
             Self::FileExists { or_directory } => {
                 by_file(&then(within)?, &otherwise(within)?, *or_directory)
             }
@@ -208,14 +215,8 @@ pub(super) fn branch(
     let rules =
         condition.and_then(|it| it.branch(within, &|it| Ok(then(it)), &|it| Ok(otherwise(it))));
     rules.unwrap_or_else(|reason| {
-        let is_guard = |rule: &&Rule| {
-            let Action { handler, access, .. } = &rule.action;
-            handler.is_rejection()
-                || matches!(handler, Handler::Redirect { .. })
-                || !access.is_empty()
-        };
         let (with, without) = (then(within), otherwise(within));
-        if with.iter().filter(is_guard).any(|rule| !without.contains(rule)) {
+        if with.iter().any(|rule| rule.action.is_guard() && !without.contains(rule)) {
             report.error(
                 directive,
                 format!("{reason}; all requests that it could apply to are denied"),
@@ -227,7 +228,11 @@ pub(super) fn branch(
     })
 }
 
-fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rules {
+fn by_client(
+    (networks, trust): (&[String], Option<&Trust>),
+    inside: Vec<Rule>,
+    outside: Vec<Rule>,
+) -> Rules {
     let rejects = |rules: &[Rule]| rules.iter().all(|rule| rule.action.handler.is_rejection());
     let (allows, mut rules) = match (rejects(&inside), rejects(&outside)) {
         _ if inside == outside => return Ok(inside),
@@ -236,7 +241,8 @@ fn by_client(networks: &[String], inside: Vec<Rule>, outside: Vec<Rule>) -> Rule
         _ => return unsupported("the client's address can only allow or deny a request"),
     };
     let listed = networks.iter().map(|network| (allows, Some(network.clone())));
-    let list: Vec<_> = listed.chain(allows.then_some((false, None))).collect();
+    let entries = listed.chain(allows.then_some((false, None))).collect();
+    let list = AccessList { entries, trust: trust.cloned() };
     rules.iter_mut().for_each(|rule| rule.action.access.push(list.clone()));
     Ok(rules)
 }

@@ -4,10 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use routing::config::access::Network;
+
 use super::filters::{filters, list, map, quoted};
 use super::model::{AccessList, Conversion, Files, Handler, Limit, Matcher, Rule, Site};
 use super::precedence::{PADDING, PathMatch, path_matches, simplified};
+use super::received::match_as_received;
 use super::services::Services;
+use super::trust::AddressSource;
 
 /// The default and the maximum of `responseTimeout` in a generated document, in seconds.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
@@ -30,6 +34,7 @@ struct Policies<'a> {
 pub(super) fn write(mut conversion: Conversion) -> String {
     for site in &mut conversion.sites {
         site.rules = simplified(std::mem::take(&mut site.rules));
+        site.rules.iter_mut().for_each(match_as_received);
     }
     let (mut text, mut services, mut policies) =
         (String::new(), Services::default(), Policies::default());
@@ -50,7 +55,7 @@ pub(super) fn write(mut conversion: Conversion) -> String {
         write_route(&mut text, (&name, &route), &mut services, &mut policies);
     }
     services.write(&mut text);
-    policies.write(&mut text);
+    policies.write(&mut text, conversion.flags.iter().any(|(name, _)| *name == "--trusted-proxy"));
     if conversion.response_timeout > RESPONSE_TIMEOUTS.0 {
         let seconds = conversion.response_timeout.min(RESPONSE_TIMEOUTS.1);
         let tunnel =
@@ -187,7 +192,8 @@ fn write_route<'a>(
     {
         let _ = writeln!(out, "  - matches: {}", matches(matcher, path));
         // A policy also denies the spellings of a path that backends treat alike.
-        let denied = (action.handler == Handler::status(403)).then(|| vec![(false, None)]);
+        let denied = (action.handler == Handler::status(403))
+            .then(|| AccessList { entries: vec![(false, None)], trust: None });
         let access: Vec<_> = denied.map_or_else(|| action.access.clone(), |all| vec![all]);
         if !access.is_empty() || !action.limits.is_empty() {
             let _ = writeln!(out, "    name: rule-{n}");
@@ -245,8 +251,24 @@ fn attach<P: PartialEq>(policies: &mut Vec<(P, Vec<String>)>, policy: P, target:
     }
 }
 
+/// Keeps IPv6 networks such as `::/0` from matching IPv4 clients, as they would in an AccessPolicy.
+fn with_separate_families(entries: &[(bool, Option<String>)]) -> Vec<(bool, Option<String>)> {
+    let end = entries.iter().position(|(_, network)| network.is_none()).unwrap_or(entries.len());
+    let (listed, default) = entries.split_at(end);
+    let is_v6 = |entry: &&(bool, Option<String>)| entry.1.iter().any(|it| it.contains(':'));
+    let has_v4 = |text: &String| {
+        text.parse::<Network>().is_ok_and(|it| it.has(Ipv4Addr::UNSPECIFIED.into()))
+    };
+    if !listed.iter().filter(is_v6).flat_map(|(_, network)| network).any(has_v4) {
+        return entries.into();
+    }
+    let (v6, v4): (Vec<_>, Vec<_>) = listed.iter().partition(is_v6);
+    let other_v4 = (default.first().is_none_or(|(allows, _)| *allows), Some("0.0.0.0/0".into()));
+    v4.into_iter().chain([&other_v4]).chain(v6).chain(default).cloned().collect()
+}
+
 impl Policies<'_> {
-    fn write(&self, out: &mut String) {
+    fn write(&self, out: &mut String, has_trusted_proxies: bool) {
         let head = |kind: &str, name: String, targets: &[String]| {
             let targets = list(targets.iter().cloned());
             format!(
@@ -254,8 +276,14 @@ impl Policies<'_> {
             )
         };
         let action = |allows: bool| if allows { "Allow" } else { "Deny" };
-        for ((rules, targets), n) in self.access.iter().zip(1..) {
+        for ((access, targets), n) in self.access.iter().zip(1..) {
             *out += &head("AccessPolicy", format!("access-{n}"), targets);
+            let is_forwarded =
+                (access.trust.as_ref()).is_some_and(|it| it.source != AddressSource::ProxyProtocol);
+            if has_trusted_proxies && !is_forwarded && !access.denies_all() {
+                *out += "  addressSource: Peer\n";
+            }
+            let rules = with_separate_families(&access.entries);
             let listed = rules.iter().map_while(|(allows, network)| {
                 Some(format!(
                     "{{action: {}, addresses: [{}]}}",

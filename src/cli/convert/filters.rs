@@ -1,5 +1,6 @@
 //! Writes the HTTPRoute filters of a converted rule, each as one line of YAML.
 
+use super::encoded;
 use super::model::{Action, Files, Handler, HeaderChange, Page, PathChange, Piece, Text};
 use super::path_set::escape;
 use super::report::{Unsupported, unsupported};
@@ -121,7 +122,7 @@ fn path_change(change: &PathChange) -> Vec<Option<String>> {
             return [path_change(first), vec![filter("RegexRewrite", settings)]].concat();
         }
         PathChange::Prefix { from, to } => {
-            rewrite(&format!("(?i)^{}", escape(from)), &literal(to), None)
+            rewrite(&format!("(?i)^{}", encoded::literal(from)), &literal(to), None)
         }
         PathChange::Constant(path) => rewrite("^.*$", &literal(path), None),
         PathChange::Pattern(pattern, target) => {

@@ -6,11 +6,11 @@ use super::model::{Action, HeaderChange, Piece, Text};
 use super::report::{Unsupported, unsupported};
 
 /// Headers that Corelane sets by default, each with the template variable that holds its value.
-const DEFAULTS: [(&str, &str); 4] = [
+/// `X-Real-IP` is not among them, since that of a trusted proxy would pass unchanged.
+const DEFAULTS: [(&str, &str); 3] = [
     ("x-forwarded-for", "client.address"),
     ("x-forwarded-host", "header:host"),
     ("x-forwarded-proto", "scheme"),
-    ("x-real-ip", "client.address"),
 ];
 
 fn check(name: &str, value: &Text) -> Result<(), Unsupported> {

@@ -7,6 +7,7 @@
 mod caddy;
 mod conditions;
 mod documents;
+mod encoded;
 mod filters;
 mod headers;
 mod includes;
@@ -14,9 +15,11 @@ mod model;
 mod nginx;
 mod path_set;
 mod precedence;
+mod received;
 mod regex;
 mod report;
 mod services;
+mod trust;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -24,7 +27,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 
 use crate::stdout::print_text;
-use model::{Matcher, Rule};
+use model::{AccessList, Matcher, Rule};
 use report::{Report, Unsupported, unsupported};
 
 /// Arguments of `corelane convert`.
@@ -57,7 +60,8 @@ pub(crate) fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<()
         Server::Nginx => nginx::convert(file, &text, &report),
         Server::Caddy => caddy::convert(file, &text, &report),
     };
-    let converted = converted.map_err(|error| error.to_string())?;
+    let mut converted = converted.map_err(|error| error.to_string())?;
+    converted.settle_trust(&report);
     let (notes, errors) = (report.notes.take(), report.errors.take());
     for (line, text) in notes.iter().chain(&errors) {
         eprintln!("{line}: {text}");
@@ -146,7 +150,9 @@ fn restrict_to_address(
             "all ports listen on {bind}, and this site must not, so its requests are denied"
         ));
     }
-    let local = vec![(true, Some("127.0.0.0/8".into())), (true, Some("::1".into())), (false, None)];
+    let entries =
+        vec![(true, Some("127.0.0.0/8".into())), (true, Some("::1".into())), (false, None)];
+    let local = AccessList { entries, trust: None };
     rules.iter_mut().for_each(|rule| rule.action.access.push(local.clone()));
     Ok(())
 }

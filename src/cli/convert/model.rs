@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::path_set::{PathSet, escape};
-use super::report::{Unsupported, unsupported};
+use super::encoded::literal;
+use super::path_set::{PathSet, encode, escape};
+use super::report::{Directive, Unsupported, unsupported};
+use super::trust::Trust;
 
 /// A converted configuration.
 #[derive(Debug, Default)]
@@ -18,6 +20,8 @@ pub(super) struct Conversion {
     pub(super) acme: Option<(String, u16, u16)>,
     /// Further flags of `corelane serve`, each with its value.
     pub(super) flags: BTreeSet<(&'static str, String)>,
+    /// The declarations of trusted proxies, until [`Conversion::settle_trust`] makes flags of them.
+    pub(super) trusts: Vec<(Directive, Trust)>,
     /// Timeout for a backend's response, in seconds.
     pub(super) response_timeout: u64,
 }
@@ -49,7 +53,8 @@ pub(super) struct Matcher {
     pub(super) path: PathSet,
     /// HTTP methods to match; empty matches all methods.
     pub(super) methods: Vec<String>,
-    /// Headers to match: lowercase names, each with a regex for the whole value.
+    /// Headers to match: lowercase names or selectors such as `:method`, each with a regex for the
+    /// whole value.
     pub(super) headers: Vec<(String, String)>,
     /// Query parameters to match, as names and exact values.
     pub(super) query: Vec<(String, String)>,
@@ -74,9 +79,15 @@ pub(super) struct Action {
     pub(super) limits: Vec<Limit>,
 }
 
-/// Ordered (allow, network) entries, where `None` stands for all clients. The first match wins; the
-/// default is to allow.
-pub(super) type AccessList = Vec<(bool, Option<String>)>;
+/// Rules that allow or deny clients by their address.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct AccessList {
+    /// Ordered (allow, network) entries, where `None` stands for all clients. The first match wins;
+    /// the default is to allow.
+    pub(super) entries: Vec<(bool, Option<String>)>,
+    /// The proxies that can name the client. `None` if the list checks the connection's peer.
+    pub(super) trust: Option<Trust>,
+}
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Handler {
@@ -252,7 +263,24 @@ impl Handler {
     }
 }
 
+impl AccessList {
+    pub(super) fn denies_any(&self) -> bool {
+        self.entries.iter().any(|(allows, _)| !allows)
+    }
+
+    pub(super) fn denies_all(&self) -> bool {
+        self.entries.first() == Some(&(false, None))
+    }
+}
+
 impl Action {
+    /// Whether the action may be an access rule: it rejects, redirects or checks addresses.
+    pub(super) fn is_guard(&self) -> bool {
+        self.handler.is_rejection()
+            || matches!(self.handler, Handler::Redirect { .. })
+            || !self.access.is_empty()
+    }
+
     /// Makes a file server treat directories as missing files.
     pub(super) fn without_index(mut self) -> Self {
         if let Handler::Files(files) = &mut self.handler {
@@ -306,13 +334,23 @@ impl PathChange {
     /// Returns a set that contains every path that this rewrite can produce.
     pub(super) fn results(&self) -> Result<PathSet, Unsupported> {
         let part = |piece: &Piece| {
-            if let Piece::Literal(text) = piece { escape(text) } else { ".*".into() }
+            if let Piece::Literal(text) = piece { literal(&encode(text)) } else { ".*".into() }
         };
         match self {
             Self::Unchanged | Self::ReplaceAll { .. } => Ok(PathSet::all()),
             Self::Constant(path) => PathSet::exact(path),
             Self::Prefix { to, .. } => PathSet::prefix(to),
             Self::Pattern(_, target) => PathSet::pattern(target.0.iter().map(part).collect()),
+        }
+    }
+
+    /// A regex for the paths that this rewrite changes, if it leaves others as they are.
+    pub(super) fn changed_paths(&self) -> Option<String> {
+        match self {
+            Self::Unchanged | Self::Constant(_) => None,
+            Self::Prefix { from, .. } => Some(format!("(?i:{}.*)", literal(from))),
+            Self::Pattern(pattern, _) => Some(pattern.clone()),
+            Self::ReplaceAll { old, .. } => Some(format!(".*{}.*", escape(old))),
         }
     }
 
@@ -338,7 +376,7 @@ impl PathChange {
                 Self::Prefix { from: format!("{from}{second}"), to: last }
             }
             (Self::Prefix { from, to }, Self::Pattern(pattern, target)) if to.is_empty() => {
-                Self::Pattern(format!("(?i:{})(?:{pattern})", escape(from)), target)
+                Self::Pattern(format!("(?i:{})(?:{pattern})", literal(from)), target)
             }
             _ => return unsupported("the path is already rewritten"),
         })

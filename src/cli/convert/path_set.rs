@@ -10,6 +10,7 @@ use regex_automata::dfa::{Automaton, StartKind, dense};
 use regex_automata::util::primitives::StateID;
 use regex_automata::util::{start, syntax};
 
+use super::encoded::literal;
 use super::regex::alternatives;
 use super::report::{Unsupported, unsupported};
 
@@ -49,14 +50,19 @@ impl PathSet {
     }
 
     pub(super) fn exact(path: &str) -> Result<Self, Unsupported> {
-        Ok(Self { shape: Shape::Exact(encode(path)), ..Self::pattern(escape(&encode(path)))? })
+        Self::literal(encode(path), "", Shape::Exact)
     }
 
     pub(super) fn prefix(path: &str) -> Result<Self, Unsupported> {
-        Ok(Self {
-            shape: Shape::Prefix(encode(path)),
-            ..Self::pattern(escape(&encode(path)) + ".*")?
-        })
+        Self::literal(encode(path), ".*", Shape::Prefix)
+    }
+
+    /// The paths that begin with `path` and go on with the regex `rest`. Only a path with a single
+    /// spelling gets the simple `shape`.
+    fn literal(path: String, rest: &str, shape: fn(String) -> Shape) -> Result<Self, Unsupported> {
+        let regex = literal(&path);
+        let shape = if regex == escape(&path) { shape(path) } else { Shape::Other };
+        Ok(Self { shape, ..Self::pattern(regex + rest)? })
     }
 
     /// The paths that `regex` matches from their first byte to their last.
@@ -70,9 +76,9 @@ impl PathSet {
         Ok(Self { regex, shape: Shape::Other, dfa })
     }
 
-    pub(super) fn contains(&self, path: &str) -> bool {
-        let state =
-            path.bytes().fold(start_of(&self.dfa), |state, byte| self.dfa.next_state(state, byte));
+    pub(super) fn contains(&self, text: impl AsRef<[u8]>) -> bool {
+        let step = |state, byte: &u8| self.dfa.next_state(state, *byte);
+        let state = text.as_ref().iter().fold(start_of(&self.dfa), step);
         self.dfa.is_match_state(self.dfa.next_eoi_state(state))
     }
 
@@ -82,6 +88,17 @@ impl PathSet {
 
     pub(super) fn is_subset(&self, other: &Self) -> bool {
         !has_path([(self, true), (other, false)])
+    }
+
+    /// Whether this set and `other` have the same members among `paths`.
+    pub(super) fn equals_within(&self, other: &Self, paths: &Self) -> bool {
+        let has_more = |a, b| has_path([(a, true), (b, false), (paths, true)]);
+        self == other || !has_more(self, other) && !has_more(other, self)
+    }
+
+    /// Like [`Self::is_subset`], for texts that need not begin with a slash.
+    pub(super) fn has_only_texts_of(&self, other: &Self) -> bool {
+        !has_text(b"", [(self, true), (other, false)])
     }
 
     /// Intersects two path sets. Returns `None` if they are disjoint.
@@ -133,11 +150,15 @@ impl PathSet {
 /// Whether some path is in every set marked `true` and in no set marked `false`. Decided exactly,
 /// by searching the product of the sets' DFAs.
 fn has_path<const N: usize>(sets: [(&PathSet, bool); N]) -> bool {
+    has_text(b"/", sets)
+}
+
+fn has_text<const N: usize>(start: &[u8], sets: [(&PathSet, bool); N]) -> bool {
     let dfas = sets.map(|(set, _)| &*set.dfa);
     let step = |states: [StateID; N], byte: u8| -> [StateID; N] {
         std::array::from_fn(|n| dfas[n].next_state(states[n], byte))
     };
-    let first = step(dfas.map(start_of), b'/');
+    let first = start.iter().copied().fold(dfas.map(start_of), step);
     let (mut open, mut seen) = (vec![first], HashSet::from([first]));
     while let Some(states) = open.pop() {
         if (0..N).all(|n| dfas[n].is_match_state(dfas[n].next_eoi_state(states[n])) == sets[n].1) {
@@ -183,6 +204,11 @@ pub(super) fn encode(path: &str) -> String {
         }
     }
     encoded
+}
+
+/// Percent-encodes a path in which a percent sign stands for itself, as in a location of nginx.
+pub(super) fn encode_decoded(path: &str) -> String {
+    encode(&path.replace('%', "%25"))
 }
 
 /// A regular expression that matches only `text`.

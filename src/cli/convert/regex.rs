@@ -1,7 +1,9 @@
 //! Translates the regular expressions of nginx (PCRE) and Caddy (RE2), which may match anywhere in
 //! a text, into route regexes, which must match the whole text.
 
-use super::path_set::{encode, escape};
+use super::encoded::{Unit, translate};
+use super::path_set::escape;
+use super::report::Unsupported;
 
 /// Converts the unanchored `regex` into an equivalent that matches the whole text. Capture groups
 /// keep their numbers.
@@ -21,6 +23,40 @@ pub(super) fn anchored(regex: &str, ignore_case: bool) -> String {
         }
     };
     if ignore_case { format!("(?i:{whole})") } else { whole }
+}
+
+/// Converts the unanchored `regex` for decoded paths into a route regex.
+pub(super) fn for_path(regex: &str, ignore_case: bool, unit: Unit) -> Result<String, Unsupported> {
+    translate(&anchored(regex, ignore_case), unit)
+}
+
+/// Converts a regex for a whole host name into one for the Host header, which may have a port.
+pub(super) fn for_host_header(regex: &str) -> String {
+    const PORT: &str = r"\.?(?::[0-9]+)?";
+    let mut widened = regex.to_owned();
+    for (at, ..) in structure(regex).into_iter().rev().filter(|(_, c, _)| *c == '$') {
+        widened.insert_str(at, PORT);
+    }
+    format!("(?i:{widened}){PORT}")
+}
+
+/// Whether `regex` tests for the start of the text, so that nothing can be put before it.
+pub(super) fn has_start_anchor(regex: &str) -> bool {
+    structure(regex).iter().any(|(_, c, _)| *c == '^') || regex.contains(r"\A")
+}
+
+/// Whether `regex` tests for the end of the text, so that nothing can be put after it.
+pub(super) fn has_end_anchor(regex: &str) -> bool {
+    structure(regex).iter().any(|(_, c, _)| *c == '$') || regex.contains(r"\z")
+}
+
+/// The alternatives of `regex` that begin with a slash, each without it.
+pub(super) fn without_first_slash(regex: &str) -> Vec<String> {
+    let shortened = |part: &String| {
+        let (open, rest) = part.strip_prefix("(?i:").map_or(("", &**part), |rest| ("(?i:", rest));
+        Some(format!("{open}{}", rest.strip_prefix('/')?))
+    };
+    alternatives(regex).iter().filter_map(shortened).collect()
 }
 
 /// The characters of `regex` outside character classes and escapes, each with its position and its
@@ -66,14 +102,13 @@ pub(super) fn alternatives(regex: &str) -> Vec<String> {
     parts
 }
 
-/// Removes PCRE-only escapes, and percent-encodes characters that appear only encoded in paths.
+/// Removes PCRE-only escapes.
 fn simplified(regex: &str) -> String {
     let (mut out, mut chars) = (String::new(), regex.chars());
     while let Some(c) = chars.next() {
         match (c, if c == '\\' { chars.next() } else { None }) {
             (_, Some(next)) if "/_<>'\"=:,;@!%~".contains(next) => out.push(next),
             (_, Some(next)) => out.extend([c, next]),
-            _ if !c.is_ascii() => out += &format!("(?:{})", encode(c.encode_utf8(&mut [0; 4]))),
             _ => out.push(c),
         }
     }
@@ -87,7 +122,7 @@ fn without_final_lookahead(regex: &str) -> String {
         let (before, rest) = regex.split_once("(?!")?;
         let (words, after) = rest.split_once(')')?;
         let words = words.replace(r"\.", "\0");
-        let is_literal = !words.contains(|c| r"\.+*?([{^$".contains(c));
+        let is_literal = words.is_ascii() && !words.contains(|c| r"\.+*?([{^$".contains(c));
         let words = words.replace('\0', ".");
         let words: Vec<&str> = words.split('|').collect();
         (is_literal && matches!(after, "" | ".*" | ".*$") && !words.contains(&"")).then(|| {
@@ -174,8 +209,13 @@ mod tests {
             (r"/\.(?!well-known).*", "/a/.well", "/.well-known/x"),
             (r"^/(?!api/|assets)", "/api", "/assets2"),
             ("^/caf\u{e9}$", "/caf%C3%A9", "/cafe"),
+            (r"^/a\s+b\+$", "/a%20%09b%2B", "/a20b+"),
+            (r"^/a.b\S$", "/a%20b%7B", "/a%20b%20"),
+            (r"^/[^<%]+$", "/a%3E", "/a%3C"),
+            (r"[0-9]$", "/a%200", "/a%20"),
+            (r"\bsecret\b", "/a%20secret", "/asecret"),
         ] {
-            let set = PathSet::pattern(anchored(regex, false)).unwrap();
+            let set = PathSet::pattern(for_path(regex, false, Unit::Byte).unwrap()).unwrap();
             assert!(set.contains(yes) && !set.contains(no), "{}", set.regex);
         }
     }

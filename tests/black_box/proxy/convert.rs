@@ -54,6 +54,7 @@ fn observe(server: SocketAddr, request: &str) -> String {
     let words: Vec<_> = request.splitn(4, ' ').collect();
     let (host, method, target, header) =
         (words[0], words[1], words[2], words.get(3).unwrap_or(&"Accept: */*"));
+    let header = header.replace(" | ", "\r\n");
     let mut client = HttpClient::connect(server);
     client.send(format!(
         "{method} {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n{header}\r\n\r\n"
@@ -76,8 +77,11 @@ fn convert(server: &str, file: &Path) -> Output {
 }
 
 fn start_converted(dir: &Folder, converted: &Output) -> Node {
-    let file = dir.write("converted.yaml", &String::from_utf8_lossy(&converted.stdout));
-    Node::start_with(configured(Options::default(), &file))
+    let documents = String::from_utf8_lossy(&converted.stdout);
+    // The test node has its own `--http`.
+    let flags = documents.lines().next().expect("the flags").split(' ').skip(4);
+    let options = flags.fold(Options::default(), |options, flag| options.arg(flag));
+    Node::start_with(configured(options, &dir.write("converted.yaml", &documents)))
 }
 
 fn compare(server: &str, name: &str) {
@@ -146,6 +150,26 @@ fn nginx_details() {
 }
 
 #[test]
+fn nginx_locations() {
+    compare("nginx", "locations.conf");
+}
+
+#[test]
+fn nginx_guards() {
+    compare("nginx", "guards.conf");
+}
+
+#[test]
+fn nginx_real_ip() {
+    compare("nginx", "real_ip.conf");
+}
+
+#[test]
+fn caddy_guards() {
+    compare("caddy", "guards.caddy");
+}
+
+#[test]
 fn caddy_details() {
     compare("caddy", "details.caddy");
 }
@@ -188,6 +212,22 @@ fn directives_that_protect_files_are_not_dropped() {
             "[no-index-file]",
         ),
         ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
+        (
+            "set_real_ip_from balancer.test; allow 10.0.0.0/8; deny all;",
+            "a trusted proxy has no address",
+            "status: 403",
+        ),
+        (
+            "location /a { set_real_ip_from ::1; deny 10.0.0.1; } \
+             location /b { set_real_ip_from ::2; deny 10.0.0.1; }",
+            "trusts proxies in one way",
+            "status: 403",
+        ),
+        (
+            r"location /a/ { deny all; location ~ (.)\1 { return 200; } }",
+            "all paths that it could match are denied",
+            "status: 403",
+        ),
         ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
         (
             "if (-f /srv/down.html) { return 503; }",
@@ -203,6 +243,34 @@ fn directives_that_protect_files_are_not_dropped() {
             !converted.status.success() && errors.contains(reported) && out.contains(expected),
             "{errors}{out}"
         );
+    }
+}
+
+#[test]
+fn a_timeout_can_be_in_milliseconds() {
+    let site =
+        "server { location / { proxy_pass http://127.0.0.1:9; proxy_read_timeout 300000ms; } }";
+    let converted = convert("nginx", &Folder::new().write("site", site));
+    let documents = String::from_utf8_lossy(&converted.stdout);
+    assert!(documents.contains("responseTimeout: 300s"), "{documents}");
+}
+
+/// The Caddy of Debian 12 is too old for `client_ip`, so this test has no original.
+#[test]
+fn client_ip_is_the_first_address_of_its_header() {
+    let (dir, address) = (Folder::new(), free_address());
+    let options = "servers {\ntrusted_proxies static 127.0.0.1\nclient_ip_headers X-Client\n}";
+    let site = "@blocked client_ip 192.0.2.1\nrespond @blocked 403";
+    let text = format!("{{\n{options}\n}}\n:{} {{\n{site}\n}}", address.port());
+    let converted = convert("caddy", &dir.write("site", &text));
+    assert!(converted.status.success(), "{}", String::from_utf8_lossy(&converted.stderr));
+    let _node = start_converted(&dir, &converted);
+    for (header, status) in [
+        ("X-Client: 192.0.2.1, 192.0.2.2", "403"),
+        ("X-Client: 192.0.2.2, 192.0.2.1", "200"),
+        ("X-Forwarded-For: 192.0.2.1", "200"),
+    ] {
+        assert_eq!(&observe(address, &format!("a.test GET / {header}"))[..3], status, "{header}");
     }
 }
 

@@ -1,14 +1,14 @@
 //! Evaluates the directives of a Caddy site in Caddy's order. Instead of single requests, it
 //! follows sets of requests, and splits them at each matcher.
 
-use std::cmp::Reverse;
-
 use super::error_pages::error_pages;
-use super::{Address, Converter};
+use super::paths::uri_change;
+use super::{Address, Converter, order};
 use crate::cli::convert::conditions::branch;
 use crate::cli::convert::model::{Action, Handler, Matcher, PathChange, Rule};
 use crate::cli::convert::path_set::encode;
-use crate::cli::convert::report::Directive;
+use crate::cli::convert::report::{Directive, Unsupported};
+use crate::cli::convert::trust::Trust;
 
 /// Caddy's directive order. Plugin directives are assumed to come first.
 const ORDER: [&str; 33] = [
@@ -72,6 +72,11 @@ pub(super) struct State<'a> {
     pub(super) skips_directories: bool,
     /// The path regular expression whose capture groups the placeholders refer to.
     pub(super) captures: Option<String>,
+    /// Whether a `uri` directive has changed the paths of only some of the requests, so that no
+    /// matcher can test the result.
+    pub(super) is_path_unknown: bool,
+    /// The proxies that can name the client for `client_ip`.
+    pub(super) trust: Result<Option<Trust>, Unsupported>,
 }
 
 /// The matcher token of a directive, and its other arguments.
@@ -98,7 +103,7 @@ pub(super) fn split_matcher(directive: &Directive) -> (&str, Vec<&str>) {
 
 /// The name of the group of mutually exclusive directives, such as `handle`, that the directive
 /// belongs to. Within a block, only the first matching directive of a group applies.
-fn group(directive: &Directive) -> Option<&str> {
+pub(super) fn group(directive: &Directive) -> Option<&str> {
     match &*directive.name {
         "handle" | "handle_path" => Some("handle"),
         name @ ("rewrite" | "root") => Some(name),
@@ -107,7 +112,13 @@ fn group(directive: &Directive) -> Option<&str> {
 }
 
 /// A directive, and the block that it belongs to.
-type Step<'a> = (&'a Directive, &'a Directive);
+#[derive(Clone, Copy)]
+struct Step<'a> {
+    directive: &'a Directive,
+    block: &'a Directive,
+    /// Whether the directive runs exactly if the previous one of its block has run.
+    shares_matcher: bool,
+}
 
 impl Converter<'_> {
     pub(super) fn site_rules(&self, address: &Address<'_>) -> Vec<Rule> {
@@ -122,6 +133,8 @@ impl Converter<'_> {
             fallback: None,
             skips_directories: false,
             captures: None,
+            is_path_unknown: false,
+            trust: self.trust(address),
         };
         for block in site.children("handle_errors") {
             let pages = self.report.check(block, error_pages(block, &state));
@@ -139,8 +152,7 @@ impl Converter<'_> {
         rules
     }
 
-    /// Sorts a block's directives in Caddy's order. Among directives of equal rank, longer paths
-    /// come first and those without a matcher last.
+    /// Lists a block's directives in the order in which Caddy runs them.
     fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Vec<Step<'a>> {
         let mut order = ORDER.to_vec();
         for (name, is_after, other) in &self.options.order {
@@ -148,58 +160,74 @@ impl Converter<'_> {
             let at = order.iter().position(|it| it == other).map(|at| at + usize::from(*is_after));
             order.insert(at.unwrap_or(if *is_after { order.len() } else { 0 }), name);
         }
-        let path_len = |token: &str| match state.definitions.iter().find(|it| it.name == token) {
-            Some(named) => {
-                match (&named.args()[..], &named.children("path").collect::<Vec<_>>()[..]) {
-                    (["path", only], _) => only.trim_end_matches('*').len(),
-                    (_, [path]) if path.args.len() == 1 => path.first().trim_end_matches('*').len(),
-                    _ => 0,
-                }
-            }
-            None => token.trim_end_matches('*').len(),
-        };
         let mut all: Vec<_> = block
             .block
             .iter()
             .filter(|it| !it.name.starts_with('@') && !SETTINGS.contains(&&*it.name))
             .collect();
         if block.name != "route" {
-            all.sort_by_key(|it| {
-                let (name, token) = (group(it).unwrap_or(&it.name), split_matcher(it).0);
-                (
-                    order.iter().position(|it| *it == name),
-                    token == "*",
-                    Reverse(path_len(token)),
-                    token.ends_with('*'),
-                )
-            });
+            all = order::sorted(all, &order, &state.definitions);
         }
-        all.into_iter().map(|it| (it, block)).collect()
+        let step = |(at, directive): (usize, &&'a Directive)| Step {
+            directive,
+            block,
+            shares_matcher: block.name != "route"
+                && order::shares_matcher(&all, at, &state.definitions),
+        };
+        all.iter().enumerate().map(step).collect()
+    }
+
+    /// Runs a directive without nested ones, and then `rest`. A `uri` directive splits the requests
+    /// into those whose path it changes and the others, so that later matchers see the right path.
+    fn run_directive<'a>(
+        &self,
+        (directive, args): (&Directive, &[&str]),
+        rest: &[Step<'a>],
+        mut state: State<'a>,
+        within: &Matcher,
+    ) -> Vec<Rule> {
+        let apply = |mut state: State<'a>, within: &Matcher| match self
+            .apply(directive, args, &mut state)
+        {
+            Some(action) => within.rule(action),
+            None => self.run(rest, &state, within),
+        };
+        let change = (directive.name == "uri").then(|| uri_change(args).ok()).flatten();
+        if let Some(changed) = change.and_then(|it| it.changed_paths()) {
+            let split = state.on_path(&changed).and_then(|condition| {
+                let unchanged = |it: &Matcher| Ok(self.run(rest, &state, it));
+                condition.branch(within, &|it| Ok(apply(state.clone(), it)), &unchanged)
+            });
+            match split {
+                Ok(rules) => return rules,
+                Err(_) => state.is_path_unknown = true,
+            }
+        }
+        apply(state, within)
     }
 
     fn run<'a>(&self, steps: &[Step<'a>], state: &State<'a>, within: &Matcher) -> Vec<Rule> {
         if self.steps.replace(self.steps.get() + 1) > MAX_STEPS {
             return within.reject(403);
         }
-        let Some(((directive, block), rest)) = steps.split_first() else {
+        let Some((&Step { directive, block, shares_matcher }, rest)) = steps.split_first() else {
             // Caddy answers a request that nothing has handled with an empty 200.
             return within.rule(state.responding(Handler::status(200)));
         };
         let mut next = state.clone();
         let (token, args) = split_matcher(directive);
-        let condition = next.condition(token);
+        let condition = next.condition(if shares_matcher { "*" } else { token });
         let own_group = group(directive).filter(|it| block.name != "route" || *it == "handle");
-        let is_excluded = |(other, its): &&Step<'a>| {
-            std::ptr::eq(*its, *block) && own_group.is_some() && group(other) == own_group
+        let is_excluded = |other: &&Step<'a>| {
+            std::ptr::eq(other.block, block)
+                && own_group.is_some()
+                && group(other.directive) == own_group
         };
         let after: Vec<_> = rest.iter().filter(|it| !is_excluded(it)).copied().collect();
         let then = |matcher: &Matcher| {
             let mut next = next.clone();
             if !matches!(&*directive.name, "handle" | "handle_path" | "route") {
-                return match self.apply(directive, &args, &mut next) {
-                    Some(action) => matcher.rule(action),
-                    None => self.run(&after, &next, matcher),
-                };
+                return self.run_directive((directive, &args), &after, next, matcher);
             }
             if directive.name == "handle_path" {
                 let from = encode(token.trim_end_matches('*').trim_end_matches('/'));
@@ -213,6 +241,9 @@ impl Converter<'_> {
             next.definitions.extend(directive.block.iter().filter(|it| it.name.starts_with('@')));
             self.run(&[self.ordered(directive, &next), after.clone()].concat(), &next, matcher)
         };
-        branch((self.report, directive), condition, within, &then, &|it| self.run(rest, state, it))
+        let is_skipped = |it: &&Step<'a>| it.shares_matcher && std::ptr::eq(it.block, block);
+        let unmatched = &rest[rest.iter().take_while(is_skipped).count()..];
+        let otherwise = |matcher: &Matcher| self.run(unmatched, state, matcher);
+        branch((self.report, directive), condition, within, &then, &otherwise)
     }
 }

@@ -228,7 +228,7 @@ impl Converter<'_> {
                 ("to" | "transport", _) => {}
                 ("header_up", _) => state.request_header(&words)?,
                 ("header_down", _) => state.response_header(&words, true)?,
-                ("trusted_proxies", _) => self.trust(option, &words),
+                ("trusted_proxies", _) => self.pass_forwarding_headers(option)?,
                 ("health_uri" | "health_path", [path]) => {
                     backend.health_path = Some((*path).into())
                 }

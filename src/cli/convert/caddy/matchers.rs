@@ -1,10 +1,14 @@
 //! Converts the request matchers and placeholders of a Caddyfile.
 
 use super::directives::State;
-use crate::cli::convert::conditions::{Condition, METHODS};
-use crate::cli::convert::model::{PathChange, Piece, Text};
+use crate::cli::convert::conditions::Condition;
+use crate::cli::convert::encoded::{Unit, any_case, literal};
+use crate::cli::convert::model::{HeaderChange, PathChange, Piece, Text};
 use crate::cli::convert::path_set::{PathSet, encode, escape};
-use crate::cli::convert::regex::{anchored, group_number, with_slash_aliases};
+use crate::cli::convert::regex::{
+    anchored, for_path, group_number, has_end_anchor, has_start_anchor, with_slash_aliases,
+    without_first_slash,
+};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 use crate::cli::convert::{is_hostname, network};
 
@@ -35,23 +39,40 @@ pub(super) fn hosts_in(block: &Directive) -> Vec<String> {
     hosts
 }
 
-/// A regular expression for a value with `*` wildcards.
+/// A regular expression for a header value, which can have a `*` at either end.
 fn wildcards(value: &str) -> String {
-    value.split('*').map(escape).collect::<Vec<_>>().join(".*")
+    let (value, end) = value.strip_suffix('*').map_or((value, ""), |rest| (rest, ".*"));
+    let (start, value) = value.strip_prefix('*').map_or(("", value), |rest| (".*", rest));
+    format!("{start}{}{end}", escape(value))
 }
 
 /// A regex for the characters within one URL path segment. Caddy matches the decoded path, in which
 /// `%2F` also ends a segment.
 const WITHIN_SEGMENT: &str = "(?:[^/%]|%[^2]|%2[^F])*";
 
-/// Converts an argument of Caddy's `path` matcher into a regex. A `*` in the middle matches within
-/// one path segment.
-fn path_regex(path: &str) -> String {
-    let (path, end) = path.strip_suffix('*').map_or((path, ""), |rest| (rest, ".*"));
-    let (start, path) = path.strip_prefix('*').map_or(("", path), |rest| (".*", rest));
-    let middle: Vec<_> = path.split('*').map(|part| escape(&encode(part))).collect();
-    let regex = format!("{start}{}{end}", middle.join(WITHIN_SEGMENT));
-    if start.is_empty() && middle.len() == 1 { regex } else { with_slash_aliases(&regex) }
+/// A regex for a part of a `path` matcher without wildcards.
+fn path_text(text: &str) -> String {
+    let part = |part: &str| match part.char_indices().last().filter(|(_, last)| !last.is_ascii()) {
+        Some((at, last)) => literal(&encode(&part[..at])) + &any_case(last),
+        None => literal(&encode(part)),
+    };
+    text.split_inclusive(|it: char| !it.is_ascii()).map(part).collect()
+}
+
+/// Converts an argument of Caddy's `path` matcher into a regex. A `*` matches across segments only
+/// if all of them are at the ends.
+fn path_regex(path: &str) -> Result<String, Unsupported> {
+    let (rest, end) = path.strip_suffix('*').map_or((path, ""), |rest| (rest, ".*"));
+    let (start, middle) = rest.strip_prefix('*').map_or(("", rest), |rest| (".*", rest));
+    let is_glob = middle.contains('*') || middle == path && path.contains(['?', '[', '\\']);
+    if !is_glob {
+        let regex = format!("{start}{}{end}", path_text(middle));
+        return Ok(if start.is_empty() { regex } else { with_slash_aliases(&regex) });
+    }
+    if path.contains(['?', '[', '\\']) {
+        return unsupported(format!("{path} has another wildcard than *"));
+    }
+    Ok(with_slash_aliases(&path.split('*').map(path_text).collect::<Vec<_>>().join(WITHIN_SEGMENT)))
 }
 
 impl State<'_> {
@@ -82,15 +103,19 @@ impl State<'_> {
         for (n, child) in parent.block.iter().enumerate() {
             let kind = match &*child.name {
                 "not" => n.to_string(),
-                "header" | "query" => format!(
-                    "{} {}",
-                    child.name,
-                    child.first().split('=').next().unwrap_or_default()
-                ),
+                "query" => format!("query {}", child.first().split('=').next().unwrap_or_default()),
+                "header" => format!("header {}", child.first().to_ascii_lowercase()),
+                "header_regexp" => {
+                    let header = child.args.iter().rev().nth(1).map(|it| it.to_ascii_lowercase());
+                    format!("header_regexp {}", header.unwrap_or_default())
+                }
                 name => name.into(),
             };
             let condition = self.matcher(child, &child.name, &child.args())?;
             match kinds.iter_mut().find(|(its, _)| *its == kind) {
+                Some(_) if matches!(&*child.name, "path_regexp" | "header_regexp" | "protocol") => {
+                    return unsupported(format!("{} is repeated", child.name));
+                }
                 Some((_, alternatives)) => alternatives.push(condition),
                 None => kinds.push((kind, vec![condition])),
             }
@@ -112,11 +137,12 @@ impl State<'_> {
             ("not", _) => Ok(self.matcher_set(directive, args)?.negated_if(true)),
             ("path", _) => self.paths(args),
             ("path_regexp", [.., regex]) => {
-                self.captures = Some(anchored(regex, false));
-                self.on_path(&anchored(regex, false))
+                let regex = for_path(regex, false, Unit::Char)?;
+                self.captures = Some(regex.clone());
+                self.on_path(&regex)
             }
-            ("method", _) if args.iter().all(|it| METHODS.contains(it)) => {
-                Ok(Condition::method(|it| args.contains(&it)))
+            ("method", [_, ..]) => {
+                Condition::method(args.iter().map(|it| escape(it)).collect::<Vec<_>>().join("|"))
             }
             ("host", _) => {
                 let hosts = args.iter().map(|it| {
@@ -133,24 +159,22 @@ impl State<'_> {
             ("protocol", [scheme @ ("http" | "https")]) => {
                 Ok(Condition::Constant(self.address.is_tls == (*scheme == "https")))
             }
-            ("protocol", ["grpc"]) => {
-                Condition::header("content-type", "application/grpc.*".into())
-            }
+            ("protocol", ["grpc"]) => self.on_header("content-type", "application/grpc.*".into()),
             ("header", [name]) if name.starts_with('!') => {
-                Condition::header(&name[1..], String::new())
+                Ok(self.on_header(&name[1..], ".*".into())?.negated_if(true))
             }
-            ("header", [name, "*"]) => Condition::header(name, ".+".into()),
-            ("header", [name, value]) => Condition::header(name, wildcards(value)),
-            ("header_regexp", [.., name, regex]) => Condition::header(name, anchored(regex, false)),
+            ("header", [name, value]) => self.on_header(name, wildcards(&self.constant(value)?)),
+            ("header_regexp", [.., name, regex]) => self.on_header(name, anchored(regex, false)),
             ("query", [_, ..]) => {
                 let pairs = args.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
                 Ok(Condition::All(
                     pairs
-                        .map(|(name, value)| Condition::query(name, value))
+                        .map(|(name, value)| Condition::query(name, &self.constant(value)?))
                         .collect::<Result<_, _>>()?,
                 ))
             }
-            ("remote_ip" | "client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?)),
+            ("remote_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, None)),
+            ("client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, self.trust.clone()?)),
             ("file", [] | ["{path}"] | ["{path}", "{path}/"]) if directive.block.is_empty() => {
                 Ok(Condition::FileExists { or_directory: args.len() == 2 })
             }
@@ -163,7 +187,7 @@ impl State<'_> {
         if let Some(path) = paths.iter().find(|it| it.contains('{')) {
             return unsupported(format!("{path} has a placeholder"));
         }
-        let regex = paths.iter().map(|it| path_regex(it)).collect::<Vec<_>>().join("|");
+        let regex = paths.iter().map(|it| path_regex(it)).collect::<Result<Vec<_>, _>>()?.join("|");
         match paths {
             ["*" | "/*"] => Ok(Condition::Constant(true)),
             ["/"] if self.action.path == PathChange::Unchanged => {
@@ -174,12 +198,39 @@ impl State<'_> {
     }
 
     /// Builds a condition that tests the current request path against `regex`.
-    fn on_path(&self, regex: &str) -> Result<Condition, Unsupported> {
+    pub(super) fn on_path(&self, regex: &str) -> Result<Condition, Unsupported> {
+        let original = |regex: String| PathSet::pattern(regex).map(Condition::path);
         match &self.action.path {
-            PathChange::Prefix { from, to } if to.is_empty() => {
-                PathSet::pattern(format!("(?i:{})(?:{regex})", escape(from))).map(Condition::path)
+            change @ PathChange::Constant(_) => Condition::path_after(change, regex),
+            _ if self.is_path_unknown => unsupported("it tests a path that may be rewritten"),
+            PathChange::Prefix { from, to } if to.is_empty() && !has_start_anchor(regex) => {
+                // The rest of `/v1admin` reaches the backend as `/admin`.
+                let mut glued = without_first_slash(regex);
+                glued.retain(|it| {
+                    PathSet::pattern(it.clone()).is_ok_and(|it| !it.overlaps(&PathSet::all()))
+                });
+                let glued = (!glued.is_empty()).then(|| glued.join("|"));
+                let rests = [regex].into_iter().chain(glued.as_deref());
+                let paths = rests.map(|rest| original(format!("(?i:{})(?:{rest})", literal(from))));
+                paths.collect::<Result<_, _>>().map(Condition::any)
+            }
+            PathChange::Pattern(pattern, target)
+                if target.0 == [Piece::Capture(1)]
+                    && pattern.starts_with("(.*)")
+                    && !has_end_anchor(regex) =>
+            {
+                original(format!("(?:{regex}){}", &pattern["(.*)".len()..]))
             }
             change => Condition::path_after(change, regex),
+        }
+    }
+
+    /// Builds a condition that tests a request header, as earlier directives have left it.
+    fn on_header(&self, name: &str, regex: String) -> Result<Condition, Unsupported> {
+        match self.action.request_headers.iter().find(|it| it.name().eq_ignore_ascii_case(name)) {
+            None => Condition::has_header(name, regex),
+            Some(HeaderChange::Remove(_)) => Ok(Condition::Constant(false)),
+            Some(_) => unsupported(format!("it tests {name}, which request_header has changed")),
         }
     }
 

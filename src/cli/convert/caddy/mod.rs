@@ -4,8 +4,10 @@ mod directives;
 mod error_pages;
 mod handlers;
 mod matchers;
+mod order;
 mod parse;
 mod paths;
+mod real_ip;
 
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -63,6 +65,8 @@ struct Options {
     /// Directives moved by the global `order` option, as (name, is after, reference directive).
     /// Without a reference, the directive moves to the end or the start.
     order: Vec<(String, bool, String)>,
+    /// The `servers` blocks, each for one listener or for all others.
+    servers: Vec<Directive>,
 }
 
 /// One address of a site block.
@@ -96,6 +100,7 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
         has_redirects: true,
         bind: Vec::new(),
         order: Vec::new(),
+        servers: Vec::new(),
     };
     let mut converter =
         Converter { report, output: RefCell::default(), steps: Cell::new(0), options };
@@ -146,20 +151,15 @@ impl Converter<'_> {
             ("order", [name, "last"], _) => {
                 options.order.push(((*name).into(), true, String::new()))
             }
-            ("servers", ..) => option.block.iter().for_each(|inner| self.global_option(inner)),
-            ("trusted_proxies", ["static", networks @ ..], _) => self.trust(option, networks),
+            ("servers", ..) => {
+                options.servers.push(option.clone());
+                let others =
+                    option.block.iter().filter(|it| !real_ip::OPTIONS.contains(&&*it.name));
+                others.for_each(|inner| self.global_option(inner));
+            }
             (name, ..) if TUNING.contains(&name) => self.report.tuning(option),
             _ => self.report.error(option, "Corelane has no counterpart"),
         }
-    }
-
-    fn trust(&self, directive: &Directive, networks: &[&str]) {
-        let networks =
-            self.report.check(directive, matchers::networks(networks)).unwrap_or_default();
-        self.output
-            .borrow_mut()
-            .flags
-            .extend(networks.into_iter().map(|it| ("--trusted-proxy", it)));
     }
 
     fn bind(&self, block: &Directive) -> Vec<IpAddr> {

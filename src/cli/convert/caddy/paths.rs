@@ -1,6 +1,7 @@
 //! Converts the directives of a Caddyfile that redirect a request or change its path.
 
 use super::directives::State;
+use crate::cli::convert::encoded::{Unit, literal, translate};
 use crate::cli::convert::model::{Handler, PathChange, Piece, Text};
 use crate::cli::convert::path_set::{encode, escape};
 use crate::cli::convert::regex::group_number;
@@ -27,7 +28,7 @@ pub(super) fn redirect(args: &[&str], state: &State<'_>) -> Result<Handler, Unsu
             Handler::Redirect {
                 status,
                 target,
-                pattern: Some(format!("(?i:{})(.*)", escape(from))),
+                pattern: Some(format!("(?i:{})(.*)", literal(from))),
             }
             .checked()
         }
@@ -47,7 +48,7 @@ pub(super) fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
             to: String::new(),
         }),
         ["strip_suffix", suffix] => Ok(PathChange::Pattern(
-            format!("(.*){}", escape(suffix)),
+            format!("(.*)(?i:{})", literal(&encode(suffix))),
             Text(vec![Piece::Capture(1)]),
         )),
         ["replace", old, new] if !args.concat().contains(['{', '?']) => {
@@ -73,7 +74,7 @@ pub(super) fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
                 ]);
             }
             // The rest of the path, after the match, stays.
-            let pattern = format!("(?:{})(?<rest>.*)", &regex[1..]);
+            let pattern = translate(&format!("(?:{})(?<rest>.*)", &regex[1..]), Unit::Char)?;
             pieces.extend(group_number(&pattern, "rest").map(Piece::Capture));
             Ok(PathChange::Pattern(pattern, pieces.into_iter().collect()))
         }

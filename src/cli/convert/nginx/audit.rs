@@ -8,7 +8,7 @@ const INHERITED: &str = "add_header allow client_max_body_size default_type deny
     grpc_set_header gzip gzip_min_length gzip_types index limit_req proxy_hide_header proxy_intercept_errors \
     proxy_read_timeout proxy_set_header root absolute_redirect port_in_redirect brotli set_real_ip_from \
     ssl ssl_certificate ssl_certificate_key more_set_headers more_clear_headers underscores_in_headers \
-    ignore_invalid_headers";
+    ignore_invalid_headers real_ip_header real_ip_recursive";
 
 /// Directives that change nothing for clients beyond speed, limits and logs. `*` stands for any text.
 const TUNING: &str = "user pid daemon env load_module worker_* events master_process pcre_jit lock_file \
@@ -22,7 +22,7 @@ const TUNING: &str = "user pid daemon env load_module worker_* events master_pro
     proxy_no_cache proxy_ignore_headers chunked_transfer_encoding \
     charset* source_charset override_charset types etag if_modified_since max_ranges msie_* zone least_conn \
     random limit_req_status limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
-    real_ip_recursive uninitialized_variable_warn server_name_in_redirect recursive_error_pages \
+    uninitialized_variable_warn server_name_in_redirect recursive_error_pages \
     fastcgi_* uwsgi_* scgi_* autoindex_*";
 
 /// Directives that are converted only inside specific blocks, each with the names of those blocks.
@@ -116,9 +116,7 @@ _ if is_guard(directive, false) => {
             ("proxy_pass_request_headers" | "proxy_pass_request_body", _) => {
                 report.error(directive, "backends get the whole request")
             }
-            ("real_ip_header", [name]) if name.eq_ignore_ascii_case("x-forwarded-for") => {}
-            ("real_ip_header", ["proxy_protocol"]) | ("proxy_redirect", ["default"]) => {}
-            ("real_ip_header", _) => report.error(directive, "--trusted-proxy reads X-Forwarded-For; unless the proxy sets that, clients can pass allow lists"),
+            ("proxy_redirect", ["default"]) => {}
             ("types", _) if block.name == "location" => report.error(directive, "the type of a file follows its extension"),
             ("satisfy" | "auth_basic_user_file" | "auth_request_set", _) => {
                 report.note(directive, "left out, with the authentication that it belongs to");

@@ -5,7 +5,7 @@ use super::locations::{Kind, kind_of};
 use super::scope::{Scope, seconds};
 use crate::cli::convert::headers::request_header;
 use crate::cli::convert::model::{Action, Backend, Handler, HeaderChange, PathChange, Piece, Text};
-use crate::cli::convert::path_set::{PathSet, encode};
+use crate::cli::convert::path_set::{PathSet, encode_decoded};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
@@ -95,7 +95,7 @@ impl Converter<'_> {
                 if is_kept {
                     path.clone()
                 } else {
-                    path.then(PathChange::Prefix { from: encode(prefix), to: uri.into() })?
+                    path.then(PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() })?
                 }
             }
             _ => {

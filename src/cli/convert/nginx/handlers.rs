@@ -4,9 +4,11 @@ use super::locations::{Kind, kind_of};
 use super::scope::Scope;
 use super::{Converter, audit};
 use crate::cli::convert::absolute;
-use crate::cli::convert::conditions::{Condition, METHODS, branch, or_else};
-use crate::cli::convert::model::{Action, Files, Handler, Matcher, PathChange, Piece, Rule};
-use crate::cli::convert::path_set::encode;
+use crate::cli::convert::conditions::{Condition, branch, or_else};
+use crate::cli::convert::model::{
+    AccessList, Action, Files, Handler, Matcher, PathChange, Piece, Rule,
+};
+use crate::cli::convert::path_set::{encode_decoded, escape};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
@@ -23,9 +25,9 @@ impl Converter<'_> {
         let allowed = |scope: &Scope<'_>, access: &Scope<'_>, matcher: &Matcher| match self
             .access(access)
         {
-            Some(list) if list.first() != Some(&(false, None)) => {
+            Some(list) if !list.denies_all() => {
                 let mut rules = self.content(scope, matcher, path);
-                let list = Some(list).filter(|list| list.iter().any(|(allows, _)| !allows));
+                let list = Some(list).filter(AccessList::denies_any);
                 for Rule { action, .. } in &mut rules {
                     action.access.extend(list.clone().filter(|list| !action.access.contains(list)));
                 }
@@ -36,9 +38,9 @@ impl Converter<'_> {
         let Some(limit) = scope.own(|name| name == "limit_except") else {
             return allowed(scope, scope, within);
         };
-        let lists = |method: &str| limit.args.iter().any(|it| it.eq_ignore_ascii_case(method));
-        let condition =
-            Condition::method(|method| lists(method) || method == "HEAD" && lists("GET"));
+        let mut methods: Vec<_> = limit.args.iter().map(|it| escape(&it.to_uppercase())).collect();
+        methods.extend(methods.iter().any(|it| it == "GET").then(|| "HEAD".into()));
+        let condition = Condition::method(methods.join("|"));
         let others = |matcher: &Matcher| match limit
             .block
             .iter()
@@ -47,19 +49,7 @@ impl Converter<'_> {
             true => allowed(scope, &scope.enter(limit), matcher),
             false => matcher.reject(403),
         };
-        if limit.args.iter().any(|it| !METHODS.contains(&&*it.to_ascii_uppercase())) {
-            self.report.error(
-                limit,
-                "routes only match the common methods; the others count as not listed",
-            );
-        }
-        branch(
-            (self.report, limit),
-            Ok(condition),
-            within,
-            &|it| allowed(scope, scope, it),
-            &others,
-        )
+        branch((self.report, limit), condition, within, &|it| allowed(scope, scope, it), &others)
     }
 
     fn content(&self, scope: &Scope<'_>, within: &Matcher, path: &PathChange) -> Vec<Rule> {
@@ -221,9 +211,7 @@ impl Converter<'_> {
                     return Ok(within.reject(403));
                 };
                 let mut action = self.files(&location, &change)?;
-                action
-                    .access
-                    .extend(Some(list).filter(|list| list.iter().any(|(allows, _)| !allows)));
+                action.access.extend(Some(list).filter(AccessList::denies_any));
                 Ok(within.rule(action))
             }
             Some(_) => Ok(self.redirect_internally(cause, Ok(location), within, &change)),
@@ -310,8 +298,10 @@ fn alias(
         && start.rsplit('/').next().is_some_and(|name| name.contains('.'))
         && prefix.contains('.');
     if matches!(kind, Kind::Prefix | Kind::PrefixBeforeRegex) && !is_file {
-        let strip =
-            PathChange::Prefix { from: encode(prefix.trim_end_matches('/')), to: String::new() };
+        let strip = PathChange::Prefix {
+            from: encode_decoded(prefix.trim_end_matches('/')),
+            to: String::new(),
+        };
         return Ok((scope.constant(alias.first())?, path.then(strip)?));
     }
     let (root, name) = start.rsplit_once('/').unwrap_or((".", start));

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 
 use super::scope::Scope;
 use super::{Converter, audit};
+use crate::cli::convert::encoded::Unit;
 use crate::cli::convert::model::{Handler, Matcher, PathChange, Piece, Rule};
-use crate::cli::convert::path_set::{PathSet, encode, escape};
-use crate::cli::convert::regex::{anchored, without_lookarounds};
+use crate::cli::convert::path_set::{PathSet, encode, encode_decoded, escape};
+use crate::cli::convert::regex::{for_path, without_lookarounds};
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,9 @@ pub(super) struct Location<'a> {
     /// Whether the location's regex could not be converted exactly, so that `paths` is a superset
     /// of its real paths. Requests for all of `paths` are then denied.
     pub(super) is_approximate: bool,
+    /// Whether a match ends nginx's search, as that of an exact path or a regex does. After a
+    /// prefix, the regexes of the enclosing blocks are still tried.
+    ends_search: bool,
 }
 
 /// The kind of a location, and its path or expression.
@@ -47,24 +51,42 @@ pub(super) fn kind_of(location: &Directive) -> (Kind, &str) {
     (kind, location.args.get(1).map_or(glued, String::as_str))
 }
 
+fn is_restriction(directive: &Directive) -> bool {
+    matches!(&*directive.name, "deny" | "internal" | "limit_except")
+        || directive.name == "return" && directive.first().starts_with('4')
+        || audit::is_guard(directive, false)
+}
+
 /// Whether a block contains a directive that restricts access.
-fn restricts_access(block: &Directive) -> bool {
-    block.block.iter().any(|it| {
-        matches!(&*it.name, "deny" | "internal" | "limit_except")
-            || it.name == "return" && it.first().starts_with('4')
-            || audit::is_guard(it, false)
-            || restricts_access(it)
-    })
+pub(super) fn restricts_access(block: &Directive) -> bool {
+    block.block.iter().any(|it| is_restriction(it) || restricts_access(it))
+}
+
+fn is_regex(block: &Directive) -> bool {
+    block.name == "location" && matches!(kind_of(block).0, Kind::Regex { .. })
+}
+
+/// Restricts `locations` to the paths `within`.
+fn narrowed<'a>(
+    locations: &[Location<'a>],
+    within: &PathSet,
+) -> Result<Vec<Location<'a>>, Unsupported> {
+    let narrow = |location: &Location<'a>| {
+        let paths = location.paths.intersection(within).transpose()?;
+        Some(paths.map(|paths| Location { paths, ..location.clone() }))
+    };
+    locations.iter().filter_map(narrow).collect()
 }
 
 impl Converter<'_> {
     /// Builds the rules of a server's locations, for the requests that remain after the server
     /// block's own rewrite directives.
     pub(super) fn location_rules(&self, server: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
-        let (locations, mut rules) = (self.locations(server), Vec::new());
+        let locations = self.locations(server);
+        let mut rules: Vec<_> =
+            locations.iter().flat_map(|it| self.slash_redirect(it, &locations, within)).collect();
         for (at, location) in locations.iter().enumerate() {
             let own = location.scope.levels[location.scope.levels.len() - 1];
-            rules.extend(self.slash_redirect(location, &locations, within));
             let Some(matcher) =
                 self.report.check(own, within.and(&Matcher::path(location.paths.clone())))
             else {
@@ -115,45 +137,95 @@ impl Converter<'_> {
     /// Lists a server's locations, except named ones, in selection order: the first match wins.
     pub(super) fn locations<'a>(&self, scope: &Scope<'a>) -> Vec<Location<'a>> {
         let mut all = self.nested(scope, &PathSet::all());
-        all.push(Location { scope: scope.clone(), paths: PathSet::all(), is_approximate: false });
+        all.push(Location {
+            scope: scope.clone(),
+            paths: PathSet::all(),
+            is_approximate: false,
+            ends_search: false,
+        });
         all
     }
 
     /// Lists the locations nested in the innermost block of `outer`, which matches the paths
     /// `within`.
+    ///
+    /// nginx takes an exact match, or else searches within the longest prefix. It then tries the
+    /// block's regexes, unless that search has ended or the prefix has `^~`.
     fn nested<'a>(&self, outer: &Scope<'a>, within: &PathSet) -> Vec<Location<'a>> {
-        let children: Vec<&Directive> =
-            outer.levels[outer.levels.len() - 1].children("location").collect();
-        let mut ordered: Vec<_> =
-            children.iter().filter(|it| kind_of(it).0 != Kind::Named).collect();
-        let stops_regexes = |path: &str| {
-            children.iter().any(|it| matches!(kind_of(it), (Kind::PrefixBeforeRegex, outer) if path.starts_with(outer)))
-        };
-        ordered.sort_by_key(|it| match kind_of(it) {
-            (Kind::Exact, _) => (0, Reverse(0)),
-            (Kind::Regex { .. }, _) => (2, Reverse(0)),
-            (_, path) => (if stops_regexes(path) { 1 } else { 3 }, Reverse(path.len())),
-        });
-        let (mut all, mut regexes_after_stop) = (Vec::new(), Vec::new());
-        for child in ordered {
-            let Some(location) = self.location(outer, child, within) else { continue };
-            // A plain prefix below a `^~` lets the regular expressions apply again.
-            if let (Kind::Prefix, path) = kind_of(child)
-                && stops_regexes(path)
-            {
-                let regexes =
-                    children.iter().filter(|it| matches!(kind_of(it).0, Kind::Regex { .. }));
-                regexes_after_stop
-                    .extend(regexes.filter_map(|it| self.location(outer, it, &location.paths)));
+        let block = outer.levels[outer.levels.len() - 1];
+        let regexes: Vec<_> = block.children("location").filter(|it| is_regex(it)).collect();
+        // Split off the locations that can follow all regexes, starting with the last one.
+        let (mut early, mut late): (Vec<(Location<'a>, bool)>, _) = (Vec::new(), Vec::new());
+        for (location, skips_regexes) in self.literal_locations(outer, within).into_iter().rev() {
+            match skips_regexes || early.iter().any(|(it, _)| it.paths.overlaps(&location.paths)) {
+                true => early.push((location, skips_regexes)),
+                false => late.push(location),
             }
-            all.extend(self.nested(&location.scope, &location.paths));
-            all.append(&mut regexes_after_stop);
+        }
+        let mut all = Vec::new();
+        while let Some((location, skips_regexes)) = early.pop() {
+            // The regexes precede this prefix, but must not take the paths that follow it.
+            let mut reserved: Vec<_> =
+                early.iter().filter(|(_, skips)| *skips).map(|(it, _)| it.paths.clone()).collect();
+            for regex in regexes.iter().filter(|_| !skips_regexes) {
+                let whole = self.with_nested(outer, regex, within);
+                match whole.last().filter(|own| reserved.iter().any(|it| it.overlaps(&own.paths))) {
+                    Some(own) => {
+                        reserved.push(own.paths.clone());
+                        let narrowed = narrowed(&whole, &location.paths);
+                        all.extend(
+                            narrowed.unwrap_or_else(|_| {
+                                self.with_nested(outer, regex, &location.paths)
+                            }),
+                        );
+                    }
+                    None => all.extend(whole),
+                }
+            }
             all.push(location);
         }
-        // Exact paths and their redirects come before everything, however deeply they are nested.
-        all.sort_by_key(|it| {
-            it.scope.levels.last().is_none_or(|own| kind_of(own).0 != Kind::Exact)
-        });
+        all.extend(regexes.iter().flat_map(|regex| self.with_nested(outer, regex, within)));
+        all.extend(late.into_iter().rev());
+        all
+    }
+
+    /// Lists the exact and prefix locations of the innermost block of `outer` with their nested
+    /// ones, in selection order. Each comes with whether it wins over the regexes of that block.
+    fn literal_locations<'a>(
+        &self,
+        outer: &Scope<'a>,
+        within: &PathSet,
+    ) -> Vec<(Location<'a>, bool)> {
+        let block = outer.levels[outer.levels.len() - 1];
+        // Within a regex location, nginx searches only for further regexes.
+        let is_searched =
+            |it: &&Directive| !is_regex(block) && !is_regex(it) && kind_of(it).0 != Kind::Named;
+        let mut children: Vec<_> = block.children("location").filter(is_searched).collect();
+        children.sort_by_key(|it| (kind_of(it).0 != Kind::Exact, Reverse(kind_of(it).1.len())));
+        let mut all = Vec::new();
+        for child in children {
+            let stops_regexes = kind_of(child).0 == Kind::PrefixBeforeRegex;
+            for location in self.with_nested(outer, child, within) {
+                let skips_regexes = stops_regexes || location.ends_search;
+                all.push((location, skips_regexes));
+            }
+        }
+        all
+    }
+
+    /// Lists the locations nested in `own`, and then `own` itself.
+    fn with_nested<'a>(
+        &self,
+        outer: &Scope<'a>,
+        own: &'a Directive,
+        within: &PathSet,
+    ) -> Vec<Location<'a>> {
+        let Some(location) = self.location(outer, own, within) else { return Vec::new() };
+        let mut all = match location.is_approximate {
+            true => Vec::new(),
+            false => self.nested(&location.scope, &location.paths),
+        };
+        all.push(location);
         all
     }
 
@@ -164,33 +236,29 @@ impl Converter<'_> {
         within: &PathSet,
     ) -> Option<Location<'a>> {
         let (mut scope, (kind, text)) = (outer.enter(own), kind_of(own));
-        let has_reserved = match kind {
-            Kind::Regex { .. } => [r"\?", r"\+", "#"].iter().any(|it| text.contains(it)),
-            _ => text.contains(['+', ',', ';', '=', '@', ':', '&']),
-        };
-        if has_reserved && restricts_access(own) {
-            self.report.error(own, "routes match the encoded path; add the percent-encoded form of its special characters");
-        }
+        let ends_search = matches!(kind, Kind::Exact | Kind::Regex { .. });
         let (paths, wider) = match kind {
             Kind::Regex { ignores_case } => {
-                scope.captures = Some(anchored(text, ignores_case));
-                let wider = PathSet::pattern(anchored(&without_lookarounds(text), ignores_case));
-                (PathSet::pattern(anchored(text, ignores_case)), wider.ok())
+                let paths =
+                    |regex: &str| PathSet::pattern(for_path(regex, ignores_case, Unit::Byte)?);
+                scope.captures = paths(text).ok().map(|it| it.regex);
+                (paths(text), paths(&without_lookarounds(text)).ok())
             }
-            Kind::Exact => (PathSet::exact(text), None),
-            _ => (PathSet::prefix(text), None),
+            Kind::Exact => (PathSet::exact(&encode_decoded(text)), None),
+            _ => (PathSet::prefix(&encode_decoded(text)), None),
         };
+        // Without this location, its requests could reach one that lacks the inherited rules.
+        let inherits_rules = || outer.levels.iter().flat_map(|it| &it.block).any(is_restriction);
         match paths.and_then(|paths| paths.intersection(within)) {
-            Ok(paths) => Some(Location { scope, paths: paths?, is_approximate: false }),
-            Err(reason) if restricts_access(own) => {
+            Ok(paths) => {
+                Some(Location { scope, paths: paths?, is_approximate: false, ends_search })
+            }
+            Err(reason) if restricts_access(own) || inherits_rules() => {
                 self.report
                     .error(own, format!("{reason}; all paths that it could match are denied"));
                 let paths = wider.map_or(Err(reason), |wider| wider.intersection(within));
-                Some(Location {
-                    scope,
-                    paths: paths.unwrap_or_else(|_| Some(within.clone()))?,
-                    is_approximate: true,
-                })
+                let paths = paths.unwrap_or_else(|_| Some(within.clone()))?;
+                Some(Location { scope, paths, is_approximate: true, ends_search })
             }
             Err(reason) => {
                 self.report.error(own, reason);
@@ -206,11 +274,11 @@ impl Converter<'_> {
         let (Ok(files), Ok(directories)) = (files, PathSet::pattern(".*/".into())) else {
             return true;
         };
-        let server = Scope { levels: scope.levels[..2].into(), ..scope.clone() };
+        let server = scope.of_server();
         self.locations(&server).iter().any(|Location { scope, paths, .. }| {
             let own = scope.levels[scope.levels.len() - 1];
             let takes_only_file =
-                |dir: &str| paths.contains(&format!("{dir}{name}")) && !paths.contains(dir);
+                |dir: &str| paths.contains(format!("{dir}{name}")) && !paths.contains(dir);
             own.name == "location"
                 && (restricts_access(own) || scope.own(|it| it.ends_with("_pass")).is_some())
                 && paths.overlaps(&files)
@@ -225,7 +293,7 @@ impl Converter<'_> {
         change: &PathChange,
     ) -> Result<Scope<'a>, Unsupported> {
         let paths = change.results()?;
-        let server = Scope { levels: scope.levels[..2].into(), ..scope.clone() };
+        let server = scope.of_server();
         match self.locations(&server).into_iter().find(|it| it.paths.overlaps(&paths)) {
             Some(first) if paths.is_subset(&first.paths) && !first.is_approximate => {
                 Ok(first.scope)

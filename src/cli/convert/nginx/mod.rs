@@ -2,9 +2,11 @@
 
 mod audit;
 mod backends;
+mod condition;
 mod handlers;
 mod locations;
 mod parse;
+mod real_ip;
 mod scope;
 mod script;
 mod settings;
@@ -14,7 +16,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
-use super::model::{Conversion, Matcher, Site};
+use super::model::{Conversion, Matcher, Rule, Site};
+use super::path_set::{PathSet, escape};
+use super::received::reject_invalid_methods;
+use super::regex::{anchored, for_host_header};
 use super::report::{Directive, Line, Report, SyntaxError, Unsupported, unsupported};
 use super::{absolute, includes, is_hostname, restrict_to_address};
 use scope::Scope;
@@ -37,6 +42,7 @@ struct Listen<'a> {
     address: IpAddr,
     is_tls: bool,
     is_default: bool,
+    has_proxy_protocol: bool,
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
@@ -102,13 +108,37 @@ fn listen_address(text: &str) -> Result<(IpAddr, u16), Unsupported> {
         .ok_or_else(|| Unsupported(format!("expected an IP address and a port, not {text}")))
 }
 
+/// Denies the hosts that a server with access rules names in a form which routes lack, such as a
+/// regular expression. The default server would get their requests otherwise.
+fn deny_unconverted_names(server: &Directive) -> Vec<Rule> {
+    let names = server.children("server_name").flat_map(Directive::args);
+    let is_converted = |name: &str| {
+        matches!(name, "_" | "") || is_hostname(name.to_ascii_lowercase().trim_start_matches('.'))
+    };
+    let denial = |name: &str| {
+        let regex = match name.strip_prefix('~') {
+            Some(regex) => anchored(regex, false),
+            None => name.split('*').map(escape).collect::<Vec<_>>().join(".+"),
+        };
+        let regex = PathSet::pattern(for_host_header(&regex)).map_or(".*".into(), |it| it.regex);
+        Matcher { headers: vec![("host".into(), regex)], ..Matcher::all() }.reject(403)
+    };
+    let is_restricted = locations::restricts_access(server);
+    names.filter(|name| is_restricted && !is_converted(name)).flat_map(denial).collect()
+}
+
 impl Converter<'_> {
     fn ports<'a>(&self, http: &'a Directive) -> BTreeMap<u16, Vec<Listen<'a>>> {
         let mut ports: BTreeMap<u16, Vec<Listen<'a>>> = BTreeMap::new();
         for server in http.children("server") {
             let is_tls = server.children("ssl").any(|it| it.first() == "on");
-            let plain =
-                Listen { server, address: Ipv4Addr::UNSPECIFIED.into(), is_tls, is_default: false };
+            let plain = Listen {
+                server,
+                address: Ipv4Addr::UNSPECIFIED.into(),
+                is_tls,
+                is_default: false,
+                has_proxy_protocol: false,
+            };
             if server.children("listen").next().is_none() {
                 ports.entry(80).or_default().push(plain);
             }
@@ -135,6 +165,7 @@ impl Converter<'_> {
                         address,
                         is_tls,
                         is_default,
+                        has_proxy_protocol: has("proxy_protocol"),
                     });
                 }
             }
@@ -167,6 +198,7 @@ impl Converter<'_> {
                 levels: vec![http, server],
                 port,
                 is_tls,
+                has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
                 host,
                 variables: HashMap::new(),
                 captures: None,
@@ -181,7 +213,11 @@ impl Converter<'_> {
                 continue;
             };
             self.steps.set(0);
-            let mut rules = self.server_rules(&scope);
+            let mut rules = reject_invalid_methods(self.server_rules(&scope));
+            if host.is_none() {
+                let others = listens.iter().filter(|it| !std::ptr::eq(it.server, default));
+                rules.splice(..0, others.flat_map(|it| deny_unconverted_names(it.server)));
+            }
             if self.steps.get() > script::MAX_STEPS {
                 self.report.error(
                     server,

@@ -13,6 +13,8 @@ pub(super) struct Scope<'a> {
     pub(super) levels: Vec<&'a Directive>,
     pub(super) port: u16,
     pub(super) is_tls: bool,
+    /// Whether connections to the port begin with a PROXY protocol header.
+    pub(super) has_proxy_protocol: bool,
     /// The request's hostname; `None` in the default server, for hosts that no server names.
     pub(super) host: Option<&'a str>,
     /// Variables assigned by `set`, with `Err` for a value that cannot be converted.
@@ -32,6 +34,11 @@ impl<'a> Scope<'a> {
 
     pub(super) fn server(&self) -> &'a Directive {
         self.levels[1]
+    }
+
+    /// The scope of the enclosing server block.
+    pub(super) fn of_server(&self) -> Self {
+        Self { levels: self.levels[..2].into(), ..self.clone() }
     }
 
     /// Returns the directives called one of `names` from the innermost block that has any, which is
@@ -132,11 +139,22 @@ impl<'a> Scope<'a> {
                     variable(&format!("header:{}", header.replace('_', "-").to_ascii_lowercase()))
                 }
                 (_, Some(parameter)) => variable(&format!("query:{parameter}")),
-                _ if self.is_set_elsewhere(self.server(), name) => return Ok(Vec::new()),
+                _ if self.is_set_elsewhere(self.server(), name) && !self.is_computed(name) => {
+                    return Ok(Vec::new());
+                }
                 _ => return unsupported(format!("the variable ${name} has no counterpart")),
             },
         };
         Ok(vec![piece])
+    }
+
+    /// Whether the variable `name` has a value even without a `set`, as one of `map` has.
+    fn is_computed(&self, name: &str) -> bool {
+        let defines = |it: &Directive| {
+            matches!(&*it.name, "map" | "geo" | "split_clients")
+                && it.args.last().and_then(|last| last.strip_prefix('$')) == Some(name)
+        };
+        name == "args" || self.levels[0].block.iter().any(defines)
     }
 
     /// Whether a `set` directive anywhere within `block` assigns the variable `name`. If the
@@ -157,19 +175,20 @@ pub(super) fn size(text: &str) -> Result<u64, Unsupported> {
     parsed.ok_or_else(|| Unsupported(format!("{text} is no size")))
 }
 
-/// A time such as `90` or `1h30m`, in whole seconds.
+/// A time such as `90` or `1h30m`, rounded up to whole seconds.
 pub(super) fn seconds(text: &str) -> Result<u64, Unsupported> {
-    const DAY: u64 = 86_400;
+    const SECOND: u64 = 1_000;
+    const DAY: u64 = 86_400 * SECOND;
     let units = [
-        ("ms", 0),
-        ("s", 1),
-        ("m", 60),
-        ("h", 3_600),
+        ("ms", 1),
+        ("s", SECOND),
+        ("m", 60 * SECOND),
+        ("h", 3_600 * SECOND),
         ("d", DAY),
         ("w", 7 * DAY),
         ("M", 30 * DAY),
         ("y", 365 * DAY),
-        ("", 1),
+        ("", SECOND),
     ];
     let (mut rest, mut total) = (text.trim_start_matches('+'), 0_u64);
     while !rest.is_empty() {
@@ -178,8 +197,10 @@ pub(super) fn seconds(text: &str) -> Result<u64, Unsupported> {
         let (unit, factor) =
             units.into_iter().find(|(unit, _)| after.starts_with(unit)).unwrap_or_default();
         let number: u32 = number.parse().or_else(|_| unsupported(format!("{text} is no time")))?;
-        (rest, total) =
-            (after[unit.len()..].trim_start(), total.saturating_add(u64::from(number) * factor));
+        (rest, total) = (
+            after[unit.len()..].trim_start(),
+            total.saturating_add(factor.saturating_mul(number.into())),
+        );
     }
-    Ok(total)
+    Ok(total.div_ceil(SECOND))
 }

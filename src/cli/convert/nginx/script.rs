@@ -4,11 +4,10 @@
 use super::scope::Scope;
 use super::{Converter, audit};
 use crate::cli::convert::conditions::{Condition, branch};
+use crate::cli::convert::encoded::Unit;
 use crate::cli::convert::model::{Handler, Matcher, PathChange, Piece, Rule, Text};
-use crate::cli::convert::network;
-use crate::cli::convert::path_set::{PathSet, escape};
-use crate::cli::convert::regex::anchored;
-use crate::cli::convert::report::{Directive, Report, Unsupported, unsupported};
+use crate::cli::convert::regex::for_path;
+use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 /// Maximum number of evaluation steps for one site. Also stops rewrite loops.
 pub(super) const MAX_STEPS: usize = 20_000;
@@ -127,7 +126,7 @@ impl Converter<'_> {
                 // Of several `if` blocks that hold, only the last one gives its settings.
                 next.scope.levels.retain(|level| level.name != "if");
                 next.scope = next.scope.enter(step);
-                let condition = condition((self.report, step), run, &mut next.scope);
+                let condition = self.condition(step, (&run.scope, &run.path), &mut next.scope);
                 let inner: Vec<_> = steps(step).chain(rest.iter().copied()).collect();
                 branch(
                     (self.report, step),
@@ -138,9 +137,9 @@ impl Converter<'_> {
                 )
             }
             ("rewrite", [regex, target, flag @ ..]) => {
-                let pattern = anchored(regex, false);
-                let condition = Condition::path_after(&run.path, &pattern);
-                next.scope.captures = Some(pattern);
+                let pattern = for_path(regex, false, Unit::Byte);
+                next.scope.captures = pattern.clone().ok();
+                let condition = pattern.and_then(|it| Condition::path_after(&run.path, &it));
                 let then = |matcher: &Matcher| {
                     let rules = self.rewrite(
                         next.clone(),
@@ -232,100 +231,4 @@ impl Converter<'_> {
         }
         Handler::Redirect { status, target, pattern: scope.captures.clone() }
     }
-}
-
-/// Converts the condition of an nginx `if`. If it matches the path against a regex, makes that
-/// regex's capture groups available in `inner`, the scope of the `if` block.
-fn condition(
-    (report, step): (&Report, &Directive),
-    run: &Run<'_>,
-    inner: &mut Scope<'_>,
-) -> Result<Condition, Unsupported> {
-    let mut words = step.args();
-    if let Some(first) = words.first_mut() {
-        *first = first.strip_prefix('(').unwrap_or(first);
-    }
-    match words.pop().and_then(|last| last.strip_suffix(')')) {
-        Some("") => {}
-        last => words.extend(last),
-    }
-    let words = words.strip_prefix(&[""]).unwrap_or(&words);
-    let (variable, operator, value) = match *words {
-        [test @ ("-f" | "-e" | "!-f" | "!-e"), "$request_filename" | "$document_root$uri"] => {
-            let exists = match run.path {
-                // The target of a rewrite is expected to exist.
-                PathChange::Constant(_) => Condition::Constant(true),
-                _ => Condition::FileExists { or_directory: test.ends_with('e') },
-            };
-            return Ok(exists.negated_if(test.starts_with('!')));
-        }
-        // A switch such as a maintenance page, which is normally absent.
-        [test @ ("-f" | "-e"), file] if !file.replace("$document_root", "").contains('$') => {
-            report.error(step, format!("{test} {file} is taken as false"));
-            return Ok(Condition::Constant(false));
-        }
-        [variable] => (variable, "!~", "^0?$"),
-        [variable, operator] if variable.starts_with('$') => (variable, operator, ""),
-        [variable, operator, value] => (variable, operator, value),
-        _ => return unsupported("the condition has no counterpart"),
-    };
-    let regex = match operator.trim_start_matches('!') {
-        "=" => escape(&run.scope.constant(value)?),
-        "~" | "~*" => anchored(value, operator.ends_with('*')),
-        _ => return unsupported(format!("the operator {operator} has no counterpart")),
-    };
-    let (values, scope) = (PathSet::pattern(regex.clone())?, &run.scope);
-    let is_host = |name: &str| matches!(name, "host" | "header:host");
-    let condition = match &scope.text(variable)?.0[..] {
-        [] => Condition::Constant(values.contains("")),
-        [Piece::Literal(text)] => Condition::Constant(values.contains(text)),
-        [Piece::Variable(name)] if name == "scheme" => {
-            Condition::Constant(values.contains(if scope.is_tls { "https" } else { "http" }))
-        }
-        [Piece::Variable(name)] if name == "method" => {
-            Condition::method(|method| values.contains(method))
-        }
-        [Piece::Variable(name)] if is_host(name) => match scope
-            .host
-            .filter(|host| !host.starts_with('*'))
-        {
-            Some(host) => Condition::Constant(values.contains(host)),
-            // A name of the server is a site of its own.
-            None if operator.ends_with('=')
-                && scope.server().children("server_name").any(|it| it.args().contains(&value)) =>
-            {
-                Condition::Constant(false)
-            }
-            None => Condition::header("host", format!("(?i:{regex})(?::[0-9]+)?"))?,
-        },
-        [Piece::Variable(name)] if name == "client.address" && operator.ends_with('=') => {
-            Condition::Client(vec![network(value)?])
-        }
-        [Piece::Variable(name)] if name.starts_with("header:") => {
-            Condition::header(&name["header:".len()..], regex)?
-        }
-        [Piece::Variable(name)] if name.starts_with("query:") && operator.ends_with('=') => {
-            any_case(&name["query:".len()..], value)?
-        }
-        [Piece::Path] | [Piece::Path, Piece::Query]
-            if !regex.contains(r"\?") && !regex.replace("?:", "").contains(['=', '&']) =>
-        {
-            let change =
-                if variable.contains("request_uri") { &PathChange::Unchanged } else { &run.path };
-            inner.captures = Some(regex.clone());
-            Condition::path_after(change, &regex)?
-        }
-        _ => return unsupported(format!("a route cannot test {variable} in this way")),
-    };
-    Ok(condition.negated_if(operator.starts_with('!')))
-}
-
-/// The condition that the query parameter `name` has `value`. nginx matches the name
-/// case-insensitively.
-fn any_case(name: &str, value: &str) -> Result<Condition, Unsupported> {
-    let (lower, upper) = (name.to_ascii_lowercase(), name.to_ascii_uppercase());
-    let capitalized = upper.chars().take(1).chain(lower.chars().skip(1)).collect();
-    let names = std::collections::BTreeSet::from([name.into(), lower, upper, capitalized]);
-    let all = names.iter().map(|name: &String| Condition::query(name, value));
-    Ok(Condition::any(all.collect::<Result<_, _>>()?))
 }

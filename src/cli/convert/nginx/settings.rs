@@ -4,10 +4,8 @@ use super::Converter;
 use super::scope::{Scope, seconds, size};
 use crate::cli::convert::headers::response_header;
 use crate::cli::convert::model::{
-    AccessList, Action, Compression, ErrorPage, Handler, HeaderChange, Limit, Page, PathChange,
-    Text,
+    Action, Compression, ErrorPage, Handler, HeaderChange, Limit, Page, PathChange, Text,
 };
-use crate::cli::convert::network;
 use crate::cli::convert::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
@@ -22,10 +20,9 @@ impl Converter<'_> {
             action.max_body_bytes =
                 self.report.check(limit, size(limit.first())).filter(|bytes| *bytes > 0);
         }
-        for directive in scope.inherited(&["set_real_ip_from"]) {
-            let network = self.report.check(directive, network(directive.first()));
-            self.output.borrow_mut().flags.extend(network.map(|it| ("--trusted-proxy", it)));
-        }
+        // Logs, limits and headers need the flags for trusted proxies, too. Only address lists
+        // depend on the result.
+        let _ = self.trust(scope);
         if matches!(action.handler, Handler::Proxy(_) | Handler::Files(_)) {
             action.compression = self.compression(scope);
             let limits = scope.inherited(&["limit_req"]).into_iter();
@@ -177,21 +174,5 @@ impl Converter<'_> {
             Some(file) => Ok(Some(ErrorPage { statuses, content: Page::File(file) })),
             None => unsupported("its location has no root"),
         }
-    }
-
-    /// The `allow` and `deny` directives of a scope. `None` if one cannot be converted.
-    pub(super) fn access(&self, scope: &Scope<'_>) -> Option<AccessList> {
-        let rule = |it: &Directive| {
-            let network = (it.first() != "all").then(|| network(it.first())).transpose();
-            let network = network
-                .map_err(|reason| Unsupported(format!("{reason}; all its requests are denied")));
-            Some((it.name == "allow", self.report.check(it, network)?))
-        };
-        scope
-            .inherited(&["allow", "deny"])
-            .into_iter()
-            .filter(|it| it.first() != "unix:")
-            .map(rule)
-            .collect()
     }
 }
