@@ -230,6 +230,27 @@ pub(super) fn closed_hosts<'s>(
     hosts.iter().copied().filter(|host| !has_wider(host)).collect()
 }
 
+/// The hosts that deny all requests because of an unsupported restriction for the whole host, each
+/// with the Ingress and the annotation that set it. Only the namespace of a host's oldest Ingress
+/// can close it, so that no tenant can shut down the host of another.
+pub(super) fn denied_hosts<'s>(
+    ingresses: &[IngressState<'s>],
+) -> HashMap<Option<&'s str>, (&'s Id, &'s str)> {
+    let (mut owners, mut denied) = (HashMap::new(), HashMap::new());
+    for &IngressState { object, spec, .. } in ingresses.iter().filter(|it| it.spec.canary.is_none())
+    {
+        for host in spec.hosts.iter().map(Option::as_deref) {
+            let owner = *owners.entry(host).or_insert(&object.id.namespace);
+            if let Some(key) = &spec.host_restriction
+                && *owner == object.id.namespace
+            {
+                denied.entry(host).or_insert((&object.id, key.as_str()));
+            }
+        }
+    }
+    denied
+}
+
 /// Whether `hosts` contains `host` or a wildcard that matches it.
 fn covers(hosts: &HashSet<Option<&str>>, host: Option<&str>) -> bool {
     let wildcard = host.and_then(|host| Some(format!("*.{}", host.split_once('.')?.1)));

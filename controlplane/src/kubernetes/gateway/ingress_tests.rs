@@ -332,11 +332,17 @@ fn an_unsupported_access_restriction_denies() {
         (("traefik.ingress.kubernetes.io/router.middlewares", "x"), "403", Some("AccessDenied")),
         (("enable-modsecurity", "false"), "a", Some("UnsupportedAnnotation")),
         (("configuration-snippet", "expires 1h;"), "a", Some("UnsupportedAnnotation")),
+        (("server-snippet", "add_header X-Frame-Options deny;"), "a", None),
+        (("configuration-snippet", "proxy_set_header A ''; more_clear_headers B;"), "a", None),
+        (("configuration-snippet", "more_set_headers \"A: b; sandbox allow-forms\";"), "a", None),
+        (("configuration-snippet", "proxy_set_header X-User auth; # deny all;"), "a", None),
         (
-            ("server-snippet", "add_header X-Frame-Options deny;"),
+            ("configuration-snippet", "proxy_cookie_flags ~ secure;"),
             "a",
             Some("UnsupportedAnnotation"),
         ),
+        (("configuration-snippet", "add_header A \"b;\ndeny all;"), "403", Some("AccessDenied")),
+        (("configuration-snippet", "add_header A b#c; 'deny' all;"), "403", Some("AccessDenied")),
         (("server-snippet", "add_header A b; deny all;"), "403", Some("AccessDenied")),
         (("cert-manager.io/cluster-issuer", "acme"), "a", None),
         (("proxy-read-timeout", "long"), "a", Some("InvalidAnnotation")),
@@ -443,4 +449,59 @@ fn an_ingress_cannot_harm_the_host_of_another_one() {
     foreign["tls"] = json!([{"hosts": ["shop.test"]}]);
     assert_eq!(fixture.ingress("other/x", &[], foreign), ["HostConflict"]);
     fixture.expect(&[("http://shop.test/", "a"), ("http://shop.test/admin/x", "403")]);
+}
+
+#[test]
+fn a_restriction_for_the_whole_host_denies_the_paths_of_all_its_ingresses() {
+    for restriction in
+        [("auth-tls-secret", "ns/ca"), ("server-snippet", "deny all;"), ("ssl-passthrough", "true")]
+    {
+        let mut fixture = fixture();
+        fixture.ingress("all", &[], spec("", &["/ c"]));
+        fixture.ingress("api", &[], spec("shop.test", &["/api a"]));
+        let foreign = spec("shop.test", &["/other a"]);
+        assert_eq!(fixture.ingress("other/x", &[restriction], foreign), ["AccessDenied"]);
+        fixture.expect(&[("http://shop.test/api", "a"), ("http://shop.test/other", "403")]);
+
+        let challenge = spec("shop.test", &["=/.well-known/acme-challenge/x b"]);
+        fixture.ingress("solver", &[], challenge);
+        fixture.ingress("web", &[restriction], spec("shop.test", &["/web a"]));
+        assert_eq!(fixture.accepted(Kind::Ingress, "api"), ["AccessDenied"]);
+        fixture.expect(&[
+            ("http://shop.test/api", "403"),
+            ("http://shop.test/unmatched", "403"),
+            ("http://shop.test/.well-known/acme-challenge/x", "b"),
+            ("http://blog.test/", "c"),
+        ]);
+    }
+}
+
+#[test]
+fn exact_paths_are_expressions_on_a_host_with_expressions() {
+    let mut fixture = fixture();
+    let office = ("allowlist-source-range", "192.0.2.0/24");
+    fixture.ingress("all", &[], spec("shop.test", &["/ a", "/docs a"]));
+    fixture.ingress("bills", &[office], spec("shop.test", &["=/bills b", "=/docs b"]));
+    fixture.expect(&[("http://shop.test/bills/1", "a")]);
+    fixture.ingress(
+        "staff",
+        &[office, ("use-regex", "true")],
+        spec("shop.test", &["=/admin/.* b"]),
+    );
+    fixture.expect(&[
+        ("http://shop.test/Admin/users", "403"),
+        ("http://shop.test/bills/1", "403"),
+        ("http://shop.test/docs", "403"),
+        ("http://shop.test/docs/1", "a"),
+    ]);
+}
+
+#[test]
+fn a_target_that_equals_the_path_is_no_rewrite() {
+    let mut fixture = fixture();
+    assert!(
+        fixture.ingress("all", &[("rewrite-target", "/")], spec("shop.test", &["/ a"])).is_empty()
+    );
+    fixture.ingress("api", &[], spec("shop.test", &["/api b"]));
+    fixture.expect(&[("http://shop.test/API", "a"), ("http://shop.test/api", "b")]);
 }

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use routing::config::access::Access;
 use routing::config::auth::Auth;
 use routing::config::extension_filters::DirectResponse;
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
 use super::Settings;
-use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts};
+use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
 use super::routes::Routes;
 use crate::compile::lay_out_rule;
@@ -73,6 +74,10 @@ struct IngressLayout<'r, 'a, 's> {
     /// Hosts whose unmatched requests get 404, instead of the default backend of an Ingress that is
     /// meant for other hosts.
     closed_hosts: HashSet<&'s str>,
+    /// Hosts that deny all requests, each with the Ingress and the annotation that cause it.
+    denied_hosts: HashMap<Option<&'s str>, (&'s Id, &'s str)>,
+    /// The host and text of each path whose type is not `Exact`.
+    prefixes: HashSet<(Option<&'s str>, &'s str)>,
     main_paths: HashSet<PathKey<'s>>,
     /// The oldest canary Ingress for each namespace, host and path.
     canaries: HashMap<PathKey<'s>, (&'s Ingress, &'s IngressPath)>,
@@ -92,10 +97,16 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         ingresses: &[IngressState<'s>],
         claims: &Claims<'_>,
     ) -> Self {
-        let (hosts_with_patterns, main_paths, canaries) = Default::default();
-        let closed_hosts = closed_hosts(ingresses, claims);
-        let mut layout =
-            Self { routes, listeners, hosts_with_patterns, closed_hosts, main_paths, canaries };
+        let mut layout = Self {
+            routes,
+            listeners,
+            hosts_with_patterns: HashSet::new(),
+            closed_hosts: closed_hosts(ingresses, claims),
+            denied_hosts: denied_hosts(ingresses),
+            prefixes: HashSet::new(),
+            main_paths: HashSet::new(),
+            canaries: HashMap::new(),
+        };
         for &IngressState { object, spec, .. } in ingresses {
             for path in spec.paths.iter().chain(&spec.default_backend) {
                 if spec.canary.is_some() {
@@ -103,6 +114,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                     continue;
                 }
                 layout.main_paths.insert(path_key(object, path));
+                layout
+                    .prefixes
+                    .extend((!path.is_exact).then(|| (path.host.as_deref(), &*path.text)));
                 if matches!(path.path, Path::Pattern(_))
                     && claims.routes_of(path.host.as_deref()).is_empty()
                 {
@@ -128,12 +142,18 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
 
     fn add(&mut self, ingress: &mut IngressState<'s>, claims: &Claims<'_>) {
         let IngressState { object, spec, .. } = *ingress;
-        let mut hosts: BTreeMap<Option<&str>, HostRules> = BTreeMap::new();
+        let mut hosts: BTreeMap<Option<&'s str>, HostRules> = BTreeMap::new();
         for path in &spec.paths {
             let host = path.host.as_deref();
             match claims.check_routes(&object.id.namespace, host) {
                 Ok(()) => {
-                    let matches = path.to_matches(self.hosts_with_patterns.contains(&host));
+                    // As expressions, an exact path and an equal prefix would hide each other.
+                    let exact =
+                        path.exact_match().filter(|_| self.prefixes.contains(&(host, &*path.text)));
+                    let matches = exact.map_or_else(
+                        || path.to_matches(self.hosts_with_patterns.contains(&host)),
+                        |exact| vec![exact],
+                    );
                     self.add_path(ingress, (host, path), matches, hosts.entry(host).or_default());
                 }
                 Err(problem) => ingress.warn(problem),
@@ -148,6 +168,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 self.add_host(ingress, host, object.created_us + delay, rules);
             }
         }
+        self.deny_unmatched(ingress, claims);
         for (host, mut rules) in hosts {
             if host.is_some_and(|host| self.closed_hosts.remove(host)) {
                 let rules = HostRules { http: vec![not_found()], https: vec![not_found()] };
@@ -167,6 +188,47 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             }
             self.add_host(ingress, host, object.created_us, rules);
         }
+    }
+
+    /// Denies the requests that match no path of the hosts which this Ingress closes. They would
+    /// otherwise reach the paths of wildcard hosts, or those without a host.
+    fn deny_unmatched(&mut self, ingress: &mut IngressState<'s>, claims: &Claims<'_>) {
+        let IngressState { object, spec, .. } = *ingress;
+        for host in spec.hosts.iter().filter_map(Option::as_deref) {
+            let Some(&(cause, key)) = self.denied_hosts.get(&Some(host)) else { continue };
+            if *cause == object.id && claims.routes_of(Some(host)).is_empty() {
+                let message = format!("{key} holds for all paths of {host}; they get 403");
+                // An Ingress with paths has an Event for the annotation already.
+                if spec.paths.is_empty() {
+                    ingress.warn(Problem::new("AccessDenied", message));
+                }
+                let mut rule = not_found();
+                rule.filters.get_or_insert_default().access.push(deny_all(cause));
+                let rules = HostRules { http: vec![rule.clone()], https: vec![rule] };
+                let created_us = object.created_us + 3 * DEFAULT_BACKEND_DELAY_US;
+                self.add_host(ingress, Some(host), created_us, rules);
+                self.closed_hosts.remove(host);
+            }
+        }
+    }
+
+    /// The policy that denies a path because its host is closed. Adds the Event for that.
+    fn host_denial(
+        &self,
+        ingress: &mut IngressState<'s>,
+        host: Option<&'s str>,
+        path: &IngressPath,
+    ) -> Option<Access> {
+        let &(cause, key) = self.denied_hosts.get(&host).filter(|_| !path.is_challenge())?;
+        if *cause != ingress.object.id {
+            let message = format!(
+                "{key} of the Ingress {cause} restricts access to all of {}, and is not supported; \
+                 all requests get 403",
+                host.unwrap_or("*")
+            );
+            ingress.warn(Problem::new("AccessDenied", message));
+        }
+        Some(deny_all(cause))
     }
 
     fn add_host(
@@ -193,11 +255,20 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
     fn add_path(
         &mut self,
         ingress: &mut IngressState<'s>,
-        (host, path): (Option<&str>, &'s IngressPath),
+        (host, path): (Option<&'s str>, &'s IngressPath),
         matches: Vec<Match>,
         all: &mut HostRules,
     ) {
-        let rules = self.forwarding_rules(ingress, path, &matches, &path.auth.https);
+        let denial = self.host_denial(ingress, host, path);
+        let with_denial = |mut rules: Vec<Rule>| {
+            if let Some(denial) = &denial {
+                for rule in &mut rules {
+                    rule.filters.get_or_insert_default().access.push(denial.clone());
+                }
+            }
+            rules
+        };
+        let rules = with_denial(self.forwarding_rules(ingress, path, &matches, &path.auth.https));
         all.https.extend(rules.iter().cloned());
         let is_redirected = match path.https_redirect {
             HttpsRedirect::Never => false,
@@ -207,7 +278,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         if !is_redirected {
             return all.http.extend(match path.auth.http == path.auth.https {
                 true => rules,
-                false => self.forwarding_rules(ingress, path, &matches, &path.auth.http),
+                false => {
+                    with_denial(self.forwarding_rules(ingress, path, &matches, &path.auth.http))
+                }
             });
         }
         // A trusted load balancer has terminated TLS. The proxy drops this header of other clients.
@@ -309,6 +382,10 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         let message = || format!("Service {id} needs a valid BackendTLSPolicy");
         position.map(|it| it.0).ok_or_else(|| Problem::new("InvalidBackendTLS", message()))
     }
+}
+
+fn deny_all(cause: &Id) -> Access {
+    Access { policy: cause.to_string(), ..Access::default() }
 }
 
 fn not_found() -> Rule {

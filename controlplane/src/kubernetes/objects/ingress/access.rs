@@ -7,7 +7,7 @@ use routing::config::access::{Access, AccessRule, Network};
 
 use super::annotations::{Annotations, NGINX};
 use super::snippets::{self, SNIPPETS};
-use super::{auth, rule};
+use super::{auth, rule, snippet_headers};
 use crate::resources::model::Id;
 
 const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
@@ -45,9 +45,18 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
-/// nginx directives that only set response headers or configure the log. A word such as `deny` in
-/// their values is no access restriction.
-const HARMLESS_DIRECTIVES: [&str; 3] = ["add_header", "more_set_headers", "access_log"];
+/// nginx directives that only change headers or configure the log. A word such as `deny` in their
+/// values is no access restriction.
+const HARMLESS_DIRECTIVES: [&str; 8] = [
+    "add_header",
+    "more_set_headers",
+    "more_clear_headers",
+    "proxy_hide_header",
+    "proxy_cookie_flags",
+    "proxy_cookie_path",
+    "proxy_cookie_domain",
+    "access_log",
+];
 
 /// Builds the access policy of an Ingress path. An unsupported access restriction denies all
 /// requests, except on ACME challenge paths. `auth_error` describes an invalid authentication
@@ -94,6 +103,25 @@ pub(super) fn policy(
     access
 }
 
+/// The key of an unsupported access restriction that ingress controllers apply to a whole host.
+pub(super) fn host_restriction(annotations: &Annotations<'_>) -> Option<String> {
+    let value_of = |name| annotations.peek(name).map(|(_, value)| value.trim());
+    let is_certificate_optional = value_of("auth-tls-match-cn").is_none()
+        && matches!(
+            value_of("auth-tls-verify-client"),
+            Some("off" | "optional" | "optional_no_ca")
+        );
+    let covers_host = |key: &str| {
+        key.contains("server-snippet")
+            || key.ends_with("ssl-passthrough")
+            || key.ends_with("auth-tls-secret") && !is_certificate_optional
+    };
+    let mut all = annotations.of_controllers();
+    let found =
+        all.find(|(key, value)| covers_host(key) && is_unsupported(annotations, key, value));
+    found.map(|(key, _)| key.into())
+}
+
 fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool {
     let name = key.rsplit('/').next().unwrap_or_default();
     let is_supported = key.starts_with(NGINX)
@@ -103,9 +131,12 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
     if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
         return false;
     }
-    let serves_redirects = key.strip_prefix(NGINX).is_some_and(|name| SNIPPETS.contains(&name));
-    let is_served =
-        |statement: &str| serves_redirects && rule::snippet_redirect(statement).is_some();
+    let is_nginx_snippet = key.strip_prefix(NGINX).is_some_and(|name| SNIPPETS.contains(&name));
+    let is_served = |statement: &str| {
+        is_nginx_snippet
+            && (rule::snippet_redirect(statement).is_some()
+                || snippet_headers::is_served(name, statement))
+    };
     RESTRICTIONS.iter().any(|it| name.contains(it))
         || name.contains("snippet")
             && snippets::statements(value).iter().any(|it| !is_served(it) && may_reject(it))
@@ -113,10 +144,14 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
 
 /// Whether a directive or block of a snippet may reject requests.
 fn may_reject(statement: &str) -> bool {
-    let directives = statement.split([';', '{', '}', '\n']).filter(|directive| {
-        directive.split_whitespace().next().is_none_or(|it| !HARMLESS_DIRECTIVES.contains(&it))
-    });
-    let mut words = directives.flat_map(str::split_whitespace);
+    let words = snippets::words(statement);
+    let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
+    let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&snippets::unquoted(name));
+    let others = directives.filter(|words| !words.first().is_some_and(is_harmless));
+    // Quoted text may be a script, such as one in Lua.
+    let mut words = others
+        .flatten()
+        .flat_map(|word| word.split(|it: char| it.is_whitespace() || "\"';{}".contains(it)));
     words.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
 }
 

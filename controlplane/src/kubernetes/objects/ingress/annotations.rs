@@ -123,13 +123,19 @@ impl<'a> Annotations<'a> {
     /// All warnings, including one for each annotation that has not been read.
     pub(super) fn into_warnings(self) -> Vec<Problem> {
         for (key, _) in self.of_controllers().filter(|(key, _)| !self.used.borrow().contains(key)) {
-            self.warn("UnsupportedAnnotation", format!("{key} has no effect"));
+            let effect = if key.contains("snippet") { "directives without" } else { "no" };
+            self.warn("UnsupportedAnnotation", format!("{key} has {effect} effect"));
         }
         self.warnings.into_inner()
     }
 
-    pub(super) fn uses_regex(&self) -> bool {
-        self.flag("use-regex") == Some(true) || self.get("rewrite-target").is_some()
+    pub(super) fn uses_regex(&self, path: &str) -> bool {
+        self.flag("use-regex") == Some(true) || self.rewrite_target(path).is_some()
+    }
+
+    /// The `rewrite-target` for an Ingress path. A target that equals the path is no rewrite.
+    pub(super) fn rewrite_target(&self, path: &str) -> Option<&'a str> {
+        self.get("rewrite-target").filter(|target| *target != path)
     }
 
     pub(super) fn https_redirect(&self) -> HttpsRedirect {

@@ -8,6 +8,7 @@ mod annotations;
 mod auth;
 mod cors;
 mod rule;
+mod snippet_headers;
 mod snippets;
 mod variables;
 
@@ -36,6 +37,11 @@ const REGEX_SYMBOLS: &str = r"\.+*?()|[]{}^$";
 pub(in crate::kubernetes) struct Ingress {
     pub(in crate::kubernetes) uid: String,
     pub(in crate::kubernetes) class: String,
+    /// The hosts of all rules, including rules without paths. `None` stands for all hosts.
+    pub(in crate::kubernetes) hosts: Vec<Option<String>>,
+    /// The key of an unsupported access restriction that covers all paths of these hosts, also
+    /// those of other Ingresses.
+    pub(in crate::kubernetes) host_restriction: Option<String>,
     pub(in crate::kubernetes) paths: Vec<IngressPath>,
     pub(in crate::kubernetes) default_backend: Option<IngressPath>,
     pub(in crate::kubernetes) tls: Vec<IngressTls>,
@@ -63,6 +69,8 @@ pub(in crate::kubernetes) struct IngressPath {
     pub(in crate::kubernetes) text: String,
     /// An exact path, a prefix of segments, a string prefix or a regular expression.
     pub(in crate::kubernetes) path: Path,
+    /// Whether `pathType` is `Exact`, even if `path` is a regular expression.
+    pub(in crate::kubernetes) is_exact: bool,
     /// The name and port of the Service; `None` for another kind of backend.
     pub(in crate::kubernetes) service: Option<(String, TargetPort)>,
     /// The HTTPRoute rule (filters and affinity) built from the Ingress's annotations; `None` if an
@@ -74,13 +82,28 @@ pub(in crate::kubernetes) struct IngressPath {
 }
 
 impl IngressPath {
+    pub(in crate::kubernetes) fn is_challenge(&self) -> bool {
+        self.text.starts_with(ACME_PATH)
+    }
+
+    /// The match for an `Exact` path taken literally. `None` for other path types, and if the text
+    /// looks like a regular expression.
+    pub(in crate::kubernetes) fn exact_match(&self) -> Option<Match> {
+        let is_literal = !self.text.contains(|it| it != '.' && REGEX_SYMBOLS.contains(it));
+        let path = route_path(&self.text).ok().filter(|_| self.is_exact && is_literal)?;
+        Some(Match { path: Path::Exact(path.into()), ..Match::default() })
+    }
+
     /// Builds the route matches for this path. As in ingress-nginx, if the host has regex paths, its
-    /// prefixes become regexes too, so that the longest wins. On a host shared with Gateway API
+    /// other paths become regexes too, so that the longest wins. On a host shared with Gateway API
     /// routes, regexes rank after those routes' prefixes instead.
     pub(in crate::kubernetes) fn to_matches(&self, host_has_patterns: bool) -> Vec<Match> {
         let to_match = |path| Match { path, ..Match::default() };
         let path = match &self.path {
-            Path::Prefix(prefix) | Path::StringPrefix(prefix) if host_has_patterns => {
+            Path::Exact(_) if self.is_challenge() => self.path.clone(),
+            Path::Exact(prefix) | Path::Prefix(prefix) | Path::StringPrefix(prefix)
+                if host_has_patterns =>
+            {
                 let written = (!self.text.is_empty()).then(|| self.text.clone());
                 let starts = written.into_iter().chain([escape(prefix)]);
                 let mut patterns =
@@ -89,7 +112,10 @@ impl IngressPath {
                     .find(|it| check_pattern(it).is_ok())
                     .map_or_else(|| self.path.clone(), Path::Pattern)
             }
-            Path::Pattern(pattern) if !host_has_patterns => Path::FallbackPattern(pattern.clone()),
+            Path::Pattern(pattern) if !host_has_patterns => {
+                let fallback = to_match(Path::FallbackPattern(pattern.clone()));
+                return self.exact_match().into_iter().chain([fallback]).collect();
+            }
             // As a prefix of segments, the path ties with an equal one of the type `Prefix`.
             Path::StringPrefix(prefix) => {
                 return [Path::Prefix(prefix.clone()), self.path.clone()].map(to_match).into();
@@ -116,18 +142,20 @@ impl Ingress {
         let legacy_class = annotations.get("kubernetes.io/ingress.class").map(String::as_str);
         let class = spec["ingressClassName"].as_str().or(legacy_class).unwrap_or_default().into();
         let annotations = Annotations::new(annotations);
-        let mut paths = Vec::new();
+        let (mut hosts, mut paths) = (Vec::new(), Vec::new());
         for rule in items(&spec["rules"]) {
             let host = rule["host"].as_str().filter(|host| !host.is_empty());
             if host.is_some_and(|host| !(HOSTNAME.accepts)(host)) {
                 annotations.warn("InvalidHost", format!("expected {}", HOSTNAME.expect));
                 continue;
             }
+            hosts.push(host.map(String::from));
             let entries = items(&rule["http"]["paths"]);
             paths.extend(entries.map(|entry| read_path(id, host, entry, &annotations)));
         }
         let default_backend = (spec.get("defaultBackend"))
             .map(|backend| read_path(id, None, &json!({"backend": backend}), &annotations));
+        hosts.extend(hosts.is_empty().then_some(None));
         let mut own_hosts: Vec<_> = paths.iter().map(|it| it.host.clone()).collect();
         own_hosts.extend(own_hosts.is_empty().then_some(None));
         let tls = |entry: &Value| {
@@ -138,6 +166,8 @@ impl Ingress {
         Self {
             uid,
             class,
+            hosts,
+            host_restriction: access::host_restriction(&annotations),
             tls: items(&spec["tls"]).map(tls).collect(),
             paths,
             default_backend,
@@ -159,8 +189,7 @@ fn read_path(
     let given = Some(text(&entry["path"])).filter(|path| !path.is_empty()).unwrap_or("/");
     let (is_challenge, is_exact) = (given.starts_with(ACME_PATH), entry["pathType"] == "Exact");
     // The default backend has no path, and is never an expression.
-    let is_regex =
-        annotations.uses_regex() && !is_exact && !is_challenge && entry["pathType"].is_string();
+    let is_regex = annotations.uses_regex(given) && !is_challenge && entry["pathType"].is_string();
     let path = match (is_regex, route_path(given)) {
         (true, _) => (check_pattern(given).and_then(|()| check_pattern(&pattern(given))))
             .map(|()| Path::Pattern(pattern(given)))
@@ -184,8 +213,9 @@ fn read_path(
     let start = entry["pathType"].is_string().then_some(&*start);
     let service = &entry["backend"]["service"];
     let constants = [("namespace", &*id.namespace), ("service_name", text(&service["name"]))];
-    let rule =
-        read_rule(id, annotations, rule::route_rule(annotations, start, &constants), is_challenge);
+    let rewrite = annotations.rewrite_target(given).zip(start);
+    let spec = rule::route_rule(annotations, rewrite, &constants);
+    let rule = read_rule(id, annotations, spec, is_challenge);
     let port = port_number(&service["port"]["number"]).map_or_else(
         || TargetPort::Name(text(&service["port"]["name"]).into()),
         TargetPort::Number,
@@ -198,6 +228,7 @@ fn read_path(
         text: text(&entry["path"]).into(),
         rule: rule.filter(|_| path.is_ok()),
         path: path.unwrap_or_else(|_| literal_start(given)),
+        is_exact,
         service: service["name"].as_str().map(|name| (name.into(), port)),
         access: access::policy(id, annotations, auth.as_ref().err().cloned(), is_challenge),
         auth: auth.unwrap_or_default(),

@@ -6,29 +6,30 @@ use routing::route::rewrite::CapturePattern;
 use serde_json::{Value, json};
 
 use super::annotations::{Annotations, NGINX};
-use super::escape;
 use super::snippets::{self, Return, SNIPPETS};
 use super::variables::{host_template, redirect_replacement};
+use super::{escape, snippet_headers};
 use crate::kubernetes::objects::Invalid;
 
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
 /// The default `proxy-read-timeout` of ingress-nginx.
 const READ_TIMEOUT_SECONDS: u32 = 60;
 
-/// Builds the HTTPRoute rule for an Ingress path from the annotations. `start` is the path as a
-/// prefix regex, for `rewrite-target`; it is `None` for the default backend, which is not
-/// rewritten. `constants` are the variables of ingress-nginx that describe the path.
+/// Builds the HTTPRoute rule for an Ingress path from the annotations. `rewrite` has the
+/// `rewrite-target` and the path as a prefix regex, if the path is rewritten. `constants` are the
+/// variables of ingress-nginx that describe the path.
 pub(super) fn route_rule(
     annotations: &Annotations<'_>,
-    start: Option<&str>,
+    rewrite: Option<(&str, &str)>,
     constants: &[(&str, &str)],
 ) -> Result<Value, Invalid> {
     let mut filters = snippet_redirects(annotations);
+    let mut headers = snippet_headers::read(annotations);
     if let Some(redirect) = redirect(annotations)? {
         filters.push(redirect);
         return Ok(json!({"filters": filters}));
     }
-    if let Some((target, start)) = annotations.get("rewrite-target").zip(start) {
+    if let Some((target, start)) = rewrite {
         // One target serves all paths of an Ingress. In nginx, a group that a path lacks is empty.
         let compiled = CapturePattern::new(start).ok();
         let missing = (1..=9)
@@ -43,14 +44,12 @@ pub(super) fn route_rule(
     if let Some(host) = annotations.get("upstream-vhost") {
         let host = host_template(host, constants)
             .map_err(|error| Invalid(format!("{NGINX}upstream-vhost: {error}")))?;
-        let set = json!({"request": [{"name": "Host", "value": host}]});
-        filters.push(filter("HeaderTemplate", "headerTemplate", set));
+        headers.request.set("Host", &host);
     }
     if let Some(prefix) = annotations.get("x-forwarded-prefix") {
-        let value = literal("x-forwarded-prefix", prefix)?;
-        let set = json!({"set": [{"name": "X-Forwarded-Prefix", "value": value}]});
-        filters.push(filter("RequestHeaderModifier", "requestHeaderModifier", set));
+        headers.request.set("X-Forwarded-Prefix", literal("x-forwarded-prefix", prefix)?);
     }
+    filters.extend(headers.into_filters());
     if let Some(bytes) = annotations.parse("proxy-body-size", "a size, as in 8m", size) {
         filters.push(filter("RequestOptions", "requestOptions", json!({"maxBodySize": bytes})));
     }
@@ -70,7 +69,7 @@ pub(super) fn response_timeout(annotations: &Annotations<'_>) -> Option<Nanos> {
     longer.map(|seconds| Nanos(u64::from(seconds) * Nanos::SECOND.0))
 }
 
-fn filter(kind: &str, field: &str, settings: Value) -> Value {
+pub(super) fn filter(kind: &str, field: &str, settings: Value) -> Value {
     json!({"type": kind, field: settings})
 }
 
@@ -130,13 +129,16 @@ pub(super) fn snippet_redirect(statement: &str) -> Option<Value> {
     redirect_filter(&Return::parse(statement)?).ok()
 }
 
-/// The filters for the redirects in snippets. A snippet with other directives stays marked as unused.
+/// The filters for the redirects in snippets. A snippet with a directive that is not served stays
+/// marked as unused.
 fn snippet_redirects(annotations: &Annotations<'_>) -> Vec<Value> {
     let mut filters = Vec::new();
-    for (key, snippet) in SNIPPETS.into_iter().filter_map(|name| annotations.peek(name)) {
+    for name in SNIPPETS {
+        let Some((key, snippet)) = annotations.peek(name) else { continue };
         let statements = snippets::statements(snippet);
         let redirects: Vec<_> = statements.iter().filter_map(|it| snippet_redirect(it)).collect();
-        if redirects.len() == statements.len() {
+        let headers = statements.iter().filter(|it| snippet_headers::is_served(name, it));
+        if redirects.len() + headers.count() == statements.len() {
             annotations.mark_used(key);
         }
         filters.extend(redirects);

@@ -1,4 +1,4 @@
-//! Finds the redirects in a snippet of nginx configuration. No other directive is served.
+//! Splits a snippet of nginx configuration into statements and words, and finds its redirects.
 
 /// The annotations with snippets, in the order in which nginx runs them.
 pub(super) const SNIPPETS: [&str; 2] = ["server-snippet", "configuration-snippet"];
@@ -15,12 +15,12 @@ pub(super) struct Return<'a> {
 impl<'a> Return<'a> {
     /// Parses one of the [`statements`]. Returns `None` for anything but a redirect.
     pub(super) fn parse(statement: &'a str) -> Option<Self> {
-        let words = statement.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
-        let words: Vec<_> = words.collect();
+        let words: Vec<_> = words(statement).into_iter().map(unquoted).collect();
         let (path, directive) = match words[..] {
             ["location", "=", path, "{", ref body @ .., "}"] => (Some(path), body),
             _ => (None, &words[..]),
         };
+        let directive = directive.strip_suffix(&[";"]).unwrap_or(directive);
         let (status, url) = match *directive {
             ["return", status, url] => (status.parse().ok()?, url),
             ["return", url] if url.contains("://") => (302, url),
@@ -30,41 +30,59 @@ impl<'a> Return<'a> {
     }
 }
 
-/// Splits a snippet into its top-level directives and blocks, without comment lines. Braces of blocks
-/// become separate words, and the last semicolon of a directive or block is left out.
+/// Splits a snippet into its top-level directives and blocks, without comments and without the
+/// semicolon that ends a directive.
 pub(super) fn statements(snippet: &str) -> Vec<String> {
-    let lines = snippet.lines().filter(|line| !line.trim_start().starts_with('#'));
-    // A comment after a directive could contain further ones. As one statement, they are no redirect.
-    if lines
-        .clone()
-        .any(|line| line.split([' ', '\t', ';', '{', '}']).any(|it| it.starts_with('#')))
-    {
-        return vec![snippet.into()];
-    }
-    let (mut all, mut current) = (Vec::new(), String::new());
-    let (mut depth, mut is_in_variable) = (0_usize, false);
-    for symbol in lines.flat_map(|line| line.chars().chain(['\n'])) {
-        match symbol {
-            '{' if !current.ends_with('$') => {
-                depth += 1;
-                current += " { ";
-            }
-            '}' if !is_in_variable => {
-                depth = depth.saturating_sub(1);
-                current.truncate(current.trim_end().trim_end_matches(';').len());
-                current += " } ";
-            }
-            ';' if depth == 0 => {}
-            _ => current.push(symbol),
+    let (mut all, mut current, mut depth) = (Vec::new(), Vec::new(), 0_usize);
+    for word in words(snippet) {
+        depth = (depth + usize::from(word == "{")).saturating_sub((word == "}").into());
+        current.extend((depth > 0 || word != ";").then_some(word));
+        if depth == 0 && matches!(word, ";" | "}") {
+            all.push(std::mem::take(&mut current).join(" "));
         }
-        if depth == 0 && (symbol == ';' || symbol == '}' && !is_in_variable) {
-            all.push(std::mem::take(&mut current));
-        }
-        is_in_variable = current.ends_with("${") || is_in_variable && symbol != '}';
     }
-    all.push(current);
-    all.retain(|statement| !statement.trim().is_empty());
+    all.push(current.join(" "));
+    all.retain(|statement| !statement.is_empty());
     all
+}
+
+/// Splits a snippet into words, which keep their quotes. `;`, `{` and `}` are words of their own.
+pub(super) fn words(snippet: &str) -> Vec<&str> {
+    let (mut all, mut rest) = (Vec::new(), snippet.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let len = match first {
+            '#' => rest.find('\n').unwrap_or(rest.len()),
+            ';' | '{' | '}' => 1,
+            _ => word_len(rest),
+        };
+        all.extend((first != '#').then(|| &rest[..len]));
+        rest = rest[len..].trim_start();
+    }
+    all
+}
+
+/// The length of the word at the start of `text`. An unclosed quote is a word of its own, so that
+/// it hides no directive.
+fn word_len(text: &str) -> usize {
+    let quote = text.chars().next().filter(|it| matches!(it, '"' | '\''));
+    let mut symbols = text.char_indices().skip(quote.is_some().into());
+    while let Some((at, symbol)) = symbols.next() {
+        match symbol {
+            '\\' => drop(symbols.next()),
+            _ if Some(symbol) == quote => return at + 1,
+            _ if quote.is_some() => {}
+            '{' if text[..at].ends_with('$') => {}
+            _ if symbol.is_whitespace() || symbol == ';' || symbol == '{' => return at,
+            _ => {}
+        }
+    }
+    if quote.is_some() { 1 } else { text.len() }
+}
+
+/// A word without its enclosing quotes.
+pub(super) fn unquoted(word: &str) -> &str {
+    let inner = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
+    inner('"').or_else(|| inner('\'')).unwrap_or(word)
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ pub(super) fn before_query(parts: &[UrlPart]) -> impl Iterator<Item = &UrlPart> 
 }
 
 /// Splits the text after a dollar sign into the variable's name and the rest.
-fn split_name(piece: &str) -> (&str, &str) {
+pub(super) fn split_name(piece: &str) -> (&str, &str) {
     let in_braces = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
     let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
     in_braces.unwrap_or_else(|| piece.split_at(end.unwrap_or(piece.len())))
