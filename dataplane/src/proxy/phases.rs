@@ -86,6 +86,7 @@ pub(super) enum Resume {
 /// A request's headers as used for route matching: only those that will be forwarded.
 pub(super) struct Forwarded<'a> {
     pub(super) bytes: &'a [u8],
+    pub(super) head: &'a RequestHead,
     pub(super) fields: &'a Fields,
 }
 
@@ -96,6 +97,16 @@ impl Headers for Forwarded<'_> {
         let mut lines = self.fields.forwarded(self.bytes, name);
         let only = lines.next().filter(|_| lines.next().is_none());
         only.map(|span| span.of(self.bytes))
+    }
+
+    fn received(&self, name: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.fields.named(self.bytes, name).map(|span| span.of(self.bytes))
+    }
+
+    fn target(&self) -> Option<&[u8]> {
+        let target = &self.head.target;
+        let Some(query) = target.query else { return Some(target.path(self.bytes)) };
+        self.bytes.get(target.path.start as usize..(query.start + query.len) as usize)
     }
 }
 
@@ -218,7 +229,7 @@ impl HttpProxy {
             return Err(ProxyError::Misdirected);
         }
         let found = served
-            .find_rule(port, &query, &Forwarded { bytes, fields: &self.scratch.fields })
+            .find_rule(port, &query, &Forwarded { bytes, head, fields: &self.scratch.fields })
             .map_err(|it| ProxyError::of_no_route(it, &served.config))?;
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =

@@ -31,6 +31,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Acc
     let is_set = |name| matches!(part(name).map(|node| &node.value), Some(Value::Bool(true)));
     let access = Access {
         policy: id.to_string(),
+        uses_peer_address: part("addressSource").and_then(Node::text) == Some("Peer"),
         rules,
         allows_others: part("defaultAction").and_then(Node::text) == Some("Allow"),
         is_dry_run: is_set("dryRun"),

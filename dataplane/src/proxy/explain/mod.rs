@@ -129,7 +129,8 @@ impl Walk<'_> {
     }
 
     fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
-        let headers = Forwarded { bytes: self.request.head, fields: &self.fields };
+        let headers =
+            Forwarded { bytes: self.request.head, head: &self.head, fields: &self.fields };
         self.served.find_rule(port, query, &headers)
     }
 

@@ -103,7 +103,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// The rule that the request would match with another path.
     fn rule_of(&self, path: &[u8]) -> Option<RuleId> {
         let PhaseContext { routed, served, scratch, .. } = &*self.cx;
-        let headers = Forwarded { bytes: routed.incoming.bytes, fields: &scratch.fields };
+        let (bytes, head) = (routed.incoming.bytes, routed.incoming.head);
+        let headers = Forwarded { bytes, head, fields: &scratch.fields };
         let query = route::Request { path, ..routed.query };
         served.find_rule(routed.port, &query, &headers).ok().map(|found| found.rule)
     }
@@ -148,6 +149,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
             original_path,
         };
         for (index, access) in plan.access.iter().enumerate() {
+            let ip = if access.uses_peer_address { exchange.peer.ip } else { caller.ip };
+            let caller = Caller { ip, ..caller };
             if scope == Scope::NamingPath && !access.names_path(path)
                 || self.is_rewritten && access.is_client_path_only
                 || is_preflight && access.uses_identity()
