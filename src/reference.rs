@@ -196,7 +196,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     ("file_method", "set `next: true` to send other methods to a backend"),
     ("file_forbidden", "let the node's user read the file and enter its directories"),
-    ("file_unreadable", "check the file system; static files need Linux 5.6"),
+    ("file_unreadable", "check the file system"),
     ("files_busy", "raise `ulimit -n` or `LimitNOFILE`, and check the disk"),
     ("file_changed", "replace files by renaming new ones, instead of writing to them"),
     ("encoding_failed", "check the node's memory"),

@@ -3,6 +3,7 @@
 //! The shard itself never waits for a disk. A request whose file is not cached waits for a thread,
 //! and is resumed with the [`Completion`].
 
+mod beneath;
 mod changes;
 mod media_types;
 mod open;

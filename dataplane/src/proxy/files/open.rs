@@ -1,11 +1,11 @@
 //! Finds and opens the files below a root. Everything here blocks, and must not run on a shard.
 //!
-//! The kernel resolves each name with `RESOLVE_BENEATH`, so no link or race can leave the root.
+//! Each name is resolved by [`beneath`], so no link or race can leave the root.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use routing::config::extension_filters::Encoding;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::{Asset, Content, Lookup, OpenFile, Representation, media_type};
+use super::{Asset, Content, Lookup, OpenFile, Representation, beneath, media_type};
 use crate::path_policy::{PathError, PathPolicy};
 use crate::proxy::date::imf_fixdate;
 use crate::proxy::error::ProxyError;
@@ -29,8 +29,6 @@ const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// writer.
 const READ_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
-/// Maximum attempts to resolve a path, which can fail while other processes rename directories.
-const MAX_RESOLVE_ATTEMPTS: usize = 8;
 
 /// The directory of a StaticFiles filter.
 #[derive(Debug)]
@@ -93,8 +91,9 @@ impl Root {
         name: &[u8],
         encoding: Option<Encoding>,
     ) -> Result<Representation, Lookup> {
-        let name = Path::new(OsStr::from_bytes(if name.is_empty() { b"." } else { name }));
-        let file = open_beneath(root, name).map_err(failure)?;
+        let name = if name.is_empty() { b"." } else { name };
+        let file = File::from(beneath::open(root.as_fd(), name, READ_FLAGS).map_err(failure)?);
+        let name = OsStr::from_bytes(name);
         self.policy.check_open(&file, &self.path.join(name)).map_err(|reason| match reason {
             PathError::NotAllowed => Lookup::Failed(ProxyError::PathNotAllowed),
             PathError::Protected => Lookup::Hidden,
@@ -131,15 +130,6 @@ pub(in crate::proxy) fn extension(encoding: Encoding) -> &'static [u8] {
         Encoding::Brotli => b".br",
         Encoding::Gzip => b".gz",
     }
-}
-
-fn open_beneath(root: &OwnedFd, name: &Path) -> Result<File, Errno> {
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let attempts = std::iter::repeat_with(|| {
-        rustix::fs::openat2(root, name, READ_FLAGS, Mode::empty(), resolve).map(File::from)
-    });
-    let mut attempts = attempts.take(MAX_RESOLVE_ATTEMPTS);
-    attempts.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
 fn failure(errno: Errno) -> Lookup {

@@ -39,14 +39,20 @@ pub(super) struct Version {
     changed: (i64, i64),
 }
 
-impl OpenFile {
-    pub(super) fn new(file: File, metadata: &Metadata) -> Self {
-        let version = Version {
+impl Version {
+    fn of(metadata: &Metadata) -> Self {
+        Self {
             inode: (metadata.dev(), metadata.ino()),
             len: metadata.len(),
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             changed: (metadata.ctime(), metadata.ctime_nsec()),
-        };
+        }
+    }
+}
+
+impl OpenFile {
+    pub(super) fn new(file: File, metadata: &Metadata) -> Self {
+        let version = Version::of(metadata);
         let is_in_memory = fstatfs(&file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
         let mut open = Self {
             fingerprint: fingerprint(&file, version.len),
@@ -92,12 +98,16 @@ impl OpenFile {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let mask = StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
         let time = |it: StatxTimestamp| (it.tv_sec, i64::from(it.tv_nsec));
-        statx(&self.file, c"", flags, mask).map_or(self.version, |now| Version {
-            len: now.stx_size,
-            modified: time(now.stx_mtime),
-            changed: time(now.stx_ctime),
-            ..self.version
-        })
+        match statx(&self.file, c"", flags, mask) {
+            Ok(now) => Version {
+                len: now.stx_size,
+                modified: time(now.stx_mtime),
+                changed: time(now.stx_ctime),
+                ..self.version
+            },
+            // Older container profiles forbid `statx`.
+            Err(_) => self.file.metadata().map_or(self.version, |now| Version::of(&now)),
+        }
     }
 
     /// Whether the bytes that the file had when it was opened are still the same.
