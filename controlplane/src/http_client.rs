@@ -59,7 +59,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) async fn open(address: impl ToSocketAddrs) -> Result<Self, HttpError> {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        let connected = timeout(CONNECT_TIMEOUT, raft::peer::connect(address)).await;
         let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
         raft::peer::enable_keepalive(&stream)?;
         Ok(Self { stream, options: http1::Builder::new() })

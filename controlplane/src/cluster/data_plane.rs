@@ -139,14 +139,27 @@ async fn resolve(member: Arc<Member>, resolved: watch::Sender<Resolved>) {
     loop {
         let names = addresses(&member).filter(|(_, name)| name.parse::<SocketAddr>().is_err());
         for (_, name) in names.collect::<Vec<_>>() {
-            let found = tokio::net::lookup_host(name.clone()).await.ok();
+            let Ok(found) = tokio::net::lookup_host(name.clone()).await else { continue };
+            let mut candidates: Vec<_> = found.collect();
+            let current = resolved.borrow().get(&name).copied();
             // The peer port listens on IPv4 by default.
-            if let Some(socket) = found.and_then(|all| all.min_by_key(SocketAddr::is_ipv6)) {
-                resolved.send_modify(|resolved| _ = resolved.insert(name, socket));
+            candidates.sort_by_key(|it| (Some(*it) != current, it.is_ipv6()));
+            let Some(&preferred) = candidates.first() else { continue };
+            let set = |socket| resolved.send_modify(|all| _ = all.insert(name.clone(), socket));
+            set(preferred);
+            if candidates.len() > 1 {
+                first_reachable(&candidates).await.into_iter().for_each(set);
             }
         }
         tokio::time::sleep(2 * INTERVAL).await;
     }
+}
+
+/// The address among those of one member that accepts a connection first. The data plane dials only
+/// one address per member.
+async fn first_reachable(candidates: &[SocketAddr]) -> Option<SocketAddr> {
+    let connected = tokio::time::timeout(2 * INTERVAL, raft::peer::connect(candidates)).await;
+    connected.ok()?.ok()?.peer_addr().ok()
 }
 
 /// Whether this node is in contact with a Raft leader. A known leader is not enough: a non-voter

@@ -130,7 +130,7 @@ async fn dial(
     client: Arc<ClientConfig>,
     node: Option<NodeId>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = super::connect(address).await?;
     stream.set_nodelay(true)?;
     TlsConnector::from(client).connect(expected_name(node), stream).await
 }

@@ -94,7 +94,7 @@ impl LightStream {
     /// `PermissionDenied` if the node belongs to another cluster.
     pub async fn connect(address: &str, anchor: Fingerprint) -> io::Result<Self> {
         let connector = TlsConnector::from(pinned(anchor).map_err(io::Error::other)?);
-        let mut stream = TcpStream::connect(address).await.map_err(|error| match error.kind() {
+        let mut stream = super::connect(address).await.map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => io::Error::other(error),
             _ => error,
         })?;

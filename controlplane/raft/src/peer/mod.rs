@@ -8,6 +8,7 @@
 //! The services define the calls.
 
 mod certificate;
+mod connect;
 mod dial;
 mod light;
 mod link;
@@ -17,6 +18,7 @@ mod tls;
 mod token;
 
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
+pub use connect::connect;
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, rejection_message, time_for};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};

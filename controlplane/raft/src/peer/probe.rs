@@ -136,7 +136,7 @@ pub async fn probe(address: &str, name: &str, secret: &SharedSecret) -> io::Resu
     let (mut nonce, mut state, mut tag) = (Nonce::default(), [0; STATE_BYTES], [0; 32]);
     aws_lc_rs::rand::fill(&mut nonce).map_err(|_| io::Error::other("no random numbers"))?;
     let exchange = async {
-        let mut stream = TcpStream::connect(address).await?;
+        let mut stream = super::connect(address).await?;
         stream.write_all(&[&PREFACE.encode()[..], &nonce].concat()).await?;
         stream.read_exact(&mut state).await?;
         stream.read_exact(&mut tag).await
