@@ -6,11 +6,11 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::process_handle::ProcessHandle;
 use super::process_tree::{self, status_field};
 
 /// Names of the executables of shells.
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A shell that is process 1 of a container.
 pub(super) struct ContainerShell {
     pid: Pid,
-    pidfd: OwnedFd,
+    process: ProcessHandle,
 }
 
 impl ContainerShell {
@@ -29,7 +29,7 @@ impl ContainerShell {
     /// inspect it, as with a remote engine.
     pub(super) fn find(tree: &str) -> Option<Self> {
         let pid = process_tree::marked(|value| value == tree).find(|pid| is_init_shell(*pid))?;
-        Some(Self { pid, pidfd: pidfd_open(pid, PidfdFlags::empty()).ok()? })
+        Some(Self { pid, process: ProcessHandle::open(pid)? })
     }
 
     /// Sends SIGTERM to the process group of the container's shell. A shell that does not handle
@@ -41,14 +41,14 @@ impl ContainerShell {
         if self.has_trap() {
             return Ok(kill_process_group(self.pid, Signal::TERM)?);
         }
-        pidfd_send_signal(&self.pidfd, Signal::STOP)?;
+        self.process.signal(Signal::STOP)?;
         kill_process_group(self.pid, Signal::TERM)?;
         // The task also ends when the container is removed after the grace period.
         tokio::spawn(async move {
             while self.has_running_children() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+            let _ = self.process.signal(Signal::KILL);
         });
         Ok(())
     }

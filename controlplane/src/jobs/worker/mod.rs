@@ -14,6 +14,7 @@ mod lease;
 mod mask;
 mod output;
 mod own_listeners;
+mod process_handle;
 mod process_tree;
 mod reaper;
 mod request;

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open,
-    pidfd_send_signal, test_kill_process_group, waitpgid,
+    Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process_group, waitpgid,
 };
+
+use super::process_handle::ProcessHandle;
 
 /// The environment variable that marks the processes of an attempt.
 pub(super) const VARIABLE: &str = "CORELANE_PROCESS_TREE";
@@ -108,13 +109,9 @@ fn kill_found(is_target: &impl Fn(&str) -> bool) -> bool {
     let mut found = false;
     for pid in marked(is_target) {
         found = true;
-        // A pidfd keeps the signal from hitting a process that reuses the PID.
-        let killed = match pidfd_open(pid, PidfdFlags::empty()) {
-            Ok(process) if is_marked(pid, is_target) => pidfd_send_signal(process, Signal::KILL),
-            Err(Errno::NOSYS) => kill_process(pid, Signal::KILL),
-            _ => Ok(()),
-        };
-        if let Err(error) = killed
+        // The ID may have been reused since the scan.
+        if let Some(process) = ProcessHandle::open(pid).filter(|_| is_marked(pid, is_target))
+            && let Err(error) = process.signal(Signal::KILL)
             && error != Errno::SRCH
         {
             tracing::warn!("process {pid:?} of a job cannot be ended: {error}");
