@@ -101,8 +101,7 @@ impl Ring {
     /// # Errors
     /// Returns the reason why no executor can run. Callers then use blocking I/O.
     pub fn start() -> Result<(Arc<Self>, JoinHandle<()>), String> {
-        // Probe io_uring first: glommio would panic where it is forbidden.
-        io_uring::IoUring::new(8).map_err(|error| format!("no io_uring: {error}"))?;
+        probe_io_uring().map_err(|error| format!("no io_uring: {error}"))?;
         let (requests, work) = flume::unbounded();
         let (started, outcome) = flume::bounded(1);
         let run = move || executor::run(&work, &started);
@@ -121,4 +120,15 @@ impl Ring {
         let _ = self.requests.send(Request::Open { number, path: path.to_owned() });
         RingFile { ring: self.clone(), number }
     }
+}
+
+/// Checks that glommio can run. It panics or exits on kernels before 5.8, and where a sandbox
+/// forbids one of the three system calls of io_uring.
+fn probe_io_uring() -> std::io::Result<()> {
+    let (ring, mut probe) = (io_uring::IoUring::new(8)?, io_uring::Probe::new());
+    ring.submitter().register_probe(&mut probe)?;
+    ring.submit()?;
+    // Opcodes are numbered by age, and Linux 5.8 has added this one.
+    let is_recent = (0..=io_uring::opcode::Tee::CODE).all(|code| probe.is_supported(code));
+    if is_recent { Ok(()) } else { Err(std::io::ErrorKind::Unsupported.into()) }
 }
