@@ -9,24 +9,43 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 15] = [
+const ALLOWED: [(&str, &[&str]); 16] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
     ("lock-free", &[]),
     ("atomic-file", &[]),
+    ("fatal", &[]),
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
     (
         "dataplane",
-        &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec", "credentials"],
+        &[
+            "base",
+            "routing",
+            "shards",
+            "lock-free",
+            "atomic-file",
+            "http-codec",
+            "credentials",
+            "fatal",
+        ],
     ),
     ("raft", &["base", "atomic-file"]),
-    ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials"]),
+    ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials", "fatal"]),
     ("bench-harness", &["base", "shards", "dataplane"]),
     (
         "corelane",
-        &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file", "credentials"],
+        &[
+            "base",
+            "routing",
+            "shards",
+            "dataplane",
+            "controlplane",
+            "atomic-file",
+            "credentials",
+            "fatal",
+        ],
     ),
     ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "controlplane", "raft"]),
     ("corelane-tests", &["base"]),

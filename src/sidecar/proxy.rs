@@ -154,7 +154,7 @@ impl MeshProxy {
             runner.with_tls(&certificates, Vec::new())?;
             limit_ports.pop().into_iter().for_each(|port| runner.with_limits(port));
             let _ = started.send(runner.waker());
-            runner.run()
+            runner.run().or_else(|error| fatal::exit(format_args!("the proxy has failed: {error}")))
         };
         let thread = std::thread::Builder::new().name(options.thread_name.into()).spawn(run);
         let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;

@@ -146,7 +146,7 @@ pub fn spawn(
         runtime.block_on(async {
             let mut accept = Box::pin(futures_util::future::try_join3(plain, secure, health));
             tokio::select! {
-                Err(error) = &mut accept => tracing::error!(%error, "the admin port has failed"),
+                Err(error) = &mut accept => fatal::exit(format_args!("the admin port has failed: {error}")),
                 true = async { is_stopped.wait_for(|it| *it).await.is_ok() } => {}
             }
             // Dropping axum's server closes its idle connections, including those just accepted.

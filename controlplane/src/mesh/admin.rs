@@ -42,6 +42,6 @@ pub(super) async fn serve(listener: TcpListener, status: Arc<dyn SidecarStatus>,
         });
     let service = router.into_make_service_with_connect_info::<LocalAddress>();
     if let Err(error) = axum::serve(listener, service).await {
-        tracing::error!(%error, "the admin port has failed");
+        fatal::exit(format_args!("the admin port has failed: {error}"));
     }
 }

@@ -21,6 +21,7 @@ use shards::time::Nanos;
 use super::conn_slots::ConnSlots;
 use super::direct::{DirectIo, DirectState, send_memory};
 use super::heap_buffers::HeapBuffers;
+use super::wait_retry::WaitRetry;
 use super::waker::EventFd;
 use super::{
     ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
@@ -35,6 +36,9 @@ const EVENTS_PER_TURN: usize = 64;
 const ACCEPTS_PER_TURN: usize = 64;
 /// How long accepting pauses after running out of descriptors or memory.
 const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
+/// Maximum timeout of one wait: a day. From 2^31 ms on, rustix would call `epoll_pwait2`, which
+/// needs Linux 5.11.
+const MAX_WAIT: Nanos = Nanos(86_400_000_000_000);
 
 /// The value in the upper 32 bits of an epoll event's user data that marks a listener. For
 /// connections, those bits hold the slab slot's reuse counter, which is below
@@ -73,6 +77,7 @@ pub struct Epoll {
     /// Events produced outside [`Driver::turn`], delivered by its next call.
     pending: Vec<Event>,
     waker: EventFd,
+    retry: WaitRetry,
 }
 
 impl Epoll {
@@ -94,6 +99,7 @@ impl Epoll {
             direct: DirectIo::default(),
             pending: Vec::new(),
             waker,
+            retry: WaitRetry::default(),
         })
     }
 
@@ -502,21 +508,20 @@ impl Driver for Epoll {
         }
         let timeout = match wait {
             Wait::Poll => Some(rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }),
-            Wait::AtMost(ns) => Some(rustix::time::Timespec {
-                tv_sec: (ns / 1_000_000_000) as i64,
-                tv_nsec: (ns % 1_000_000_000) as i64,
-            }),
+            Wait::AtMost(ns) => {
+                let ns = ns.min(MAX_WAIT.0) as i64;
+                Some(rustix::time::Timespec {
+                    tv_sec: ns / 1_000_000_000,
+                    tv_nsec: ns % 1_000_000_000,
+                })
+            }
             Wait::Forever => None,
         };
         let mut ready = std::mem::take(&mut self.ready);
         ready.clear();
         let waited =
             epoll::wait(&self.set, rustix::buffer::spare_capacity(&mut ready), timeout.as_ref());
-        if let Err(errno) = waited
-            && errno != Errno::INTR
-        {
-            return Err(errno.into());
-        }
+        self.retry.check(waited.map_err(Into::into))?;
         for event in &ready {
             self.handle(event.data.u64(), event.flags, events);
         }

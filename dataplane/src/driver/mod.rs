@@ -24,6 +24,7 @@ pub mod sim;
 mod socket;
 pub mod tls;
 pub mod uring;
+mod wait_retry;
 mod waker;
 
 use std::io;

@@ -265,9 +265,7 @@ impl Worker {
 
     fn poll(&mut self, wait: Wait) {
         if let Err(error) = self.links.poll(wait, self.directory.get()) {
-            // Requests wait for this thread, so it continues without other nodes.
-            tracing::error!(%error, "the limit service cannot poll its links");
-            std::thread::sleep(std::time::Duration::from_millis(10));
+            fatal::exit(format_args!("the limit service cannot poll its links: {error}"));
         }
     }
 

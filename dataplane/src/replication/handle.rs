@@ -177,14 +177,12 @@ impl Replication {
             let (journal, mailbox) = (thread.journal.take(), self.mailbox.clone());
             let run = move || {
                 if let Err(error) = Service::new(setup, journal, mailbox).and_then(Service::run) {
-                    tracing::error!(%error, "replication has failed; restart this node");
+                    fatal::exit(format_args!("replication has failed: {error}"));
                 }
             };
             match std::thread::Builder::new().name("replication".into()).spawn(run) {
                 Ok(running) => thread.running = Some(running),
-                Err(error) => {
-                    tracing::error!(%error, "cannot start replication; restart this node")
-                }
+                Err(error) => fatal::exit(format_args!("cannot start replication: {error}")),
             }
         }
         // Also during shutdown, because a handover needs the updates.

@@ -143,7 +143,7 @@ impl Drop for Log {
     }
 }
 
-/// Starts logging to standard error.
+/// Starts logging to standard error. From here on, a panic or a failed thread ends the process.
 pub(crate) fn start(options: &LogOptions) -> Log {
     let (lines, queued) = flume::bounded(MAX_QUEUED);
     let dropped = Arc::new(AtomicU64::new(0));
@@ -151,6 +151,7 @@ pub(crate) fn start(options: &LogOptions) -> Log {
     let writer = std::thread::Builder::new().name("log".into());
     let format = options.format;
     format.report_panics();
+    report_fatal_errors(Log(lines.clone()), format);
     if let Err(error) = writer.spawn(move || write_out(&queued, &count, format)) {
         eprintln!("corelane: no log: cannot start a thread: {error}");
     }
@@ -169,6 +170,20 @@ pub(crate) fn start(options: &LogOptions) -> Log {
         }
     }
     Log(lines)
+}
+
+/// Writes the cause of a failed thread as the last line. It bypasses the queue and the level
+/// filter, which could drop it.
+fn report_fatal_errors(log: Log, format: LogFormat) {
+    fatal::install(move |message| {
+        log.flush();
+        let line = match format {
+            LogFormat::Text => format!("corelane: {message}\n"),
+            LogFormat::Json => format.line(Level::ERROR, message),
+        };
+        // There is nowhere else to report it.
+        let _ = io::stderr().write_all(line.as_bytes());
+    });
 }
 
 fn write_out(queued: &Receiver<Message>, dropped: &AtomicU64, format: LogFormat) {

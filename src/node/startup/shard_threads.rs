@@ -301,5 +301,8 @@ fn run_thread(
         server.with_imported_keys(port);
     }
     let _ = started.send(Ok((server.waker(), choice)));
-    server.run().map_err(|error| format!("the event loop has failed: {error}"))
+    if let Err(error) = server.run() {
+        fatal::exit(format_args!("the event loop has failed: {error}"));
+    }
+    Ok(())
 }

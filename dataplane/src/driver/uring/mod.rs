@@ -166,8 +166,8 @@ impl Uring {
         // Receive memory belongs to the buffer ring, which outlives the ring.
         let pushed = unsafe { self.ring.push(&entry) };
         if let Err(error) = pushed {
-            // The ring itself is broken; the next turn reports it.
-            tracing::error!(%error, "io_uring refused to take a request");
+            // The connection would wait for the completion for ever.
+            fatal::exit(format_args!("io_uring refused to take a request: {error}"));
         }
     }
 }

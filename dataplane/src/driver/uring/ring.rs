@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
+use super::super::wait_retry::WaitRetry;
 use super::super::{Gather, Wait};
 
 /// Size of the submission queue. A full queue is submitted early.
@@ -17,15 +18,11 @@ const SUBMISSIONS: u32 = 1024;
 /// Size of the completion queue. The kernel keeps any overflow in its own list.
 const COMPLETIONS: u32 = 8192;
 
-const EINTR: i32 = rustix::io::Errno::INTR.raw_os_error();
-const ETIME: i32 = rustix::io::Errno::TIME.raw_os_error();
-const EBUSY: i32 = rustix::io::Errno::BUSY.raw_os_error();
-const EAGAIN: i32 = rustix::io::Errno::AGAIN.raw_os_error();
-
 pub(super) struct Ring {
     ring: IoUring,
     /// How the next event loop iteration collects completions before it returns with any.
     pub(super) gather: Option<Gather>,
+    retry: WaitRetry,
 }
 
 impl Ring {
@@ -46,6 +43,7 @@ impl Ring {
         let needed = [
             opcode::AcceptMulti::CODE,
             opcode::RecvMulti::CODE,
+            opcode::Connect::CODE,
             opcode::Send::CODE,
             opcode::SendMsg::CODE,
             opcode::AsyncCancel::CODE,
@@ -59,7 +57,10 @@ impl Ring {
         {
             return Err(rustix::io::Errno::INVAL.into());
         }
-        Ok(Self { ring, gather: None })
+        let mut ring = Self { ring, gather: None, retry: WaitRetry::default() };
+        // A sandbox may allow the setup and still forbid `io_uring_enter`.
+        ring.turn(Wait::Poll, &mut Vec::new())?;
+        Ok(ring)
     }
 
     pub(super) fn submitter(&self) -> io_uring::Submitter<'_> {
@@ -88,13 +89,14 @@ impl Ring {
 
     /// Submits the queued entries without waiting.
     pub(super) fn submit(&mut self) -> io::Result<()> {
-        tolerate(self.ring.submit())
+        self.retry.check(self.ring.submit())
     }
 
     /// Submits, waits for a completion, and moves all available completions to `into`.
     pub(super) fn turn(&mut self, wait: Wait, into: &mut Vec<cqueue::Entry>) -> io::Result<()> {
         if let Some(Gather { delay, events }) = self.gather.take().filter(|_| wait != Wait::Poll) {
-            tolerate(self.wait_for(events, delay.0))?;
+            let result = self.wait_for(events, delay.0);
+            self.retry.check(result)?;
             if !self.ring.completion().is_empty() {
                 into.extend(self.ring.completion());
                 return Ok(());
@@ -107,7 +109,10 @@ impl Ring {
             Wait::Forever => self.ring.submit_and_wait(1),
             Wait::AtMost(ns) => self.wait_for(1, ns),
         };
-        tolerate(result)?;
+        if ready {
+            self.retry.reset(); // a full completion queue gives EBUSY until it is drained
+        }
+        self.retry.check(result)?;
         into.extend(self.ring.completion());
         Ok(())
     }
@@ -125,15 +130,5 @@ impl Ring {
         // SAFETY: no signal mask or argument is passed; the callers that queued the entries
         // guarantee their validity.
         unsafe { self.ring.submitter().enter::<u8>(queued, want, GETEVENTS, None) }
-    }
-}
-
-/// Treats interruptions, timeouts and a full completion queue as success, since the next event loop
-/// iteration continues the work.
-fn tolerate(result: io::Result<usize>) -> io::Result<()> {
-    match result {
-        Ok(_) => Ok(()),
-        Err(e) if matches!(e.raw_os_error(), Some(EINTR | ETIME | EBUSY | EAGAIN)) => Ok(()),
-        Err(e) => Err(e),
     }
 }
