@@ -191,12 +191,16 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_filter", "create the HTTPFilter that the route names, or correct its `spec`"),
     ("bad_rewrite", "correct the client, or the RegexRewrite of the route"),
     (
+        "missing_identity",
+        "give the caller the claim or name that the route's rewrite or `Host` template uses",
+    ),
+    (
         "no_file",
         "check `root` and `stripPrefix`; some files are [never served](../proxy/static-files.md#files-that-are-never-served)",
     ),
     ("file_method", "set `next: true` to send other methods to a backend"),
     ("file_forbidden", "let the node's user read the file and enter its directories"),
-    ("file_unreadable", "check the file system; static files need Linux 5.6"),
+    ("file_unreadable", "check the file system"),
     ("files_busy", "raise `ulimit -n` or `LimitNOFILE`, and check the disk"),
     ("file_changed", "replace files by renaming new ones, instead of writing to them"),
     ("encoding_failed", "check the node's memory"),

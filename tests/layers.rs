@@ -9,17 +9,27 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 21] = [
+const ALLOWED: [(&str, &[&str]); 22] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
     ("lock-free", &[]),
     ("atomic-file", &[]),
+    ("fatal", &[]),
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
     (
         "dataplane",
-        &["base", "routing", "shards", "lock-free", "atomic-file", "http-codec", "credentials"],
+        &[
+            "base",
+            "routing",
+            "shards",
+            "lock-free",
+            "atomic-file",
+            "http-codec",
+            "credentials",
+            "fatal",
+        ],
     ),
     ("transfer", &["base", "shards"]),
     ("raft", &["base", "atomic-file"]),
@@ -29,7 +39,17 @@ const ALLOWED: [(&str, &[&str]); 21] = [
     ("jobs", &["atomic-file", "raft", "documents", "net"]),
     (
         "controlplane",
-        &["base", "routing", "atomic-file", "credentials", "raft", "documents", "net", "jobs"],
+        &[
+            "base",
+            "routing",
+            "atomic-file",
+            "credentials",
+            "raft",
+            "documents",
+            "net",
+            "jobs",
+            "fatal",
+        ],
     ),
     ("kubernetes", &["base", "routing", "credentials", "raft", "documents", "net", "controlplane"]),
     ("bench-harness", &["base", "shards", "dataplane"]),
@@ -49,6 +69,7 @@ const ALLOWED: [(&str, &[&str]); 21] = [
             "jobs",
             "controlplane",
             "kubernetes",
+            "fatal",
         ],
     ),
     ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "documents", "raft"]),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::Join;
-use dataplane::net::trusted::{Network, TrustedProxies};
+use dataplane::net::trusted::{AddressEntry, Network, TrustedProxies};
 use documents::ProxyFlag;
 use net::light::JOIN_VARIABLE;
 use shards::limit;
@@ -32,6 +32,9 @@ pub(crate) struct ServeOptions {
     /// Default: 127.0.0.1:7000, or none if a port is taken. `off`: none.
     #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:7000"))]
     pub(crate) cluster: Option<Listen>,
+    /// Key events that a subscriber on a port of --cluster gets.
+    #[arg(long, help_heading = CACHE, value_enum, default_value_t = ClusterKeyEvents::Shard)]
+    pub(crate) cluster_key_events: ClusterKeyEvents,
     /// Address for HTTP clients. Default: 127.0.0.1:8080, or none if the port is taken and no route
     /// needs it. Gateways listen on the same host with ports of their own. `off`: Gateways only, on
     /// 127.0.0.1.
@@ -123,6 +126,13 @@ pub(crate) struct ServeOptions {
     /// Expect a PROXY protocol header (version 1 or 2) on connections from trusted proxies.
     #[arg(long, help_heading = PROXY, requires = "trusted_proxy")]
     pub(crate) proxy_protocol: bool,
+    /// The only header in which trusted proxies name the client, such as X-Real-IP. Default:
+    /// X-Forwarded-For, or else Forwarded.
+    #[arg(long, help_heading = PROXY, value_name = "NAME", requires = "trusted_proxy", value_parser = header_name)]
+    pub(crate) client_address_header: Option<String>,
+    /// Which address in that header is the client: last-untrusted (the default), last or first.
+    #[arg(long, help_heading = PROXY, value_name = "ENTRY", requires = "trusted_proxy", value_parser = address_entry)]
+    pub(crate) client_address_entry: Option<AddressEntry>,
     /// DNS server for the host names of backends. Default: those in /etc/resolv.conf. Can be repeated.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = dns_server)]
     pub(crate) dns: Vec<SocketAddr>,
@@ -287,6 +297,15 @@ pub(crate) enum Durability {
     Always,
 }
 
+/// Values of `--cluster-key-events`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ClusterKeyEvents {
+    /// Those of the keys of that port's shard, as in Redis Cluster.
+    Shard,
+    /// Those of all keys of the node.
+    All,
+}
+
 /// The value of `--key-shards`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyShards {
@@ -311,11 +330,32 @@ fn key_shards(text: &str) -> Result<KeyShards, &'static str> {
     }
 }
 
+fn header_name(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    match !text.is_empty() && text.bytes().all(is_allowed) {
+        true => Ok(text.into()),
+        false => Err("expected the name of a header, as in X-Real-IP"),
+    }
+}
+
+fn address_entry(text: &str) -> Result<AddressEntry, &'static str> {
+    match text {
+        "last-untrusted" => Ok(AddressEntry::LastUntrusted),
+        "last" => Ok(AddressEntry::Last),
+        "first" => Ok(AddressEntry::First),
+        _ => Err("expected last-untrusted, last or first"),
+    }
+}
+
 impl ServeOptions {
     /// The proxies whose forwarding headers are trusted.
     pub(crate) fn trusted(&self) -> Arc<TrustedProxies> {
-        let networks = self.trusted_proxy.clone();
-        Arc::new(TrustedProxies { networks, send_header: self.proxy_protocol })
+        Arc::new(TrustedProxies {
+            networks: self.trusted_proxy.clone(),
+            send_header: self.proxy_protocol,
+            address_header: self.client_address_header.clone(),
+            address_entry: self.client_address_entry.unwrap_or_default(),
+        })
     }
 
     /// Address for HTTPS clients, if there is a certificate.

@@ -18,7 +18,9 @@ pub mod schedule;
 pub mod srv_name;
 pub mod suggest;
 
-pub use compile::{AuthSources, BackendTls, CertificateSource, ListenerCertificate};
+pub use compile::{
+    AuthSources, BackendTls, CertificateSource, ListenerCertificate, rewrite_warnings,
+};
 pub use configuration::compiler::Compiler;
 pub use configuration::load::{
     EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load, load_text,

@@ -1,14 +1,14 @@
 //! The glommio executor for reading and writing large files.
 //!
-//! It runs on its own thread, and completes independent requests in any order. A caller whose
-//! request times out does the I/O itself, and the executor is not used again.
+//! It runs on its own thread, and completes independent requests in any order. It makes one attempt
+//! at each: after an error or a short transfer, the caller does the I/O itself. So it does after a
+//! timeout, and then the executor is not used again.
 //!
 //! It is started only if io_uring is available, because glommio aborts the process otherwise. It
 //! has a single task queue, because with several, glommio 0.9 may sleep while one has work.
 
 #![forbid(unsafe_code)]
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,14 +22,31 @@ mod executor;
 /// Timeout of a read or write on the I/O executor. A merely slow disk can trigger it too, which is
 /// harmless: the caller repeats the I/O itself.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Result of a request: the bytes read, or an empty buffer for a write.
-type Outcome = io::Result<Aligned>;
+
+/// Result of a request.
+pub(super) enum Outcome {
+    /// The bytes read, which may be fewer than the file has.
+    Read(Aligned),
+    /// The number of bytes written.
+    Written(usize),
+    /// The executor could not do the I/O.
+    Failed,
+    /// The request has not completed in time, and may still be executed.
+    TimedOut,
+}
 
 /// Channel on which the executor reports whether it has started.
 type Started = flume::Sender<Result<(), String>>;
 
 /// Receiver of a pending request's result.
 pub(super) struct Completion(flume::Receiver<Outcome>);
+
+impl Completion {
+    /// Whether the executor may still execute the request.
+    pub(super) fn is_pending(&self) -> bool {
+        self.0.is_empty() && !self.0.is_disconnected()
+    }
+}
 
 enum Work {
     Read { at: u64, len: usize },
@@ -69,14 +86,17 @@ impl RingFile {
         Completion(coming)
     }
 
-    /// Waits for a request's result. On `None`, the caller must do the I/O itself.
-    pub(super) fn wait(&self, response: Completion) -> Option<Outcome> {
+    /// Waits for a request's result.
+    pub(super) fn wait(&self, response: &Completion) -> Outcome {
         let timeout = if self.responds() { TIMEOUT } else { Duration::ZERO };
-        response.0.recv_timeout(timeout).ok().or_else(|| {
+        response.0.recv_timeout(timeout).unwrap_or_else(|error| {
+            if error == flume::RecvTimeoutError::Disconnected {
+                return Outcome::Failed;
+            }
             if !self.ring.silent.swap(true, Ordering::Relaxed) {
                 tracing::warn!("bulk I/O executor timed out: falling back to blocking I/O");
             }
-            None
+            Outcome::TimedOut
         })
     }
 }
@@ -101,8 +121,7 @@ impl Ring {
     /// # Errors
     /// Returns the reason why no executor can run. Callers then use blocking I/O.
     pub fn start() -> Result<(Arc<Self>, JoinHandle<()>), String> {
-        // Probe io_uring first: glommio would panic where it is forbidden.
-        io_uring::IoUring::new(8).map_err(|error| format!("no io_uring: {error}"))?;
+        probe_io_uring().map_err(|error| format!("no io_uring: {error}"))?;
         let (requests, work) = flume::unbounded();
         let (started, outcome) = flume::bounded(1);
         let run = move || executor::run(&work, &started);
@@ -115,10 +134,49 @@ impl Ring {
         ))
     }
 
+    /// Creates a handle whose executor responds to each request with `respond`, or leaves it pending
+    /// on `None`. `respond` gets the length of a request, and whether it is a write.
+    #[cfg(test)]
+    pub(super) fn fake(respond: fn(usize, bool) -> Option<Outcome>) -> Arc<Self> {
+        let (requests, inbox) = flume::unbounded();
+        std::thread::spawn(move || {
+            let mut pending = Vec::new();
+            for request in inbox {
+                let Request::Work { work, response, .. } = request else { continue };
+                let outcome = match work {
+                    Work::Read { len, .. } => respond(len, false),
+                    Work::Write { len, .. } => respond(len, true),
+                };
+                match outcome {
+                    Some(outcome) => drop(response.send(outcome)),
+                    None => pending.push(response),
+                }
+            }
+        });
+        Arc::new(Self { requests, silent: AtomicBool::new(false), files: AtomicU64::new(0) })
+    }
+
+    /// Makes all pending requests time out at once.
+    #[cfg(test)]
+    pub(super) fn time_out(&self) {
+        self.silent.store(true, Ordering::Relaxed);
+    }
+
     /// Opens an existing file.
     pub(super) fn open(self: &Arc<Self>, path: &Path) -> RingFile {
         let number = self.files.fetch_add(1, Ordering::Relaxed);
         let _ = self.requests.send(Request::Open { number, path: path.to_owned() });
         RingFile { ring: self.clone(), number }
     }
+}
+
+/// Checks that glommio can run. It panics or exits on kernels before 5.8, and where a sandbox
+/// forbids one of the three system calls of io_uring.
+fn probe_io_uring() -> std::io::Result<()> {
+    let (ring, mut probe) = (io_uring::IoUring::new(8)?, io_uring::Probe::new());
+    ring.submitter().register_probe(&mut probe)?;
+    ring.submit()?;
+    // Opcodes are numbered by age, and Linux 5.8 has added this one.
+    let is_recent = (0..=io_uring::opcode::Tee::CODE).all(|code| probe.is_supported(code));
+    if is_recent { Ok(()) } else { Err(std::io::ErrorKind::Unsupported.into()) }
 }

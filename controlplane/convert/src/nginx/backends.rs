@@ -5,7 +5,7 @@ use super::locations::{Kind, kind_of};
 use super::scope::{Scope, seconds};
 use crate::headers::request_header;
 use crate::model::{Action, Backend, Handler, HeaderChange, PathChange, Piece, Text};
-use crate::path_set::{PathSet, encode};
+use crate::path_set::{PathSet, encode_decoded};
 use crate::report::{Directive, Unsupported, unsupported};
 
 impl Converter<'_> {
@@ -95,7 +95,7 @@ impl Converter<'_> {
                 if is_kept {
                     path.clone()
                 } else {
-                    path.then(PathChange::Prefix { from: encode(prefix), to: uri.into() })?
+                    path.then(PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() })?
                 }
             }
             _ => {

@@ -40,6 +40,7 @@ pub use extensions::{Extensions, resolve_extensions};
 pub use gateway_policies::{GatewayPolicies, ListenerPolicies};
 pub use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
+pub use rewrite_warnings::rewrite_warnings;
 pub use routes::lay_out_rule;
 pub(crate) use url_backends::urls;
 pub(crate) use warnings::{Conflict, conflicts};

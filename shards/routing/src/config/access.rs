@@ -24,12 +24,16 @@ pub struct Network {
 pub struct Access {
     /// `namespace/name` of the policy.
     pub policy: String,
+    /// Whether `addresses` are compared with the connection's peer, even if that is a trusted proxy.
+    pub uses_peer_address: bool,
     /// The policy's rules. The first matching rule decides.
     pub rules: Vec<AccessRule>,
     /// Whether requests that match no rule are allowed.
     pub allows_others: bool,
     /// Whether denials are only counted and logged.
     pub is_dry_run: bool,
+    /// Whether the policy judges only the path that the client sent, and not a rewritten one.
+    pub is_client_path_only: bool,
 }
 
 /// One rule of an AccessPolicy. An empty list matches everything.

@@ -69,6 +69,12 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::List { of: &RULE, least: 0 },
                 "Rules, of which the first matching one decides.",
             ),
+            optional(
+                "addressSource",
+                one_of(&["Client", "Peer"]),
+                "The address that addresses are compared with; by default Client, which a trusted \
+                 proxy can forward. Peer is that of the connection, or of its PROXY header.",
+            ),
             with_default(
                 "defaultAction",
                 "Deny",
@@ -81,6 +87,12 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::Bool,
                 "Refuses nothing, and counts the requests that it would refuse in \
                  corelane_http_dry_run_denials_total.",
+            ),
+            with_default(
+                "clientPathOnly",
+                "false",
+                FieldType::Bool,
+                "Judges only the path that the client sent, and not the result of a rewrite.",
             ),
         ]),
         "The specification.",
