@@ -163,8 +163,13 @@ impl Cluster {
         self.members[machine] = Some(Member { node, data_dir, options, installation });
     }
 
-    pub(super) fn upgrade(&self, machine: usize) {
+    /// Installs the binary under test, which the node's next process runs.
+    pub(super) fn install(&self, machine: usize) {
         self.member(machine).installation.install_binary();
+    }
+
+    pub(super) fn upgrade(&self, machine: usize) {
+        self.install(machine);
         let message = self.machines.on(machine, || run_with(ADMIN, &["upgrade"], ""));
         assert!(message.good, "{message:?}");
     }

@@ -3,6 +3,7 @@
 //!
 //! After each change, every node's keys, users, quota, job history and routes must match a model of
 //! the expected state. Run it with `./test soak`; CONTRIBUTING.md lists its environment variables.
+//! `./test previous` runs `rolling_upgrade`, with the same checks.
 
 mod changes;
 mod cluster;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use support::notify;
 use support::rng::Rng;
 
-use self::changes::CHANGES;
+use self::changes::{CHANGES, Change};
 use self::cluster::Cluster;
 use self::model::Model;
 use self::traffic::Traffic;
@@ -52,10 +53,42 @@ fn random_changes() {
         count += 1;
         notify(&format!("seed {seed}, step {count}: {change:?} on machine {machine}"));
         change.perform(machine, &mut cluster, &mut model, &traffic);
-        cluster.wait_until_settled(model.replicas);
-        traffic.wait_for_progress();
-        std::thread::sleep(QUOTA_HANDOVER);
-        cluster.members().for_each(|machine| model.check(&cluster, machine));
+        check_all_nodes(&cluster, &mut model, &traffic);
     }
     traffic.check(&cluster);
+}
+
+/// Upgrades a cluster of `CORELANE_OLD_BINARY` node by node, in place and by a restart. Each mix
+/// of releases must also take a change of its configuration.
+#[test]
+#[ignore = "needs the binary of an earlier release"]
+fn rolling_upgrade() {
+    std::env::var("CORELANE_OLD_BINARY")
+        .expect("CORELANE_OLD_BINARY, which `./test previous` sets");
+    let mut cluster = Cluster::start();
+    let backend = traffic::backend(&cluster);
+    let mut model = Model::new(backend.addr);
+    model.apply(&cluster);
+    cluster.wait_until_settled(model.replicas);
+    let traffic = Traffic::start(&cluster);
+
+    // The first node has founded the cluster, so it is likely to lead until its turn.
+    for (machine, upgrade) in [(2, Change::Upgrade), (1, Change::Restart), (0, Change::Upgrade)] {
+        model.advance(&cluster, machine);
+        notify(&format!("{upgrade:?} to the new release on machine {machine}"));
+        cluster.install(machine);
+        for change in [upgrade, Change::EditPolicy] {
+            change.perform(machine, &mut cluster, &mut model, &traffic);
+            check_all_nodes(&cluster, &mut model, &traffic);
+        }
+    }
+    traffic.check(&cluster);
+}
+
+/// Waits until the cluster has recovered from a change, and compares each node with the model.
+fn check_all_nodes(cluster: &Cluster, model: &mut Model, traffic: &Traffic) {
+    cluster.wait_until_settled(model.replicas);
+    traffic.wait_for_progress();
+    std::thread::sleep(QUOTA_HANDOVER);
+    cluster.members().for_each(|machine| model.check(cluster, machine));
 }
