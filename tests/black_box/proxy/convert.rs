@@ -247,6 +247,16 @@ fn directives_that_protect_files_are_not_dropped() {
 }
 
 #[test]
+fn an_unknown_order_of_caddy_directives_denies() {
+    let paths: Vec<_> = (0..20).map(|n| format!("respond /{n} 200")).collect();
+    let site = format!(":80 {{\n@put method PUT\nrespond @put 405\n{}\n}}", paths.join("\n"));
+    let converted = convert("caddy", &Folder::new().write("site", &site));
+    let [out, errors] =
+        [&converted.stdout, &converted.stderr].map(|it| String::from_utf8_lossy(it));
+    assert!(errors.contains("the block denies") && !out.contains("status: 200"), "{errors}{out}");
+}
+
+#[test]
 fn a_timeout_can_be_in_milliseconds() {
     let site =
         "server { location / { proxy_pass http://127.0.0.1:9; proxy_read_timeout 300000ms; } }";

@@ -141,7 +141,8 @@ impl Converter<'_> {
             state.action.error_pages.extend(pages.unwrap_or_default());
         }
         self.steps.set(0);
-        let rules = self.run(&self.ordered(site, &state), &state, &Matcher::all());
+        let Some(steps) = self.ordered(site, &state) else { return Matcher::all().reject(403) };
+        let rules = self.run(&steps, &state, &Matcher::all());
         if self.steps.get() > MAX_STEPS {
             self.report.error(
                 site,
@@ -152,8 +153,9 @@ impl Converter<'_> {
         rules
     }
 
-    /// Lists a block's directives in the order in which Caddy runs them.
-    fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Vec<Step<'a>> {
+    /// Lists a block's directives in the order in which Caddy runs them. `None` if that order is not
+    /// known and may decide about access.
+    fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Option<Vec<Step<'a>>> {
         let mut order = ORDER.to_vec();
         for (name, is_after, other) in &self.options.order {
             order.retain(|it| it != name);
@@ -166,7 +168,18 @@ impl Converter<'_> {
             .filter(|it| !it.name.starts_with('@') && !SETTINGS.contains(&&*it.name))
             .collect();
         if block.name != "route" {
-            all = order::sorted(all, &order, &state.definitions);
+            let ambiguous;
+            (all, ambiguous) = order::sorted(all, &order, &state.definitions);
+            let denies = ambiguous.iter().any(|it| order::may_reject(it));
+            if let Some(first) = ambiguous.first() {
+                let effect = if denies { "; until then the block denies all requests" } else { "" };
+                let reason = "in a block of this size, the order of paths and other matchers is \
+                    not known; put these directives into a route";
+                self.report.error(first, format!("{reason}{effect}"));
+            }
+            if denies {
+                return None;
+            }
         }
         let step = |(at, directive): (usize, &&'a Directive)| Step {
             directive,
@@ -174,7 +187,7 @@ impl Converter<'_> {
             shares_matcher: block.name != "route"
                 && order::shares_matcher(&all, at, &state.definitions),
         };
-        all.iter().enumerate().map(step).collect()
+        Some(all.iter().enumerate().map(step).collect())
     }
 
     /// Runs a directive without nested ones, and then `rest`. A `uri` directive splits the requests
@@ -239,7 +252,8 @@ impl Converter<'_> {
                 next.action.path = path;
             }
             next.definitions.extend(directive.block.iter().filter(|it| it.name.starts_with('@')));
-            self.run(&[self.ordered(directive, &next), after.clone()].concat(), &next, matcher)
+            let Some(inner) = self.ordered(directive, &next) else { return matcher.reject(403) };
+            self.run(&[inner, after.clone()].concat(), &next, matcher)
         };
         let is_skipped = |it: &&Step<'a>| it.shares_matcher && std::ptr::eq(it.block, block);
         let unmatched = &rest[rest.iter().take_while(is_skipped).count()..];

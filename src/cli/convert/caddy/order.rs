@@ -1,13 +1,13 @@
 //! Sorts the directives of a block as Caddy does.
 //!
 //! Two directives of one name are compared by their paths only if each has exactly one. That is no
-//! total order, so the result depends on the algorithm, which must be the stable sort of Go.
+//! total order, so the result depends on the algorithm. Caddy sorts short blocks by insertion.
 
 use super::directives::{group, split_matcher};
 use crate::cli::convert::report::Directive;
 
-/// The length of the runs that are sorted by insertion before they are merged.
-const RUN_LEN: usize = 20;
+/// The most directives that Caddy sorts by insertion.
+const MAX_INSERTED: usize = 20;
 
 #[derive(Clone, Copy)]
 struct Entry<'a> {
@@ -31,11 +31,12 @@ impl Entry<'_> {
 }
 
 /// Sorts `directives` by the position of their names in `order`, and then by their matchers.
+/// Also returns the directives whose order in Caddy is not known.
 pub(super) fn sorted<'a>(
     directives: Vec<&'a Directive>,
     order: &[&str],
     definitions: &[&'a Directive],
-) -> Vec<&'a Directive> {
+) -> (Vec<&'a Directive>, Vec<&'a Directive>) {
     let entry = |directive: &'a Directive| {
         let (name, token) =
             (group(directive).unwrap_or(&directive.name), split_matcher(directive).0);
@@ -50,13 +51,24 @@ pub(super) fn sorted<'a>(
     let (logs, handlers): (Vec<_>, Vec<_>) =
         directives.into_iter().partition(|it| it.name == "log");
     let mut entries: Vec<_> = handlers.into_iter().map(entry).collect();
-    entries.chunks_mut(RUN_LEN).for_each(insertion_sort);
-    let mut len = RUN_LEN;
-    while len < entries.len() {
-        entries.chunks_mut(2 * len).for_each(|pair| merge(pair, len));
-        len *= 2;
-    }
-    logs.into_iter().chain(entries.iter().map(|it| it.directive)).collect()
+    insertion_sort(&mut entries);
+    let is_ambiguous = |equals: &&[Entry<'a>]| {
+        entries.len() > MAX_INSERTED
+            && equals.iter().filter(|it| it.path.is_some()).count() > 1
+            && equals.iter().any(|it| it.has_matcher && it.path.is_none())
+    };
+    let ambiguous = entries.chunk_by(|a, b| a.rank == b.rank).filter(is_ambiguous).flatten();
+    let all = logs.into_iter().chain(entries.iter().map(|it| it.directive));
+    (all.collect(), ambiguous.map(|it| it.directive).collect())
+}
+
+/// Whether a directive, or one within it, may reject requests.
+pub(super) fn may_reject(directive: &Directive) -> bool {
+    let is_client_error = |arg: &String| arg.len() == 3 && arg.starts_with('4');
+    matches!(&*directive.name, "abort" | "error")
+        || directive.name.ends_with("auth")
+        || directive.name == "respond" && directive.args.iter().any(is_client_error)
+        || directive.block.iter().any(may_reject)
 }
 
 /// Whether the directive at position `at` of a sorted block has the same matcher as the previous
@@ -103,37 +115,4 @@ fn insertion_sort(entries: &mut [Entry<'_>]) {
             entries[..next].iter().rev().take_while(|it| entries[next].precedes(it)).count();
         entries[next - passed..=next].rotate_right(1);
     }
-}
-
-/// Merges the sorted runs before and from `split`, with the SymMerge algorithm of Kim and Kutzner.
-fn merge(entries: &mut [Entry<'_>], split: usize) {
-    let len = entries.len();
-    if split == 0 || split >= len {
-        return;
-    }
-    if split == 1 {
-        let end = bisect(1, len, |at| entries[at].precedes(&entries[0]));
-        return entries[..end].rotate_left(1);
-    }
-    if split == len - 1 {
-        let start = bisect(0, split, |at| !entries[split].precedes(&entries[at]));
-        return entries[start..].rotate_right(1);
-    }
-    let middle = len / 2;
-    let sum = middle + split;
-    let (low, high) = if split > middle { (sum - len, middle) } else { (0, split) };
-    let start = bisect(low, high, |at| !entries[sum - 1 - at].precedes(&entries[at]));
-    entries[start..sum - start].rotate_left(split - start);
-    let (left, right) = entries.split_at_mut(middle);
-    merge(left, start);
-    merge(right, split - start);
-}
-
-/// Finds by binary search the first position in `low..high` for which `is_before` is false.
-fn bisect(mut low: usize, mut high: usize, is_before: impl Fn(usize) -> bool) -> usize {
-    while low < high {
-        let middle = low.midpoint(high);
-        (low, high) = if is_before(middle) { (middle + 1, high) } else { (low, middle) };
-    }
-    low
 }
