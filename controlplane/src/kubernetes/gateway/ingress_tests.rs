@@ -333,6 +333,11 @@ fn an_unsupported_access_restriction_denies() {
         (("enable-modsecurity", "false"), "a", Some("UnsupportedAnnotation")),
         (("configuration-snippet", "expires 1h;"), "a", Some("UnsupportedAnnotation")),
         (("server-snippet", "add_header X-Frame-Options deny;"), "a", None),
+        (
+            ("configuration-snippet", "rewrite_by_lua_block { if #key == 0 then return end }"),
+            "403",
+            Some("AccessDenied"),
+        ),
         (("configuration-snippet", "proxy_set_header A ''; more_clear_headers B;"), "a", None),
         (("configuration-snippet", "more_set_headers \"A: b; sandbox allow-forms\";"), "a", None),
         (("configuration-snippet", "proxy_set_header X-User auth; # deny all;"), "a", None),
@@ -459,6 +464,7 @@ fn a_restriction_for_the_whole_host_denies_the_paths_of_all_its_ingresses() {
         let mut fixture = fixture();
         fixture.ingress("all", &[], spec("", &["/ c"]));
         fixture.ingress("api", &[], spec("shop.test", &["/api a"]));
+        fixture.ingress("invalid", &[restriction], spec("no host", &["/ a"]));
         let foreign = spec("shop.test", &["/other a"]);
         assert_eq!(fixture.ingress("other/x", &[restriction], foreign), ["AccessDenied"]);
         fixture.expect(&[("http://shop.test/api", "a"), ("http://shop.test/other", "403")]);

@@ -138,6 +138,8 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
                 || snippet_headers::is_served(name, statement))
     };
     RESTRICTIONS.iter().any(|it| name.contains(it))
+        // In Lua, `#` starts no comment.
+        || name.contains("snippet") && value.contains("_by_lua") && has_restricting_word(value)
         || name.contains("snippet")
             && snippets::statements(value).iter().any(|it| !is_served(it) && may_reject(it))
 }
@@ -148,10 +150,12 @@ fn may_reject(statement: &str) -> bool {
     let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
     let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&snippets::unquoted(name));
     let others = directives.filter(|words| !words.first().is_some_and(is_harmless));
-    // Quoted text may be a script, such as one in Lua.
-    let mut words = others
-        .flatten()
-        .flat_map(|word| word.split(|it: char| it.is_whitespace() || "\"';{}".contains(it)));
+    others.flatten().any(|word| has_restricting_word(word))
+}
+
+/// Searches all of `text`, including quoted parts, which may be a script.
+fn has_restricting_word(text: &str) -> bool {
+    let mut words = text.split(|it: char| it.is_whitespace() || "\"';{}".contains(it));
     words.any(|word| SNIPPET_RESTRICTIONS.iter().any(|it| word.starts_with(it)))
 }
 

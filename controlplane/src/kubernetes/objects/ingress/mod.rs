@@ -155,7 +155,7 @@ impl Ingress {
         }
         let default_backend = (spec.get("defaultBackend"))
             .map(|backend| read_path(id, None, &json!({"backend": backend}), &annotations));
-        hosts.extend(hosts.is_empty().then_some(None));
+        hosts.extend(items(&spec["rules"]).next().is_none().then_some(None));
         let mut own_hosts: Vec<_> = paths.iter().map(|it| it.host.clone()).collect();
         own_hosts.extend(own_hosts.is_empty().then_some(None));
         let tls = |entry: &Value| {
