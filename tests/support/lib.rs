@@ -36,11 +36,13 @@ pub mod rejection;
 pub mod resp;
 pub mod script_load;
 pub mod scripts;
+pub mod seccomp;
 pub mod sidecar;
 pub mod small_disk;
 pub mod stall;
 pub mod strict_http_reader;
 pub mod tcp_server;
+pub mod threads;
 pub mod tools;
 pub mod upgrade;
 

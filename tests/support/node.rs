@@ -445,21 +445,7 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     if options.forbid_uring { spawn_without(command, &IO_URING) } else { command.spawn() }
 }
 
-/// Spawns a program for which the system calls `calls` fail with EPERM. Uses a separate thread,
-/// because a seccomp filter applies to the calling thread and its children.
+/// Spawns a program for which the system calls `calls` fail with EPERM, as in container profiles.
 pub fn spawn_without(mut command: Command, calls: &'static [i64]) -> io::Result<Child> {
-    use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
-    std::thread::spawn(move || {
-        let filter = SeccompFilter::new(
-            calls.iter().map(|call| (*call, vec![])).collect(),
-            SeccompAction::Allow,
-            SeccompAction::Errno(1), // EPERM, like container seccomp profiles
-            std::env::consts::ARCH.try_into().expect("a known processor"),
-        );
-        let program: BpfProgram = filter.expect("a filter").try_into().expect("a program");
-        apply_filter(&program).expect("the kernel takes the filter");
-        command.spawn()
-    })
-    .join()
-    .expect("the thread that spawns")
+    super::seccomp::refusing(calls, rustix::io::Errno::PERM, || command.spawn())
 }

@@ -1,10 +1,9 @@
 //! Suspends a shard thread, as a debugger would.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
 
-use super::{Node, root, tools};
+use super::{Node, root, threads, tools};
 
 /// Keeps a shard thread suspended until dropped.
 pub struct Stall(Child);
@@ -13,14 +12,9 @@ impl Stall {
     /// Suspends the thread named `shard` and waits until it has stopped.
     #[track_caller]
     pub fn of(node: &Node, shard: &str) -> Self {
-        let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("threads");
-        let thread = tasks.map(|task| task.expect("a thread").path()).find(|path| {
-            fs::read_to_string(path.join("comm")).is_ok_and(|name| name.trim() == shard)
-        });
-        let thread = thread.unwrap_or_else(|| panic!("no thread {shard}"));
         let mut child = Command::new(tools::python())
             .arg(root().join("tests/clients/stall.py"))
-            .arg(thread.file_name().expect("a number"))
+            .arg(threads::find(node.pid(), shard).to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

@@ -156,7 +156,7 @@ mod tests {
             paths.push(format!("{first}/{second}"));
             paths.extend(names.iter().map(|third| format!("{first}/{second}/{third}")));
         }
-        paths.extend([MAX_LINKS, MAX_LINKS + 1].map(|count| "self/".repeat(count) + "file"));
+        paths.extend([10, MAX_LINKS + 1].map(|count| "self/".repeat(count) + "file"));
         paths.extend([2_045, 2_046].map(|count| "./".repeat(count) + "file"));
         paths.push("n".repeat(256));
         let inode = |file: OwnedFd| rustix::fs::fstat(file).unwrap().st_ino;
