@@ -12,12 +12,14 @@ pub use problem::{Problem, Severity};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
 pub use crate::cluster::RedisPort;
-pub use crate::cluster::stats::ShardPlacement;
+pub use crate::cluster::stats::{HostWarning, ShardPlacement};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{
     ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest,
 };
 pub use crate::cluster::{Management, NodeStatus, POLL_INTERVAL};
+
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -292,6 +294,9 @@ pub struct Status {
     /// The problems of all nodes, critical ones first. Only with `?problems=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<Problem>>,
+    /// What the hosts lack, by the name of the node. Only with `?problems=true`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_warnings: BTreeMap<String, Vec<HostWarning>>,
     /// The plaintext Redis port of the responding node, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<RedisPort>,

@@ -35,6 +35,20 @@ pub struct NodeHealth {
     pub jobs: JobHealth,
     /// The errors of changed configuration and certificate files that the node has rejected.
     pub reload_errors: Vec<String>,
+    /// What the node's host lacks.
+    pub host_warnings: Vec<HostWarning>,
+}
+
+/// Something that a node's host lacks. The node works without it, with a fallback or a lower limit.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct HostWarning {
+    /// `ca_certificates`, `open_files`, `memory_mappings` or `system_call`. Later releases may add
+    /// kinds.
+    pub kind: String,
+    /// What is missing, and the effect on the node.
+    pub cause: String,
+    /// How to provide it.
+    pub remedy: String,
 }
 
 /// The use of a node's memory and disk.

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use super::edges::Edge;
 pub use super::health::{
-    INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources, RouteTraffic, Usage,
+    HostWarning, INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources, RouteTraffic,
+    Usage,
 };
 pub use super::keys::{KeyEntry, KeyPage, KeySearch, KeyValue, ShardStalled};
 use super::member::{Member, lock};

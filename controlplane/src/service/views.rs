@@ -123,6 +123,7 @@ impl ControlPlane {
             redis_port: self.peer.data_plane.as_ref().and_then(|it| it.redis_port()),
             nodes,
             problems: None,
+            host_warnings: Default::default(),
         }
     }
 

@@ -147,7 +147,21 @@ pub(super) fn status(status: &Status) -> String {
     text + &table(&rows)
         + &cache(&status.nodes)
         + &status.placement.map(placement).unwrap_or_default()
+        + &host_warnings(status)
         + &problems(status.problems.as_deref().unwrap_or_default())
+}
+
+/// Formats what the nodes' hosts lack, each warning with its remedy below it.
+fn host_warnings(status: &Status) -> String {
+    let mut text = String::new();
+    for (name, warnings) in &status.host_warnings {
+        let is_member = name.parse::<u64>().is_ok();
+        text += &if is_member { format!("\nHOST OF NODE {name}\n") } else { "\nHOST\n".into() };
+        for warning in warnings {
+            text += &format!("{}: {}\n  {}\n", warning.kind, warning.cause, warning.remedy);
+        }
+    }
+    text
 }
 
 /// Formats the problems at the end of `corelane status`, each with its remedy below it.

@@ -27,6 +27,7 @@ use shards::store::EvictionPolicy;
 
 use crate::node::cluster::scheduler::available_memory;
 use crate::node::config::reload::ConfigStats;
+use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
 use crate::node::startup::shard_threads::ShardThreads;
@@ -54,6 +55,7 @@ pub(crate) struct NodeStatsSource {
     data_dir: Option<PathBuf>,
     recorder: Mutex<Recorder>,
     taps: Arc<TapHub>,
+    host: HostCheck,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -71,6 +73,7 @@ impl NodeStatsSource {
         config: Arc<ConfigStats>,
         jobs: Arc<JobService>,
         data_dir: Option<PathBuf>,
+        host: HostCheck,
     ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
         let source = Arc::new(Self {
@@ -84,6 +87,7 @@ impl NodeStatsSource {
             data_dir,
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
+            host,
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
@@ -225,6 +229,7 @@ impl StatsSource for NodeStatsSource {
             unhealthy_backends: self.unhealthy_backends(),
             jobs: self.jobs.health(MAX_NAMED),
             reload_errors: self.config.reload_errors(),
+            host_warnings: self.host.warnings(),
         }
     }
 

@@ -33,6 +33,7 @@ use crate::node::config::reload::{self, ConfigStats, Reload};
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::config::{control, kubernetes};
 use crate::node::observe::access_log::LogThread;
+use crate::node::observe::host::HostCheck;
 use crate::node::observe::metrics::NodeView;
 use crate::node::observe::stats::NodeStatsSource;
 use crate::node::options::ServeOptions;
@@ -196,9 +197,17 @@ impl ClusterSetup {
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
         let served_revision = config.applied.as_ref().map(|state| state.revision());
         let (jobs, data_dir) = (node.jobs.service.clone(), node.storage.path.clone());
-        let stats =
-            NodeStatsSource::start(shards, served.clone(), config.stats.clone(), jobs, data_dir)
-                .map_err(|error| format!("cannot start a thread: {error}"))?;
+        let host =
+            HostCheck::run(node.options.driver, &shards.driver, shards.settings.subscribe().get());
+        let stats = NodeStatsSource::start(
+            shards,
+            served.clone(),
+            config.stats.clone(),
+            jobs,
+            data_dir,
+            host,
+        )
+        .map_err(|error| format!("cannot start a thread: {error}"))?;
         let bridge = Arc::new(ClusterBridge {
             is_forming: Arc::new(AtomicBool::new(self.bootstrap.discovery.is_some())),
             redis_port: self.redis_port,

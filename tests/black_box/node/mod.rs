@@ -4,6 +4,7 @@ pub(crate) mod alerts;
 pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;
+mod host_warnings;
 pub(crate) mod logging;
 pub(crate) mod manual;
 pub(crate) mod metrics_page;

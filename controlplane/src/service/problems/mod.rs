@@ -14,7 +14,7 @@ use std::panic::resume_unwind;
 
 use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
-use crate::cluster::health::NodeHealth;
+use crate::cluster::health::{HostWarning, NodeHealth};
 use crate::cluster::{ByNode, Cluster, Edge};
 use crate::placement::{CacheRole, CacheStatus};
 pub(crate) use kinds::KINDS;
@@ -65,7 +65,11 @@ impl ControlPlane {
             instances: self.instances().items,
             now: raft::now_ms() / 1_000,
         };
-        Status { problems: Some(seen.problems()), ..seen.status }
+        Status {
+            problems: Some(seen.problems()),
+            host_warnings: seen.host_warnings(),
+            ..seen.status
+        }
     }
 }
 
@@ -101,6 +105,12 @@ impl Observations {
         });
         problems.sort_by_key(|problem| problem.severity);
         problems
+    }
+
+    fn host_warnings(&self) -> BTreeMap<String, Vec<HostWarning>> {
+        let reports = self.health.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)));
+        let warned = reports.filter(|(_, health)| !health.host_warnings.is_empty());
+        warned.map(|(name, health)| (name.clone(), health.host_warnings.clone())).collect()
     }
 
     /// Replaces the outage that a node with an expired certificate sees by its cause.
