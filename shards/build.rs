@@ -15,7 +15,9 @@ fn main() -> io::Result<()> {
     let inherited = env::var_os("CPATH");
     let paths = inherited.iter().flat_map(env::split_paths).chain([out_dir.into()]);
     let cpath = env::join_paths(paths).map_err(io::Error::other)?;
-    let cflags = env::var("CFLAGS").unwrap_or_default() + " -DLUA_USER_H=<lua_patches.h>";
+    // Scripts get the same results on Arm, where `char` is unsigned and `a - b * c` is rounded once.
+    let own_flags = " -DLUA_USER_H=<lua_patches.h> -fsigned-char -ffp-contract=off";
+    let cflags = env::var("CFLAGS").unwrap_or_default() + own_flags;
     // SAFETY: this program has no other thread yet.
     unsafe {
         env::set_var("CPATH", cpath);
