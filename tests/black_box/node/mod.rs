@@ -1,6 +1,7 @@
 //! Tests of the process as a whole: startup, logs, metrics, stored data and the manual.
 
 pub(crate) mod alerts;
+mod architectures;
 pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;
