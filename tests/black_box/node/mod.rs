@@ -1,9 +1,11 @@
 //! Tests of the process as a whole: startup, logs, metrics, stored data and the manual.
 
 pub(crate) mod alerts;
+mod architectures;
 pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;
+mod host_warnings;
 pub(crate) mod logging;
 pub(crate) mod manual;
 pub(crate) mod metrics_page;

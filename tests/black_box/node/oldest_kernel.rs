@@ -12,7 +12,7 @@ use support::http_client::{HttpClient, content};
 use support::http_node::{Folder, proxy};
 use support::seccomp::{on_oldest_kernel, refusing};
 use support::upgrade::Installation;
-use support::{Node, Options, eventually, threads, tools};
+use support::{Node, Options, Value, eventually, threads, tools};
 
 use crate::proxy::tls::port;
 
@@ -103,18 +103,20 @@ fn a_job() {
     let node = Node::start_with(stored_in(&dir).arg("--worker"));
     let pid_file = dir.path("pid").display().to_string();
     // The daemon leaves the process group, so it has to be found and killed by its ID.
-    let script = format!(
-        "setsid sh -c 'echo $$ > {pid_file}; exec sleep 600' >/dev/null 2>&1 & \
-         until test -s {pid_file}; do sleep 0.01; done; echo done"
-    );
+    let script = format!("setsid sh -c 'echo $$ > {pid_file}; exec sleep 600' & sleep 600");
     let job = serde_json::json!({
         "apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": {"name": "daemon"},
         "spec": {"schedule": "@yearly", "command": {"argv": ["sh", "-c", script]}},
     });
     apply(node.admin, &job.to_string());
     must(node.admin, &["job", "run", "daemon"]);
-    assert_eq!(must(node.admin, &["job", "logs", "-f", "1"]), "done\n");
-    let pid = fs::read_to_string(pid_file).expect("the daemon's ID");
+    let mut pid = String::new();
+    eventually("the daemon runs", LIMIT, || {
+        pid = fs::read_to_string(&pid_file).unwrap_or_default();
+        pid.ends_with('\n')
+    });
+    must(node.admin, &["job", "cancel", "1"]);
+    eventually("the run ends", LIMIT, || must(node.admin, &["job", "runs"]).contains("Cancelled"));
     eventually("the daemon is killed", LIMIT, || {
         fs::read(format!("/proc/{}/cmdline", pid.trim())).unwrap_or_default().is_empty()
     });
@@ -126,10 +128,10 @@ fn a_part_of_io_uring_is_not_used() {
     const ENTER: i64 = 426;
     const REGISTER: i64 = 427;
     let dir = Folder::new();
-    for (count, call, errno) in [("1", ENTER, Errno::PERM), ("2", REGISTER, Errno::INVAL)] {
+    for (count, call, errno) in [(1, ENTER, Errno::PERM), (2, REGISTER, Errno::INVAL)] {
         let mut node = refusing(&[call], errno, || Node::start_with(stored_in(&dir)));
         assert_eq!(node.driver, "epoll");
-        assert_eq!(node.client().call("INCR starts").text(), count);
+        assert_eq!(node.client().call("INCR starts"), Value::Int(count));
         assert_eq!(node.client().call("SAVE").text(), "OK");
         assert!(node.try_wait().is_none());
     }
