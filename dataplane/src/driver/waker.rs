@@ -42,7 +42,7 @@ impl Waker {
     }
 
     /// A waker that sets `flag`, for the simulated driver.
-    pub(super) fn simulated(flag: Arc<AtomicBool>) -> Self {
+    pub fn simulated(flag: Arc<AtomicBool>) -> Self {
         Self(Target::Simulated(flag))
     }
 }
@@ -94,7 +94,7 @@ impl EventFd {
         self.0.as_fd()
     }
 
-    pub(super) fn waker(&self, ring: Option<i32>) -> Waker {
+    pub(crate) fn waker(&self, ring: Option<i32>) -> Waker {
         Waker(Target::Kernel { eventfd: self.clone(), ring })
     }
 }

@@ -162,7 +162,9 @@ pub(super) enum Stopped {
 }
 
 /// Routes the records that the recovery thread reads to the shards that own their hash slots.
-pub struct LoadRouter {
+pub struct LoadRouter<F = fn(ShardId)> {
+    /// Called with the receiver of each item that was sent; see [`LoadRouter::inline`].
+    after_send: F,
     partition: Partition,
     lanes: Vec<(Sender<LoadItem>, Wake)>,
     shared: Arc<Shared>,
@@ -170,7 +172,7 @@ pub struct LoadRouter {
     batches: Vec<Batches>,
 }
 
-impl Drop for LoadRouter {
+impl<F> Drop for LoadRouter<F> {
     fn drop(&mut self) {
         self.shared.closed.store(true, Ordering::Release);
         self.lanes.iter().for_each(|(_, wake)| wake());
@@ -180,6 +182,14 @@ impl Drop for LoadRouter {
 impl LoadRouter {
     /// Creates the router, and a receiving end for each shard of `partition`.
     pub fn new(partition: Partition, wakes: Vec<Wake>) -> (Self, Vec<LoadPort>) {
+        Self::inline(partition, wakes, |_| ())
+    }
+}
+
+impl<F: FnMut(ShardId)> LoadRouter<F> {
+    /// Like [`LoadRouter::new`], for shards that run on the recovery's own thread. `after_send` must
+    /// let the shard load the item, so that the router never has to wait.
+    pub fn inline(partition: Partition, wakes: Vec<Wake>, after_send: F) -> (Self, Vec<LoadPort>) {
         assert_eq!(wakes.len(), usize::from(partition.shards()), "each shard can be woken");
         let shared = Arc::<Shared>::default();
         let numbers = (0..partition.shards()).map(ShardId);
@@ -193,7 +203,7 @@ impl LoadRouter {
             })
             .unzip();
         let batches = lanes.iter().map(|_| Batches::default()).collect();
-        (Self { partition, lanes, shared, batches }, ports)
+        (Self { after_send, partition, lanes, shared, batches }, ports)
     }
 
     /// Sends a chunk of a snapshot to the shards that own its slots.
@@ -329,6 +339,7 @@ impl LoadRouter {
             match ring.push(chunk) {
                 Ok(()) => {
                     wake();
+                    (self.after_send)(to);
                     return Ok(());
                 }
                 Err(back) => chunk = back,

@@ -4,29 +4,33 @@
 //! arrive meanwhile form the next write. A helper thread zero-fills new segments. While the disk is
 //! full, the thread keeps its batches and the shards reject writes. After a failed sync it writes
 //! nothing more.
+//!
+//! [`JournalWriter`] never sleeps itself, so a simulation can run it without the thread.
 
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
+use shards::fault;
 use shards::ids::ShardId;
 use shards::journal::{Batches, Position};
 use shards::store::ExportId;
-use shards::time::UnixMs;
 
 use super::disk::Disk;
 use super::group_commit::GroupCommit;
+use super::host::{Host, RealHost};
 use super::journal::Journal;
 use super::port::{BUFFERS, JournalPort, JournalState, Shared, Wake};
 use super::segments::{LogError, Spare, prepare};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::EventFd;
+use crate::driver::{EventFd, Wait, Waker};
 use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum delay of a journal sync that no reply waits for. It is half of the one second of writes
@@ -77,9 +81,14 @@ impl<D: Disk> JournalHandle<D> {
     /// # Errors
     /// Returns the journal's state if it is full or has failed.
     pub fn sync(&self) -> Result<Position, JournalState> {
+        self.request_sync().recv().unwrap_or(Err(JournalState::Failed))
+    }
+
+    /// Like [`Self::sync`], but returns the channel on which the result arrives.
+    pub(super) fn request_sync(&self) -> flume::Receiver<Result<Position, JournalState>> {
         let (done, response) = flume::bounded(1);
         self.notify(Command::Sync(done));
-        response.recv().unwrap_or(Err(JournalState::Failed))
+        response
     }
 
     /// The journal position up to which all batches of changes are durable.
@@ -105,13 +114,13 @@ impl<D: Disk> JournalHandle<D> {
     /// Makes the thread write the remaining batches and exit. Call after the shards have stopped.
     pub fn close(&self) {
         self.shared.closing.store(true, Ordering::Release);
-        self.shared.eventfd.ring();
+        self.shared.writer.wake();
     }
 
     fn notify(&self, command: Command<D::File>) {
         // If the thread has exited, a waiting caller sees its reply channel close.
         let _ = self.commands.send(command);
-        self.shared.eventfd.ring();
+        self.shared.writer.wake();
     }
 }
 
@@ -138,7 +147,10 @@ impl Lane {
     }
 }
 
-struct LogThread<D: Disk> {
+/// Writes the batches of all shards to the journal. Its caller alternates [`Self::step`],
+/// [`Self::park`], a sleep and [`Self::unpark`].
+pub struct JournalWriter<D: Disk, H> {
+    host: H,
     disk: D,
     journal: Journal<D>,
     lanes: Vec<Lane>,
@@ -164,29 +176,29 @@ pub fn start<D: Disk>(
     journal: Journal<D>,
     wakes: Vec<Wake>,
 ) -> io::Result<(Vec<JournalPort>, JournalHandle<D>, JoinHandle<()>)> {
-    let (parker, notifier) = doorbell();
-    let shards = wakes.len();
-    let shared = Arc::new(Shared::new(journal.durable(), EventFd::new()?, wakes));
-    let (ports, lanes) = (0..shards).map(|shard| lane(shard, &notifier, &shared)).unzip();
-    let (to_self, commands) = flume::unbounded();
-    let handle = JournalHandle { commands: to_self.clone(), shared: shared.clone() };
-    let thread = LogThread {
-        disk,
-        journal,
-        lanes,
-        parker,
-        shared,
-        commands,
-        to_self,
-        preparing: false,
-        lacks_segment: false,
-        retry_at: None,
-        unsynced_since: None,
-        commit: GroupCommit::default(),
-        waiting: Vec::new(),
-    };
-    let thread = std::thread::Builder::new().name("storage-log".into()).spawn(|| thread.run())?;
-    Ok((ports, handle, thread))
+    let eventfd = EventFd::new()?;
+    let (writer, ports) = JournalWriter::new(RealHost, disk, journal, eventfd.waker(None), wakes);
+    let handle = writer.handle();
+    let thread = std::thread::Builder::new().name("storage-log".into());
+    Ok((ports, handle, thread.spawn(move || run(writer, &eventfd))?))
+}
+
+fn run<D: Disk>(mut writer: JournalWriter<D, RealHost>, eventfd: &EventFd) {
+    // Clients wait for this thread, which runs only microseconds between disk operations.
+    thread_scheduling::set(TimeSlice::Shortest);
+    while writer.step().is_continue() {
+        match writer.park() {
+            Wait::Poll => {}
+            Wait::AtMost(ns) => eventfd.wait_for(Duration::from_nanos(ns)),
+            Wait::Forever => eventfd.wait(),
+        }
+        writer.unpark();
+        eventfd.clear();
+    }
+}
+
+fn max_sync_delay() -> Duration {
+    if fault::is_active("journal_synced_late") { 4 * MAX_SYNC_DELAY } else { MAX_SYNC_DELAY }
 }
 
 fn lane(shard: usize, notifier: &Notifier, shared: &Arc<Shared>) -> (JournalPort, Lane) {
@@ -197,22 +209,57 @@ fn lane(shard: usize, notifier: &Notifier, shared: &Arc<Shared>) -> (JournalPort
     (port, Lane { from, back: give, queue: VecDeque::new(), returned: Vec::new() })
 }
 
-impl<D: Disk> LogThread<D> {
-    fn run(mut self) {
-        // Clients wait for this thread, which runs only microseconds between disk operations.
-        thread_scheduling::set(TimeSlice::Shortest);
-        loop {
-            // Read the flag first: every batch sent before the close is then in a ring.
-            let closing = self.shared.closing.load(Ordering::Acquire);
-            let outcome = self.turn(closing);
-            self.settle(outcome);
-            let done = self.lanes.iter().all(|lane| lane.queue.is_empty());
-            let may_end = done || self.shared.state() != JournalState::Open;
-            if closing && may_end && !self.lacks_segment {
-                return self.close();
-            }
-            self.park();
+impl<D: Disk, H: Host> JournalWriter<D, H> {
+    /// Creates the writer, and a port for each of `wakes`. `waker` must end the writer's sleep.
+    pub fn new(
+        host: H,
+        disk: D,
+        journal: Journal<D>,
+        waker: Waker,
+        wakes: Vec<Wake>,
+    ) -> (Self, Vec<JournalPort>) {
+        let (parker, notifier) = doorbell();
+        let shards = wakes.len();
+        let shared = Arc::new(Shared::new(journal.durable(), waker, wakes));
+        let (ports, lanes) = (0..shards).map(|shard| lane(shard, &notifier, &shared)).unzip();
+        let (to_self, commands) = flume::unbounded();
+        let writer = Self {
+            host,
+            disk,
+            journal,
+            lanes,
+            parker,
+            shared,
+            commands,
+            to_self,
+            preparing: false,
+            lacks_segment: false,
+            retry_at: None,
+            unsynced_since: None,
+            commit: GroupCommit::default(),
+            waiting: Vec::new(),
+        };
+        (writer, ports)
+    }
+
+    /// Creates a handle that controls the writer.
+    pub fn handle(&self) -> JournalHandle<D> {
+        JournalHandle { commands: self.to_self.clone(), shared: self.shared.clone() }
+    }
+
+    /// Runs one write cycle. Breaks when the journal has been closed.
+    pub fn step(&mut self) -> ControlFlow<()> {
+        // Read the flag first: every batch sent before the close is then in a ring.
+        let closing = self.shared.closing.load(Ordering::Acquire);
+        let outcome = self.turn(closing);
+        self.settle(outcome);
+        let done = self.lanes.iter().all(|lane| lane.queue.is_empty());
+        let may_end = done || self.shared.state() != JournalState::Open;
+        if closing && may_end && !self.lacks_segment {
+            self.close();
+            return ControlFlow::Break(());
         }
+        ControlFlow::Continue(())
     }
 
     /// Writes the received batches, and syncs if a sync is due.
@@ -234,11 +281,12 @@ impl<D: Disk> LogThread<D> {
         if !self.journal.is_behind() {
             return Ok(());
         }
-        let since = *self.unsynced_since.get_or_insert_with(Instant::now);
+        let now = self.host.now();
+        let since = *self.unsynced_since.get_or_insert(now);
         let is_due = if self.is_awaited() {
-            self.commit.missing(self.journal.unsynced_bytes(), Instant::now()).is_none()
+            self.commit.missing(self.journal.unsynced_bytes(), now).is_none()
         } else {
-            since.elapsed() >= MAX_SYNC_DELAY
+            now - since >= max_sync_delay()
         };
         if closing || is_due {
             self.sync()?;
@@ -253,11 +301,11 @@ impl<D: Disk> LogThread<D> {
 
     /// Writes and syncs all appended batches, and publishes the durable position.
     fn sync(&mut self) -> Result<(), LogError> {
-        let (bytes, began) = (self.journal.unsynced_bytes(), Instant::now());
+        let (bytes, began) = (self.journal.unsynced_bytes(), self.host.now());
         let before = self.journal.durable();
-        self.journal.write(now())?;
+        self.journal.write(self.host.wall_clock())?;
         self.journal.sync()?;
-        let now = Instant::now();
+        let now = self.host.now();
         let batches = self.journal.durable().0 - before.0;
         self.commit.synced(batches, bytes, now - began, now);
         self.unsynced_since = None;
@@ -268,7 +316,7 @@ impl<D: Disk> LogThread<D> {
     /// Marks a clean shutdown in the journal.
     fn close(&mut self) {
         if self.shared.state() != JournalState::Failed
-            && let Err(error) = self.journal.close(now())
+            && let Err(error) = self.journal.close(self.host.wall_clock())
         {
             tracing::error!(%error, "cannot close the journal cleanly");
         }
@@ -278,7 +326,7 @@ impl<D: Disk> LogThread<D> {
     /// replies wait for durability, the last frame is held until the sync, so that more batches can
     /// join it.
     fn write_all(&mut self) -> Result<(), LogError> {
-        let now = now();
+        let now = self.host.wall_clock();
         loop {
             let next = self.journal.next();
             let is_next = |lane: &Lane| {
@@ -368,7 +416,7 @@ impl<D: Disk> LogThread<D> {
             tracing::error!("the disk is full: writes are refused until there is room");
         }
         self.shared.set_state(JournalState::Full);
-        self.retry_at.get_or_insert_with(|| Instant::now() + FULL_RETRY);
+        self.retry_at.get_or_insert_with(|| self.host.now() + FULL_RETRY);
     }
 
     fn handle_commands(&mut self) {
@@ -394,7 +442,7 @@ impl<D: Disk> LogThread<D> {
 
     /// Starts preallocating the next journal segment, unless one is ready already.
     fn prepare_ahead(&mut self) {
-        if self.preparing || self.retry_at.is_some_and(|at| Instant::now() < at) {
+        if self.preparing || self.retry_at.is_some_and(|at| self.host.now() < at) {
             return;
         }
         self.retry_at = None;
@@ -402,55 +450,49 @@ impl<D: Disk> LogThread<D> {
         let (disk, to_self, shared) =
             (self.disk.clone(), self.to_self.clone(), self.shared.clone());
         let work = move || {
-            // Zero-filling is background work and needs no low latency.
-            thread_scheduling::set(TimeSlice::Default);
             // The log thread may have ended.
             let _ = to_self.send(Command::Prepared(prepare(&disk, &next)));
-            shared.eventfd.ring();
+            shared.writer.wake();
         };
-        let thread = std::thread::Builder::new().name("storage-prepare".into()).spawn(work);
-        self.preparing = thread.is_ok();
-        if thread.is_err() {
-            self.retry_at = Some(Instant::now() + FULL_RETRY);
+        self.preparing = self.host.spawn("storage-prepare", work).is_ok();
+        if !self.preparing {
+            self.retry_at = Some(self.host.now() + FULL_RETRY);
         }
     }
 
-    /// Sleeps until enough batches or a command arrive, or a sync or retry is due.
-    fn park(&mut self) {
-        let there = self.journal.unsynced_bytes();
+    /// Announces a sleep, and returns its timeout: until a sync or retry is due. The waker ends it
+    /// when enough batches or a command arrive.
+    pub fn park(&mut self) -> Wait {
+        let (there, now) = (self.journal.unsynced_bytes(), self.host.now());
         let gathers = self.is_awaited() && self.shared.state() == JournalState::Open;
-        let missing = gathers.then(|| self.commit.missing(there, Instant::now())).flatten();
+        let missing = gathers.then(|| self.commit.missing(there, now)).flatten();
         self.shared.wanted_bytes.store(missing.map_or(0, |(bytes, _)| bytes), Ordering::Relaxed);
         self.parker.prepare_to_park();
         let gathers = missing.is_some() && !self.shared.has_enough();
         let quiet = (gathers || self.lanes.iter().all(|lane| lane.from.is_empty()))
             && self.commands.is_empty()
             && (self.lacks_segment || !self.shared.closing.load(Ordering::Acquire));
-        if quiet {
-            let state = self.shared.state();
-            // Do not spin on a disk that rejects writes. A prepared segment wakes the thread.
-            let may_sync = state == JournalState::Open && !self.lacks_segment;
-            let unsynced_since = self.unsynced_since.filter(|_| may_sync);
-            let retry_at = self.retry_at.filter(|_| state != JournalState::Failed);
-            let sync = match missing {
-                Some((_, left)) => Some(left),
-                // The group commit deadline has passed since the last check.
-                None if self.is_awaited() => unsynced_since.map(|_| Duration::ZERO),
-                None => unsynced_since.map(|since| MAX_SYNC_DELAY.saturating_sub(since.elapsed())),
-            };
-            let retry = retry_at.map(|at| at.saturating_duration_since(Instant::now()));
-            match sync.into_iter().chain(retry).min() {
-                Some(time) => self.shared.eventfd.wait_for(time),
-                None => self.shared.eventfd.wait(),
-            }
+        if !quiet {
+            return Wait::Poll;
         }
-        self.parker.unpark();
-        self.shared.eventfd.clear();
+        let state = self.shared.state();
+        // Do not spin on a disk that rejects writes. A prepared segment wakes the thread.
+        let may_sync = state == JournalState::Open && !self.lacks_segment;
+        let unsynced_since = self.unsynced_since.filter(|_| may_sync);
+        let retry_at = self.retry_at.filter(|_| state != JournalState::Failed);
+        let sync = match missing {
+            Some((_, left)) => Some(left),
+            // The group commit deadline has passed since the last check.
+            None if self.is_awaited() => unsynced_since.map(|_| Duration::ZERO),
+            None => unsynced_since.map(|since| max_sync_delay().saturating_sub(now - since)),
+        };
+        let retry = retry_at.map(|at| at.saturating_duration_since(now));
+        let timeout = sync.into_iter().chain(retry).min();
+        timeout.map_or(Wait::Forever, |time| Wait::AtMost(time.as_nanos() as u64))
     }
-}
 
-/// Returns the wall clock time, for the headers of journal segments.
-fn now() -> UnixMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    UnixMs(since.as_millis() as u64)
+    /// Announces that the sleep has ended.
+    pub fn unpark(&mut self) {
+        self.parker.unpark();
+    }
 }

@@ -17,6 +17,7 @@ pub mod directory;
 pub mod disk;
 mod group_commit;
 mod headers;
+pub mod host;
 pub mod journal;
 pub mod loading;
 pub mod log_thread;

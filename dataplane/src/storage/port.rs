@@ -23,7 +23,7 @@ use shards::time::Nanos;
 
 use crate::channel::doorbell::Notifier;
 use crate::channel::ring::{Receiver, Sender};
-use crate::driver::EventFd;
+use crate::driver::Waker;
 
 /// Maximum number of batch buffers that one shard may queue for the journal writer thread.
 pub(super) const BUFFERS: usize = 32;
@@ -74,7 +74,8 @@ pub(super) struct Shared {
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
     pub(super) always: AtomicBool,
-    pub(super) eventfd: EventFd,
+    /// Wakes the journal writer.
+    pub(super) writer: Waker,
     sleepers: Box<[SleepingShard]>,
 }
 
@@ -91,7 +92,7 @@ struct SleepingShard {
 pub type Wake = Box<dyn Fn() + Send + Sync>;
 
 impl Shared {
-    pub(super) fn new(written: Position, eventfd: EventFd, wakes: Vec<Wake>) -> Self {
+    pub(super) fn new(written: Position, writer: Waker, wakes: Vec<Wake>) -> Self {
         let sleepers = wakes.into_iter();
         let sleepers = sleepers.map(|wake| SleepingShard { wants: AtomicU64::new(0), wake });
         Self {
@@ -103,7 +104,7 @@ impl Shared {
             wanted_bytes: AtomicU64::new(0),
             closing: AtomicBool::new(false),
             always: AtomicBool::new(false),
-            eventfd,
+            writer,
             sleepers: sleepers.collect(),
         }
     }
@@ -152,7 +153,7 @@ impl Shared {
 
     pub(super) fn set_always(&self, always: bool) {
         self.always.store(always, Ordering::Release);
-        self.eventfd.ring();
+        self.writer.wake();
     }
 
     /// Sets the journal's state. Only the journal writer thread calls this; shards only set the
@@ -315,7 +316,7 @@ impl JournalPort {
         debug_assert!(pushed.is_ok(), "only this end fills the ring");
         (self.waiting_since, self.counted) = (None, 0);
         if (self.shared.has_enough() || self.to.is_full()) && self.notifier.needs_wakeup() {
-            self.shared.eventfd.ring();
+            self.shared.writer.wake();
         }
         None
     }
@@ -340,7 +341,7 @@ impl JournalPort {
         }
         self.shared.waiting_bytes.fetch_add(batches.bytes() as u64, Ordering::Relaxed);
         self.to.push(batches)?;
-        self.shared.eventfd.ring();
+        self.shared.writer.wake();
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use shards::ids::ShardId;
 use shards::journal::{
     BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, ScanEnd,
     Scanned, SegmentScan,
@@ -177,7 +178,10 @@ impl<'a, D: Disk> Recovery<'a, D> {
     ///
     /// # Errors
     /// Fails at the first file or record that cannot be read or applied.
-    pub fn run(mut self, homes: &mut LoadRouter) -> Result<Recovered, RecoverError> {
+    pub fn run(
+        mut self,
+        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+    ) -> Result<Recovered, RecoverError> {
         let segments = self.segments()?;
         let newest = snapshots(self.bulk.disk(), &self.root.join(SNAPSHOTS));
         let newest = newest.map_err(self.io(&self.root.join(SNAPSHOTS)))?.last().copied();
@@ -275,7 +279,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     fn snapshot(
         &mut self,
         number: u64,
-        homes: &mut LoadRouter,
+        homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(Positions, Position), RecoverError> {
         let path = snapshot_path(&self.root.join(SNAPSHOTS), number);
         let salt = match self.header(&path, FileKind::Snapshot)? {
@@ -346,7 +350,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         segments: &[Segment],
         known: Position,
         needed: Position,
-        homes: &mut LoadRouter,
+        homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(), RecoverError> {
         // Start with the last segment that begins at or before the first needed batch.
         let early = |segment: &Segment| segment.head.first_position <= known.next();
@@ -410,7 +414,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         (segment, bytes): (&Segment, &[u8]),
         next: Option<&Segment>,
         replay: &mut Replay,
-        homes: &mut LoadRouter,
+        homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(), RecoverError> {
         let path = &segment.path;
         let content = bytes.get(BLOCK_BYTES..).unwrap_or_default();

@@ -11,8 +11,10 @@
 
 #![forbid(unsafe_code)]
 
+mod taker;
+
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -27,13 +29,13 @@ use shards::store::{ExportId, Store};
 use shards::time::UnixMs;
 
 use super::bulk::Bulk;
-use super::directory::SNAPSHOTS;
 use super::disk::Disk;
 use super::log_thread::JournalHandle;
 use super::port::Wake;
-use super::snapshot_file::SnapshotWriter;
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::thread_scheduling::{self, TimeSlice};
+
+pub use taker::{Awaited, SnapshotTaker};
 
 /// Maximum number of snapshot chunks that one shard may queue for writing: about half a megabyte.
 const CHUNKS: usize = 8;
@@ -41,8 +43,6 @@ const CHUNKS: usize = 8;
 const POLL: Duration = Duration::from_micros(500);
 /// Interval at which the thread checks whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(500);
-/// Minimum journal growth that triggers an automatic snapshot.
-const MIN_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// A chunk buffer, which circulates between a shard and the snapshot thread.
 #[derive(Default)]
@@ -225,16 +225,6 @@ impl SnapshotHandle {
     }
 }
 
-struct SnapshotThread<D: Disk> {
-    snapshots: Snapshots,
-    bulk: Bulk<D>,
-    place: SnapshotLocation,
-    journal: JournalHandle<D>,
-    wakes: Vec<Wake>,
-    requests: flume::Receiver<Ask>,
-    now: fn() -> UnixMs,
-}
-
 /// Starts the thread that takes snapshots on request and when the journal has grown.
 ///
 /// # Errors
@@ -252,115 +242,28 @@ pub fn start<D: Disk + Sync>(
     // Only an operator's command sends on this channel, so it is off the data path.
     let wake = move || drop(look.send(Ask::Look));
     snapshots.persistence.wake_by(Box::new(wake));
-    let snapshots = SnapshotThread { snapshots, bulk, place, journal, wakes, requests, now };
-    let thread =
-        std::thread::Builder::new().name("storage-snap".into()).spawn(|| snapshots.run())?;
-    Ok((SnapshotHandle(ask), thread))
+    let taker = SnapshotTaker::new(snapshots, bulk, place, journal, wakes);
+    let thread = std::thread::Builder::new().name("storage-snap".into());
+    Ok((SnapshotHandle(ask), thread.spawn(move || run(taker, &requests, now))?))
 }
 
-impl<D: Disk> SnapshotThread<D> {
-    fn run(mut self) {
-        let (mut known, mut last_bytes) = (0, 0);
-        loop {
-            match self.requests.recv_timeout(LOOK) {
+fn run<D: Disk>(mut taker: SnapshotTaker<D>, requests: &flume::Receiver<Ask>, now: fn() -> UnixMs) {
+    let mut awaited = Awaited::Request;
+    loop {
+        match awaited {
+            Awaited::Nothing => {}
+            Awaited::Request => match requests.recv_timeout(LOOK) {
                 Ok(Ask::Look) | Err(flume::RecvTimeoutError::Timeout) => {}
                 Ok(Ask::End) | Err(flume::RecvTimeoutError::Disconnected) => return,
-            }
-            let written = self.journal.written_bytes();
-            let due = written - known >= MIN_JOURNAL_BYTES.max(last_bytes);
-            let persistence = self.snapshots.persistence.clone();
-            if !persistence.is_requested() && !due {
-                continue;
-            }
-            persistence.begin((self.now)());
-            let taken = self.take();
-            let number = self.snapshots.started.load(Ordering::Relaxed);
-            persistence.end(matches!(taken, Ok(Some(_))).then_some(number), (self.now)());
-            match &taken {
-                Ok(Some((entries, bytes))) => {
-                    (known, last_bytes) = (written, *bytes);
-                    let keys = if *entries == 1 { "key" } else { "keys" };
-                    tracing::info!("a snapshot of {entries} {keys} has been stored");
-                }
-                Ok(None) => return,
-                Err(error) => {
-                    tracing::error!(%error, "no snapshot could be stored: the journal keeps growing");
-                    // Retry only after the journal has grown as much again.
-                    known = written;
-                }
-            }
-        }
-    }
-
-    /// Takes a snapshot, and returns its number of keys and bytes, or `None` on shutdown.
-    fn take(&mut self) -> io::Result<Option<(u64, u64)>> {
-        let dir = self.place.root.join(SNAPSHOTS);
-        let file = self.begin(&dir);
-        self.snapshots.started.fetch_add(1, Ordering::AcqRel);
-        self.snapshots.lanes.iter_mut().for_each(|lane| lane.done = false);
-        self.wakes.iter().for_each(|wake| wake());
-        let (mut file, mut failed) = match file {
-            Ok(file) => (Some(file), None),
-            Err(error) => (None, Some(error)),
-        };
-        // Drain all chunks even if the file has failed, because the shards have started.
-        let mut open = None;
-        while self.snapshots.lanes.iter().any(|lane| !lane.done) {
-            let mut some = false;
-            for number in 0..self.snapshots.lanes.len() {
-                // The parts of one chunk must be contiguous in the file.
-                while open.is_none_or(|open| open == number)
-                    && let Some(mut part) = self.snapshots.lanes[number].from.pop()
-                {
-                    some = true;
-                    open = part.chunk.continues.then_some(number);
-                    let written = match &mut file {
-                        Some(file) if !part.is_blank => {
-                            file.add(&mut part.chunk, &mut part.returned)
-                        }
-                        _ => {
-                            part.chunk.records.clear(&mut part.returned);
-                            Ok(())
-                        }
-                    };
-                    if let Err(error) = written {
-                        (file, failed) = (None, Some(error));
-                    }
-                    let lane = &mut self.snapshots.lanes[number];
-                    lane.done = part.last;
-                    // Cannot fail: the ring fits all buffers.
-                    let _ = lane.back.push(part);
-                }
-            }
-            if !some {
-                if let Ok(Ask::End) = self.requests.try_recv() {
-                    return Ok(None);
+            },
+            Awaited::Chunks => {
+                if let Ok(Ask::End) = requests.try_recv() {
+                    return taker.abandon(now());
                 }
                 std::thread::sleep(POLL);
             }
+            Awaited::Journal => taker.wait_for_journal(),
         }
-        match (file, failed) {
-            (Some(file), None) => self.publish(file).map(Some),
-            (_, error) => Err(error.unwrap_or_else(|| io::ErrorKind::Other.into())),
-        }
-    }
-
-    fn begin(&mut self, dir: &Path) -> io::Result<SnapshotWriter<D>> {
-        let SnapshotLocation { node, next, random, .. } = self.place;
-        self.place.next += 1;
-        self.place.random = random.wrapping_mul(0x9E37_79B9_7F4A_7C15).wrapping_add(1);
-        SnapshotWriter::new(&self.bulk, dir, next, node, random, (self.now)())
-    }
-
-    /// Finishes the file, syncs the journal up to its end, then publishes it and trims the journal.
-    fn publish(&self, file: SnapshotWriter<D>) -> io::Result<(u64, u64)> {
-        let bytes = file.len();
-        let finished = file.finish(self.journal.end())?;
-        let state = |state| io::Error::other(format!("cannot sync the journal: {state:?}"));
-        let written = self.journal.sync().map_err(state)?;
-        let (earliest, entries) = (finished.earliest, finished.entries);
-        finished.publish(written)?;
-        self.journal.remove_until(earliest);
-        Ok((entries, bytes))
+        awaited = taker.step(&now);
     }
 }
