@@ -11,6 +11,7 @@ mod checks;
 mod client;
 mod combined;
 mod conversations;
+mod crashes;
 mod faults;
 mod key_shards;
 mod linearizability;

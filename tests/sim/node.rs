@@ -1,6 +1,8 @@
 //! A simulated node, whose shards all run in one thread. It owns the event loops; `World` decides
 //! which shard runs next.
 
+mod storage;
+
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use shards::command::{Availability, Shard};
+use shards::fault;
 use shards::ids::SlotId;
 use shards::journal::{Position, Recorder};
 use shards::persistence::Durability;
@@ -182,6 +183,7 @@ impl Commit {
     fn awaits_disk(&self, end: Position, settings: &Settings) -> bool {
         let is_unwritten = |port: &JournalPort| port.written() < end;
         replies_wait(&self.held, settings)
+            && !fault::is_active("replies_before_sync")
             && !self.has_given_up
             && self.port.as_ref().is_some_and(is_unwritten)
     }
@@ -210,6 +212,8 @@ impl Commit {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
             let member = self.member.as_deref();
             let end = member.and_then(|member| member.applied).unwrap_or_else(|| port.end());
+            let end =
+                if fault::is_active("snapshot_position_stale") { port.written() } else { end };
             self.snapshot = Some(match member.is_some_and(ShardMember::is_following) {
                 true => SnapshotStep::Waiting,
                 false => snapshots.step(&mut shard.store, end),

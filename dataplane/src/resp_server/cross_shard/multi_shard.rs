@@ -6,6 +6,7 @@
 
 use shards::command::{ConnStats, count_operation, run_local};
 use shards::effects::{Effects, Slow};
+use shards::fault;
 use shards::ids::{ShardId, SlotId};
 
 use shards::lock_table::{OpId, SlotSet};
@@ -210,8 +211,13 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         op: OpId,
-        sub_reply: TaskReply,
+        mut sub_reply: TaskReply,
     ) {
+        if fault::is_active("parts_journaled_separately")
+            && let Some(recorder) = &mut cx.shard.store.recorder
+        {
+            recorder.join(&mut sub_reply.changes);
+        }
         let Some(cross) = &mut self.cross else { return };
         if op.shard == cx.shard.id {
             cross.local_replies.push_back((op.number, sub_reply));

@@ -1,0 +1,124 @@
+//! Draws random commands of the model, and encodes them as requests.
+
+use dataplane::driver::sim::Rng;
+
+use super::model::{Command, KEYS, Key, ScriptKind, Text};
+use crate::resp::request;
+
+const DECLARED: &str = "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1]) \
+    redis.call('APPEND', KEYS[2], ARGV[1]) return old";
+const SLOW: &str = "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1]) \
+    for i = 1, 100000 do end redis.call('APPEND', KEYS[2], ARGV[1]) return old";
+const UNDECLARED: &str = "local old = redis.call('GET', ARGV[1]) redis.call('SET', ARGV[1], ARGV[3]) \
+    redis.call('APPEND', ARGV[2], ARGV[3]) return old";
+
+/// The commands of one seed.
+pub struct Commands {
+    /// The name of each key. They differ between seeds, and so do their homes.
+    names: [String; KEYS],
+    /// Percent of the values that span many blocks of the disk, and travel between shards by reference.
+    large_percent: usize,
+    /// Makes each written string unique.
+    texts: u64,
+}
+
+impl Commands {
+    pub fn new(rng: &mut Rng) -> Self {
+        // Some keys share a slot, and thus a lock and a chunk of each snapshot.
+        let first_tag = rng.below(1_000_000);
+        let names =
+            std::array::from_fn(|key| format!("{{{}}}{key}", first_tag + rng.below(2 * KEYS)));
+        Self { names, large_percent: *rng.pick(&[0, 0, 0, 0, 0, 3, 3, 30]), texts: 0 }
+    }
+
+    pub fn draw(&mut self, rng: &mut Rng) -> Command {
+        match rng.below(100) {
+            0..15 => {
+                Command::Transaction((0..rng.between(1, 4)).map(|_| self.single(rng)).collect())
+            }
+            15..22 => {
+                let kinds = [ScriptKind::Declared, ScriptKind::Slow, ScriptKind::Undeclared];
+                let (first, second) = two_keys(rng);
+                Command::Script(*rng.pick(&kinds), first, second, self.text(rng))
+            }
+            _ => self.single(rng),
+        }
+    }
+
+    fn single(&mut self, rng: &mut Rng) -> Command {
+        let ((key, other), keys) = (two_keys(rng), some_keys(rng));
+        match rng.below(100) {
+            0..10 => Command::Get(key),
+            10..26 => Command::Mget(keys),
+            26..29 => Command::Exists(keys),
+            29..31 => Command::DbSize,
+            31..43 => Command::Set(key, self.text(rng)),
+            43..66 => Command::Append(key, self.text(rng)),
+            66..82 => Command::Mset(keys.into_iter().map(|key| (key, self.text(rng))).collect()),
+            82..85 => Command::MsetNx(vec![(key, self.text(rng)), (other, self.text(rng))]),
+            85..90 => Command::Del(keys),
+            90..95 => Command::Rename(key, other),
+            95..99 => Command::Copy(key, other),
+            _ => Command::FlushDb,
+        }
+    }
+
+    fn text(&mut self, rng: &mut Rng) -> Text {
+        self.texts += 1;
+        let mut bytes = format!("{};", self.texts).into_bytes();
+        if rng.chance(self.large_percent) {
+            bytes.resize(rng.between(10_000, 100_000), b'.');
+        } else if rng.chance(5) {
+            bytes.resize(rng.between(100, 6_000), b'.');
+        }
+        Text::new(&bytes)
+    }
+
+    /// Appends the requests of a command, and returns their number. The last one has its reply.
+    pub fn encode(&self, command: &Command, out: &mut Vec<u8>) -> usize {
+        let name = |key: &Key| self.names[*key].as_bytes();
+        let (verb, arguments): (&str, Vec<&[u8]>) = match command {
+            Command::Get(key) => ("GET", vec![name(key)]),
+            Command::Mget(keys) => ("MGET", keys.iter().map(name).collect()),
+            Command::Exists(keys) => ("EXISTS", keys.iter().map(name).collect()),
+            Command::DbSize => ("DBSIZE", vec![]),
+            Command::Set(key, text) => ("SET", vec![name(key), &text.bytes]),
+            Command::Append(key, text) => ("APPEND", vec![name(key), &text.bytes]),
+            Command::Mset(pairs) | Command::MsetNx(pairs) => (
+                if matches!(command, Command::Mset(_)) { "MSET" } else { "MSETNX" },
+                pairs.iter().flat_map(|(key, text)| [name(key), &text.bytes]).collect(),
+            ),
+            Command::Del(keys) => ("DEL", keys.iter().map(name).collect()),
+            Command::Rename(from, to) => ("RENAME", vec![name(from), name(to)]),
+            Command::Copy(from, to) => ("COPY", vec![name(from), name(to), b"REPLACE"]),
+            Command::FlushDb => ("FLUSHDB", vec![]),
+            Command::Script(kind, first, second, text) => {
+                let (script, declared) = match kind {
+                    ScriptKind::Declared => (DECLARED, b"2"),
+                    ScriptKind::Slow => (SLOW, b"2"),
+                    ScriptKind::Undeclared => (UNDECLARED, b"0"),
+                };
+                ("EVAL", vec![script.as_bytes(), declared, name(first), name(second), &text.bytes])
+            }
+            Command::Transaction(commands) => {
+                out.extend(request(&["MULTI"]));
+                let queued: usize = commands.iter().map(|it| self.encode(it, out)).sum();
+                out.extend(request(&["EXEC"]));
+                return queued + 2;
+            }
+        };
+        out.extend(request(&[&[verb.as_bytes()], &arguments[..]].concat()));
+        1
+    }
+}
+
+/// Two different keys.
+fn two_keys(rng: &mut Rng) -> (Key, Key) {
+    let first = rng.below(KEYS);
+    (first, (first + rng.between(1, KEYS - 1)) % KEYS)
+}
+
+/// Keys in any order, which may repeat.
+fn some_keys(rng: &mut Rng) -> Vec<Key> {
+    (0..rng.between(2, 5)).map(|_| rng.below(KEYS)).collect()
+}

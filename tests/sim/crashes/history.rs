@@ -1,0 +1,171 @@
+//! Decides whether the clients' history, and the keys that survived its crash, fit one serial order.
+//!
+//! The order must give each reply, and keep real time and each client's order: strict serializability.
+//! The recovered keys are one more read in it, which follows all operations that must be durable and
+//! precedes none. So they must be the state after a prefix of that same order. This implies that no
+//! operation survives in part, or without one that it depends on.
+//!
+//! The search is that of Wing and Gong, with Lowe's memory of the states that have failed.
+
+use std::collections::HashSet;
+use std::fmt::Write;
+
+use shards::time::Nanos;
+
+use super::model::{Command, Reply, State};
+
+/// Maximum number of operations in a history. One more bit of a [`Set`] is for the recovered keys.
+pub const MAX_OPERATIONS: usize = Set::BITS as usize - 1;
+/// Number of states after which a search gives up.
+const MAX_STATES: usize = 300_000;
+
+/// Operations, by their index.
+type Set = u128;
+
+#[derive(Clone, Debug)]
+pub struct Operation {
+    pub client: usize,
+    pub command: Command,
+    /// The step of the simulation at which it was sent.
+    pub sent: u64,
+    /// `None` if the crash came first. The operation may then have happened or not.
+    pub outcome: Option<Outcome>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    pub reply: Reply,
+    pub step: u64,
+    pub time: Nanos,
+}
+
+/// The operations from a node's start to its crash, in the order in which they were sent.
+pub struct History {
+    pub initial: State,
+    pub operations: Vec<Operation>,
+    /// Operations that had their reply at this time must survive.
+    pub durable_until: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Valid,
+    /// The search has given up.
+    Undecided,
+    NotSerializable,
+    /// The replies were right, but the recovered keys are no state that may survive.
+    WrongRecovery,
+}
+
+impl History {
+    pub fn check(&self, recovered: &State) -> Verdict {
+        let mut steps = self.steps();
+        let reply = Command::read_all().apply(&mut recovered.clone());
+        let is_durable =
+            |it: &Operation| it.outcome.as_ref().is_some_and(|it| it.time <= self.durable_until);
+        let (read_all, after) = (Command::read_all(), self.set_of(|_, it| is_durable(it)));
+        steps.push(Step { command: &read_all, reply: Some(&reply), after });
+        match Search::run(&steps, self.initial) {
+            Some(true) => Verdict::Valid,
+            None => Verdict::Undecided,
+            Some(false) => match Search::run(&steps[..steps.len() - 1], self.initial) {
+                Some(false) => Verdict::NotSerializable,
+                _ => Verdict::WrongRecovery,
+            },
+        }
+    }
+
+    fn set_of(&self, is_member: impl Fn(usize, &Operation) -> bool) -> Set {
+        let members =
+            self.operations.iter().enumerate().filter(|(index, it)| is_member(*index, it));
+        members.map(|(index, _)| 1 << index).sum()
+    }
+
+    fn steps(&self) -> Vec<Step<'_>> {
+        assert!(self.operations.len() <= MAX_OPERATIONS);
+        let step = |(index, this): (usize, &'_ Operation)| {
+            self.set_of(|other_index, other| {
+                let has_ended = other.outcome.as_ref().is_some_and(|it| it.step < this.sent);
+                // Two reads of one pipeline may overtake each other (docs/internals/cross-shard.md).
+                let are_reads = this.command.is_read() && other.command.is_read();
+                has_ended || other_index < index && other.client == this.client && !are_reads
+            })
+        };
+        let all = self.operations.iter().zip(self.operations.iter().enumerate().map(step));
+        all.map(|(it, after)| Step {
+            command: &it.command,
+            reply: it.outcome.as_ref().map(|it| &it.reply),
+            after,
+        })
+        .collect()
+    }
+
+    pub fn describe(&self, recovered: &State) -> String {
+        let mut text = format!("at the start: {:?}\n", self.initial);
+        for Operation { client, command, sent, outcome } in &self.operations {
+            let outcome =
+                outcome.as_ref().map_or("no reply".into(), |Outcome { reply, step, time }| {
+                    let mark = if *time <= self.durable_until { ", durable" } else { "" };
+                    format!("{reply:?} at {step}{mark}")
+                });
+            writeln!(text, "{sent:6} client {client}: {command:?} -> {outcome}").unwrap();
+        }
+        format!("{text}recovered: {recovered:?}")
+    }
+}
+
+/// An operation, with those that must precede it.
+struct Step<'a> {
+    command: &'a Command,
+    reply: Option<&'a Reply>,
+    after: Set,
+}
+
+struct Search<'a> {
+    steps: &'a [Step<'a>],
+    /// The operations with a reply. The others can come last, where they change nothing that was seen.
+    required: Set,
+    visited: HashSet<(Set, State)>,
+}
+
+impl<'a> Search<'a> {
+    /// Returns whether there is a valid order, or `None` if the search has given up.
+    fn run(steps: &'a [Step<'a>], initial: State) -> Option<bool> {
+        let replied = steps.iter().enumerate().filter(|(_, step)| step.reply.is_some());
+        let required = replied.map(|(index, _)| 1 << index).sum();
+        Self { steps, required, visited: HashSet::new() }.extend(0, initial)
+    }
+
+    fn extend(&mut self, done: Set, state: State) -> Option<bool> {
+        if self.required & !done == 0 {
+            return Some(true);
+        }
+        if !self.visited.insert((done, state)) {
+            return Some(false);
+        }
+        if self.visited.len() > MAX_STATES {
+            return None;
+        }
+        let mut choices = Vec::new();
+        for (index, step) in self.steps.iter().enumerate() {
+            if done >> index & 1 == 1 || step.after & !done != 0 {
+                continue;
+            }
+            let mut next = state;
+            let reply = step.command.apply(&mut next);
+            if step.reply.is_none_or(|expected| *expected == reply) {
+                // A read that fits now loses nothing by going first.
+                if step.command.is_read() {
+                    return self.extend(done | 1 << index, state);
+                }
+                choices.push((done | 1 << index, next));
+            }
+        }
+        for (done, state) in choices {
+            if self.extend(done, state)? {
+                return Some(true);
+            }
+        }
+        Some(false)
+    }
+}

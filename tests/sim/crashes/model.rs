@@ -1,0 +1,174 @@
+//! The sequential model of the cache: a few strings, and the commands that read and change them.
+
+use std::fmt;
+use std::rc::Rc;
+
+use crate::resp::Value;
+
+pub const KEYS: usize = 8;
+/// The base of the polynomial hash. It is odd, so no byte drops out.
+const BASE: u64 = 0x9E37_79B9_7F4A_7C15;
+
+/// The index of a key.
+pub type Key = usize;
+/// The values of all keys.
+pub type State = [Option<Digest>; KEYS];
+
+/// Stands for a string. The digest of a concatenation follows from those of its parts.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct Digest {
+    hash: u64,
+    len: u32,
+}
+
+impl Digest {
+    pub fn of(bytes: &[u8]) -> Self {
+        let add = |hash: u64, byte: &u8| hash.wrapping_mul(BASE).wrapping_add(u64::from(*byte));
+        Self { hash: bytes.iter().fold(0, add), len: bytes.len() as u32 }
+    }
+
+    fn followed_by(self, next: Self) -> Self {
+        let hash = self.hash.wrapping_mul(BASE.wrapping_pow(next.len)).wrapping_add(next.hash);
+        Self { hash, len: self.len + next.len }
+    }
+}
+
+impl fmt::Debug for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:04x}/{}", self.hash >> 48, self.len)
+    }
+}
+
+/// A string that a command writes.
+#[derive(Clone)]
+pub struct Text {
+    pub bytes: Rc<[u8]>,
+    digest: Digest,
+}
+
+impl Text {
+    pub fn new(bytes: &[u8]) -> Self {
+        Self { bytes: bytes.into(), digest: Digest::of(bytes) }
+    }
+}
+
+impl fmt::Debug for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.digest.fmt(f)
+    }
+}
+
+/// How a script reaches its keys, which decides where it runs and what it locks.
+#[derive(Clone, Copy, Debug)]
+pub enum ScriptKind {
+    Declared,
+    /// Takes several turns between its writes.
+    Slow,
+    /// Gets the names of its keys as plain arguments.
+    Undeclared,
+}
+
+/// An operation that must be atomic.
+#[derive(Clone, Debug)]
+pub enum Command {
+    Get(Key),
+    Mget(Vec<Key>),
+    Exists(Vec<Key>),
+    DbSize,
+    Set(Key, Text),
+    /// Unlike the other writes, it shows when recovery applies it twice.
+    Append(Key, Text),
+    Mset(Vec<(Key, Text)>),
+    MsetNx(Vec<(Key, Text)>),
+    Del(Vec<Key>),
+    Rename(Key, Key),
+    Copy(Key, Key),
+    FlushDb,
+    /// Returns the first key's value, replaces it with the text, and appends the text to the second key.
+    Script(ScriptKind, Key, Key, Text),
+    Transaction(Vec<Command>),
+}
+
+/// A reply, with digests in place of strings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Status(String),
+    Int(i64),
+    Value(Option<Digest>),
+    Array(Vec<Reply>),
+}
+
+impl From<&Value> for Reply {
+    fn from(value: &Value) -> Self {
+        match value {
+            Value::Simple(_) | Value::Error(_) => Self::Status(value.text()),
+            Value::Int(n) => Self::Int(*n),
+            Value::Bulk(bytes) => Self::Value(Some(Digest::of(bytes))),
+            Value::NullBulk => Self::Value(None),
+            Value::Array(items) => Self::Array(items.iter().map(Self::from).collect()),
+            other => Self::Status(format!("{other:?}")),
+        }
+    }
+}
+
+impl Command {
+    pub fn read_all() -> Self {
+        Self::Mget((0..KEYS).collect())
+    }
+
+    /// Whether this is a single command that changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Self::Get(_) | Self::Mget(_) | Self::Exists(_) | Self::DbSize)
+    }
+
+    pub fn apply(&self, state: &mut State) -> Reply {
+        let ok = || Reply::Status("OK".into());
+        let count = |count: usize| Reply::Int(count as i64);
+        match self {
+            Self::Get(key) => Reply::Value(state[*key]),
+            Self::Mget(keys) => {
+                Reply::Array(keys.iter().map(|key| Reply::Value(state[*key])).collect())
+            }
+            Self::Exists(keys) => count(keys.iter().filter_map(|key| state[*key]).count()),
+            Self::DbSize => count(state.iter().flatten().count()),
+            Self::Set(key, text) => {
+                state[*key] = Some(text.digest);
+                ok()
+            }
+            Self::Append(key, text) => Reply::Int(append(&mut state[*key], text).len.into()),
+            Self::MsetNx(pairs) if pairs.iter().any(|(key, _)| state[*key].is_some()) => count(0),
+            Self::Mset(pairs) | Self::MsetNx(pairs) => {
+                pairs.iter().for_each(|(key, text)| state[*key] = Some(text.digest));
+                if matches!(self, Self::Mset(_)) { ok() } else { count(1) }
+            }
+            Self::Del(keys) => count(keys.iter().filter_map(|key| state[*key].take()).count()),
+            Self::Rename(from, _) if state[*from].is_none() => {
+                Reply::Status("ERR no such key".into())
+            }
+            Self::Rename(from, to) => {
+                state[*to] = state[*from].take();
+                ok()
+            }
+            Self::Copy(from, to) => {
+                state[*to] = state[*from].or(state[*to]);
+                count(state[*from].iter().count())
+            }
+            Self::FlushDb => {
+                *state = State::default();
+                ok()
+            }
+            Self::Script(_, first, second, text) => {
+                let old = state[*first].replace(text.digest);
+                append(&mut state[*second], text);
+                Reply::Value(old)
+            }
+            Self::Transaction(commands) => {
+                Reply::Array(commands.iter().map(|command| command.apply(state)).collect())
+            }
+        }
+    }
+}
+
+fn append(value: &mut Option<Digest>, text: &Text) -> Digest {
+    *value.insert(value.unwrap_or_default().followed_by(text.digest))
+}
