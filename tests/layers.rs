@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 15] = [
+const ALLOWED: [(&str, &[&str]); 16] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
@@ -23,7 +23,8 @@ const ALLOWED: [(&str, &[&str]); 15] = [
     ),
     ("raft", &["base", "atomic-file"]),
     ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials"]),
-    ("bench-harness", &["base", "shards", "dataplane"]),
+    ("virtual-node", &["base", "routing", "shards", "dataplane"]),
+    ("bench-harness", &["base", "shards", "dataplane", "virtual-node"]),
     (
         "corelane",
         &["base", "routing", "shards", "dataplane", "controlplane", "atomic-file", "credentials"],

@@ -15,7 +15,7 @@ const MAX_RETAINED: usize = RECEIVE_BUFFERS as usize;
 
 /// A pool of receive buffers of [`RECEIVE_BUFFER_BYTES`] each.
 #[derive(Debug, Default)]
-pub(super) struct HeapBuffers {
+pub struct HeapBuffers {
     buffers: Vec<Rc<Box<[u8]>>>,
     /// Number of buffers filled in this event loop iteration.
     in_use: usize,
@@ -25,12 +25,13 @@ pub(super) struct HeapBuffers {
 
 impl HeapBuffers {
     /// Makes all buffers available again, at the start of an event loop iteration.
-    pub(super) fn reclaim(&mut self) {
+    pub fn reclaim(&mut self) {
         self.in_use = 0;
     }
 
     /// The memory of the next free buffer. It stays free until [`Self::take`].
-    pub(super) fn next(&mut self) -> &mut [u8] {
+    #[expect(clippy::should_implement_trait, reason = "it borrows, which an iterator cannot")]
+    pub fn next(&mut self) -> &mut [u8] {
         if self.in_use == self.buffers.len() {
             self.buffers.push(fresh());
         }
@@ -42,19 +43,20 @@ impl HeapBuffers {
     }
 
     /// Takes the next buffer, after `len` bytes have been written to it.
-    pub(super) fn take(&mut self, len: usize) -> RecvBuffer {
+    pub fn take(&mut self, len: usize) -> RecvBuffer {
         let id = self.in_use as u16;
         self.in_use += 1;
         RecvBuffer { id, len: len as u32 }
     }
 
-    pub(super) fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
+    /// The bytes of a buffer that was taken in this event loop iteration.
+    pub fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
         &self.buffers[usize::from(buffer.id)][..buffer.len as usize]
     }
 
     /// Keeps a receive buffer beyond the current event loop iteration ([`super::Driver::retain`]).
     /// Never fails, since the connections' output limits bound the retained memory.
-    pub(super) fn retain(&self, buffer: RecvBuffer) -> RetainedBuffer {
+    pub fn retain(&self, buffer: RecvBuffer) -> RetainedBuffer {
         let memory = self.buffers[usize::from(buffer.id)].clone();
         RetainedBuffer::of_heap(memory, buffer.len as usize)
     }

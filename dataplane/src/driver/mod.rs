@@ -36,6 +36,7 @@ use shards::time::{Nanos, Now};
 
 pub(crate) use conn_slots::make_room;
 pub use direct::{PathCounts, ReceiveMode};
+pub use heap_buffers::HeapBuffers;
 pub use payload::Payload;
 pub use retained::RetainedBuffer;
 pub(crate) use retained::SharedBytes;

@@ -86,7 +86,7 @@ impl Payload {
     }
 
     /// Records that `n` more bytes have been sent from memory.
-    pub(crate) fn advance(&mut self, n: usize) {
+    pub fn advance(&mut self, n: usize) {
         self.sent += n;
         assert!(self.sent <= self.total, "the kernel sent more than it was given");
     }
@@ -115,7 +115,7 @@ impl Payload {
 
     /// Calls `each` with the next byte slices to send, at most `limit` bytes and [`MAX_PIECES`]
     /// slices. Pipes are skipped, so `limit` must end before the next one.
-    pub(crate) fn each_piece<'a>(&'a self, limit: usize, mut each: impl FnMut(&'a [u8])) {
+    pub fn each_piece<'a>(&'a self, limit: usize, mut each: impl FnMut(&'a [u8])) {
         let (mut skip, mut room, mut pieces) = (self.sent, limit, 0);
         let mut push = |part: &'a [u8]| {
             let from = skip.min(part.len());

@@ -12,6 +12,8 @@
 
 #![forbid(unsafe_code)]
 
+mod delay;
+
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
@@ -26,6 +28,8 @@ use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
+
+pub use delay::{DelayLine, Delivery};
 
 /// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;

@@ -143,6 +143,11 @@ impl CommandBatch {
         self.headers.len() >= MAX_REQUESTS || self.bytes.len() >= MAX_BYTES
     }
 
+    /// Size of the batch's requests, in bytes.
+    pub(super) fn request_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.spans[..]) + size_of_val(&self.headers[..])
+    }
+
     /// Adds a request and returns its index. The caller adds its large arguments to `long` before
     /// sending.
     pub fn push(&mut self, head: CommandInfo, args: &Args<'_>, reply_to: ReplyTo) -> u32 {

@@ -39,8 +39,13 @@ impl SimSocket {
         (Self { number, outcome: outcome.clone() }, outcome)
     }
 
+    /// Creates a socket of a simulated network that does not track rejected connections.
+    pub fn numbered(number: u32) -> Self {
+        Self::new(number).0
+    }
+
     /// The index of the socket's connection in the simulated network.
-    pub(super) fn number(&self) -> u32 {
+    pub fn number(&self) -> u32 {
         self.number
     }
 

@@ -1,0 +1,33 @@
+//! A node with any number of cores, in one thread and in virtual time.
+//!
+//! The shards are the real ones. Each has its own clock, and the one that is furthest behind runs
+//! next. A turn advances its clock by the measured CPU time, plus the [`Costs`] of what the kernel
+//! and the memory system would have done. Whatever a shard sends arrives at the sender's time.
+//!
+//! ```text
+//! node: picks the earliest event --> event loop --> driver --> machine: cores, connections, agenda
+//!   \--> journal: one more clock       \--> meter: CPU time, allocations, instructions
+//! ```
+//!
+//! This is a crate of its own because it instantiates the generic event loop. That happens once, at
+//! the optimisation level of the product, and an edit to the harness does not repeat it.
+
+mod costs;
+mod driver;
+mod journal;
+mod machine;
+mod meter;
+mod network;
+mod node;
+mod probes;
+mod routes;
+mod setup;
+mod totals;
+
+pub use costs::Costs;
+pub use meter::Timing;
+pub use network::{Peer, PeerError};
+pub use node::{NodeError, VirtualNode};
+pub use routes::{CACHED_PATH, PLAIN_PATH};
+pub use setup::{NodeSetup, Placement, Port};
+pub use totals::{Counts, Totals};

@@ -1,0 +1,201 @@
+//! The scheduler of a virtual node: it always performs the earliest action of the agenda.
+
+use std::io;
+
+use dataplane::driver::sim::SimSocket;
+use dataplane::driver::{Event, Socket, Wait};
+use dataplane::shard::StartError;
+use shards::stats::ShardStats;
+use shards::time::Nanos;
+
+use crate::journal::JournalThread;
+use crate::machine::{Action, Phase, START};
+use crate::meter::Timing;
+use crate::network::{Connection, Peer, PeerError};
+use crate::setup::{NodeSetup, Port, SEED, Shards};
+use crate::totals::{Counts, Totals};
+
+/// Virtual time without any reply after which a run has failed.
+const STALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+/// The reason why a simulation has ended early.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// The number of shards is 0 or too large.
+    #[error("a node cannot have {0} shards")]
+    ShardCount(u16),
+    /// An event loop has failed.
+    #[error("a shard has failed: {0}")]
+    Shard(#[from] io::Error),
+    /// The journal could not be started.
+    #[error(transparent)]
+    Storage(#[from] StartError),
+    /// A client has received a wrong reply.
+    #[error("wrong reply: {0}")]
+    Reply(#[from] PeerError),
+    /// The node has closed a client's connection.
+    #[error("the node has closed a connection")]
+    Closed,
+    /// No client gets replies any more.
+    #[error("the node has stopped replying")]
+    Stalled,
+}
+
+/// A node whose shards run in virtual time. It starts with [`Timing::Fixed`].
+pub struct VirtualNode {
+    shards: Shards,
+    journal: Option<JournalThread>,
+}
+
+impl VirtualNode {
+    /// Creates a node without keys or clients.
+    ///
+    /// # Errors
+    /// Fails if the number of shards is invalid.
+    pub fn start(setup: &NodeSetup) -> Result<Self, NodeError> {
+        let mut shards = Shards::new(setup)?;
+        let journal = setup.has_journal.then(|| JournalThread::start(SEED, &mut shards));
+        for core in 0..shards.loops.len() {
+            shards.machine.borrow_mut().schedule(core, Phase::Park, Some(START));
+        }
+        Ok(Self { shards, journal: journal.transpose()? })
+    }
+
+    /// Sets how long later turns take.
+    pub fn set_timing(&mut self, timing: Timing) {
+        self.shards.machine.borrow_mut().meter.timing = timing;
+    }
+
+    /// Makes callgrind count the shards' instructions from now on. It must have been started with
+    /// `--instr-atstart=no --collect-atstart=no`. Without callgrind this has no effect.
+    pub fn count_instructions(&mut self) {
+        self.shards.machine.borrow_mut().meter.count_instructions();
+    }
+
+    /// Connects a client.
+    pub fn connect(&mut self, port: Port, client: Box<dyn Peer>) {
+        let machine = &mut *self.shards.machine.borrow_mut();
+        let conn = machine.conns.len();
+        machine.conns.push(Connection::new(client, true));
+        let socket = Socket::Simulated(SimSocket::numbered(conn as u32));
+        machine.cores[0].events.push(Event::Accepted(port.listener(), socket));
+        machine.rouse(0);
+        machine.agenda.add(machine.now, Action::ReachPeer { conn, len: 0 });
+    }
+
+    /// Runs until the clients have received `replies` more replies and `duration` has passed.
+    ///
+    /// # Errors
+    /// Fails at a wrong reply, or if the node stops serving a client.
+    pub fn run(&mut self, replies: u64, duration: Nanos) -> Result<Totals, NodeError> {
+        let before = self.totals();
+        let (replies, end) = (before.counts.replies + replies, before.elapsed.after(duration));
+        let mut last_reply = (before.counts.replies, before.elapsed);
+        loop {
+            let machine = self.shards.machine.borrow();
+            let (received, elapsed) = (machine.counts.replies, machine.now.since(START));
+            if machine.has_closed_client {
+                return Err(NodeError::Closed);
+            }
+            drop(machine);
+            if received >= replies && elapsed >= end {
+                return Ok(self.totals().since(&before));
+            } else if received > last_reply.0 {
+                last_reply = (received, elapsed);
+            } else if elapsed.since(last_reply.1) > STALL_TIMEOUT {
+                return Err(NodeError::Stalled);
+            }
+            self.perform_next_action()?;
+        }
+    }
+
+    /// The number of shards that own keys now.
+    pub fn key_shards(&self) -> u64 {
+        self.sum(|stats| stats.key_shards.get())
+    }
+
+    fn sum(&self, counter: fn(&ShardStats) -> u64) -> u64 {
+        self.shards.handles.iter().map(|handle| counter(&handle.shard_stats)).sum()
+    }
+
+    fn totals(&self) -> Totals {
+        let machine = self.shards.machine.borrow();
+        let misses = self.sum(|stats| stats.keyspace_misses.get());
+        Totals {
+            counts: Counts { allocations: machine.meter.allocations, misses, ..machine.counts },
+            elapsed: machine.now.since(START),
+            shard_cpu: machine.cores.iter().map(|core| core.cpu).collect(),
+            journal_cpu: self.journal.as_ref().map_or(Nanos(0), |journal| journal.cpu),
+            journal_blocked: self.journal.as_ref().map_or(Nanos(0), |journal| journal.blocked),
+        }
+    }
+
+    fn perform_next_action(&mut self) -> Result<(), NodeError> {
+        let mut machine = self.shards.machine.borrow_mut();
+        let (now, action) = machine.agenda.pop().ok_or(NodeError::Stalled)?;
+        debug_assert!(now >= machine.now, "nothing happens in the past");
+        machine.now = now;
+        match action {
+            Action::Step { core } if machine.cores[core].due == Some(now) => {
+                drop(machine);
+                self.step(core)?;
+            }
+            Action::Step { .. } => {}
+            Action::Wake { core } => _ = machine.wake(core),
+            Action::DeliverBatches { from, count } => {
+                (0..count).for_each(|_| machine.deliver_batch(from));
+            }
+            Action::ReachPeer { conn, len } => machine.reach_peer(conn, len)?,
+            Action::ReachNode { conn, len } => machine.reach_node(conn, len),
+            Action::Journal => self.journal.iter_mut().for_each(|it| it.step(&mut machine)),
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, index: usize) -> io::Result<()> {
+        let mut machine = self.shards.machine.borrow_mut();
+        let (now, wake_cost) = (machine.now, machine.costs.wake);
+        let core = &mut machine.cores[index];
+        core.clock = now;
+        match core.phase {
+            Phase::Wait { deadline } if !core.has_input() && deadline.is_none_or(|at| at > now) => {
+                machine.schedule(index, Phase::Asleep, deadline);
+                return Ok(());
+            }
+            Phase::Asleep => core.spend(wake_cost), // by its timer
+            Phase::Turn | Phase::Park | Phase::Wait { .. } => {}
+        }
+        let (debt, parks) = (std::mem::take(&mut core.debt), core.phase == Phase::Park);
+        core.spend(debt);
+        drop(machine);
+        let next = if parks { self.park(index)? } else { self.turn(index)? };
+        let machine = &mut *self.shards.machine.borrow_mut();
+        machine.schedule(index, next, Some(machine.cores[index].clock));
+        self.journal.iter_mut().for_each(|journal| journal.follow_wake_up(machine, index));
+        Ok(())
+    }
+
+    fn turn(&mut self, core: usize) -> io::Result<Phase> {
+        let machine = &self.shards.machine;
+        machine.borrow_mut().receive(core);
+        machine.borrow_mut().meter.start();
+        self.shards.loops[core].poll()?;
+        machine.borrow_mut().end_stretch(core);
+        Ok(Phase::Park)
+    }
+
+    fn park(&mut self, core: usize) -> io::Result<Phase> {
+        self.shards.machine.borrow_mut().meter.start();
+        let wait = self.shards.loops[core].prepare_wait()?;
+        let mut machine = self.shards.machine.borrow_mut();
+        machine.end_stretch(core);
+        machine.send(core);
+        Ok(match wait {
+            None | Some(Wait::Poll) => Phase::Turn,
+            Some(Wait::AtMost(ns)) => {
+                Phase::Wait { deadline: Some(machine.cores[core].clock.after(Nanos(ns))) }
+            }
+            Some(Wait::Forever) => Phase::Wait { deadline: None },
+        })
+    }
+}
