@@ -14,6 +14,7 @@ mod arrivals;
 mod clients;
 mod commands;
 mod compare;
+mod counts;
 mod disturb;
 mod engine;
 mod files;
@@ -32,6 +33,7 @@ mod requests;
 mod run;
 mod scaling;
 mod script;
+mod simulation;
 mod target;
 mod thresholds;
 mod tls;
@@ -71,7 +73,9 @@ enum Command {
     /// Compare Corelane with the installed ones of Redis, Valkey, nginx, HAProxy and Envoy.
     Peers(commands::peers::PeersOptions),
     /// Measure Corelane at 1 to N shards beside Valkey and memcached, and draw the curves.
-    Scaling(commands::scaling::ScalingOptions),
+    Scaling(Box<commands::scaling::ScalingOptions>),
+    /// Count the instructions, allocations and driver operations of Corelane's requests, and compare them.
+    Counts(commands::counts::CountsOptions),
     /// Check the accuracy on this machine with servers of known delay.
     Accuracy,
     /// Draw flame graphs of the CPU time and the waiting time of a process.
@@ -90,6 +94,7 @@ impl Command {
             Command::Floor(options) => options.run().map(|never| match never {}),
             Command::Peers(options) => options.run(),
             Command::Scaling(options) => options.run(),
+            Command::Counts(options) => options.run().map_err(|error| error.to_string()),
             Command::Accuracy => commands::accuracy::run(),
             Command::Profile(options) => options.run(),
             Command::Report(options) => options.run(),

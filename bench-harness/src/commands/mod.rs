@@ -2,9 +2,11 @@
 
 pub(crate) mod accuracy;
 pub(crate) mod compare;
+pub(crate) mod counts;
 pub(crate) mod curve;
 pub(crate) mod floor;
 pub(crate) mod peers;
+mod prediction;
 pub(crate) mod profile;
 pub(crate) mod report;
 pub(crate) mod run;

@@ -1,18 +1,22 @@
 //! `corelane-bench scaling`: throughput and CPU time at 1 to N shards, beside other servers.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use super::peers::program;
+use super::prediction::{self, PredictionOptions};
 use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::options::LoadOptions;
 use crate::output;
 use crate::peers::{Installed, missing};
 use crate::plan::Plan;
-use crate::scaling::{Experiment, ScalingError, Server, WORKLOADS, chart, table};
+use crate::scaling::{
+    Experiment, Predictor, ScalingError, Server, WORKLOADS, Workload, calibrate, chart,
+    predicted_chart, table,
+};
 use crate::verdict::Verdict;
 
 /// Minimum for the highest default shard count, even on a machine with fewer cores.
@@ -22,8 +26,8 @@ const CONNECTIONS_PER_THREAD: usize = 50;
 /// Flags of `corelane-bench scaling`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ScalingOptions {
-    /// Workloads [default: all].
-    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(WORKLOADS.map(|it| it.name)))]
+    /// Workloads [default: all up to proxy; predictions have their own selection].
+    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(WORKLOADS.each_ref().map(|it| it.name)))]
     workloads: Vec<String>,
     /// Numbers of shards, and of the other servers' threads [default: 1, 2, 4 and so on, up to the
     /// servers' cores].
@@ -53,6 +57,8 @@ pub(crate) struct ScalingOptions {
     /// SVG file for the curves.
     #[arg(short, long, value_name = "FILE", default_value = "scaling.svg")]
     output: PathBuf,
+    #[command(flatten)]
+    prediction: PredictionOptions,
 }
 
 impl ScalingOptions {
@@ -62,50 +68,45 @@ impl ScalingOptions {
     /// Returns a one-line message if an option is invalid, Corelane is not found or the image cannot
     /// be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
+        let mut experiment = self.experiment(self.servers()?)?;
+        let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
+        // A calibration compares runs with the same number of connections.
+        let is_fixed = self.connections.is_some() || self.prediction.calibrate;
+        let connections = Plan::new(&experiment.load)?.connections;
+        let predictor = self.prediction.predictor(is_fixed.then_some(connections));
+        let mut session = Session { options: &self, interrupt, verdict: Verdict::Valid };
+        if self.prediction.calibrate {
+            session.calibrate(&mut experiment, &predictor);
+        } else if !self.prediction.predict_only {
+            session.measure(&experiment)?;
+        }
+        if (self.prediction.predict || self.prediction.predict_only) && !session.interrupt.is_set()
+        {
+            session.predict(&predictor)?;
+        }
+        Ok(if session.interrupt.is_set() { Verdict::Invalid } else { session.verdict })
+    }
+
+    fn servers(&self) -> Result<Vec<Server>, String> {
+        if self.prediction.predict_only {
+            return Ok(Vec::new());
+        }
         let installed = Installed::new(self.programs.clone())?;
         missing(&installed)?;
         let (servers, absent) = Server::find(&installed, self.spread);
-        for program in absent {
+        for program in absent.iter().filter(|_| !self.prediction.calibrate) {
             errln!("# not installed, so left out: {program} (or use --program {program}=PATH)");
         }
-        let experiment = self.experiment(servers)?;
-        let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
-        let machine = machine::name();
-        let draw = |all: &[_]| {
-            output::write_file(&self.output, chart(all, &machine))
-                .map_err(|error| format!("--output {}: {error}", self.output.display()))
+        Ok(servers)
+    }
+
+    /// The named workloads, or else the default ones.
+    fn selected(&self, is_default: fn(&Workload) -> bool) -> Vec<&'static Workload> {
+        let is_selected = |workload: &&Workload| match self.workloads.is_empty() {
+            true => is_default(workload),
+            false => self.workloads.iter().any(|name| name == workload.name),
         };
-        draw(&[])?;
-        outln!(
-            "{machine}\nCores of the servers: {}. Cores of the load: {}.",
-            experiment.server_cores.len(),
-            experiment.load_cores.len()
-        );
-        let (mut all, mut verdict) = (Vec::new(), Verdict::Valid);
-        let is_named = |name: &str| self.workloads.iter().any(|named| named == name);
-        for workload in WORKLOADS.iter().filter(|it| self.workloads.is_empty() || is_named(it.name))
-        {
-            outln!("\n### {}", workload.title);
-            match experiment.run(workload, &interrupt) {
-                Ok(curves) => {
-                    out!("{}", table(&curves));
-                    all.push(curves);
-                    draw(&all)?;
-                }
-                Err(error @ ScalingError::NoBullMq) if !is_named(workload.name) => {
-                    outln!("Left out. {error}");
-                }
-                Err(error) => {
-                    outln!("INVALID: {error}");
-                    verdict = Verdict::Invalid;
-                }
-            }
-            if interrupt.is_set() {
-                return Ok(Verdict::Invalid);
-            }
-        }
-        outln!("\nThe curves are in {}", self.output.display());
-        Ok(verdict)
+        WORKLOADS.iter().filter(is_selected).collect()
     }
 
     fn experiment(&self, servers: Vec<Server>) -> Result<Experiment, String> {
@@ -113,7 +114,9 @@ impl ScalingOptions {
         let cores: Vec<usize> = cores.iter().map(|core| core.id).collect();
         let (server_cores, load_cores) = split_cores(&cores, self.threads.map(usize::from));
         let mut threads: Vec<usize> = self.shards.iter().map(|count| usize::from(*count)).collect();
-        if threads.is_empty() {
+        if threads.is_empty() && self.prediction.calibrate {
+            threads = vec![1, 2];
+        } else if threads.is_empty() {
             threads = doubling(server_cores.len().max(MIN_SHARDS));
         }
         threads.sort_unstable();
@@ -130,6 +133,93 @@ impl ScalingOptions {
         Plan::new(&load)?;
         Ok(Experiment { servers, threads, rounds: self.rounds, server_cores, load_cores, load })
     }
+}
+
+/// Runs the workloads one after the other, and prints their tables.
+struct Session<'a> {
+    options: &'a ScalingOptions,
+    interrupt: Interrupt,
+    verdict: Verdict,
+}
+
+impl Session<'_> {
+    fn measure(&mut self, experiment: &Experiment) -> Result<(), String> {
+        let (machine, path, mut all) = (machine::name(), &self.options.output, Vec::new());
+        write_chart(path, &chart(&all, &machine))?;
+        outln!(
+            "{machine}\nCores of the servers: {}. Cores of the load: {}.",
+            experiment.server_cores.len(),
+            experiment.load_cores.len()
+        );
+        for workload in self.options.selected(Workload::is_measured_by_default) {
+            outln!("\n### {}", workload.title);
+            if let Some(curves) = self.check(experiment.run(workload, &self.interrupt)) {
+                out!("{}", table(&curves));
+                all.push(curves);
+                write_chart(path, &chart(&all, &machine))?;
+            }
+            if self.interrupt.is_set() {
+                return Ok(());
+            }
+        }
+        outln!("\nThe curves are in {}", path.display());
+        Ok(())
+    }
+
+    fn predict(&mut self, predictor: &Predictor) -> Result<(), String> {
+        let (machine, mut all) = (machine::name(), Vec::new());
+        let mut name = self.options.output.file_stem().unwrap_or_default().to_owned();
+        name.push("-predicted.svg");
+        let path = self.options.output.with_file_name(name);
+        write_chart(&path, &predicted_chart(&all, &machine))?;
+        outln!("\n## Predictions, not measurements\nSimulated on {machine}");
+        prediction::announce(predictor);
+        for workload in self.options.selected(Workload::is_predicted_by_default) {
+            outln!("\n### {}, predicted", workload.title);
+            if let Some(predictions) = self.check(predictor.run(workload, &self.interrupt)) {
+                out!("{}", predictions.table());
+                all.push(predictions.curves());
+                write_chart(&path, &predicted_chart(&all, &machine))?;
+            }
+            if self.interrupt.is_set() {
+                return Ok(());
+            }
+        }
+        outln!("\nThe predicted curves are in {}", path.display());
+        Ok(())
+    }
+
+    fn calibrate(&mut self, experiment: &mut Experiment, predictor: &Predictor) {
+        outln!("{}", machine::name());
+        prediction::announce(predictor);
+        for workload in self.options.selected(Workload::is_predicted_by_default) {
+            outln!("\n### {}", workload.title);
+            let errors = calibrate(experiment, predictor, workload, &self.interrupt);
+            out!("{}", self.check(errors).unwrap_or_default());
+            if self.interrupt.is_set() {
+                return;
+            }
+        }
+    }
+
+    /// Prints the reason if a workload has no result.
+    fn check<T>(&mut self, result: Result<T, ScalingError>) -> Option<T> {
+        match &result {
+            Ok(_) => {}
+            Err(error @ ScalingError::NoBullMq) if self.options.workloads.is_empty() => {
+                outln!("Left out. {error}");
+            }
+            Err(error) => {
+                outln!("INVALID: {error}");
+                self.verdict = Verdict::Invalid;
+            }
+        }
+        result.ok()
+    }
+}
+
+fn write_chart(path: &Path, svg: &str) -> Result<(), String> {
+    output::write_file(path, svg).map_err(|error| format!("--output {}: {error}", path.display()))
 }
 
 /// Divides the cores between the servers and the load generator, which gets the last cores. If that

@@ -20,12 +20,21 @@ const GRID_LINES: u32 = 4;
 
 /// Renders the scaling chart as SVG. `machine` describes where the results were measured.
 pub(crate) fn chart(all: &[Curves], machine: &str) -> String {
+    draw(all, machine, "")
+}
+
+/// Like [`chart`], for predictions. Each panel says so, in case it is copied alone.
+pub(crate) fn predicted_chart(all: &[Curves], machine: &str) -> String {
+    draw(all, &format!("Predictions, not measurements. Simulated on {machine}"), "predicted ")
+}
+
+fn draw(all: &[Curves], heading: &str, qualifier: &str) -> String {
     let (width, height) = (2 * PANEL_WIDTH, HEADER_HEIGHT + all.len() * PANEL_HEIGHT);
     let mut svg = format!(
         "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' \
          font-family='sans-serif' font-size='12'>\n<rect width='100%' height='100%' fill='white'/>\n"
     );
-    svg += &label(12.0, 20.0, "start", machine);
+    svg += &label(12.0, 20.0, "start", heading);
     let points = all.iter().flat_map(|curves| &curves.points);
     let servers: BTreeMap<_, _> = points.map(|point| (point.series, &point.server)).collect();
     for (position, (series, name)) in servers.into_iter().enumerate() {
@@ -35,8 +44,8 @@ pub(crate) fn chart(all: &[Curves], machine: &str) -> String {
     }
     for (row, curves) in all.iter().enumerate() {
         let y = HEADER_HEIGHT + row * PANEL_HEIGHT;
-        let rate = panel(curves, "requests a second", |sample| sample.rate);
-        let cpu = panel(curves, "CPU us per request", |sample| sample.cpu_us);
+        let rate = panel(curves, &format!("{qualifier}requests a second"), |sample| sample.rate);
+        let cpu = panel(curves, &format!("{qualifier}CPU us per request"), |sample| sample.cpu_us);
         for (x, panel) in [(0, rate), (PANEL_WIDTH, cpu)] {
             svg += &format!("<g transform='translate({x} {y})'>\n{panel}</g>\n");
         }

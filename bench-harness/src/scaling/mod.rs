@@ -4,8 +4,10 @@
 //! With fewer cores than threads the throughput cannot rise. The CPU time of the busiest thread
 //! then still gives an upper bound for the speed-up on a larger machine.
 
+mod calibrate;
 mod chart;
 mod clients;
+mod predict;
 mod servers;
 mod table;
 mod usage;
@@ -25,7 +27,9 @@ use servers::Product;
 use usage::{Counters, ThreadTimes};
 use workloads::Kind;
 
-pub(crate) use chart::{chart, label};
+pub(crate) use calibrate::calibrate;
+pub(crate) use chart::{chart, label, predicted_chart};
+pub(crate) use predict::Predictor;
 pub(crate) use servers::Server;
 pub(crate) use table::table;
 pub(crate) use workloads::{WORKLOADS, Workload};
@@ -46,6 +50,8 @@ pub(crate) struct Experiment {
 pub(crate) enum ScalingError {
     #[error("BullMQ is not installed: run `npm install bullmq` here, or set NODE_PATH")]
     NoBullMq,
+    #[error("this workload cannot be simulated")]
+    NotSimulated,
     #[error("{0}")]
     Setup(String),
     #[error("{server} with {threads} threads: {reason}")]

@@ -30,7 +30,7 @@ pub(crate) fn table(curves: &Curves) -> String {
     text
 }
 
-fn is_load_saturated(point: &Point) -> bool {
+pub(super) fn is_load_saturated(point: &Point) -> bool {
     point.median(|sample| sample.load_busy) > LOAD_SATURATED
 }
 

@@ -1,6 +1,7 @@
 //! The workloads of `corelane-bench scaling`.
 
 use crate::options::LoadOptions;
+use crate::simulation::Load;
 
 /// A load that is run against each server and thread count.
 pub(crate) struct Workload {
@@ -16,6 +17,10 @@ pub(super) enum Kind {
     /// to 19 more keys.
     KeyValue(&'static str, u32),
     Redis(&'static str),
+    /// MGET of 20 keys, some of which are popular.
+    SkewedMget(Skew),
+    /// MSET of 10 keys.
+    Mset(Option<Skew>),
     /// Two writes of different keys between MULTI and EXEC.
     Transaction,
     /// PUBLISH to [`CHANNEL`], which has subscribers.
@@ -26,6 +31,15 @@ pub(super) enum Kind {
     Proxy,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Skew {
+    /// Two of the keys are the same in every request.
+    Hot,
+    /// Zipf's distribution with the exponent 0.99.
+    Zipf,
+}
+
+const HOT_KEYS: [&str; 2] = ["key:000000000000", "key:000000000001"];
 pub(super) const CHANNEL: &str = "news";
 const TRANSACTION_COMMANDS: u32 = 2;
 
@@ -35,7 +49,7 @@ const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Worklo
 
 /// All workloads of the scaling benchmark. Their Lua scripts contain no spaces, because a space
 /// would split the command template's argument.
-pub(crate) const WORKLOADS: [Workload; 11] = [
+pub(crate) static WORKLOADS: [Workload; 16] = [
     workload("get", "GET", Kind::KeyValue("GET {key}", 1)),
     workload("set", "SET", Kind::KeyValue("SET {key} {value}", 1)),
     workload("get-pipelined", "GET, pipeline of 32", Kind::KeyValue("GET {key}", 32)),
@@ -60,7 +74,48 @@ pub(crate) const WORKLOADS: [Workload; 11] = [
     workload("publish", "PUBLISH to 4 subscribers", Kind::Publish),
     workload("bullmq", "BullMQ job, no hash tags", Kind::BullMq),
     workload("proxy", "rate-limited proxy route", Kind::Proxy),
+    workload("mget-hot", "MGET of 20, two of them hot", Kind::SkewedMget(Skew::Hot)),
+    workload("mget-zipf", "MGET of 20, Zipf 0.99", Kind::SkewedMget(Skew::Zipf)),
+    workload("mset", "MSET of 10", Kind::Mset(None)),
+    workload("mset-hot", "MSET of 10, two of them hot", Kind::Mset(Some(Skew::Hot))),
+    workload("mset-zipf", "MSET of 10, Zipf 0.99", Kind::Mset(Some(Skew::Zipf))),
 ];
+
+impl Workload {
+    pub(crate) fn named(name: &str) -> Option<&'static Self> {
+        WORKLOADS.iter().find(|workload| workload.name == name)
+    }
+
+    /// Whether the workload is measured when none is named.
+    pub(crate) fn is_measured_by_default(&self) -> bool {
+        !matches!(self.kind, Kind::SkewedMget(_) | Kind::Mset(_))
+    }
+
+    /// Whether the workload is predicted when none is named.
+    pub(crate) fn is_predicted_by_default(&self) -> bool {
+        matches!(self.kind, Kind::KeyValue(..) | Kind::SkewedMget(_) | Kind::Mset(_) | Kind::Proxy)
+    }
+
+    /// The same requests for a virtual node. `None` if the workload needs other clients, or keys that are
+    /// not set beforehand.
+    pub(crate) fn simulated(&self, connections: usize, keys: u64) -> Option<Load> {
+        if matches!(self.kind, Kind::Publish | Kind::BullMq) || self.name == "script-names" {
+            return None;
+        }
+        let scheme = if self.kind.has_keys() { "redis" } else { "http" };
+        let base =
+            LoadOptions { url: Some(format!("{scheme}://127.0.0.1")), ..LoadOptions::default() };
+        let (requests, replies_per_request) = (self.kind.load(&base), self.kind.commands());
+        Some(Load { requests, replies_per_request, connections, keys })
+    }
+}
+
+/// Returns the template of `command` with `count` keys, each followed by `suffix`.
+fn many_keys(command: &str, count: usize, suffix: &str, skew: Option<Skew>) -> String {
+    let hot = if skew == Some(Skew::Hot) { &HOT_KEYS[..] } else { &[] };
+    let keys = hot.iter().copied().chain(["{key}"]).chain(std::iter::repeat("{other}"));
+    keys.take(count).fold(command.to_owned(), |text, key| format!("{text} {key}{suffix}"))
+}
 
 impl Kind {
     /// Returns `base` with the requests of this workload.
@@ -72,6 +127,8 @@ impl Kind {
                 command.replace("{others}", &"{other} ".repeat(19))
             }
             Kind::Redis(command) => command.to_owned(),
+            Kind::SkewedMget(skew) => many_keys("MGET", 20, "", Some(skew)),
+            Kind::Mset(skew) => many_keys("MSET", 10, " {value}", skew),
             Kind::Transaction => {
                 load.transaction = Some(TRANSACTION_COMMANDS.to_string());
                 "SET {key} {value}".to_owned()
@@ -79,7 +136,22 @@ impl Kind {
             Kind::Publish => format!("PUBLISH {CHANNEL} {{value}}"),
             Kind::BullMq | Kind::Proxy => return load,
         };
+        if matches!(self, Kind::SkewedMget(Skew::Zipf) | Kind::Mset(Some(Skew::Zipf))) {
+            load.popularity = Some("zipf:0.99".into());
+        }
         LoadOptions { command: vec![command], fill: true, ..load }
+    }
+
+    pub(super) fn has_keys(self) -> bool {
+        self != Kind::Proxy
+    }
+
+    pub(super) fn writes(self) -> bool {
+        match self {
+            Kind::KeyValue(command, _) => command.starts_with("SET"),
+            Kind::Redis(_) | Kind::Mset(_) | Kind::Transaction | Kind::BullMq => true,
+            Kind::SkewedMget(_) | Kind::Publish | Kind::Proxy => false,
+        }
     }
 
     /// Number of Redis commands that count as one request of this workload: 1, or a whole

@@ -20,4 +20,5 @@ mod shapes;
 mod support;
 mod targets;
 mod tls;
+mod virtual_node;
 mod wrk;

@@ -20,7 +20,7 @@ pub enum Timing {
 }
 
 pub(crate) struct Meter {
-    pub(crate) timing: Timing,
+    timing: Timing,
     /// What an empty stretch measures.
     overhead: Nanos,
     started: Nanos,
@@ -33,19 +33,22 @@ pub(crate) struct Meter {
 impl Meter {
     /// Creates a meter with [`Timing::Fixed`].
     pub(crate) fn new() -> Self {
-        let empty_stretch = |_| {
-            let started = thread_cpu_time();
-            thread_cpu_time().since(started)
-        };
-        let mut samples: Vec<Nanos> = (0..OVERHEAD_SAMPLES).map(empty_stretch).collect();
         Self {
             timing: Timing::Fixed,
-            overhead: *samples.select_nth_unstable(OVERHEAD_SAMPLES / 2).1,
+            overhead: Nanos(0),
             started: Nanos(0),
             counts_instructions: false,
             allocations_at_start: 0,
             allocations: 0,
         }
+    }
+
+    /// Only [`Timing::CpuTime`] may read a real clock. Under valgrind that crashes, because rustix asks
+    /// the kernel for the vDSO, which valgrind has unmapped.
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
+        (self.timing, self.overhead) = (timing, Nanos(0));
+        let mut samples: Vec<Nanos> = (0..OVERHEAD_SAMPLES).map(|_| self.time(|| ())).collect();
+        self.overhead = *samples.select_nth_unstable(OVERHEAD_SAMPLES / 2).1;
     }
 
     /// Makes callgrind count all later stretches.

@@ -63,7 +63,7 @@ impl VirtualNode {
 
     /// Sets how long later turns take.
     pub fn set_timing(&mut self, timing: Timing) {
-        self.shards.machine.borrow_mut().meter.timing = timing;
+        self.shards.machine.borrow_mut().meter.set_timing(timing);
     }
 
     /// Makes callgrind count the shards' instructions from now on. It must have been started with

@@ -1,0 +1,73 @@
+//! `corelane-bench counts`: compares the work for each request with a baseline.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+
+use crate::counts::{self, Baseline, Build, CASES, Case, CountError, Row, SHARD_COUNTS, TOLERANCE};
+use crate::verdict::Verdict;
+
+/// Flags of `corelane-bench counts`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CountsOptions {
+    /// Requests [default: all].
+    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(CASES.map(|it| it.name)))]
+    cases: Vec<String>,
+    /// File with the earlier counts.
+    #[arg(long, value_name = "FILE", default_value = "bench-harness/counts.json")]
+    baseline: PathBuf,
+    /// Write the counts of all requests to that file.
+    #[arg(long, conflicts_with = "cases")]
+    update: bool,
+    /// Keep callgrind's profiles in this directory, for callgrind_annotate.
+    #[arg(long, value_name = "DIR")]
+    profiles: Option<PathBuf>,
+    /// Run the request in this process, with so many shards.
+    #[arg(long, hide = true, value_name = "SHARDS", requires = "cases")]
+    child: Option<u16>,
+}
+
+impl CountsOptions {
+    /// Prints a table of the counts and their changes.
+    ///
+    /// # Errors
+    /// Fails if this build cannot be compared with the baseline, or a case cannot be counted.
+    pub(crate) fn run(self) -> Result<Verdict, CountError> {
+        if let Some((shards, case)) = self.child.zip(self.selected().next()) {
+            outln!("{}", serde_json::json!(counts::run_as_child(case, shards)?));
+            return Ok(Verdict::Valid);
+        }
+        let build = Build::current()?;
+        let baseline = match Baseline::read(&self.baseline, &build) {
+            Err(error) if !self.update => return Err(error),
+            read => read.ok(),
+        };
+        let current = Baseline { build, rows: self.count()? };
+        let (table, failures) = baseline.as_ref().unwrap_or(&current).compare(&current.rows);
+        out!("Work of the shards for each request, with {}\n\n{table}", current.build);
+        if self.update {
+            current.write(&self.baseline)?;
+            outln!("\nThe new baseline is in {}", self.baseline.display());
+        } else if failures > 0 {
+            let percent = TOLERANCE * 100.0;
+            outln!("\nRows that have grown by more than {percent} %, or are new: {failures}");
+            return Ok(Verdict::ThresholdMissed);
+        }
+        Ok(Verdict::Valid)
+    }
+
+    fn selected(&self) -> impl Iterator<Item = &'static Case> {
+        let is_named = |case: &Case| self.cases.iter().any(|name| name == case.name);
+        CASES.iter().filter(move |case| self.cases.is_empty() || is_named(case))
+    }
+
+    fn count(&self) -> Result<Vec<Row>, CountError> {
+        let runs = self.selected().flat_map(|case| SHARD_COUNTS.map(|shards| (case, shards)));
+        runs.map(|(case, shards)| {
+            errln!("# {} with --shards {shards}", case.name);
+            counts::count(case, shards, self.profiles.as_deref())
+        })
+        .collect()
+    }
+}

@@ -1,0 +1,123 @@
+//! Runs a load against a virtual node, for `counts` and for the predictions of `scaling`.
+//!
+//! The load has the same options and protocol clients as one against a real server, so both get the
+//! same requests, and every reply is checked.
+
+mod peers;
+#[cfg(test)]
+mod tests;
+
+use shards::time::Nanos;
+use virtual_node::{NodeError, NodeSetup, Peer, Port, Totals, VirtualNode};
+
+use crate::clients::http::h2::Http2;
+use crate::clients::http::{Http, Picker};
+use crate::clients::memcached::Memcached;
+use crate::clients::redis::Redis;
+use crate::options::{Driver, LoadOptions};
+use crate::plan::{Pace, Plan, Work};
+use peers::{ClosedLoop, Filler};
+
+const VALUE_BYTES: usize = 64;
+
+/// A closed loop of requests.
+pub(crate) struct Load {
+    /// The requests. Only the scheme of the URL matters.
+    pub(crate) requests: LoadOptions,
+    /// Number of replies that count as one request, such as those from MULTI to EXEC.
+    pub(crate) replies_per_request: u32,
+    pub(crate) connections: usize,
+    /// Number of keys, if `requests` asks to set them beforehand.
+    pub(crate) keys: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SimulationError {
+    #[error("{0}")]
+    Load(String),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error("{0} reads have found no key, although all keys were set")]
+    Misses(u64),
+}
+
+/// A virtual node under load.
+pub(crate) struct Simulation {
+    pub(crate) node: VirtualNode,
+    replies_per_request: u32,
+    /// Number of requests that all connections together have in flight.
+    pub(crate) concurrency: u64,
+}
+
+/// What a virtual node has done in a part of a simulation.
+pub(crate) struct Interval {
+    pub(crate) totals: Totals,
+    requests: f64,
+}
+
+impl Interval {
+    pub(crate) fn per_request(&self, count: u64) -> f64 {
+        count as f64 / self.requests
+    }
+
+    /// Requests in a second of virtual time.
+    pub(crate) fn rate(&self) -> f64 {
+        1e9 / self.per_request(self.totals.elapsed.0)
+    }
+}
+
+impl Simulation {
+    /// Starts a node, sets its keys, and connects the clients.
+    pub(crate) fn start(setup: &NodeSetup, load: &Load) -> Result<Self, SimulationError> {
+        let mut options = LoadOptions { closed: true, ..load.requests.clone() };
+        options.driver = Some(Driver::Epoll); // saves the probe for io_uring; no driver is opened
+        if options.fill {
+            options.keys = Some(load.keys.to_string());
+            options.value_bytes = Some(VALUE_BYTES.to_string());
+        }
+        let plan = Plan::new(&options).map_err(SimulationError::Load)?;
+        let batch = if let Pace::Closed { batch } = plan.pace { batch } else { 1 };
+        let mut node = VirtualNode::start(setup)?;
+        if options.fill {
+            node.connect(Port::Resp, Box::new(Filler::new(load.keys, VALUE_BYTES)));
+            node.run(load.keys, Nanos(0))?;
+        }
+        for seed in 0..load.connections as u64 {
+            let (port, client) = client(&plan.work, batch, seed)?;
+            node.connect(port, client);
+        }
+        let concurrency = (load.connections * batch) as u64;
+        Ok(Self { node, replies_per_request: load.replies_per_request, concurrency })
+    }
+
+    /// Runs until at least `requests` more requests are complete, and `duration` has passed.
+    pub(crate) fn run(
+        &mut self,
+        requests: u64,
+        duration: Nanos,
+    ) -> Result<Interval, SimulationError> {
+        let totals = self.node.run(requests * u64::from(self.replies_per_request), duration)?;
+        if totals.counts.misses > 0 {
+            return Err(SimulationError::Misses(totals.counts.misses));
+        }
+        let requests = totals.counts.replies as f64 / f64::from(self.replies_per_request);
+        Ok(Interval { totals, requests })
+    }
+}
+
+fn client(work: &Work, batch: usize, seed: u64) -> Result<(Port, Box<dyn Peer>), SimulationError> {
+    let picker = Picker::new(seed, None);
+    Ok(match work {
+        Work::Redis { work, .. } => {
+            (Port::Resp, ClosedLoop::boxed(Redis::new(work.clone(), seed), batch))
+        }
+        Work::Memcached(work) => {
+            (Port::Memcached, ClosedLoop::boxed(Memcached::new(work.clone(), seed), batch))
+        }
+        Work::Http(work) => (Port::Http, ClosedLoop::boxed(Http::new(work.clone(), picker), batch)),
+        Work::Http2(work) => {
+            (Port::Http, ClosedLoop::boxed(Http2::new(work.clone(), picker), batch))
+        }
+        Work::Script(_) => return Err(SimulationError::Load("scripts are not simulated".into())),
+    })
+}

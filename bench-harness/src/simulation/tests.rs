@@ -1,0 +1,81 @@
+//! Checks the virtual node by its counts, with fixed durations of the turns.
+
+use virtual_node::{Costs, Counts, Placement};
+
+use super::*;
+use crate::scaling::Workload;
+
+fn setup(shards: u16) -> NodeSetup {
+    NodeSetup { shards, placement: Placement::Spread, has_journal: false, costs: Costs::default() }
+}
+
+fn load(name: &str, connections: usize) -> Load {
+    Workload::named(name).and_then(|workload| workload.simulated(connections, 200)).unwrap()
+}
+
+/// Runs 200 requests after a warm-up.
+fn run(setup: &NodeSetup, load: &Load) -> Interval {
+    let mut simulation = Simulation::start(setup, load).unwrap();
+    simulation.run(100, Nanos(0)).unwrap();
+    simulation.run(200, Nanos(0)).unwrap()
+}
+
+fn command(text: &str) -> Load {
+    let mut load = load("get", 1);
+    load.requests.command = vec![text.into()];
+    load
+}
+
+#[test]
+fn a_lone_client_of_one_shard_costs_one_turn_and_no_message() {
+    let expected =
+        Counts { replies: 200, turns: 200, receives: 200, sends: 200, ..Counts::default() };
+    assert_eq!(run(&setup(1), &load("get", 1)).totals.counts, expected);
+}
+
+#[test]
+fn a_key_of_another_shard_costs_a_round_trip_and_two_wake_ups() {
+    // The two keys have different homes, so exactly one of them is remote.
+    let counts = ["a", "b"].map(|key| run(&setup(2), &command(&format!("SET {key} 1"))));
+    let mut counts =
+        counts.map(|it| it.totals.counts).map(|it| (it.round_trips, it.messages, it.wake_ups));
+    counts.sort_unstable();
+    assert_eq!(counts, [(0, 0, 0), (200, 200, 400)]);
+}
+
+#[test]
+fn only_writes_reach_the_journal_thread() {
+    let setup = NodeSetup { has_journal: true, ..setup(2) };
+    let writes = ["get", "set"].map(|name| {
+        let mut simulation = Simulation::start(&setup, &load(name, 1)).unwrap();
+        simulation.run(1, Nanos(20 * Nanos::MILLISECOND.0)).unwrap();
+        simulation.run(1, Nanos(20 * Nanos::MILLISECOND.0)).unwrap().totals.counts.journal_writes
+    });
+    assert!(writes[0] == 0 && writes[1] > 0, "{writes:?}");
+}
+
+#[test]
+fn the_default_placement_keeps_a_light_load_on_one_shard() {
+    let setup = NodeSetup { placement: Placement::Automatic, ..setup(4) };
+    let mut simulation = Simulation::start(&setup, &load("mget", 2)).unwrap();
+    simulation.run(1, Nanos(20 * Nanos::MILLISECOND.0)).unwrap();
+    let counts = simulation.run(100, Nanos(0)).unwrap().totals.counts;
+    assert_eq!((simulation.node.key_shards(), counts.messages, counts.wake_ups), (1, 0, 0));
+}
+
+#[test]
+fn sixty_four_shards_all_take_part() {
+    let mut simulation = Simulation::start(&setup(64), &load("mset-zipf", 64)).unwrap();
+    let totals = simulation.run(64, Nanos(0)).unwrap().totals;
+    assert_eq!(simulation.node.key_shards(), 64);
+    assert!(totals.shard_cpu.iter().all(|cpu| cpu.0 > 0) && totals.counts.round_trips > 0);
+}
+
+#[test]
+fn wrong_replies_and_missing_keys_end_a_run() {
+    for (text, expected) in [("LPUSH {key} 1", "WRONGTYPE"), ("MGET {key} absent", "no key")] {
+        let mut simulation = Simulation::start(&setup(2), &command(text)).unwrap();
+        let error = simulation.run(10, Nanos(0)).err().unwrap().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
