@@ -5,10 +5,11 @@
 
 mod baseline;
 mod cases;
+mod valgrind;
 
 use std::io;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde::{Deserialize, Serialize};
 
@@ -91,7 +92,7 @@ fn count_into(case: &Case, shards: u16, profile: &Path) -> Result<Row, CountErro
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
     // Callgrind expands `%` in the name.
     let profile_name = profile.display().to_string().replace('%', "%%");
-    let output = Command::new("valgrind")
+    let output = valgrind::command()
         .args(["--quiet", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"])
         .arg(format!("--callgrind-out-file={profile_name}"))
         .arg(program)

@@ -43,8 +43,6 @@ impl Meter {
         }
     }
 
-    /// Only [`Timing::CpuTime`] may read a real clock. Under valgrind that crashes, because rustix asks
-    /// the kernel for the vDSO, which valgrind has unmapped.
     pub(crate) fn set_timing(&mut self, timing: Timing) {
         (self.timing, self.overhead) = (timing, Nanos(0));
         let mut samples: Vec<Nanos> = (0..OVERHEAD_SAMPLES).map(|_| self.time(|| ())).collect();
