@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 16] = [
+const ALLOWED: [(&str, &[&str]); 17] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
@@ -33,7 +33,8 @@ const ALLOWED: [(&str, &[&str]); 16] = [
     ),
     ("raft", &["base", "atomic-file"]),
     ("controlplane", &["base", "routing", "raft", "atomic-file", "credentials", "fatal"]),
-    ("bench-harness", &["base", "shards", "dataplane"]),
+    ("virtual-node", &["base", "routing", "shards", "dataplane"]),
+    ("bench-harness", &["base", "shards", "dataplane", "virtual-node"]),
     (
         "corelane",
         &[
