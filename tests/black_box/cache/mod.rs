@@ -19,6 +19,7 @@ mod redis_server;
 pub(crate) mod replication;
 pub(crate) mod sharding;
 mod shards;
+mod short_io;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;
 pub(crate) mod transfer;
