@@ -9,7 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 22] = [
+const ALLOWED: [(&str, &[&str]); 23] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
@@ -52,7 +52,8 @@ const ALLOWED: [(&str, &[&str]); 22] = [
         ],
     ),
     ("kubernetes", &["base", "routing", "credentials", "raft", "documents", "net", "controlplane"]),
-    ("bench-harness", &["base", "shards", "dataplane"]),
+    ("virtual-node", &["base", "routing", "shards", "dataplane"]),
+    ("bench-harness", &["base", "shards", "dataplane", "virtual-node"]),
     (
         "corelane",
         &[

@@ -10,7 +10,7 @@ use support::light_worker::{LightWorker, worker_token};
 use support::peer::free_address;
 use support::sidecar::Sidecar;
 use support::threads::FailingWaits;
-use support::{Node, Options, eventually};
+use support::{Node, Options, Value, eventually};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const BAD_DESCRIPTOR: &str = "Bad file descriptor";
@@ -20,7 +20,7 @@ on_each_driver!(a_shard_survives_transient_errors_and_no_others);
 /// Breaks the waits of a thread for good, and returns the node's last line after it has exited.
 #[track_caller]
 fn last_line(mut node: Node, thread: &str, errno: &str) -> String {
-    let _fault = FailingWaits::inject(node.pid(), thread, errno, u16::MAX);
+    let _fault = FailingWaits::inject(node.pid(), thread, errno, 10_000);
     assert_eq!(node.wait(LIMIT).code(), Some(1));
     node.errors_after(0).lines().last().expect("a line").into()
 }
@@ -37,12 +37,12 @@ fn a_shard_survives_transient_errors_and_no_others(driver: &str) {
     for (shard, errno) in ["ENOMEM", "EAGAIN", "EBUSY"].into_iter().enumerate() {
         let fault = FailingWaits::inject(node.pid(), &format!("shard-{shard}"), errno, 5);
         eventually("the waits fail", LIMIT, || {
-            assert_eq!(client.call("DBSIZE").text(), "0");
+            assert_eq!(client.call("DBSIZE"), Value::Int(0));
             fault.count() == 5
         });
         faults.push(fault);
     }
-    assert_eq!(client.call("DBSIZE").text(), "0");
+    assert_eq!(client.call("DBSIZE"), Value::Int(0));
     assert_eq!(
         last_line(node, "shard-3", "EBADF"),
         "corelane: the event loop has failed: Bad file descriptor (os error 9) (thread shard-3)"
