@@ -2,7 +2,7 @@
 
 use dataplane::driver::sim::Rng;
 
-use super::model::{Command, KEYS, Key, ScriptKind, Text};
+use super::model::{Command, ELEMENT_BYTES, KEYS, Key, LIST, ScriptKind, Text};
 use crate::resp::request;
 
 const DECLARED: &str = "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1]) \
@@ -11,11 +11,12 @@ const SLOW: &str = "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEY
     for i = 1, 100000 do end redis.call('APPEND', KEYS[2], ARGV[1]) return old";
 const UNDECLARED: &str = "local old = redis.call('GET', ARGV[1]) redis.call('SET', ARGV[1], ARGV[3]) \
     redis.call('APPEND', ARGV[2], ARGV[3]) return old";
+const READ_LIST: &str = "return table.concat(redis.call('LRANGE', KEYS[1], 0, -1))";
 
 /// The commands of one seed.
 pub struct Commands {
     /// The name of each key. They differ between seeds, and so do their homes.
-    names: [String; KEYS],
+    names: [String; KEYS + 1],
     /// Percent of the values that span many blocks of the disk, and travel between shards by reference.
     large_percent: usize,
     /// Makes each written string unique.
@@ -48,12 +49,17 @@ impl Commands {
     fn single(&mut self, rng: &mut Rng) -> Command {
         let ((key, other), keys) = (two_keys(rng), some_keys(rng));
         match rng.below(100) {
-            0..10 => Command::Get(key),
+            0..8 => Command::Get(key),
+            8..10 => Command::ReadList,
             10..26 => Command::Mget(keys),
             26..29 => Command::Exists(keys),
             29..31 => Command::DbSize,
             31..43 => Command::Set(key, self.text(rng)),
-            43..66 => Command::Append(key, self.text(rng)),
+            43..55 => Command::Append(key, self.text(rng)),
+            55..66 => {
+                self.texts += 1;
+                Command::Push(Text::new(format!("{:0ELEMENT_BYTES$}", self.texts).as_bytes()))
+            }
             66..82 => Command::Mset(keys.into_iter().map(|key| (key, self.text(rng))).collect()),
             82..85 => Command::MsetNx(vec![(key, self.text(rng)), (other, self.text(rng))]),
             85..90 => Command::Del(keys),
@@ -82,6 +88,8 @@ impl Commands {
             Command::Mget(keys) => ("MGET", keys.iter().map(name).collect()),
             Command::Exists(keys) => ("EXISTS", keys.iter().map(name).collect()),
             Command::DbSize => ("DBSIZE", vec![]),
+            Command::ReadList => ("EVAL", vec![READ_LIST.as_bytes(), b"1", name(&LIST)]),
+            Command::Push(text) => ("RPUSH", vec![name(&LIST), &text.bytes]),
             Command::Set(key, text) => ("SET", vec![name(key), &text.bytes]),
             Command::Append(key, text) => ("APPEND", vec![name(key), &text.bytes]),
             Command::Mset(pairs) | Command::MsetNx(pairs) => (

@@ -1,18 +1,22 @@
-//! The sequential model of the cache: a few strings, and the commands that read and change them.
+//! The sequential model of the cache: a few strings and a list, and the commands that read and change them.
 
 use std::fmt;
 use std::rc::Rc;
 
 use crate::resp::Value;
 
+/// The number of strings.
 pub const KEYS: usize = 8;
+/// The key of the list. Its value is the concatenation of its elements.
+pub const LIST: Key = KEYS;
+pub const ELEMENT_BYTES: usize = 8;
 /// The base of the polynomial hash. It is odd, so no byte drops out.
 const BASE: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// The index of a key.
 pub type Key = usize;
 /// The values of all keys.
-pub type State = [Option<Digest>; KEYS];
+pub type State = [Option<Digest>; KEYS + 1];
 
 /// Stands for a string. The digest of a concatenation follows from those of its parts.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -75,9 +79,11 @@ pub enum Command {
     Mget(Vec<Key>),
     Exists(Vec<Key>),
     DbSize,
+    ReadList,
     Set(Key, Text),
-    /// Unlike the other writes, it shows when recovery applies it twice.
     Append(Key, Text),
+    /// RPUSH. Unlike the records of strings, its record shows when recovery applies it twice.
+    Push(Text),
     Mset(Vec<(Key, Text)>),
     MsetNx(Vec<(Key, Text)>),
     Del(Vec<Key>),
@@ -111,14 +117,34 @@ impl From<&Value> for Reply {
     }
 }
 
-impl Command {
-    pub fn read_all() -> Self {
-        Self::Mget((0..KEYS).collect())
+impl Reply {
+    /// The state that a reply to [`Command::read_all`] shows. An empty list does not exist.
+    pub fn state(&self) -> State {
+        let mut values = self.values().into_iter();
+        std::array::from_fn(|_| values.next().flatten().filter(|value| value.len > 0))
     }
 
-    /// Whether this is a single command that changes nothing.
+    fn values(&self) -> Vec<Option<Digest>> {
+        match self {
+            Self::Array(items) => items.iter().flat_map(Self::values).collect(),
+            Self::Value(value) => vec![*value],
+            Self::Status(_) | Self::Int(_) => Vec::new(),
+        }
+    }
+}
+
+impl Command {
+    pub fn read_all() -> Self {
+        Self::Transaction(vec![Self::Mget((0..KEYS).collect()), Self::ReadList])
+    }
+
+    /// Whether the command changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Self::Get(_) | Self::Mget(_) | Self::Exists(_) | Self::DbSize)
+        match self {
+            Self::Get(_) | Self::Mget(_) | Self::Exists(_) | Self::DbSize | Self::ReadList => true,
+            Self::Transaction(commands) => commands.iter().all(Self::is_read),
+            _ => false,
+        }
     }
 
     pub fn apply(&self, state: &mut State) -> Reply {
@@ -131,6 +157,8 @@ impl Command {
             }
             Self::Exists(keys) => count(keys.iter().filter_map(|key| state[*key]).count()),
             Self::DbSize => count(state.iter().flatten().count()),
+            Self::ReadList => Reply::Value(Some(state[LIST].unwrap_or_default())),
+            Self::Push(text) => count(append(&mut state[LIST], text).len as usize / ELEMENT_BYTES),
             Self::Set(key, text) => {
                 state[*key] = Some(text.digest);
                 ok()

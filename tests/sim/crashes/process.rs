@@ -13,7 +13,7 @@ use super::client::Client;
 use super::commands::Commands;
 use super::disk::CrashingDisk;
 use super::history::{History, MAX_OPERATIONS, Operation};
-use super::model::{Command, Reply, State};
+use super::model::{Command, State};
 use super::plan::{Crash, KeyShards, Plan};
 use crate::node::Node;
 use crate::trace::Trace;
@@ -96,15 +96,10 @@ impl Process {
         self.run(shared, |process| !process.clients.iter().any(Client::waits))?;
         let replies: Vec<_> =
             self.operations.drain(..).flat_map(|it| it.outcome).map(|it| it.reply).collect();
-        let mut state = State::default();
-        if let Reply::Array(values) = &replies[0] {
-            for (slot, value) in state.iter_mut().zip(values) {
-                *slot = if let Reply::Value(value) = value { *value } else { None };
-            }
-        }
+        let mut state = replies[0].state();
         let expected = [Command::read_all(), Command::DbSize].map(|it| it.apply(&mut state));
         if replies != expected {
-            return Err(format!("after recovery, MGET and DBSIZE return {replies:?}"));
+            return Err(format!("after recovery, the keys and DBSIZE are {replies:?}"));
         }
         Ok(state)
     }
