@@ -18,6 +18,7 @@ pub mod resp;
 mod resp_proxy;
 mod resp_server;
 pub mod shard;
+mod shared_counters;
 pub mod storage;
 pub mod telemetry;
 mod thread_scheduling;

@@ -54,6 +54,7 @@ def public_key_as_secret() -> str:
 valid = {name: sign(name) for name in [*KEYS, "RS384", "RS512", "PS256", "PS384", "PS512"]}
 valid["no kid"] = jwt.encode(CLAIMS, KEYS["EdDSA"], "EdDSA")
 valid["several audiences"] = sign(aud=["other", "shop"])
+valid["200 groups"] = sign(groups=[f"{n:036}" for n in range(200)])
 invalid = {
     "alg none": unsigned("none") + ".",
     "public key as secret": public_key_as_secret(),
@@ -68,7 +69,7 @@ invalid = {
     "expired": sign(exp=NOW - 1),
     "expiry as text": sign(exp="never"),
     "not yet valid": sign(nbf=NOW + 3600),
-    "oversized": sign(padding="x" * 9000),
+    "claims that expand": sign(**{"x" * 1000: [1] * 100}),
     "no token": "a.b.c",
 }
 output = {

@@ -15,18 +15,19 @@ use sha2::{Digest, Sha256};
 use crate::KeyStore;
 use crate::jwk::Algorithm;
 
-/// Maximum length of a token.
-pub const MAX_TOKEN_BYTES: usize = 8 << 10;
 /// Maximum size of a token's claims after flattening, where each nested value is stored with its
-/// full dotted name.
+/// full dotted name. A token of more than 8 KiB may have [`MAX_CLAIMS_FACTOR`] times its length.
 const MAX_CLAIMS_BYTES: usize = 32 << 10;
+const MAX_CLAIMS_FACTOR: usize = 4;
+/// How far an issuer's clock may be ahead without `clockSkew`, since clients use a token at once.
+const DEFAULT_NBF_SKEW_US: u64 = 5_000_000;
 /// Maximum number of keys that are tried for one token.
 const MAX_CANDIDATES: usize = 8;
 
 /// Why a token is rejected. The messages go to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The token exceeds [`MAX_TOKEN_BYTES`], or has too many claims.
+    /// The token's claims take too much memory with their full names.
     #[error("the token is too large")]
     TooLarge,
     /// The token is not a signed JWT, or a registered claim has the wrong type.
@@ -101,7 +102,7 @@ impl TokenVerifier {
     #[must_use]
     pub fn new(settings: Jwt, keys: Arc<KeyStore>) -> Self {
         let Jwt { issuer, audiences, clock_skew_us, .. } = &settings;
-        let digest = Sha256::digest(format!("{issuer:?} {audiences:?} {clock_skew_us}"));
+        let digest = Sha256::digest(format!("{issuer:?} {audiences:?} {clock_skew_us:?}"));
         let id = digest[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte));
         Self { settings, keys, id }
     }
@@ -124,9 +125,6 @@ impl TokenVerifier {
     /// # Errors
     /// See [`TokenError`].
     pub fn verify(&self, token: &[u8], may_refetch: bool) -> Result<VerifiedToken, TokenError> {
-        if token.len() > MAX_TOKEN_BYTES {
-            return Err(TokenError::TooLarge);
-        }
         let parts: Vec<_> = token.splitn(4, |byte| *byte == b'.').collect();
         let [header, payload, signature] = parts[..] else { return Err(TokenError::Malformed) };
         let signed = &token[..header.len() + 1 + payload.len()];
@@ -146,7 +144,7 @@ impl TokenVerifier {
             &decode(signature)?,
             may_refetch,
         )?;
-        self.content(&claims, epoch)
+        self.content(&claims, epoch, MAX_CLAIMS_BYTES.max(MAX_CLAIMS_FACTOR * token.len()))
     }
 
     fn check_parties(&self, claims: &Map<String, Value>) -> Result<(), TokenError> {
@@ -195,14 +193,15 @@ impl TokenVerifier {
         &self,
         claims: &Map<String, Value>,
         epoch: u64,
+        max_bytes: usize,
     ) -> Result<VerifiedToken, TokenError> {
         let time = |name: &str, default: u64| match claims.get(name) {
             Some(value) => value.as_f64().map(|it| (it * 1e6) as u64).ok_or(TokenError::Malformed),
             None => Ok(default),
         };
         let skew = self.settings.clock_skew_us;
-        let validity =
-            time("nbf", 0)?.saturating_sub(skew)..time("exp", u64::MAX)?.saturating_add(skew);
+        let validity = time("nbf", 0)?.saturating_sub(skew.unwrap_or(DEFAULT_NBF_SKEW_US))
+            ..time("exp", u64::MAX)?.saturating_add(skew.unwrap_or(0));
         let subject = match claims.get("sub") {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Number(number)) => number.to_string(),
@@ -210,7 +209,7 @@ impl TokenVerifier {
             Some(_) => return Err(TokenError::Malformed),
         };
         let mut pairs = Pairs::default();
-        claims.iter().try_for_each(|(name, value)| flatten(name, value, &mut pairs))?;
+        claims.iter().try_for_each(|(name, value)| flatten(name, value, max_bytes, &mut pairs))?;
         Ok(VerifiedToken { subject: subject.into_bytes().into(), claims: pairs, epoch, validity })
     }
 }
@@ -225,17 +224,21 @@ fn json_object(part: &[u8]) -> Result<Map<String, Value>, TokenError> {
 
 /// Appends a JWT claim to `out` as name and text pairs: one per array item, with dotted names for
 /// nested objects. The JSON parser has bounded the recursion depth.
-fn flatten(name: &str, value: &Value, out: &mut Pairs) -> Result<(), TokenError> {
+fn flatten(name: &str, value: &Value, max_bytes: usize, out: &mut Pairs) -> Result<(), TokenError> {
     match value {
         Value::Null => {}
         Value::String(text) => out.push(name.as_bytes(), text.as_bytes()),
         Value::Bool(_) | Value::Number(_) => {
             out.push(name.as_bytes(), value.to_string().as_bytes())
         }
-        Value::Array(items) => items.iter().try_for_each(|item| flatten(name, item, out))?,
+        Value::Array(items) => {
+            items.iter().try_for_each(|item| flatten(name, item, max_bytes, out))?
+        }
         Value::Object(members) => {
-            members.iter().try_for_each(|(key, it)| flatten(&format!("{name}.{key}"), it, out))?;
+            members
+                .iter()
+                .try_for_each(|(key, it)| flatten(&format!("{name}.{key}"), it, max_bytes, out))?;
         }
     }
-    if out.bytes() > MAX_CLAIMS_BYTES { Err(TokenError::TooLarge) } else { Ok(()) }
+    if out.bytes() > max_bytes { Err(TokenError::TooLarge) } else { Ok(()) }
 }

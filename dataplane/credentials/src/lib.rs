@@ -22,7 +22,7 @@ use routing::config::auth::Issuer;
 pub use api_keys::{ApiKeys, KeyDigest};
 pub use htpasswd::{BasicCredentials, User, Users};
 pub use jwk::{KeySet, KeySetError};
-pub use jwt::{MAX_TOKEN_BYTES, TokenError, TokenVerifier, VerifiedToken};
+pub use jwt::{TokenError, TokenVerifier, VerifiedToken};
 pub use key_store::KeyStore;
 pub use secret::{Credentials, EntryError, HTPASSWD};
 

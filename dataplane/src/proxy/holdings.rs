@@ -2,6 +2,9 @@
 //!
 //! An exchange has one [`Holdings`]. It outlives retries and restarts of the request phases, so
 //! nothing is taken twice. Each part is released when it is dropped, so nothing is released twice.
+//!
+//! The order is tokens, claim, permit. A request with a permit never waits for another's claim, whose
+//! owner may be queued for that permit.
 
 #![forbid(unsafe_code)]
 
@@ -11,18 +14,26 @@ use routing::breaker::Breaker;
 use routing::config::{BackendId, RuleId};
 
 use super::ActiveConfig;
+use super::backend::target::Target;
+use super::cache::Claim;
 use super::policy::circuit_breaker::Ticket;
 use super::policy::ledger::LimitLedger;
 
-/// The tokens, late charges and permit of one request.
+/// The tokens, late charges, permit and claim of one request.
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     pub(super) limits: LimitLedger,
     /// The permit under the `maxParallelRequests` of the request's Service.
     permit: Option<Ticket>,
+    /// The claim on a fetch for the response cache, for which other requests may wait.
+    claim: Option<Claim>,
 }
 
 impl Holdings {
+    pub(super) fn has_permit(&self) -> bool {
+        self.permit.is_some()
+    }
+
     /// Whether the request has a permit of the Service with this circuit breaker.
     pub(super) fn has_permit_of(&self, breaker: &Arc<Breaker>) -> bool {
         self.permit.as_ref().is_some_and(|permit| permit.is_of(breaker))
@@ -47,15 +58,38 @@ impl Holdings {
         self.permit = permit;
     }
 
+    /// Replaces the request's claim, and releases the previous one.
+    pub(super) fn set_claim(&mut self, claim: Option<Claim>) {
+        self.claim = claim;
+    }
+
+    pub(super) fn take_claim(&mut self) -> Option<Claim> {
+        self.claim.take()
+    }
+
+    /// Releases what a request that has begun again took for its earlier rule, and does not need
+    /// now that it is sent to `target`. `is_fetching` says that the cache expects its response.
+    pub(super) fn release_unused(
+        &mut self,
+        served: &ActiveConfig,
+        target: &Target,
+        is_fetching: bool,
+    ) {
+        let breaker = served.breaker(target.backend);
+        self.permit.take_if(|permit| !breaker.is_some_and(|it| permit.is_of(it)));
+        self.claim.take_if(|_| !is_fetching);
+    }
+
     /// Releases what only a request to a backend needs, since the response has another source.
+    #[inline]
     pub(super) fn release_backend(&mut self) {
-        self.permit = None;
+        (self.permit, self.claim) = (None, None);
     }
 
     /// Moves the parts that belong to the backend request to `fill`, which continues that request
     /// without a client. Tokens and concurrency slots stay with the client.
     pub(super) fn hand_over_fetch(&mut self, fill: &mut Self) {
-        fill.permit = self.permit.take();
+        (fill.permit, fill.claim) = (self.permit.take(), self.claim.take());
         self.limits.hand_over_late_charges(&mut fill.limits);
     }
 

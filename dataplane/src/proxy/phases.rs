@@ -277,6 +277,9 @@ impl HttpProxy {
         } else if let Some(mut phases) = self.rule_phases(shard, routed)
             && let Some(next) = phases.run(resume, selected.is_some())?
         {
+            if let RequestAction::Cached = next {
+                self.pin_cache_hit(routed);
+            }
             return Ok(next);
         }
         let target = match (shortcut, selected) {
@@ -301,6 +304,25 @@ impl HttpProxy {
     fn session_target(&self, id: ExchangeId) -> Option<Target> {
         let target = self.exchanges.peek(id)?.routing.filters.as_ref()?.state.session.target()?;
         self.served.get().find(&target).map(|_| target)
+    }
+
+    /// Starts or renews the session of a client whose response comes from the cache, so that its
+    /// later responses come from the same one of the rule's backends.
+    fn pin_cache_hit(&mut self, routed: &Routed<'_>) -> Option<()> {
+        let (id, served) = (routed.incoming.id, self.served.get());
+        let exchange = self.exchanges.peek(id)?;
+        let filters = exchange.routing.filters.as_ref().filter(|it| it.plan.session.is_some())?;
+        let has_choice = served.config.rule(routed.rule).backends().len() > 1;
+        let backend = filters.chosen_backend().ok()?.filter(|_| has_choice)?;
+        let key = balancing_key(served, (exchange, routed), backend, &mut self.scratch);
+        let target = self
+            .session_target(id)
+            .or_else(|| self.choose_endpoint(routed.rule, backend, key).ok())?;
+        let exchange = self.exchanges.get(id)?;
+        let (filters, out) =
+            (exchange.routing.filters.as_ref()?, &mut exchange.response.extra_headers);
+        filters.plan.session.as_ref()?.write_header(&filters.state.session, &target, self.now, out);
+        Some(())
     }
 
     /// The `balance` phase: selects one of the rule's backends by weight, and one of its endpoints.

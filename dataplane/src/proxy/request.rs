@@ -134,7 +134,7 @@ impl HttpProxy {
         self.write_request_head(id, source.get(cx.driver), head, &destination);
         self.begin_mirror(id, &target);
         self.arm_exchange(id);
-        self.fetch_sent(id, &source.get(cx.driver)[..head.len]);
+        self.fetch_sent(id);
     }
 
     /// Suspends a request until the event `wait` occurs, keeping a copy of its head to resume from.
@@ -186,6 +186,12 @@ impl HttpProxy {
             ),
             // The limit for heads has been lowered meanwhile.
             _ => self.respond_with_error(id, ProxyError::Malformed(http::ParseError::HeadTooLarge)),
+        }
+        if let Some(exchange) = self.exchanges.get(id)
+            && let Some(target) = exchange.attempt.upstream.and(exchange.attempt.target)
+        {
+            let is_fetching = exchange.is_claimed_fetch();
+            exchange.holdings.release_unused(self.served.get(), &target, is_fetching);
         }
         self.io.buffers.put(&mut held);
         self.resume_downstream(id);

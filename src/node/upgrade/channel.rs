@@ -81,6 +81,8 @@ pub(super) enum Message {
     Quotas,
     /// Passes a memfd with the public keys of token issuers to the new process.
     IssuerKeys,
+    /// Passes a memfd in which the old process counts the URLs that its last requests invalidate.
+    Invalidations,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The new process has accepted flags and configuration.

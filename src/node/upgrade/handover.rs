@@ -120,6 +120,7 @@ impl RunningNode {
             keys: self.create_key_files()?,
             quotas: Some(quotas.clone()),
             issuer_keys,
+            invalidations: Some(self.shards.handles[0].response_cache.export_invalidations()?),
         };
 
         // From here on, this process cannot take its keys back.

@@ -44,6 +44,7 @@ pub(crate) struct Inheritance {
     keys: Vec<File>,
     quotas: Option<Arc<File>>,
     issuer_keys: Option<File>,
+    invalidations: Option<File>,
 }
 
 impl Inheritance {
@@ -59,6 +60,7 @@ impl Inheritance {
                 (Message::Keys, Some(fd)) => inherited.keys.push(fd.into()),
                 (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
                 (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
+                (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -165,6 +167,11 @@ impl Inheritance {
             && let Err(error) = super::issuer_keys::import(file, served.subscribe().get())
         {
             tracing::warn!(%error, "cannot read the issuers' keys of the previous process");
+        }
+        if let Some(file) = &self.invalidations
+            && let Err(error) = shards.handles[0].response_cache.inherit_invalidations(file)
+        {
+            tracing::warn!(%error, "cannot follow the cache invalidations of the previous process");
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
         set_phase(shards, UpgradePhase::Serve);

@@ -51,6 +51,7 @@ pub(super) struct MemoryFiles {
     pub(super) keys: Vec<Arc<File>>,
     pub(super) quotas: Option<Arc<File>>,
     pub(super) issuer_keys: Option<File>,
+    pub(super) invalidations: Option<File>,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -100,6 +101,9 @@ impl Launch<'_> {
         }
         if let Some(file) = &self.files.issuer_keys {
             channel.send(&Message::IssuerKeys, Some(file.as_fd()))?;
+        }
+        if let Some(file) = &self.files.invalidations {
+            channel.send(&Message::Invalidations, Some(file.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

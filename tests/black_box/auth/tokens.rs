@@ -220,3 +220,19 @@ fn a_protected_rule_has_no_way_around_but_preflights() {
     assert!(backend.heads().is_empty());
     assert_eq!(send(node.http[0], "GET /v1/open", &[]).status, 200);
 }
+
+#[test]
+fn an_issuers_clock_may_be_a_little_ahead() {
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the time").as_secs();
+    let issuer = Issuer::start(&json!({"soon": {"nbf": now + 4}, "later": {"nbf": now + 3_000}}));
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let node = start(
+        &dir,
+        Options::default(),
+        &(route(&backend) + &policy("AuthPolicy", &issuer.method())),
+    );
+    assert_eq!(
+        ["soon", "later"].map(|it| consumer(&node, &[&issuer.bearer(it)])),
+        ["alice", "401"]
+    );
+}

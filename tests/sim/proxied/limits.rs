@@ -31,7 +31,7 @@ pub fn hold(log: &RequestLog, end: Nanos) -> Result<(usize, usize), String> {
         let all = |entry: &&Entry| entry.request.route == KEYED && entry.request.key == key;
         let entries: Vec<&Entry> = log.entries.iter().filter(all).collect();
         admits(&entries, &LIMITS[0], end)?;
-        let (admitted, refused) = refuses(log, &entries, &LIMITS[..1], end)?;
+        let (admitted, refused) = refuses(&entries, &LIMITS[..1], end)?;
         sum = (sum.0 + admitted, sum.1 + refused);
     }
     let all = |entry: &&Entry| entry.request.route == TWICE;
@@ -39,7 +39,7 @@ pub fn hold(log: &RequestLog, end: Nanos) -> Result<(usize, usize), String> {
     for limit in &LIMITS[1..] {
         admits(&entries, limit, end)?;
     }
-    let (admitted, refused) = refuses(log, &entries, &LIMITS[1..], end)?;
+    let (admitted, refused) = refuses(&entries, &LIMITS[1..], end)?;
     Ok((sum.0 + admitted, sum.1 + refused))
 }
 
@@ -65,12 +65,7 @@ fn admits(entries: &[&Entry], limit: &Limit, end: Nanos) -> Result<(), String> {
 
 /// Checks that each rejected request could have met an empty bucket, given the tokens that other
 /// requests may have taken.
-fn refuses(
-    log: &RequestLog,
-    entries: &[&Entry],
-    limits: &[Limit],
-    end: Nanos,
-) -> Result<(usize, usize), String> {
+fn refuses(entries: &[&Entry], limits: &[Limit], end: Nanos) -> Result<(usize, usize), String> {
     let is_refused = |entry: &Entry| entry.outcome == Outcome::Own(429);
     let mut refused = 0;
     for entry in entries.iter().filter(|entry| is_refused(entry)) {
@@ -78,13 +73,9 @@ fn refuses(
         let Some(at) = decided(entry, end) else { continue };
         let could = limits.iter().any(|limit| {
             let others = entries.iter().filter(|other| !std::ptr::eq(**other, *entry));
-            // A rejected request takes no token, except from an earlier limit or configuration
-            // generation.
-            let takes = others.filter(|other| {
-                let changed = || decided(other, end).is_some_and(|span| changes(log, span) > 0);
-                limits.len() > 1 || !is_refused(other) || changed()
-            });
-            could_be_empty(log, takes, changes(log, at), limit, at, end)
+            // A rejected request takes no token, except from an earlier limit.
+            let takes = others.filter(|other| limits.len() > 1 || !is_refused(other));
+            could_be_empty(takes, limit, at, end)
         });
         if !could {
             return Err(format!("refused for nothing: {:?}, {limits:?}", entry.request));
@@ -94,20 +85,10 @@ fn refuses(
     Ok((admitted, refused))
 }
 
-/// Returns the number of configuration changes that overlap the interval `at`. Each may have made
-/// the proxy charge a request's rate limits once more.
-fn changes(log: &RequestLog, at: Span) -> u64 {
-    let between = log.generations.iter().filter(|g| g.from.0 <= at.to);
-    between.filter(|g| g.from.0 > 0 && g.until.is_none_or(|until| until.0 >= at.from)).count()
-        as u64
-}
-
 /// Returns whether the bucket could have been empty, assuming that each token was taken as late as
 /// possible.
 fn could_be_empty<'a>(
-    log: &RequestLog,
     takes: impl Iterator<Item = &'a &'a Entry>,
-    own: u64,
     limit: &Limit,
     at: Span,
     end: Nanos,
@@ -115,24 +96,19 @@ fn could_be_empty<'a>(
     // The unit is nanoseconds times tokens, to avoid rounding.
     let period = u128::from(limit.period_ms * 1_000_000);
     let (price, capacity) = (period, period * u128::from(limit.burst));
-    let mut events: Vec<(u64, u64)> = takes
+    let mut events: Vec<u64> = takes
         .filter(|entry| !entry.request.bad && !entry.request.dead)
         .filter_map(|entry| decided(entry, end))
         .filter(|span| span.from <= at.to)
-        .map(|span| {
-            (
-                if span.from <= at.from { span.to.min(at.from) } else { at.from },
-                1 + changes(log, span),
-            )
-        })
+        .map(|span| if span.from <= at.from { span.to.min(at.from) } else { at.from })
         .collect();
     events.sort_unstable();
     let (mut owed, mut then) = (0u128, 0);
-    for (when, times) in events {
+    for when in events {
         owed = owed.saturating_sub(u128::from(when - then) * u128::from(limit.tokens));
         then = when;
-        owed += u128::from(times) * price;
+        owed += price;
     }
     owed = owed.saturating_sub(u128::from(at.from - then) * u128::from(limit.tokens));
-    owed + u128::from(1 + own) * price > capacity
+    owed + price > capacity
 }

@@ -6,6 +6,7 @@
 
 mod cache;
 mod client;
+mod holdings;
 mod http2;
 mod limits;
 mod mirrors;

@@ -32,11 +32,10 @@ static JWT: FieldType = FieldType::Object(&[
         FieldType::Text(&ANY),
         "URL of the issuer's public keys; by default the one from OpenID Connect discovery.",
     ),
-    with_default(
+    optional(
         "clockSkew",
-        "0s",
         FieldType::Text(&DURATION),
-        "Tolerance for the claims exp and nbf.",
+        "Tolerance for the claims exp and nbf; by default 5s for nbf, and none for exp.",
     ),
     optional(
         "logClaims",

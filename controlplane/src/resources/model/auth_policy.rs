@@ -174,7 +174,7 @@ fn read_jwt(node: &Node, reader: &mut ModelReader<'_>) -> Option<Jwt> {
     Some(Jwt {
         issuer: Issuer { name: name.into(), jwks_uri: jwks_uri.map(String::from) },
         audiences: texts(node, "audiences"),
-        clock_skew_us: text(node, "clockSkew").and_then(duration).map_or(0, |it| it.0 / 1_000),
+        clock_skew_us: text(node, "clockSkew").and_then(duration).map(|it| it.0 / 1_000),
         logged_claims: node.get("logClaims").map(|_| texts(node, "logClaims")),
     })
 }

@@ -1,8 +1,6 @@
 //! Finds a request's credentials, and decides on those that need no worker thread or subrequest.
 
-use credentials::{
-    BasicCredentials, KeyDigest, MAX_TOKEN_BYTES, TokenError, VerifiedToken, strip_scheme,
-};
+use credentials::{BasicCredentials, KeyDigest, TokenError, VerifiedToken, strip_scheme};
 use routing::identity::Identity;
 
 use super::token_cache::TokenCache;
@@ -103,7 +101,6 @@ impl AuthPlan {
     ) -> Attempt {
         let error = match &self.verifier {
             None => TokenError::UnknownKey,
-            Some(_) if token.len() > MAX_TOKEN_BYTES => TokenError::TooLarge,
             Some(verifier) => match tokens.and_then(|tokens| tokens.get(verifier, token)) {
                 Some(known) => return Attempt::Decided(accept_token(known, unix_us, identity)),
                 // An API key in the same header is no reason to wait for a worker.

@@ -68,6 +68,14 @@ pub(super) fn select(
     range.zip(len).and_then(|(range, len)| parse_range(range, len)).unwrap_or(Selection::Whole)
 }
 
+/// The first and last byte and the complete length in a response's `Content-Range`.
+pub(super) fn content_range(headers: ParsedHeaders<'_>) -> Option<[u64; 3]> {
+    let text = str::from_utf8(headers.only(b"content-range")?).ok()?.strip_prefix("bytes ")?;
+    let (first, rest) = text.split_once('-')?;
+    let (last, complete) = rest.split_once('/')?;
+    Some([first.parse().ok()?, last.parse().ok()?, complete.parse().ok()?])
+}
+
 /// An entity tag without the prefix that marks it as weak.
 fn opaque_tag(tag: &[u8]) -> &[u8] {
     tag.strip_prefix(b"W/").unwrap_or(tag)

@@ -56,6 +56,13 @@ fn millis(seconds: u32) -> u64 {
 }
 
 impl Credentials {
+    /// The bits that [`Self::bits`] can set.
+    pub(super) const MASK: u64 = 0b11;
+
+    pub(super) fn bits(self) -> u64 {
+        u64::from(self.has_cookie) | u64::from(self.is_authenticated) << 1
+    }
+
     pub(super) fn is_anonymous(self) -> bool {
         !self.has_cookie && !self.is_authenticated
     }
@@ -102,6 +109,11 @@ impl Freshness {
     pub(super) fn admits(&self, credentials: Credentials) -> bool {
         (!credentials.is_authenticated || self.directives.public)
             && !(credentials.has_cookie && self.excludes_cookies)
+    }
+
+    /// All the credentials that a request may have and still get the response.
+    pub(super) fn admitted(&self) -> Credentials {
+        Credentials { has_cookie: !self.excludes_cookies, is_authenticated: self.directives.public }
     }
 
     pub(super) fn age_ms(&self, now: Nanos) -> u64 {

@@ -125,6 +125,7 @@ impl ShardCache {
             key.clear();
             if url.push_resource(key) {
                 push_query(key, url.query, &rule.config.ignored_query);
+                self.shared.handover.invalidate(&self.variant);
                 let url_hash = self.tables().hash(&self.variant);
                 self.tables().stripe(url_hash).begin_invalidation();
                 self.tell_home(url_hash, Message::Invalidate(url_hash));

@@ -6,13 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use shards::time::Nanos;
 
+use super::claim::Claim;
 use super::freshness::Reuse;
 use super::mix;
 use super::object::Object;
 use super::reader::Entry;
 use super::shard::{Grant, Lookup, Message, ShardCache};
 use super::shared::Stamp;
-use super::state::{CONDITIONS, Fetch, Role, State};
+use super::state::{Fetch, RANGE_HEADERS, Role, State, VALIDATORS};
 use super::status::{CacheStatus, Forward};
 use super::views::RequestViews;
 use crate::http::{KnownHeader, Method};
@@ -39,6 +40,11 @@ struct Search<'a> {
     cache: &'a mut ShardCache,
     state: &'a mut State,
     views: &'a RequestViews<'a>,
+    /// The claim that the request was granted, or has kept over a reload. It is released with the
+    /// search, unless the request fetches under it.
+    claim: Option<Claim>,
+    /// Whether the request has a permit of its Service, and must not wait for another's fetch.
+    has_permit: bool,
     exchange: ExchangeId,
     now: Nanos,
 }
@@ -61,6 +67,8 @@ impl ShardCache {
         let (state, edits) = (&mut filtering.state.cache, &filtering.state.request);
         let mut decision = Decision::Forward;
         if let (Some(rule), Role::None) = (filtering.plan.cache(filtering.backend), &state.role) {
+            let (claim, has_permit) =
+                (exchange.holdings.take_claim(), exchange.holdings.has_permit());
             let views = RequestViews {
                 client: &routed.for_filters(cx.served, &cx.scratch.fields, exchange),
                 forwarded_path: routed.forwarded_path(),
@@ -75,11 +83,13 @@ impl ShardCache {
             let is_eligible =
                 exchange.request.is_complete && !exchange.request.head.is_grpc && !is_off;
             let (views, now) = (&views, cx.now.mono);
-            decision = Search { cache: self, state, views, exchange: id, now }.decide(is_eligible);
-            exchange.record.cache = Some(state.status.outcome(true));
-            if let Some(unused) = state.grant.take() {
-                self.decline(&unused);
-            }
+            let mut search =
+                Search { cache: self, state, views, claim, has_permit, exchange: id, now };
+            decision = search.decide(is_eligible);
+            let Search { claim, .. } = search;
+            let is_claimed = matches!(state.role, Role::Fetch(Fetch { is_claimed: true, .. }));
+            exchange.holdings.set_claim(claim.filter(|_| is_claimed));
+            (exchange.record.cache, state.grant) = (Some(state.status.outcome(true)), None);
         }
         exchange.routing.filters = Some(filtering);
         match decision {
@@ -137,7 +147,8 @@ impl Search<'_> {
                         && object.is_complete()
                         && object.state.claim_refresh(self.now) =>
                 {
-                    return self.fetch(|fetch| fetch.is_background = true);
+                    return self
+                        .fetch(|fetch| (fetch.is_background, fetch.keeps_range) = (true, false));
                 }
                 Reuse::Direct | Reuse::WhileRevalidating => return self.serve(),
                 Reuse::AfterValidation => {}
@@ -164,7 +175,7 @@ impl Search<'_> {
         // A body that is still arriving can be neither validated nor a fallback.
         let has_complete = self.state.entry.as_ref().is_some_and(|it| it.object.is_complete());
         if is_head && has_complete {
-            return self.fetch(|fetch| fetch.is_head = true);
+            return self.fetch(|fetch| (fetch.is_head, fetch.keeps_range) = (true, false));
         }
         if is_head {
             self.state.role = Role::Pass;
@@ -231,7 +242,7 @@ impl Search<'_> {
 
     fn serve(&mut self) -> Decision {
         let fields = self.views.client.fields;
-        if CONDITIONS.into_iter().any(|header| fields.has(header)) {
+        if VALIDATORS.into_iter().chain(RANGE_HEADERS).any(|header| fields.has(header)) {
             self.state.request.copy_headers(self.views);
         }
         self.state.entry.iter().for_each(|entry| entry.object.state.count_hit());
@@ -251,9 +262,7 @@ impl Search<'_> {
         self.state.entry.take_if(|entry| !entry.object.is_complete());
         let (variant, stamp) = (self.variant_hash(), self.stamp());
         match self.state.grant.take() {
-            Some(Grant::Fetch { claim, .. }) => {
-                return self.fetch(|fetch| fetch.claim = Some(claim));
-            }
+            Some(Grant::Fetch { .. }) => return self.fetch(|fetch| fetch.is_claimed = true),
             // After one failure the waiters share a second attempt, and then its error.
             Some(Grant::Failed(_)) if !self.state.has_seen_failure => {
                 self.state.has_seen_failure = true;
@@ -268,14 +277,38 @@ impl Search<'_> {
         }
         if self.cache.tables().is_uncacheable(self.mark(variant), self.now) {
             let can_validate = self.state.entry.is_some();
-            return self.fetch(|fetch| fetch.is_unconditional = can_validate);
+            return self
+                .fetch(|fetch| (fetch.is_unconditional, fetch.keeps_range) = (can_validate, true));
         }
-        if !is_shareable || self.state.waits == MAX_WAITS {
+        let Some(audience) = self.audience().filter(|_| is_shareable) else {
+            return self.fetch(|_| {});
+        };
+        // A request must not share a fetch that began before a purge which preceded the request.
+        let claim = mix(mix(variant, audience), stamp.hash());
+        if self.claim.as_ref().is_some_and(|own| own.id() == claim) {
+            return self.fetch(|fetch| fetch.is_claimed = true);
+        }
+        if self.has_permit || self.state.waits == MAX_WAITS {
             return self.fetch(|_| {});
         }
+        self.ask_home(Some(claim))
+    }
 
-        // A request must not share a fetch that began before a purge which preceded the request.
-        self.ask_home(Some(mix(mix(variant, stamp.purges), stamp.invalidations.into())))
+    /// Whether an earlier response for the key was stored, and could have served this request.
+    fn is_known_as_shared(&self) -> bool {
+        let (request, tables) = (&self.state.request, self.cache.tables());
+        self.state.entry.is_some()
+            || tables.was_shared(tables.hash(&request.key), request.credentials)
+    }
+
+    /// A hash of the callers with whom the request may share a fetch: everybody if the response is
+    /// known to be shared, and else those with the same credentials. `None` if there is nobody.
+    fn audience(&mut self) -> Option<u64> {
+        if self.state.request.credentials.is_anonymous() || self.is_known_as_shared() {
+            return Some(0);
+        }
+        self.state.request.copy_headers(self.views);
+        self.state.request.credentials_hash(self.cache.tables())
     }
 
     /// Reports a cache miss to the shard that owns the URL, and continues at once if that is the
@@ -291,6 +324,7 @@ impl Search<'_> {
             return Decision::Wait;
         }
         self.state.grant = self.cache.resumed.pop_back().map(|(_, grant)| grant);
+        self.claim = self.state.grant.as_ref().and_then(|grant| self.cache.claim_of(grant));
         self.look_up()
     }
 
@@ -300,8 +334,9 @@ impl Search<'_> {
             rule: self.views.rule.clone(),
             stamp: self.stamp(),
             started: self.now,
-            claim: None,
+            is_claimed: false,
             is_unconditional: true,
+            keeps_range: !self.is_known_as_shared(),
             is_background: false,
             is_head: false,
         };
@@ -322,17 +357,15 @@ impl Search<'_> {
     /// of credentials, since authenticated users often get uncacheable responses where anonymous
     /// users do not.
     fn mark(&self, variant_hash: u64) -> u64 {
-        let credentials = self.state.request.credentials;
-        mix(
-            variant_hash,
-            u64::from(credentials.has_cookie) | u64::from(credentials.is_authenticated) << 1,
-        )
+        mix(variant_hash, self.state.request.credentials.bits())
     }
 
     fn stamp(&self) -> Stamp {
         let (invalidations, _) =
             self.cache.tables().stripe(self.state.request.url_hash).invalidations();
-        Stamp { purges: self.cache.shared.purges.count(), invalidations }
+        let (shared, request) = (&self.cache.shared, &self.state.request);
+        let outside = shared.handover.watch(&request.key[..request.url_len]);
+        Stamp { purges: shared.purges.count(), invalidations, outside }
     }
 }
 

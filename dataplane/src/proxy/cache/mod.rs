@@ -16,10 +16,12 @@
 #![forbid(unsafe_code)]
 
 mod body;
+mod claim;
 mod conditions;
 mod directives;
 mod fill;
 mod freshness;
+mod handover;
 mod headers;
 mod home;
 mod invalidation;
@@ -37,12 +39,14 @@ mod shared;
 mod split;
 mod state;
 mod status;
+mod store;
 mod turn;
 mod views;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
+pub(super) use claim::Claim;
 pub(super) use headers::{Lines, ParsedHeaders};
 pub(super) use invalidation::Invalidation;
 pub(super) use key::CacheRule;

@@ -112,6 +112,14 @@ impl NewHead {
         Self { status: head.status, text }
     }
 
+    /// Turns the head of a 206 whose range is the whole body into that of a 200 (RFC 9111 section
+    /// 3.4).
+    pub(super) fn into_whole(self) -> Self {
+        let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
+        self.headers().copy_if(&mut text, |name| !name.eq_ignore_ascii_case(b"content-range"));
+        Self { status: 200, text }
+    }
+
     /// The head of `stored` with the headers of this 304 response (RFC 9111 section 4.3.4).
     pub(super) fn applied_to(&self, stored: &Object) -> Self {
         let ((status_line, old), new) = (split_head(&stored.head), self.headers());
@@ -204,7 +212,9 @@ impl Object {
     /// Whether the response may still be served from the cache.
     #[inline]
     pub(super) fn is_live(&self) -> bool {
-        !self.state.is_removed.load(Acquire) && self.content.identity.progress.is_storable()
+        !self.state.is_removed.load(Acquire)
+            && self.stamp.outside.is_current()
+            && self.content.identity.progress.is_storable()
     }
 }
 

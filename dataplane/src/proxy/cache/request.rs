@@ -4,8 +4,9 @@
 use super::directives::Directives;
 use super::freshness::Credentials;
 use super::headers::{Headers, Lines, is_any, split_list};
+use super::mix;
 use super::shared::Tables;
-use super::views::{NEGOTIATION_HEADERS, RequestViews, is_credential_header};
+use super::views::{NEGOTIATION_HEADERS, RequestViews, is_credential_header, is_personal_header};
 
 /// The cache key of a request, and its inputs to `Vary` and to preconditions.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +63,15 @@ impl CacheRequest {
     /// The headers that the backend gets.
     pub(super) fn headers(&self) -> Lines<'_> {
         Lines(&self.headers)
+    }
+
+    /// A hash of the caller, and of the credentials and cookies in both views. `None` if there are
+    /// none, although a service or certificate may have told the backend who the caller is.
+    pub(super) fn credentials_hash(&self, tables: &Tables) -> Option<u64> {
+        let lines = self.headers().iter().chain(Lines(&self.withheld).iter());
+        let secrets = lines.filter(|(name, _)| is_personal_header(name)).map(|(_, line)| line);
+        let caller = Some(&self.caller[..]).filter(|caller| !caller.is_empty());
+        secrets.chain(caller).map(|text| tables.hash(text)).reduce(mix)
     }
 
     /// Writes the request's normalized values of the comma-separated headers `vary` in both of its

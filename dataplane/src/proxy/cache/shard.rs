@@ -11,6 +11,7 @@ use shards::time::Nanos;
 
 use super::HashedMap;
 use super::body::Progress;
+use super::claim::DroppedClaims;
 use super::home::Home;
 use super::invalidation::Invalidation;
 use super::object::Object;
@@ -64,8 +65,8 @@ pub(super) struct Lookup {
 /// How a request continues after a cache miss, as decided by the shard that owns its URL.
 #[derive(Clone, Debug)]
 pub(super) enum Grant {
-    /// The request fetches the response on behalf of all requests for it, and must then send
-    /// `Release` with `claim` to resume them.
+    /// The request fetches the response on behalf of all requests for it. On arrival, the grant
+    /// becomes a [`super::Claim`].
     Fetch { url_hash: u64, claim: u64 },
     /// The request searches the cache again.
     Retry,
@@ -123,6 +124,7 @@ pub(crate) struct ShardCache {
     inbox: VecDeque<Message>,
     outbox: VecDeque<(ShardId, Message)>,
     pub(super) resumed: VecDeque<(ExchangeId, Grant)>,
+    pub(super) dropped_claims: DroppedClaims,
     pub(super) transfers: Transfers,
     /// Scratch buffer for a request's `Vary` header values, or for a URL.
     pub(super) variant: Vec<u8>,
@@ -146,6 +148,7 @@ impl ShardCache {
             inbox,
             outbox,
             resumed,
+            dropped_claims: DroppedClaims::default(),
             transfers,
             variant,
             spare,
@@ -244,6 +247,7 @@ impl ShardCache {
     #[inline]
     pub(in crate::proxy) fn is_busy(&self) -> bool {
         !self.resumed.is_empty()
+            || !self.dropped_claims.is_empty()
             || !self.transfers.written.is_empty()
             || !self.transfers.readable.is_empty()
             || self.is_evicting

@@ -7,7 +7,10 @@ use std::sync::{Arc, OnceLock};
 use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 use shards::time::Nanos;
 
+use super::freshness::Credentials;
+use super::handover::{Handover, OutsideStamp};
 use super::memory::{CacheUsage, Memory};
+use super::mix;
 use super::purge::{Purge, PurgeError, PurgeOrder, PurgeQueue};
 use crate::driver::Waker;
 
@@ -27,6 +30,7 @@ const EXPIRY_BITS: u64 = u32::MAX as u64;
 pub struct ResponseCache {
     pub(super) memory: Arc<Memory>,
     pub(super) purges: PurgeQueue,
+    pub(super) handover: Handover,
     /// The cache's shared tables, allocated by the first request that uses the cache.
     tables: OnceLock<Tables>,
 }
@@ -36,6 +40,9 @@ pub(super) struct Tables {
     secrets: RapidSecrets,
     stripes: Box<[Stripe]>,
     uncacheable: Box<[AtomicU64]>,
+    /// The hashes of keys whose latest response could be stored. Each has the [`Credentials::bits`]
+    /// of the requests that could get it. They outlive purges and evictions, and are only hints.
+    shared: Box<[AtomicU64]>,
 }
 
 /// The invalidation counters of one hash bucket of URLs in the response cache. An unsafe request,
@@ -54,12 +61,19 @@ pub(super) struct Stripe {
 pub(super) struct Stamp {
     pub(super) purges: u64,
     pub(super) invalidations: u32,
+    pub(super) outside: OutsideStamp,
+}
+
+impl Stamp {
+    pub(super) fn hash(&self) -> u64 {
+        mix(mix(self.purges, self.invalidations.into()), self.outside.count().into())
+    }
 }
 
 impl Default for ResponseCache {
     fn default() -> Self {
-        let (memory, purges, tables) = Default::default();
-        let cache = Self { memory, purges, tables };
+        let (memory, purges, handover, tables) = Default::default();
+        let cache = Self { memory, purges, handover, tables };
         cache.set_limit(DEFAULT_CACHE_BYTES);
         cache
     }
@@ -99,6 +113,7 @@ impl ResponseCache {
             secrets: RapidSecrets::seed(seed),
             stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             uncacheable: (0..MARKS).map(|_| AtomicU64::new(0)).collect(),
+            shared: (0..MARKS).map(|_| AtomicU64::new(0)).collect(),
         })
     }
 }
@@ -140,6 +155,26 @@ impl Tables {
         if self.marked_seconds(hash, now) <= seconds / 2 {
             let expiry = (now.0 / Nanos::SECOND.0 + seconds) & EXPIRY_BITS;
             self.mark(hash).store(hash & !EXPIRY_BITS | expiry, Relaxed);
+        }
+    }
+
+    /// Whether the latest response for a key could be shared with requests with these credentials.
+    pub(super) fn was_shared(&self, key_hash: u64, credentials: Credentials) -> bool {
+        let mark = self.shared[key_hash as usize % MARKS].load(Relaxed);
+        (mark ^ key_hash) & !Credentials::MASK == 0 && credentials.bits() & !mark == 0
+    }
+
+    /// Records that the response for a key can be shared with requests that have at most `admitted`.
+    pub(super) fn mark_shared(&self, key_hash: u64, admitted: Credentials) {
+        let mark = key_hash & !Credentials::MASK | admitted.bits();
+        self.shared[key_hash as usize % MARKS].store(mark, Relaxed);
+    }
+
+    /// Records that a request with these credentials has got a response that cannot be shared.
+    pub(super) fn mark_unshared(&self, key_hash: u64, credentials: Credentials) {
+        if self.was_shared(key_hash, credentials) {
+            let kept = if credentials.is_anonymous() { 0 } else { !credentials.bits() };
+            self.shared[key_hash as usize % MARKS].fetch_and(kept, Relaxed);
         }
     }
 

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use shards::time::Nanos;
 
 use super::body::Progress;
-use super::fill::NotStored;
 use super::state::{Fetch, Role, State};
+use super::store::NotStored;
 use crate::proxy::HttpProxy;
 use crate::proxy::downstream::Backlog;
 use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId};
@@ -62,22 +62,18 @@ impl HttpProxy {
     #[inline]
     pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
         let has_room = self.cache.transfers.fills < MAX_FILLS;
-        let is_wanted = |fetch: &Fetch| has_room && fetch.claim.is_some();
+        let is_wanted = |fetch: &Fetch| has_room && fetch.is_claimed;
         self.take_fetch(id, is_wanted).and_then(|role| self.split(id, role)).unwrap_or(id)
     }
 
     /// Called after a request's head has been written for the backend. If the request is a
     /// background refresh (`stale-while-revalidate`), its client gets the stale response now.
     #[inline]
-    pub(in crate::proxy) fn fetch_sent(&mut self, id: ExchangeId, head: &[u8]) {
-        if let Some(role) = self.take_fetch(id, |fetch| fetch.is_background) {
-            if let Some(client) = self.split(id, role) {
-                self.serve_cached(client);
-            }
-        } else if let Some(exchange) = self.exchanges.get(id)
-            && exchange.cache_state().is_some_and(|state| state.may_repeat())
+    pub(in crate::proxy) fn fetch_sent(&mut self, id: ExchangeId) {
+        if let Some(role) = self.take_fetch(id, |fetch| fetch.is_background)
+            && let Some(client) = self.split(id, role)
         {
-            exchange.routing.held_head.extend_from_slice(head);
+            self.serve_cached(client);
         }
     }
 

@@ -17,13 +17,10 @@ use crate::http::{Fields, KnownHeader};
 use crate::proxy::exchange::Exchange;
 use crate::proxy::filter::push_line;
 
-/// The conditional and range request headers.
-pub(super) const CONDITIONS: [KnownHeader; 4] = [
-    KnownHeader::IfNoneMatch,
-    KnownHeader::IfModifiedSince,
-    KnownHeader::Range,
-    KnownHeader::IfRange,
-];
+/// The conditional request headers that the cache evaluates itself.
+pub(super) const VALIDATORS: [KnownHeader; 2] =
+    [KnownHeader::IfNoneMatch, KnownHeader::IfModifiedSince];
+pub(super) const RANGE_HEADERS: [KnownHeader; 2] = [KnownHeader::Range, KnownHeader::IfRange];
 
 /// The progress of one request through the cache. Its buffers are reused.
 #[derive(Debug, Default)]
@@ -71,25 +68,19 @@ pub(super) struct Fetch {
     pub(super) rule: Arc<CacheRule>,
     pub(super) stamp: Stamp,
     pub(super) started: Nanos,
-    /// The request collapsing key of this backend fetch, if other requests may be waiting for its
-    /// response.
-    pub(super) claim: Option<u64>,
-    /// Whether the client's preconditions and `Range` header were removed from the backend request,
-    /// and replaced by the cached response's validators, if any.
+    /// Whether the request holds a [`super::Claim`], so that others may wait for its response.
+    pub(super) is_claimed: bool,
+    /// Whether the client's preconditions were removed from the backend request, and replaced by
+    /// the cached response's validators, if any.
     pub(super) is_unconditional: bool,
+    /// Whether the backend gets the client's `Range`. The cache removes it only if it expects to
+    /// store the whole response, since a request is never sent twice.
+    pub(super) keeps_range: bool,
     /// Whether the client gets the stale response at once (`stale-while-revalidate`).
     pub(super) is_background: bool,
     /// Whether the request's method is HEAD. Its response cannot be cached, and can only refresh or
     /// invalidate the cached one.
     pub(super) is_head: bool,
-}
-
-impl Fetch {
-    /// Whether the cache has removed the client's `Range` header from the backend request, to fetch
-    /// the whole body.
-    pub(super) fn lacks_range(&self, request: &CacheRequest) -> bool {
-        self.is_unconditional && !self.is_head && request.headers().has(b"range")
-    }
 }
 
 impl State {
@@ -100,18 +91,17 @@ impl State {
         Self { request, ..Self::default() }
     }
 
-    /// Whether the request must be sent again if its response turns out to be uncacheable, because
-    /// the cache removed the client's `Range` header from it.
-    pub(super) fn may_repeat(&self) -> bool {
-        matches!(&self.role, Role::Fetch(fetch) if fetch.lacks_range(&self.request))
-    }
-
     /// Replaces the client's preconditions and range by the validators of the stored response
     /// (RFC 9111 section 4.3.1). `extra` receives the new header lines.
     #[inline]
     pub(in crate::proxy) fn edit_request(&self, fields: &mut Fields, extra: &mut Vec<u8>) {
-        let Role::Fetch(Fetch { is_unconditional: true, .. }) = self.role else { return };
-        CONDITIONS.into_iter().for_each(|header| fields.omit_known(header));
+        let Role::Fetch(Fetch { is_unconditional: true, keeps_range, .. }) = self.role else {
+            return;
+        };
+        VALIDATORS.into_iter().for_each(|header| fields.omit_known(header));
+        if !keeps_range {
+            RANGE_HEADERS.into_iter().for_each(|header| fields.omit_known(header));
+        }
         let Some(entry) = self.entry.as_ref().filter(|entry| entry.object.status == 200) else {
             return;
         };
@@ -130,6 +120,12 @@ impl Exchange {
     pub(in crate::proxy) fn is_background_refresh(&self) -> bool {
         let role = self.routing.filters.as_ref().map(|filters| &filters.state.cache.role);
         matches!(role, Some(Role::Fetch(Fetch { is_background: true, .. })))
+    }
+
+    /// Whether other requests may wait for the response to this one.
+    pub(in crate::proxy) fn is_claimed_fetch(&self) -> bool {
+        let role = self.routing.filters.as_ref().map(|filters| &filters.state.cache.role);
+        matches!(role, Some(Role::Fetch(Fetch { is_claimed: true, .. })))
     }
 
     #[inline]

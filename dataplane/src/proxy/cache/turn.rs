@@ -45,6 +45,7 @@ impl HttpProxy {
     }
 
     fn work_on_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.cache.release_dropped_claims();
         self.cache.purge();
         self.cache.evict();
         self.watch_fills(cx);
@@ -60,9 +61,11 @@ impl HttpProxy {
         for _ in 0..MAX_RESUMED_PER_TURN {
             let Some((id, grant)) = self.cache.resumed.pop_front() else { break };
             let exchange = self.exchanges.get(id).filter(|it| it.routing.wait == Some(Wait::Cache));
-            match exchange.and_then(|exchange| exchange.cache_state()) {
-                Some(state) => state.grant = Some(grant),
-                None => self.cache.decline(&grant),
+            let claim = self.cache.claim_of(&grant);
+            let Some(exchange) = exchange else { continue };
+            exchange.holdings.set_claim(claim);
+            if let Some(state) = exchange.cache_state() {
+                state.grant = Some(grant);
             }
             self.resume_request(cx, id, Wait::Cache, Resume::Start);
         }

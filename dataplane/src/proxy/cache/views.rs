@@ -171,6 +171,11 @@ pub(super) fn is_credential_header(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"authorization") || is_same_name(name, b"x-api-key")
 }
 
+/// Whether a header has credentials or cookies.
+pub(super) fn is_personal_header(name: &[u8]) -> bool {
+    is_credential_header(name) || name.eq_ignore_ascii_case(b"cookie")
+}
+
 /// Appends a header to a key if backends build URLs from it, or choose the resource by it.
 fn push_if_routing(key: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     let mut push = |value: &[u8]| {

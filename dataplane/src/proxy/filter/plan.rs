@@ -156,8 +156,11 @@ impl FilterPlan {
     }
 
     /// An ID for the filter set of the backend at this position. Backends of the rule with
-    /// identical filters share it.
+    /// identical filters share it, unless sessions pin clients to one of them.
     pub(in crate::proxy) fn backend_group(&self, backend: Option<usize>) -> usize {
+        if self.session.is_some() {
+            return backend.unwrap_or(0);
+        }
         backend.and_then(|position| self.backends.get(position)).map_or(0, |it| it.group)
     }
 

@@ -32,8 +32,8 @@ pub struct Jwt {
     /// The accepted audiences, one of which must be in the token's `aud`. Empty to accept any
     /// audience.
     pub audiences: Vec<String>,
-    /// Tolerance for `exp` and `nbf`, in microseconds.
-    pub clock_skew_us: u64,
+    /// Tolerance for `exp` and `nbf`, in microseconds. By default, only `nbf` has a small one.
+    pub clock_skew_us: Option<u64>,
     /// The token claims that are written to the access log. `None` logs the claims that the route
     /// rule's policies and filters use.
     pub logged_claims: Option<Vec<String>>,

@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use support::commands::must;
 use support::http_client::{HttpClient, difference};
 use support::http_node::{configured, counter, flags, reload};
 use support::{Node, Options, eventually, tools};
@@ -78,6 +79,23 @@ fn users_do_not_queue_behind_a_stale_shared_response() {
     let _clients = site.begin(8, "/", "Cookie: a\nX-Hold: head\n");
     site.await_backend_requests(10);
     site.release();
+}
+
+#[test]
+fn users_share_a_fetch_only_if_its_key_is_known_to_be_public() {
+    let (site, public) = (Site::new(), "X-Reply: Cache-Control: public, max-age=99\n");
+    site.get("/public", public);
+    must(site.node.admin, &["purge", "site.test/public"]);
+    let users =
+        ["Authorization: a", "Authorization: b", "X-Api-Key: a", "Cookie: a", "Cookie: b", "A: b"];
+    let begin = |path, user| site.begin(2, path, &format!("{user}\n{public}X-Hold: head\n"));
+    let clients = ["/public", "/new"].map(|path| users.map(|user| begin(path, user)));
+    site.await_backend_requests(2 + users.len() as u64);
+    site.release();
+    for mut client in clients.into_iter().flatten().flatten() {
+        assert_eq!(client.response().status, 200);
+    }
+    assert_eq!(site.server.requests(), 2 + users.len() as u64);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod concurrency;
 mod operations;
+mod ranges;
 mod semantics;
 
 use std::collections::BTreeSet;

@@ -155,3 +155,26 @@ fn responses_last_until_their_rule_changes_or_the_node_is_upgraded() {
     assert!(site.node.wait(LIMIT).success());
     assert_eq!([(); 2].map(|()| status(&site.get("/", FRESH))), ["fwd=uri-miss; stored", "hit"]);
 }
+
+#[test]
+fn a_write_in_the_old_process_invalidates_in_the_new_one() {
+    let installation = Installation::new();
+    let mut site = Site::with(installation.options(Options::default()), "{type: Cache}");
+    let mut writers = ["/a", "/unfinished"].map(|path| {
+        let mut client = HttpClient::connect(site.node.http[0]);
+        let hold = if path == "/a" { "X-Hold: head" } else { "Content-Length: 1" };
+        client.send(format!("PUT {path} HTTP/1.1\r\nHost: site.test\r\n{hold}\r\n\r\n"));
+        client
+    });
+    let requests = || counter(&site.node, "corelane_http_requests_total", &[]);
+    eventually("the writes have begun", LIMIT, || requests() == 2);
+    must(site.node.admin, &["upgrade"]);
+    for path in ["/a", "/b"] {
+        eventually("the new process caches", LIMIT, || status(&site.get(path, FRESH)) == "hit");
+    }
+    site.release();
+    assert_eq!(writers[0].response().status, 200);
+    assert_eq!(["/a", "/b"].map(|path| status(&site.get(path, "")) == "hit"), [false, true]);
+    drop(writers);
+    assert!(site.node.wait(LIMIT).success());
+}

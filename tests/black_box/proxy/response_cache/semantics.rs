@@ -290,3 +290,27 @@ fn response_filters_apply_to_each_client() {
     }
     assert_eq!(site.server.requests(), 1);
 }
+
+#[test]
+fn a_session_gets_the_responses_of_its_own_backend() {
+    let (dir, servers) = (support::http_node::Folder::new(), [start_backend(), start_backend()]);
+    let backends = servers.each_ref().map(|it| format!("{{url: 'http://{}'}}", it.addr)).join(", ");
+    let rule = format!(
+        "backendRefs: [{backends}], filters: [{{type: Cache}}], sessionPersistence: {{sessionName: pin}}"
+    );
+    let file = dir.write("a.yaml", &route(&[rule]));
+    let node = Node::start_with(support::http_node::configured(Options::default(), &file));
+    let mut versions = std::collections::BTreeSet::new();
+    eventually("hits have pinned clients to both backends", LIMIT, || {
+        let first = request(&node, "GET", "/", FRESH);
+        let cookie =
+            first.field("set-cookie").and_then(|it| it.split(';').next()).expect("a cookie");
+        for _ in 0..3 {
+            let pinned = request(&node, "GET", "/", &format!("Cookie: {cookie}\n"));
+            assert_eq!(serial(&pinned), serial(&first));
+        }
+        versions.extend((status(&first) == "hit").then(|| serial(&first)));
+        versions.len() == 2
+    });
+    assert_eq!(servers.each_ref().map(|it| it.requests()), [1, 1]);
+}

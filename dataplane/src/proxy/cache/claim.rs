@@ -1,0 +1,68 @@
+//! The duty of one request to fetch a response for which other requests may wait.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::shard::{Grant, Message, ShardCache};
+
+/// A request's claim on a fetch, which the URL's home shard has granted. If it is dropped without
+/// [`ShardCache::release`], the waiting requests search the cache again, and one of them takes over.
+#[derive(Debug)]
+pub(in crate::proxy) struct Claim {
+    url_hash: u64,
+    /// The request collapsing key; see [`super::shard::Lookup::claim`].
+    id: u64,
+    /// `None` once the claim is released.
+    dropped: Option<DroppedClaims>,
+}
+
+/// The URL hashes and IDs of a shard's dropped claims, until their home shards are notified.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DroppedClaims(Rc<RefCell<Vec<(u64, u64)>>>);
+
+impl Claim {
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if let Some(DroppedClaims(list)) = &self.dropped {
+            list.borrow_mut().push((self.url_hash, self.id));
+        }
+    }
+}
+
+impl DroppedClaims {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
+    fn pop(&self) -> Option<(u64, u64)> {
+        self.0.borrow_mut().pop()
+    }
+}
+
+impl ShardCache {
+    /// Takes ownership of the claim that a grant confers, if any. Call it once for each grant.
+    pub(super) fn claim_of(&self, grant: &Grant) -> Option<Claim> {
+        let Grant::Fetch { url_hash, claim } = *grant else { return None };
+        Some(Claim { url_hash, id: claim, dropped: Some(self.dropped_claims.clone()) })
+    }
+
+    /// Ends a fetch, and resumes the requests that wait for it. `grant` tells them how to continue.
+    pub(super) fn release(&mut self, claim: Option<Claim>, grant: Grant) {
+        if let Some(mut claim) = claim {
+            claim.dropped = None;
+            self.tell_home(claim.url_hash, Message::Release(claim.id, grant));
+        }
+    }
+
+    pub(super) fn release_dropped_claims(&mut self) {
+        while let Some((url_hash, id)) = self.dropped_claims.pop() {
+            self.tell_home(url_hash, Message::Release(id, Grant::Retry));
+        }
+    }
+}
