@@ -159,10 +159,18 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         items(&grant["spec"]["from"])
             .any(|it| it["kind"] == "TLSRoute" || it["kind"] == "GRPCRoute")
     }),
-    gateway_feature("AccessPolicy", |policy| policy["spec"].get("clientPathOnly").is_some()),
-    gateway_feature("AuthPolicy", |policy| {
-        policy["spec"]["forward"].get("clientPathOnly").is_some()
+    gateway_feature("AccessPolicy", |policy| {
+        has_any(&policy["spec"], &["clientPathOnly", "beforeAuthentication"])
     }),
+    gateway_feature("AuthPolicy", |policy| {
+        has_any(&policy["spec"]["forward"], &["clientPathOnly", "passCookies"])
+            || has_any(&policy["spec"]["jwt"], &["issuers"])
+    }),
+    gateway_feature("RateLimitPolicy", |policy| {
+        items(&policy["spec"]["limits"]).any(|limit| has_any(limit, &["beforeAuthentication"]))
+    }),
+    gateway_feature("HTTPRoute", |route| route_filters(route).any(has_cache_options)),
+    gateway_feature("HTTPFilter", |filter| has_cache_options(&filter["spec"])),
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),
@@ -271,10 +279,23 @@ fn has_rule_extensions(route: &Value) -> bool {
     })
 }
 
-fn has_filter_options(route: &Value) -> bool {
+fn has_any(object: &Value, fields: &[&str]) -> bool {
+    fields.iter().any(|it| object.get(it).is_some())
+}
+
+/// The filters of a route's rules and backends.
+fn route_filters(route: &Value) -> impl Iterator<Item = &Value> {
     let owners =
         items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["backendRefs"]).chain([rule]));
-    owners.flat_map(|owner| items(&owner["filters"])).any(is_level_4_filter)
+    owners.flat_map(|owner| items(&owner["filters"]))
+}
+
+fn has_filter_options(route: &Value) -> bool {
+    route_filters(route).any(is_level_4_filter)
+}
+
+fn has_cache_options(filter: &Value) -> bool {
+    has_any(&filter["cache"], &["ignoreRemovedHeaders", "shareSMaxAge"])
 }
 
 fn is_level_4_filter(filter: &Value) -> bool {
@@ -290,8 +311,6 @@ fn is_level_4_filter(filter: &Value) -> bool {
 }
 
 fn has_limit_options(policy: &Value) -> bool {
-    let has_any =
-        |object: &Value, fields: &[&str]| fields.iter().any(|it| object.get(it).is_some());
     let is_new_key =
         |key: &str| key.starts_with("query:") || ["method", "client.identity"].contains(&key);
     let is_new = |limit: &Value| {

@@ -123,7 +123,8 @@ impl AuthSources {
         let (mut sources, mut seen) = (Self::default(), HashSet::new());
         let rules = routes.into_iter().flat_map(|route| &route.rules);
         for auth in rules.flat_map(|rule| &rule.filters).flat_map(|filters| &filters.auth) {
-            sources.issuers.extend(auth.jwt.as_ref().map(|jwt| jwt.issuer.clone()));
+            let accepted = auth.jwt.iter().flat_map(|jwt| &jwt.issuers);
+            sources.issuers.extend(accepted.map(|it| it.issuer.clone()));
             for secret in auth.secrets().filter(|secret| seen.insert(*secret)) {
                 let (namespace, name) = secret.split_once('/').unwrap_or_default();
                 let found = find_secret(&Id { namespace: namespace.into(), name: name.into() });

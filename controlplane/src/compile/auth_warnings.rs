@@ -1,9 +1,6 @@
 //! Warns about rate limits that are keyed by an authenticated consumer or JWT claim, on routes that
 //! have no AuthPolicy.
 
-use routing::config::input::{Key, Limit};
-use routing::config::limits::Condition;
-
 use super::mesh_warnings::Ineffective;
 use crate::resources::model::{Id, Model, TargetRef};
 
@@ -17,7 +14,7 @@ pub(super) fn anonymous_limits(model: &Model) -> impl Iterator<Item = Ineffectiv
         })
     };
     model.policies.iter().filter_map(move |policy| {
-        let limit = policy.limits.iter().find(|limit| uses_identity(limit))?;
+        let limit = policy.limits.iter().find(|limit| limit.uses_identity())?;
         let target = policy.targets.iter().find(|it| !has_auth(&policy.id.namespace, it))?;
         let kind = target.kind.name();
         let route = Id { namespace: policy.id.namespace.clone(), name: target.name.value.clone() };
@@ -31,12 +28,4 @@ pub(super) fn anonymous_limits(model: &Model) -> impl Iterator<Item = Ineffectiv
             text,
         })
     })
-}
-
-fn uses_identity(limit: &Limit) -> bool {
-    let conditions = limit.options.plan.conditions.iter().filter_map(|condition| match condition {
-        Condition::OneOf(key, _) => Some(key),
-        _ => None,
-    });
-    limit.keys.iter().chain(conditions).any(|key| matches!(key, Key::Consumer | Key::Claim(_)))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use routing::config::auth::Jwt;
+use routing::config::auth::{AcceptedIssuer, Issuer, Jwt};
 use routing::identity::Pairs;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -36,7 +36,7 @@ pub enum TokenError {
     /// The token's `alg` is `none`, an HMAC, unknown, or not allowed for the key.
     #[error("the algorithm of the token is not allowed")]
     Algorithm,
-    /// `iss` is not the policy's issuer.
+    /// `iss` is none of the policy's issuers.
     #[error("the token has another issuer")]
     Issuer,
     /// `aud` has none of the policy's audiences.
@@ -66,7 +66,8 @@ pub enum TokenError {
 #[derive(Debug)]
 pub struct TokenVerifier {
     settings: Jwt,
-    keys: Arc<KeyStore>,
+    /// The keys of each of `settings.issuers`.
+    keys: Vec<Arc<KeyStore>>,
     id: u64,
 }
 
@@ -79,7 +80,9 @@ pub struct VerifiedToken {
     pub claims: Pairs,
     /// The version of the issuer's key set ([`KeyStore::epoch`]) when the token was verified. It
     /// changes when a key is withdrawn, and the token must then be verified again.
-    pub epoch: u64,
+    epoch: u64,
+    /// The position of the token's issuer in the policy.
+    issuer: usize,
     /// When the token is valid, in microseconds of Unix time.
     validity: Range<u64>,
 }
@@ -98,13 +101,13 @@ impl VerifiedToken {
 }
 
 impl TokenVerifier {
-    /// Creates a verifier. `keys` is the key store of the issuer in `settings`.
-    #[must_use]
-    pub fn new(settings: Jwt, keys: Arc<KeyStore>) -> Self {
-        let Jwt { issuer, audiences, clock_skew_us, .. } = &settings;
-        let digest = Sha256::digest(format!("{issuer:?} {audiences:?} {clock_skew_us:?}"));
+    /// Creates a verifier. `None` if `keys_of` has no key store for one of the issuers.
+    pub fn new(settings: Jwt, keys_of: impl Fn(&Issuer) -> Option<Arc<KeyStore>>) -> Option<Self> {
+        let Jwt { issuers, clock_skew_us, .. } = &settings;
+        let keys = issuers.iter().map(|it| keys_of(&it.issuer)).collect::<Option<_>>()?;
+        let digest = Sha256::digest(format!("{issuers:?} {clock_skew_us:?}"));
         let id = digest[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte));
-        Self { settings, keys, id }
+        Some(Self { settings, keys, id })
     }
 
     /// The verifier's ID, which is equal for verifiers that accept the same tokens.
@@ -113,10 +116,16 @@ impl TokenVerifier {
         self.id
     }
 
-    /// The keys of the issuer.
+    /// Each issuer with its keys.
+    pub fn keys(&self) -> impl Iterator<Item = (&Issuer, &KeyStore)> {
+        self.settings.issuers.iter().zip(&self.keys).map(|(it, keys)| (&it.issuer, &**keys))
+    }
+
+    /// Whether no key of the issuer has been withdrawn since this verifier accepted `token`.
+    #[inline]
     #[must_use]
-    pub fn keys(&self) -> &KeyStore {
-        &self.keys
+    pub fn is_current(&self, token: &VerifiedToken) -> bool {
+        self.keys.get(token.issuer).is_some_and(|keys| keys.epoch() == token.epoch)
     }
 
     /// Verifies everything except the time, which is left to [`VerifiedToken::check_time`]. Takes up to a
@@ -137,51 +146,55 @@ impl TokenVerifier {
         }
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(TokenError::Malformed));
         // Before the signature, so that the tokens of other issuers cause no fetch.
-        self.check_parties(&claims)?;
-        let epoch = self.check_signature(
+        let issuer = self.check_parties(&claims)?;
+        let epoch = Self::check_signature(
+            &self.keys[issuer],
             (key_id.transpose()?, algorithm),
             signed,
             &decode(signature)?,
             may_refetch,
         )?;
-        self.content(&claims, epoch, MAX_CLAIMS_BYTES.max(MAX_CLAIMS_FACTOR * token.len()))
+        self.content(
+            &claims,
+            (issuer, epoch),
+            MAX_CLAIMS_BYTES.max(MAX_CLAIMS_FACTOR * token.len()),
+        )
     }
 
-    fn check_parties(&self, claims: &Map<String, Value>) -> Result<(), TokenError> {
-        let Jwt { issuer, audiences, .. } = &self.settings;
-        if claims.get("iss").and_then(Value::as_str) != Some(&issuer.name) {
-            return Err(TokenError::Issuer);
-        }
+    /// Checks `iss` and `aud`, and returns the position of the issuer.
+    fn check_parties(&self, claims: &Map<String, Value>) -> Result<usize, TokenError> {
+        let (issuers, name) = (&self.settings.issuers, claims.get("iss").and_then(Value::as_str));
+        let position = issuers.iter().position(|it| name == Some(&it.issuer.name));
+        let position = position.ok_or(TokenError::Issuer)?;
+        let AcceptedIssuer { audiences, .. } = &issuers[position];
         let named = match claims.get("aud") {
             Some(Value::Array(list)) => list,
             other => other.map_or(&[][..], std::slice::from_ref),
         };
         let is_ours = |name: &Value| audiences.iter().any(|own| name == own);
         let is_accepted = audiences.is_empty() || named.iter().any(is_ours);
-        is_accepted.then_some(()).ok_or(TokenError::Audience)
+        is_accepted.then_some(position).ok_or(TokenError::Audience)
     }
 
     /// Verifies a token's signature, and returns the version (epoch) of the key set that verified
     /// it.
     fn check_signature(
-        &self,
+        store: &KeyStore,
         (key_id, algorithm): (Option<&str>, Algorithm),
         signed: &[u8],
         signature: &[u8],
         may_refetch: bool,
     ) -> Result<u64, TokenError> {
-        let (keys, epoch) = self.keys.keys();
+        let (keys, epoch) = store.keys();
         let mut candidates = keys.candidates(key_id, algorithm).take(MAX_CANDIDATES).peekable();
         let has_candidate = candidates.peek().is_some();
         if candidates.any(|key| key.verifies(algorithm, signed, signature)) {
             return Ok(epoch);
         }
         let is_known = key_id.is_some_and(|id| keys.has(id));
-        let may_be_outdated = !is_known || !self.keys.is_recent();
+        let may_be_outdated = !is_known || !store.is_recent();
         Err(match (is_known, has_candidate) {
-            _ if may_be_outdated && may_refetch && self.keys.refetch(&keys) => {
-                TokenError::KeysPending
-            }
+            _ if may_be_outdated && may_refetch && store.refetch(&keys) => TokenError::KeysPending,
             _ if keys.json.is_none() => TokenError::NoKeys,
             (_, true) => TokenError::Signature,
             (true, false) => TokenError::Algorithm,
@@ -192,7 +205,7 @@ impl TokenVerifier {
     fn content(
         &self,
         claims: &Map<String, Value>,
-        epoch: u64,
+        (issuer, epoch): (usize, u64),
         max_bytes: usize,
     ) -> Result<VerifiedToken, TokenError> {
         let time = |name: &str, default: u64| match claims.get(name) {
@@ -210,7 +223,13 @@ impl TokenVerifier {
         };
         let mut pairs = Pairs::default();
         claims.iter().try_for_each(|(name, value)| flatten(name, value, max_bytes, &mut pairs))?;
-        Ok(VerifiedToken { subject: subject.into_bytes().into(), claims: pairs, epoch, validity })
+        Ok(VerifiedToken {
+            subject: subject.into_bytes().into(),
+            claims: pairs,
+            epoch,
+            issuer,
+            validity,
+        })
     }
 }
 

@@ -274,13 +274,15 @@ impl HttpProxy {
         };
         if !has_phases {
             routed.check_body_length(served)?;
-        } else if let Some(mut phases) = self.rule_phases(shard, routed)
-            && let Some(next) = phases.run(resume, selected.is_some())?
-        {
-            if let RequestAction::Cached = next {
+        } else if let Some(mut phases) = self.rule_phases(shard, routed) {
+            let next = phases.run(resume, selected.is_some())?;
+            phases.edit_limit_headers();
+            if let Some(RequestAction::Cached) = next {
                 self.pin_cache_hit(routed);
             }
-            return Ok(next);
+            if let Some(next) = next {
+                return Ok(next);
+            }
         }
         let target = match (shortcut, selected) {
             (Some(PreselectedBackend::Endpoint(target)), _) => target,

@@ -24,6 +24,7 @@ use super::observe::request_id::Random;
 use super::phases::{RequestAction, Resume, Routed};
 use super::policy::access::AccessCheck;
 use super::policy::limit_check::LimitCheck;
+use super::policy::limit_headers;
 use super::policy::limits::Buckets;
 use super::state::Scratch;
 use super::{ActiveConfig, HttpProxy};
@@ -48,6 +49,20 @@ pub(super) struct PhaseContext<'a> {
 pub(super) struct RequestTarget<'a> {
     pub(super) path: &'a [u8],
     pub(super) query: Option<&'a [u8]>,
+}
+
+/// Selects the AccessPolicies and limits that a phase applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Those with `beforeAuthentication`.
+    BeforeAuthentication,
+    All,
+}
+
+impl Stage {
+    pub(super) fn includes(self, is_before_authentication: bool) -> bool {
+        self == Self::All || is_before_authentication
+    }
 }
 
 /// The phases of a shard, borrowed for one request.
@@ -97,17 +112,20 @@ impl RulePhases<'_> {
             self.limits.receive(&mut self.cx, reply);
         }
         if self.cx.served.has_access_policies {
+            if let Some(next) = self.run_early_checks()? {
+                return Ok(Some(next));
+            }
             if let Some(next) = self.auth.authenticate(&mut self.cx, self.filters)? {
                 return Ok(Some(next));
             }
-            AccessCheck::new(&mut self.cx).check_request()?;
+            AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
         }
         self.cache.prepare_invalidation(&mut self.cx);
         self.cx.routed.check_body_length(self.cx.served)?;
         if has_endpoint {
             return Ok(None);
         }
-        if let Some(next) = self.charge_limits(self.cx.routed.target())? {
+        if let Some(next) = self.charge_limits(self.cx.routed.target(), Stage::All)? {
             return Ok(Some(next));
         }
         if self.cx.plan().is_none_or(|plan| !plan.has_filters) {
@@ -122,10 +140,31 @@ impl RulePhases<'_> {
     /// Gives a rejected request the response headers and error pages of its rule.
     pub(super) fn prepare_error(&mut self) {
         self.filters.begin(&mut self.cx);
+        self.edit_limit_headers();
     }
 
-    fn charge_limits(&mut self, target: RequestTarget<'_>) -> PhaseResult {
-        let is_admitted = self.limits.charge(&mut self.cx, target)?;
+    /// Lets the response filters remove the headers that the rule's limits have added so far.
+    #[inline]
+    pub(super) fn edit_limit_headers(&mut self) {
+        let Exchange { routing, response, .. } = &mut *self.cx.exchange;
+        if let Some(filters) =
+            routing.filters.as_ref().filter(|it| it.state.response.has_removals())
+        {
+            limit_headers::remove_fields(&mut response.extra_headers, &filters.state.response);
+        }
+    }
+
+    fn run_early_checks(&mut self) -> PhaseResult {
+        let routed = self.cx.routed;
+        let auth = self.cx.served.auth(routed.rule).filter(|auth| auth.has_early_checks);
+        let Some(auth) = auth else { return Ok(None) };
+        auth.omit_forged_headers(&mut self.cx.scratch.fields, routed.incoming.bytes);
+        AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
+        self.charge_limits(routed.target(), Stage::BeforeAuthentication)
+    }
+
+    fn charge_limits(&mut self, target: RequestTarget<'_>, stage: Stage) -> PhaseResult {
+        let is_admitted = self.limits.charge(&mut self.cx, target, stage)?;
         Ok((!is_admitted).then_some(RequestAction::Wait(Wait::LimitCheck)))
     }
 
@@ -154,7 +193,7 @@ impl RulePhases<'_> {
                 return Ok(Some(next));
             }
         }
-        self.charge_limits(target)
+        self.charge_limits(target, Stage::All)
     }
 }
 

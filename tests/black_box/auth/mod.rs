@@ -1,6 +1,7 @@
 //! Tests of authentication and of per-consumer rate limits, with tokens, password files and
 //! services from third-party tools.
 
+mod early_checks;
 mod explain;
 mod forward;
 mod plans;

@@ -130,3 +130,65 @@ fn filters_that_move_the_caller_do_not_share_responses() {
         assert_eq!(ann == bob, *is_shared, "{filters} for {request}, with Vary {vary:?}");
     }
 }
+
+#[test]
+fn options_widen_the_sharing_and_a_cdn_header_narrows_it() {
+    let remove =
+        "{type: RequestHeaderModifier, requestHeaderModifier: {remove: [Cookie, Cache-Control]}}, ";
+    let copy = format!(
+        "{{type: HeaderTemplate, headerTemplate: {{request: [{{name: B, value: '${{header:Cookie}}'}}]}}}}, {remove}"
+    );
+    let (ignore, s_maxage) = ("ignoreRemovedHeaders: true", "Cache-Control: s-maxage=999");
+    // Other filters, the Cache filter's option, a header of the requests, that of the response.
+    let cases = [
+        (remove, "", "Cookie: a=1", "A: b", false),
+        (remove, ignore, "Cookie: a=1", "A: b", true),
+        (remove, "", "Cache-Control: no-cache", "A: b", false),
+        (remove, ignore, "Cache-Control: no-cache", "A: b", true),
+        (&copy, ignore, "Cookie: a=1", "A: b", false),
+        ("", ignore, "Cookie: pin=1", "A: b", true),
+        ("", ignore, "Cookie: pin=1; a=1", "A: b", false),
+        ("", "", "Authorization: a", s_maxage, false),
+        ("", "shareSMaxAge: true", "Authorization: a", s_maxage, true),
+        ("", "shareSMaxAge: true", "Authorization: a", "Cache-Control: max-age=999", false),
+        ("", "", "A: b", "Cache-Control: max-age=999|CDN-Cache-Control: no-store", false),
+        ("", "", "A: b", "Cache-Control: max-age=999|CDN-Cache-Control: max-age=9999", true),
+    ];
+    let (dir, backend) = (Folder::new(), echo_with_reply());
+    let rules = cases.iter().enumerate().map(|(n, (filters, option, ..))| {
+        format!(
+            "{{matches: [{{path: {{value: /{n}}}}}], backendRefs: [{{url: '{}'}}], sessionPersistence: {{sessionName: pin}}, \
+             filters: [{filters}{{type: Cache, cache: {{defaultTTL: 1h, {option}}}}}]}}",
+            backend.url()
+        )
+    });
+    let node = start(&dir, Options::default(), &routes(&rules.collect::<Vec<_>>().join(", ")));
+    for (n, case @ (_, _, header, reply, is_shared)) in cases.iter().enumerate() {
+        let get = || {
+            send(node.http[0], &format!("GET /{n}"), &[header, &format!("X-Reply: {reply}")]).text()
+        };
+        assert_eq!(get() == get(), *is_shared, "{case:?}");
+    }
+}
+
+#[test]
+fn the_cookies_of_a_login_service_reach_only_their_client() {
+    let service = Mock::start(|head| {
+        let cookie = http::header(head, "cookie").map(|it| format!("Set-Cookie: {it}-renewed\r\n"));
+        response(202, &cookie.unwrap_or_default(), "")
+    });
+    let (dir, backend) = (Folder::new(), echo_with_reply());
+    let rule =
+        format!("{{backendRefs: [{{url: '{}'}}], filters: [{{type: Cache}}]}}", backend.url());
+    let forward = format!("forward: {{url: '{}', passCookies: true}}", service.url());
+    let node = start(&dir, Options::default(), &(routes(&rule) + &policy("AuthPolicy", &forward)));
+    let cookies = ["Cookie: s=ann", "Cookie: s=bob", "A: b"].map(|header| {
+        let response =
+            send(node.http[0], "GET /", &[header, "X-Reply: Cache-Control: public, max-age=999"]);
+        response.field("set-cookie").unwrap_or_default().to_owned()
+    });
+    assert_eq!(
+        (cookies, backend.heads().len()),
+        (["s=ann-renewed", "s=bob-renewed", ""].map(String::from), 1)
+    );
+}

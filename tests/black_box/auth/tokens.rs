@@ -236,3 +236,28 @@ fn an_issuers_clock_may_be_a_little_ahead() {
         ["alice", "401"]
     );
 }
+
+#[test]
+fn each_issuer_has_its_own_keys_and_audiences() {
+    let first = Issuer::start(&json!({"shop": {}, "legacy": {"aud": "legacy"}}));
+    let forged = json!({"iss": first.server.url()});
+    let second = Issuer::start(&json!({"shop": {}, "legacy": {"aud": "legacy"}, "forged": forged}));
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let jwt = format!(
+        "jwt: {{audiences: [shop], issuers: [{{issuer: '{}'}}, {{issuer: '{}', audiences: [legacy]}}]}}",
+        first.server.url(),
+        second.server.url()
+    );
+    let node = start(&dir, Options::default(), &(route(&backend) + &policy("AuthPolicy", &jwt)));
+    let tokens = [
+        (&first, "shop"),
+        (&second, "legacy"),
+        (&first, "legacy"),
+        (&second, "shop"),
+        (&second, "forged"),
+    ];
+    for _ in 0..2 {
+        let callers = tokens.map(|(issuer, name)| consumer(&node, &[&issuer.bearer(name)]));
+        assert_eq!(callers, ["alice", "alice", "401", "401", "401"]);
+    }
+}

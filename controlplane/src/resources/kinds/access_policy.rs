@@ -88,6 +88,12 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::Bool,
                 "Judges only the path that the client sent, and not the result of a rewrite.",
             ),
+            with_default(
+                "beforeAuthentication",
+                "false",
+                FieldType::Bool,
+                "Refuses requests before their credentials are checked. The rules cannot have consumers or claims.",
+            ),
         ]),
         "The specification.",
     )],

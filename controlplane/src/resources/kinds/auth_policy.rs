@@ -20,8 +20,32 @@ static SECRET_REF: FieldType = FieldType::Object(&[required(
     "Name of a Secret in the policy's namespace.",
 )]);
 
+static ISSUER: FieldType = FieldType::Object(&[
+    required("issuer", FieldType::Text(&ANY), "The value of the claim iss."),
+    optional(
+        "audiences",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        "The audiences of this issuer's tokens; by default jwt.audiences.",
+    ),
+    optional(
+        "jwksUri",
+        FieldType::Text(&ANY),
+        "URL of this issuer's public keys; by default jwt.jwksUri.",
+    ),
+]);
+
 static JWT: FieldType = FieldType::Object(&[
-    required("issuer", FieldType::Text(&ANY), "The value that the claim iss must have."),
+    required_without(
+        "issuers",
+        "issuer",
+        FieldType::Text(&ANY),
+        "The value that the claim iss must have.",
+    ),
+    optional(
+        "issuers",
+        FieldType::List { of: &ISSUER, least: 1 },
+        "Several issuers, of which the claim iss selects one.",
+    ),
     optional(
         "audiences",
         FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
@@ -91,6 +115,12 @@ static FORWARD: FieldType = FieldType::Object(&[
          whose name ends with User, Username, User-Id or Email.",
     ),
     with_default("timeout", "5s", FieldType::Text(&DURATION), "Time for the whole response."),
+    with_default(
+        "passCookies",
+        "false",
+        FieldType::Bool,
+        "The client gets the Set-Cookie headers of a 2xx response.",
+    ),
     with_default(
         "clientPathOnly",
         "false",

@@ -76,6 +76,18 @@ static CACHE_FIELDS: &[Field] = &[
         FieldType::Anything,
         "Whether requests that differ only in their query share a response, or a list of the parameters to ignore.",
     ),
+    with_default(
+        "ignoreRemovedHeaders",
+        "false",
+        FieldType::Bool,
+        "A Cookie, Cache-Control or credential that a filter removes does not count, and neither does the cookie of sessionPersistence.",
+    ),
+    with_default(
+        "shareSMaxAge",
+        "false",
+        FieldType::Bool,
+        "Authenticated requests also share responses with s-maxage, and not only public ones.",
+    ),
 ];
 
 pub(super) const CACHE: Field = optional(

@@ -167,6 +167,12 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         FieldType::Bool,
         "Admits a request of any cost while a token is left. The excess becomes debt.",
     ),
+    with_default(
+        "beforeAuthentication",
+        "false",
+        FieldType::Bool,
+        "Counts requests before their credentials are checked, so also those with wrong ones. The limit cannot use a consumer or a claim.",
+    ),
 ]);
 
 pub(super) static KIND: Kind = Kind {

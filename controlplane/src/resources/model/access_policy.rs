@@ -35,7 +35,15 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Acc
         allows_others: part("defaultAction").and_then(Node::text) == Some("Allow"),
         is_dry_run: is_set("dryRun"),
         is_client_path_only: is_set("clientPathOnly"),
+        is_before_authentication: is_set("beforeAuthentication"),
     };
+    if let Some(node) = part("beforeAuthentication")
+        && access.is_before_authentication
+        && access.uses_identity()
+    {
+        let text = "spec.beforeAuthentication: consumers and claims are only known after authentication; move their rules to another policy";
+        reader.error(node.at, text);
+    }
     let targets = part("targetRefs").map(|node| targets(node.items(), reader));
     let gateways = gateways(part("targetRefs").map_or(&[][..], Node::items), reader);
     if !gateways.is_empty() || targets.as_ref().is_some_and(|routes| !routes.is_empty()) {

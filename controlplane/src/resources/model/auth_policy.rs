@@ -2,13 +2,14 @@
 
 use base::time::Nanos;
 use hyper::Uri;
-use routing::config::auth::{ApiKey, Auth, Basic, Forward, Issuer, Jwt};
+use routing::config::auth::{AcceptedIssuer, ApiKey, Auth, Basic, Forward, Issuer, Jwt};
 
+use super::filters::is_true;
 use super::policy::{gateways, targets};
 use super::{GatewayRef, Id, ModelReader, ServiceRef, Spanned, TargetRef, mesh};
 use crate::resources::backend_url::BackendUrl;
 use crate::resources::formats::duration;
-use crate::resources::tree::{Node, Value};
+use crate::resources::tree::Node;
 
 const DEFAULT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Name suffixes of the headers in which forward authentication services return the user name.
@@ -69,7 +70,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Aut
     };
     let auth = Auth {
         policy: id.to_string(),
-        is_optional: is_set(spec, "optional"),
+        is_optional: is_true(spec, "optional"),
         jwt: spec.get("jwt").and_then(|node| read_jwt(node, reader)),
         api_key: spec.get("apiKey").map(|node| {
             reject_reserved("spec.apiKey.header", node.get("header"), reader);
@@ -133,10 +134,6 @@ fn text<'a>(node: &'a Node, field: &str) -> Option<&'a str> {
     node.get(field)?.text()
 }
 
-fn is_set(node: &Node, field: &str) -> bool {
-    matches!(node.get(field).map(|it| &it.value), Some(Value::Bool(true)))
-}
-
 fn items<'a>(node: &'a Node, field: &str) -> &'a [Node] {
     node.get(field).map_or(&[], Node::items)
 }
@@ -161,19 +158,42 @@ fn secret_refs(spec: &Node, reader: &ModelReader<'_>) -> Vec<SecretRef> {
     single("apiKey").into_iter().chain(list).chain(single("basic")).filter_map(reference).collect()
 }
 
-fn read_jwt(node: &Node, reader: &mut ModelReader<'_>) -> Option<Jwt> {
-    let (name, jwks_uri) = (text(node, "issuer")?, text(node, "jwksUri"));
+/// Reads the issuer at `path`. The fields that `node` lacks come from `jwt`.
+fn read_issuer(
+    (path, node): (&str, &Node),
+    jwt: &Node,
+    reader: &mut ModelReader<'_>,
+) -> Option<AcceptedIssuer> {
+    let owner = |field| if node.get(field).is_some() { (path, node) } else { ("spec.jwt", jwt) };
+    let (name, jwks_uri) = (text(node, "issuer")?, text(owner("jwksUri").1, "jwksUri"));
     if absolute_url(jwks_uri.unwrap_or(name), &["http", "https"]).is_none() {
         let (field, advice) =
             if jwks_uri.is_some() { ("jwksUri", "") } else { ("issuer", "; or add jwksUri") };
+        let (path, node) = owner(field);
         let problem = format!(
-            "spec.jwt.{field}: expected a URL with https:// or http://, without credentials{advice}"
+            "{path}.{field}: expected a URL with https:// or http://, without credentials{advice}"
         );
         reader.error(node.get(field)?.at, problem);
     }
-    Some(Jwt {
+    Some(AcceptedIssuer {
         issuer: Issuer { name: name.into(), jwks_uri: jwks_uri.map(String::from) },
-        audiences: texts(node, "audiences"),
+        audiences: texts(owner("audiences").1, "audiences"),
+    })
+}
+
+fn read_jwt(node: &Node, reader: &mut ModelReader<'_>) -> Option<Jwt> {
+    let mut issuers = Vec::from_iter(read_issuer(("spec.jwt", node), node, reader));
+    for (n, item) in items(node, "issuers").iter().enumerate() {
+        let path = format!("spec.jwt.issuers[{n}]");
+        let accepted = read_issuer((&path, item), node, reader)?;
+        if issuers.iter().any(|it| it.issuer.name == accepted.issuer.name) {
+            reader.error(item.at, format!("{path}.issuer: the policy already has this issuer"));
+        }
+        issuers.push(accepted);
+    }
+    issuers.first()?;
+    Some(Jwt {
+        issuers,
         clock_skew_us: text(node, "clockSkew").and_then(duration).map(|it| it.0 / 1_000),
         logged_claims: node.get("logClaims").map(|_| texts(node, "logClaims")),
     })
@@ -192,8 +212,13 @@ fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
     let parsed =
         parsed.map_err(|it| reader.error(url.at, format!("spec.forward.url: {it}"))).ok()?;
     let consumer_header = text(node, "consumerHeader").map(String::from).or(parsed.consumer_header);
-    let is_client_path_only = is_set(node, "clientPathOnly");
-    Some(Forward { consumer_header, timeout_ns: timeout.0, is_client_path_only, ..parsed })
+    Some(Forward {
+        consumer_header,
+        timeout_ns: timeout.0,
+        passes_cookies: is_true(node, "passCookies"),
+        is_client_path_only: is_true(node, "clientPathOnly"),
+        ..parsed
+    })
 }
 
 fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut ModelReader<'_>) {

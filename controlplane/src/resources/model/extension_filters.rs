@@ -83,6 +83,8 @@ fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     Cache {
         default_ttl_ms: default_ttl.map(|it| it.0 / 1_000_000).filter(|ms| *ms > 0),
         max_object_bytes: size(node, "maxObjectSize").unwrap_or(cache.max_object_bytes),
+        ignores_removed_headers: is_true(node, "ignoreRemovedHeaders"),
+        shares_s_maxage: is_true(node, "shareSMaxAge"),
         ..cache
     }
 }

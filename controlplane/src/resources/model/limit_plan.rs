@@ -1,10 +1,11 @@
 //! The fields of a rate limit that depend on the request: `when`, `cost` and `chargeAfter`.
 
-use routing::config::input::Key;
+use routing::config::input::{Key, Limit};
 use routing::config::limits::{Condition, LateCharge, Plan};
 use routing::config::route_path;
 
 use super::ModelReader;
+use super::filters::is_true;
 use super::policy::key_named;
 use crate::resources::formats::LIMIT_KEY;
 use crate::resources::tree::{Entry, Node, Value, shortened};
@@ -26,6 +27,21 @@ pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelR
         conditions: conditions.collect(),
         method_costs: method_costs(node).collect(),
         late_charge: field.or(text("header").map(|name| LateCharge::Header(name.into()))),
+        is_before_authentication: is_true(node, "beforeAuthentication"),
+    }
+}
+
+/// Rejects `beforeAuthentication` in the limit at `node` if the limit needs the result of
+/// authentication.
+pub(super) fn check_order(path: &str, node: &Node, limit: &Limit, reader: &mut ModelReader<'_>) {
+    if let Some(field) = node.get("beforeAuthentication")
+        && limit.options.plan.is_before_authentication
+        && limit.uses_identity()
+    {
+        let text = format!(
+            "{path}.beforeAuthentication: consumers and claims are only known after authentication"
+        );
+        reader.error(field.at, text);
     }
 }
 

@@ -65,7 +65,9 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Rat
         if let Some((limit, spec)) = limit(&path, node, reader).zip(spec) {
             let options = limit_options::read(&path, (spec, node), &limit, reader);
             let plan = limit_plan::read(&path, node, &id.namespace, reader);
-            limits.push(Limit { options: LimitOptions { plan, ..options }, ..limit });
+            let limit = Limit { options: LimitOptions { plan, ..options }, ..limit };
+            limit_plan::check_order(&path, node, &limit, reader);
+            limits.push(limit);
         }
     }
     let name = |(n, node)| Some((n, reader.is_valid(reader.text(node, "name"))?));

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use credentials::KeyStore;
+use credentials::{KeyStore, TokenVerifier};
 use routing::config::auth::Issuer;
 use routing::config::{KeyPart, RuleId};
 
@@ -19,10 +19,8 @@ impl ActiveConfig {
 
     /// The public keys of each issuer whose tokens a rule accepts.
     pub fn key_stores(&self) -> HashMap<&Issuer, &KeyStore> {
-        let entries = self.auth_policies().filter_map(|policy| {
-            Some((&policy.config.jwt.as_ref()?.issuer, policy.verifier.as_ref()?.keys()))
-        });
-        entries.collect()
+        let verifiers = self.auth_policies().filter_map(|policy| policy.verifier.as_deref());
+        verifiers.flat_map(TokenVerifier::keys).collect()
     }
 
     /// Replaces the parts of a rate limit bucket's name that come from credential headers by `***`.

@@ -297,7 +297,7 @@ impl MethodProgress {
         if let (Some(deadline), Job::Token { verifier, may_refetch, .. }) =
             (self.keys_deadline, job)
         {
-            if verifier.keys().is_fetching() && now < deadline {
+            if verifier.keys().any(|(_, keys)| keys.is_fetching()) && now < deadline {
                 return Err(AuthInterrupt::Wait(Wait::Delay(now.after(KEYS_POLL_INTERVAL))));
             }
             *may_refetch = false;

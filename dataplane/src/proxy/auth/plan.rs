@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use credentials::{AuthInputs, Credentials, TokenError, TokenVerifier};
-use routing::config::auth::Auth;
+use routing::config::auth::{Auth, Issuer};
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::Key;
 use routing::config::limits::Condition;
@@ -24,6 +24,8 @@ pub(in crate::proxy) struct RuleAuth {
     pub(in crate::proxy) logged_claims: Vec<String>,
     /// Whether a CORS filter answers all preflight requests, so that none reaches a backend.
     pub(in crate::proxy) answers_preflights: bool,
+    /// Whether an AccessPolicy or a limit of the rule has `beforeAuthentication`.
+    pub(in crate::proxy) has_early_checks: bool,
     /// The names of the request headers that the rule's HeaderTemplate filters set, which may tell
     /// the backend who the caller is.
     pub(super) template_headers: Vec<String>,
@@ -77,6 +79,8 @@ impl RuleAuth {
             logged_claims,
             template_headers,
             answers_preflights,
+            has_early_checks: filters.access.iter().any(|it| it.is_before_authentication)
+                || rule.limits().any(|id| config.limit(id).plan().is_before_authentication),
         }
     }
 
@@ -126,10 +130,9 @@ impl RuleAuth {
 impl AuthPlan {
     fn new(auth: &Auth, config: &CompiledConfig, inputs: &AuthInputs) -> Self {
         let secret = |name: &String| inputs.secrets.get(name).cloned();
-        let verifier = auth.jwt.as_ref().and_then(|jwt| {
-            let keys = inputs.key_stores.get(&jwt.issuer)?.clone();
-            Some(Arc::new(TokenVerifier::new(jwt.clone(), keys)))
-        });
+        let keys_of = |issuer: &Issuer| inputs.key_stores.get(issuer).cloned();
+        let verifier =
+            auth.jwt.clone().and_then(|jwt| TokenVerifier::new(jwt, keys_of)).map(Arc::new);
         // The backends of services come last.
         let mut backends = (0..config.backends()).rev().map(BackendId);
         Self {

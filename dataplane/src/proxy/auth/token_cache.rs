@@ -76,7 +76,7 @@ impl TokenCache {
     #[inline]
     pub(super) fn get(&self, verifier: &TokenVerifier, token: &[u8]) -> Option<&VerifiedToken> {
         let entry = self.entries[self.find(verifier.id(), token)?].as_ref()?;
-        Some(&entry.content).filter(|content| content.epoch == verifier.keys().epoch())
+        Some(&entry.content).filter(|content| verifier.is_current(content))
     }
 
     /// Caches a verified token. If its set of the set-associative cache is full, evicts another

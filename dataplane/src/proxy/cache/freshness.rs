@@ -24,6 +24,8 @@ pub(super) struct Credentials {
 pub(super) struct Arrival {
     pub(super) credentials: Credentials,
     pub(super) default_ttl_ms: Option<u64>,
+    /// Whether `s-maxage` lets authenticated requests share the response (RFC 9111 section 3.5).
+    pub(super) shares_s_maxage: bool,
     pub(super) requested: Nanos,
     pub(super) now: Now,
 }
@@ -38,6 +40,7 @@ pub(super) struct Freshness {
     /// Whether requests with cookies must not get the response, because the backend has not
     /// declared it independent of cookies.
     excludes_cookies: bool,
+    admits_authenticated: bool,
 }
 
 /// How a stored response can serve a request.
@@ -77,7 +80,7 @@ impl Freshness {
     /// The freshness of a new response. `None` if it must not be stored, or could never be reused.
     pub(super) fn of<'a>(status: u16, headers: impl Headers<'a>, arrival: Arrival) -> Option<Self> {
         let directives = Directives::parse(headers.values(b"cache-control"));
-        if !is_storable(status, headers, &directives, arrival.credentials) {
+        if !is_storable(status, headers, &directives) {
             return None;
         }
         let date = headers.first(b"date").and_then(date::parse_any);
@@ -93,6 +96,8 @@ impl Freshness {
             initial_age_ms: initial_age_ms(headers, date, arrival),
             lifetime_ms,
             directives,
+            admits_authenticated: directives.public
+                || arrival.shares_s_maxage && directives.s_maxage.is_some(),
             excludes_cookies: if lifetime_ms == 0 {
                 !directives.public
             } else {
@@ -107,13 +112,16 @@ impl Freshness {
 
     /// Whether a request with these credentials may get the response.
     pub(super) fn admits(&self, credentials: Credentials) -> bool {
-        (!credentials.is_authenticated || self.directives.public)
+        (!credentials.is_authenticated || self.admits_authenticated)
             && !(credentials.has_cookie && self.excludes_cookies)
     }
 
     /// All the credentials that a request may have and still get the response.
     pub(super) fn admitted(&self) -> Credentials {
-        Credentials { has_cookie: !self.excludes_cookies, is_authenticated: self.directives.public }
+        Credentials {
+            has_cookie: !self.excludes_cookies,
+            is_authenticated: self.admits_authenticated,
+        }
     }
 
     pub(super) fn age_ms(&self, now: Nanos) -> u64 {
@@ -165,18 +173,16 @@ impl Freshness {
     }
 }
 
-fn is_storable<'a>(
-    status: u16,
-    headers: impl Headers<'a>,
-    directives: &Directives,
-    credentials: Credentials,
-) -> bool {
+fn is_storable<'a>(status: u16, headers: impl Headers<'a>, directives: &Directives) -> bool {
     let is_known = matches!(status, 200..=205 | 300..=303 | 307 | 308 | 400..=417 | 421 | 422 | 426 | 500..=505);
     let is_forbidden = if directives.must_understand { !is_known } else { directives.no_store };
+    // Of RFC 9213, only the restrictions apply: a lifetime may be meant for a CDN that is purged.
+    let targeted = Directives::parse(headers.values(b"cdn-cache-control"));
+    let is_forbidden = is_forbidden || targeted.no_store || targeted.private || targeted.no_cache;
     !is_forbidden
         && !directives.private
         && !is_conditional_status(status)
-        && (directives.public || !credentials.is_authenticated && !headers.has(b"set-cookie"))
+        && (directives.public || !headers.has(b"set-cookie"))
         && !headers.has(b"trailer")
         && headers.members(b"vary").all(|name| name != b"*" && !name.contains(&b'"'))
 }
@@ -242,8 +248,13 @@ mod tests {
     const NOW: Now = Now { mono: Nanos(0), wall_us: 784_111_777_900_000 };
 
     fn stored(status: u16, lines: &str, credentials: Credentials) -> Option<Freshness> {
-        let arrival =
-            Arrival { credentials, default_ttl_ms: Some(5_000), requested: NOW.mono, now: NOW };
+        let arrival = Arrival {
+            credentials,
+            default_ttl_ms: Some(5_000),
+            shares_s_maxage: false,
+            requested: NOW.mono,
+            now: NOW,
+        };
         Freshness::of(status, Lines(format!("{lines}\n{DATE}").as_bytes()), arrival)
     }
 

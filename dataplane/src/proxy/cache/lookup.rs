@@ -76,6 +76,7 @@ impl ShardCache {
                 edits,
                 backend_group: filtering.plan.backend_group(filtering.backend),
                 rule,
+                session_cookie: filtering.plan.session.as_ref().and_then(|it| it.cookie_name()),
             };
             if state.request.key.is_empty() {
                 state.request.read(&views, self.tables());

@@ -98,6 +98,7 @@ impl ShardCache {
         let arrival = Arrival {
             credentials: state.request.credentials,
             default_ttl_ms,
+            shares_s_maxage: fetch.rule.config.shares_s_maxage,
             requested: fetch.started,
             now,
         };

@@ -54,6 +54,8 @@ pub(super) struct RequestViews<'a> {
     /// The set of the rule's backends whose responses are interchangeable for this request.
     pub(super) backend_group: usize,
     pub(super) rule: &'a Arc<CacheRule>,
+    /// The name of the proxy's own cookie, if the rule has sticky sessions.
+    pub(super) session_cookie: Option<&'a [u8]>,
 }
 
 impl<'a> RequestViews<'a> {
@@ -76,7 +78,7 @@ impl<'a> RequestViews<'a> {
         fields.iter().filter_map(move |field| {
             let name = field.name.of(bytes);
             let is_input = || {
-                is_credential_header(name)
+                is_credential_header(name) && !rule.config.ignores_removed_headers
                     || !field.hop && rule.copies_header(name)
                     || identity.is_authenticated() && !is_any(name, &NEGOTIATION_HEADERS)
             };
@@ -107,24 +109,35 @@ impl<'a> RequestViews<'a> {
         key.push(b' ');
         self.write_backend_target(key);
         let mut credentials = Credentials {
-            has_cookie: fields.has(KnownHeader::Cookie),
+            has_cookie: fields.has(KnownHeader::Cookie)
+                && !self.rule.config.ignores_removed_headers,
             is_authenticated: self.has_certificate || identity.is_authenticated(),
         };
-        let mut note = |name: &[u8]| {
-            credentials.has_cookie |= name.eq_ignore_ascii_case(b"cookie");
+        let mut note = |name: &[u8], value: &[u8]| {
+            credentials.has_cookie |=
+                name.eq_ignore_ascii_case(b"cookie") && !self.is_only_session(value);
             credentials.is_authenticated |= is_credential_header(name);
         };
         for (name, value) in self.backend_headers() {
-            note(name);
+            note(name, value);
             push_if_routing(key, name, value);
         }
         for (name, value) in self.withheld_headers() {
-            note(name);
+            note(name, value);
             if self.rule.copies_header(name) {
                 push_if_routing(key, name, value);
             }
         }
         credentials
+    }
+
+    /// Whether a `Cookie` value has only the proxy's session cookie, and the rule ignores that.
+    fn is_only_session(&self, cookies: &[u8]) -> bool {
+        let own = self.session_cookie.filter(|_| self.rule.config.ignores_removed_headers);
+        own.is_some_and(|own| {
+            let mut cookies = cookies.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+            cookies.all(|it| it.strip_prefix(own).is_some_and(|rest| rest.starts_with(b"=")))
+        })
     }
 
     /// Appends what the backend's path and query add to the client's URL. `ignoreQuery` covers the
@@ -159,8 +172,12 @@ impl<'a> RequestViews<'a> {
         }
     }
 
-    /// The client's `Cache-Control`.
+    /// The `Cache-Control` of the client's request, or of the backend's with `ignoreRemovedHeaders`.
     pub(super) fn directives(&self) -> Directives {
+        if self.rule.config.ignores_removed_headers {
+            let lines = self.backend_headers().filter(|(name, _)| is_any(name, &["cache-control"]));
+            return Directives::parse(lines.map(|(_, value)| value));
+        }
         let Request { fields, bytes, .. } = *self.client;
         Directives::parse(fields.all(KnownHeader::CacheControl).map(|it| it.of(bytes)))
     }

@@ -112,6 +112,7 @@ impl Walk<'_> {
     fn run(&mut self) -> Result<(), ProxyError> {
         let port = self.choose_listener()?;
         let rule = self.match_rule(port)?;
+        self.run_early_checks(rule)?;
         let is_preflight = self.authenticate(rule)?;
         self.check_access(port, rule, is_preflight)?;
         self.check_limits(rule)?;

@@ -17,6 +17,30 @@ const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
 
 impl Walk<'_> {
+    /// Explains a rejection by an AccessPolicy or a limit with `beforeAuthentication`. Those that
+    /// pass are listed with the others.
+    pub(super) fn run_early_checks(&mut self, rule: RuleId) -> Result<(), ProxyError> {
+        let served = self.served;
+        let Some(auth) = served.auth(rule) else { return Ok(()) };
+        auth.omit_forged_headers(&mut self.fields, self.request.head);
+        let policies = served.rule_plans[rule.0 as usize].filters.iter().flat_map(|it| &it.access);
+        for access in policies.filter(|it| it.is_before_authentication) {
+            if let (false, text) = self.decide_access(access, self.query.path) {
+                self.step("access", text);
+                return Err(ProxyError::Denied);
+            }
+        }
+        for id in
+            served.config.rule(rule).limits().filter(|id| served.is_before_authentication(*id))
+        {
+            if let (false, text) = self.decide_limit(rule, id) {
+                self.step("limits", format!("{}: {text}", served.config.limit(id).name()));
+                return Err(ProxyError::Limited);
+            }
+        }
+        Ok(())
+    }
+
     /// Explains the decisions of the rule's AuthPolicies. Returns whether the request is a CORS
     /// preflight that needs no credentials.
     pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<bool, ProxyError> {

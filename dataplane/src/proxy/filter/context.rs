@@ -43,7 +43,7 @@ pub(in crate::proxy) struct RequestContext<'a> {
     pub(in crate::proxy) request: Request<'a>,
     pub(in crate::proxy) auth: &'a RuleAuth,
     pub(in crate::proxy) state: &'a mut FilterState,
-    /// Header lines for the response that no filter can remove.
+    /// Header lines for the response that no filter can remove, except for those of rate limits.
     pub(in crate::proxy) extra_headers: &'a mut Vec<u8>,
     pub(in crate::proxy) services: &'a mut Services,
     pub(in crate::proxy) random: &'a mut Random,

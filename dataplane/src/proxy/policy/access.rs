@@ -14,7 +14,7 @@ use crate::proxy::ActiveConfig;
 use crate::proxy::auth::Authentication;
 use crate::proxy::error::ProxyError;
 use crate::proxy::phases::Forwarded;
-use crate::proxy::rule_phases::PhaseContext;
+use crate::proxy::rule_phases::{PhaseContext, Stage};
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 
@@ -33,15 +33,17 @@ pub(in crate::proxy) struct AccessCheck<'c, 'a> {
     cx: &'c mut PhaseContext<'a>,
     /// Whether the path comes from a rewrite, which policies with `clientPathOnly` do not judge.
     is_rewritten: bool,
+    stage: Stage,
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
     pub(in crate::proxy) fn new(cx: &'c mut PhaseContext<'a>) -> Self {
-        Self { cx, is_rewritten: false }
+        Self { cx, is_rewritten: false, stage: Stage::All }
     }
 
     /// Rejects a request if a policy denies the path that its client sent.
-    pub(in crate::proxy) fn check_request(mut self) -> Result<(), ProxyError> {
+    pub(in crate::proxy) fn check_request(mut self, stage: Stage) -> Result<(), ProxyError> {
+        self.stage = stage;
         let routed = self.cx.routed;
         let (rule, original) = (routed.rule, routed.query.path);
         self.enforce((rule, Scope::All), original, original)?;
@@ -133,7 +135,10 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };
         let method = routed.query.method;
         // A path that belongs to another rule must not be a way around that rule's authentication.
-        if rule != routed.rule && plan.auth.first_missing_in(served.auth(routed.rule)).is_some() {
+        if rule != routed.rule
+            && self.stage == Stage::All
+            && plan.auth.first_missing_in(served.auth(routed.rule)).is_some()
+        {
             return Err(ProxyError::Denied);
         }
         let is_preflight = exchange.is_exempt_preflight();
@@ -149,6 +154,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         };
         for (index, access) in plan.access.iter().enumerate() {
             if scope == Scope::NamingPath && !access.names_path(path)
+                || !self.stage.includes(access.is_before_authentication)
                 || self.is_rewritten && access.is_client_path_only
                 || is_preflight && access.uses_identity()
                 || access.allows(&caller)

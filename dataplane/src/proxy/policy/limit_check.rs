@@ -19,7 +19,7 @@ use super::managed_limits::note_outcome;
 use crate::proxy::error::ProxyError;
 use crate::proxy::peer::KnownBucket;
 use crate::proxy::phases::Incoming;
-use crate::proxy::rule_phases::{PhaseContext, RequestTarget};
+use crate::proxy::rule_phases::{PhaseContext, RequestTarget, Stage};
 use crate::proxy::{ActiveConfig, LimitResult};
 
 /// The rate limiter of a shard, as one request uses it.
@@ -60,11 +60,14 @@ impl<'a> LimitCheck<'a> {
         &mut self,
         cx: &mut PhaseContext<'_>,
         target: RequestTarget<'_>,
+        stage: Stage,
     ) -> Result<bool, ProxyError> {
         let served = cx.served;
         cx.exchange.holdings.limits.check_decision()?;
         for id in served.config.rule(cx.routed.rule).limits() {
-            if cx.exchange.holdings.limits.is_charged_by(served.limit_tags[id.0 as usize]) {
+            if !stage.includes(served.is_before_authentication(id))
+                || cx.exchange.holdings.limits.is_charged_by(served.limit_tags[id.0 as usize])
+            {
                 continue;
             }
             let Some(cost) = cost_of(cx, id, target) else { continue };

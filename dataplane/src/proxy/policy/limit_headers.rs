@@ -9,7 +9,7 @@ use routing::config::LimitView;
 use shards::time::Nanos;
 
 use crate::http::write::decimal;
-use crate::proxy::filter::remove_lines;
+use crate::proxy::filter::{HeaderEdits, remove_lines};
 
 /// A bucket's decision, in the units of the response headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +107,11 @@ pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], status: LimitStat
 /// Keeps only the `RateLimit` and `RateLimit-Policy` lines of `headers`.
 pub(crate) fn retain_fields(headers: &mut Vec<u8>) {
     remove_lines(headers, 0, 0, |name| !name.starts_with(b"RateLimit"));
+}
+
+/// Deletes the `RateLimit` and `RateLimit-Policy` lines of `headers` that filters remove or replace.
+pub(in crate::proxy) fn remove_fields(headers: &mut Vec<u8>, edits: &HeaderEdits) {
+    remove_lines(headers, 0, 0, |name| name.starts_with(b"RateLimit") && edits.removes(name));
 }
 
 /// Appends `field` and `name` as a structured-field string (RFC 9651 section 3.3.3). Limit names

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use routing::config::access::is_below;
 use routing::config::input::Key;
 use routing::config::limits::{Condition, LateCharge, Plan};
-use routing::config::{KeyPart, LimitView};
+use routing::config::{KeyPart, LimitId, LimitView};
 use routing::route::aliases::Alias;
 use routing::route::query;
 
 use super::limit_keys::KeySource;
 use crate::http::Fields;
+use crate::proxy::ActiveConfig;
 use crate::proxy::auth::RuleAuth;
 
 /// The conditions (`when`) under which one rate limit applies to a request, and how the request's
@@ -24,11 +25,26 @@ pub(crate) struct LimitPlan {
     /// Where a response reports its cost (`chargeAfter`). Shared with the requests that wait for
     /// their responses.
     pub(in crate::proxy) late_charge: Option<Arc<LateCharge>>,
+    is_before_authentication: bool,
 }
 
 impl From<Plan> for LimitPlan {
-    fn from(Plan { conditions, method_costs, late_charge }: Plan) -> Self {
-        Self { conditions, method_costs, late_charge: late_charge.map(Arc::new) }
+    fn from(
+        Plan { conditions, method_costs, late_charge, is_before_authentication }: Plan,
+    ) -> Self {
+        Self {
+            conditions,
+            method_costs,
+            late_charge: late_charge.map(Arc::new),
+            is_before_authentication,
+        }
+    }
+}
+
+impl ActiveConfig {
+    #[inline]
+    pub(in crate::proxy) fn is_before_authentication(&self, limit: LimitId) -> bool {
+        self.limit_plans[limit.0 as usize].as_ref().is_some_and(|it| it.is_before_authentication)
     }
 }
 

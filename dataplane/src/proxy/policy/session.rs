@@ -101,6 +101,11 @@ impl SessionPlan {
         plan
     }
 
+    /// The name of the session's cookie. `None` if a header carries the session.
+    pub(in crate::proxy) fn cookie_name(&self) -> Option<&[u8]> {
+        (!self.config.is_header).then_some(self.name.as_bytes())
+    }
+
     /// Reads the request's session persistence token. If it names a healthy endpoint of `rule`,
     /// also returns the index of that endpoint's backend in the rule.
     pub(in crate::proxy) fn resume(

@@ -32,6 +32,8 @@ pub struct Access {
     pub is_dry_run: bool,
     /// Whether the policy judges only the path that the client sent, and not a rewritten one.
     pub is_client_path_only: bool,
+    /// Whether the policy also applies before the AuthPolicies.
+    pub is_before_authentication: bool,
 }
 
 /// One rule of an AccessPolicy. An empty list matches everything.

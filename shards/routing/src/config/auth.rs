@@ -27,16 +27,23 @@ pub struct Auth {
 /// Authentication by JSON Web Tokens (RFC 7519).
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Jwt {
-    /// The token's required `iss`, and the location of its keys.
-    pub issuer: Issuer,
-    /// The accepted audiences, one of which must be in the token's `aud`. Empty to accept any
-    /// audience.
-    pub audiences: Vec<String>,
+    /// The issuers whose tokens are accepted. A token's `iss` selects one of them.
+    pub issuers: Vec<AcceptedIssuer>,
     /// Tolerance for `exp` and `nbf`, in microseconds. By default, only `nbf` has a small one.
     pub clock_skew_us: Option<u64>,
     /// The token claims that are written to the access log. `None` logs the claims that the route
     /// rule's policies and filters use.
     pub logged_claims: Option<Vec<String>>,
+}
+
+/// An issuer whose tokens a policy accepts.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct AcceptedIssuer {
+    /// The token's required `iss`, and the location of its keys.
+    pub issuer: Issuer,
+    /// The accepted audiences, one of which must be in the token's `aud`. Empty to accept any
+    /// audience.
+    pub audiences: Vec<String>,
 }
 
 /// An issuer of JSON Web Tokens, and the location of its signing keys.

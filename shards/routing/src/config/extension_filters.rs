@@ -42,6 +42,11 @@ pub struct Cache {
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
     pub ignored_query: IgnoredQuery,
+    /// Whether request headers that filters remove, and the cookie of a sticky session, are ignored
+    /// unless the response can depend on them in another way.
+    pub ignores_removed_headers: bool,
+    /// Whether `s-maxage` lets authenticated requests share a response, as `public` does.
+    pub shares_s_maxage: bool,
     /// A text form of the route rule's match conditions, which ties cached responses to them, so
     /// that a changed rule does not serve the old rule's responses. Set when the configuration is
     /// compiled.
@@ -63,6 +68,8 @@ impl Default for Cache {
             default_ttl_ms: None,
             max_object_bytes: 16 << 20,
             ignored_query: IgnoredQuery::Names(Vec::new()),
+            ignores_removed_headers: false,
+            shares_s_maxage: false,
             rule_matches: String::new(),
         }
     }

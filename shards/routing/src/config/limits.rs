@@ -8,7 +8,7 @@ use base::time::Nanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::access::Network;
-use super::input::Key;
+use super::input::{Key, Limit};
 
 /// The algorithm of a rate limit (`algorithm` in the manifest).
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,6 +90,8 @@ pub struct Plan {
     /// The response header or JSON field that reports an additional cost, which is charged
     /// afterwards (`chargeAfter`).
     pub late_charge: Option<LateCharge>,
+    /// Whether the limit applies before the AuthPolicies (`beforeAuthentication`).
+    pub is_before_authentication: bool,
 }
 
 /// A condition that a request must meet for a rate limit to apply: one entry of `when` in the
@@ -109,6 +111,19 @@ pub enum LateCharge {
     Header(String),
     /// A number in the JSON body, identified by its path of member names.
     JsonField(Vec<String>),
+}
+
+impl Limit {
+    /// Whether the limit's key or conditions have a consumer or a claim.
+    #[must_use]
+    pub fn uses_identity(&self) -> bool {
+        let conditions =
+            self.options.plan.conditions.iter().filter_map(|condition| match condition {
+                Condition::OneOf(key, _) => Some(key),
+                Condition::Address(_) => None,
+            });
+        self.keys.iter().chain(conditions).any(|key| matches!(key, Key::Consumer | Key::Claim(_)))
+    }
 }
 
 /// The rate of a limit's token bucket. A limit with the rate 0 has no bucket, and gets a placeholder.
