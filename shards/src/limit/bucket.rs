@@ -154,10 +154,10 @@ impl Bucket {
             && self.capacity == rate.capacity().rounded_up()
     }
 
-    /// Whether `rate` has a larger burst than the rate of the bucket's last hit.
+    /// Whether `rate` has a larger burst than the rate of the bucket's last hit, if it had one.
     #[inline]
     pub(super) fn is_smaller_than(&self, rate: &Rate) -> bool {
-        self.burst < rate.burst().0
+        self.burst != 0 && self.burst < rate.burst().0
     }
 
     /// Converts the bucket to a rate with a larger burst. The number of used tokens stays, so the
