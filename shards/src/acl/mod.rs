@@ -143,13 +143,14 @@ impl Users {
     }
 
     /// Ends a stored `nopass` of the default user if the node has started with a password for it.
-    pub(crate) fn restore_password(&mut self, settings: &Settings) {
+    /// Returns whether it did.
+    pub(crate) fn restore_password(&mut self, settings: &Settings) -> bool {
         let configured = Self::new(settings).default;
         let stored = self.stored_default.as_mut().filter(|it| it.has_no_password());
-        if let Some(stored) = stored.filter(|_| !configured.has_no_password()) {
-            stored.take_passwords_of(&configured);
-            self.apply_settings(settings);
-        }
+        let Some(stored) = stored.filter(|_| !configured.has_no_password()) else { return false };
+        stored.take_passwords_of(&configured);
+        self.apply_settings(settings);
+        true
     }
 
     /// Whether a restart with `settings` would keep the default user's login.

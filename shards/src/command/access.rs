@@ -54,16 +54,29 @@ impl Shard {
             self.apply_configured_users(&server.users, server.acl_file.is_some());
         }
         if std::mem::take(&mut self.has_loaded_nopass) {
-            self.users.restore_password(&self.settings);
+            self.has_unstored_password = self.users.restore_password(&self.settings);
         }
         !before.has_same_login(self.users.default_user())
+    }
+
+    /// Stores the default user whose `nopass` has ended with this start, so that snapshots, replicas
+    /// and upgrades get its password. Call this only on a node that takes writes.
+    #[cold]
+    pub fn store_restored_password(&mut self) {
+        if self.check_writable().is_ok()
+            && std::mem::take(&mut self.has_unstored_password)
+            && let Some(body) = self.users.stored_default().map(User::encode)
+        {
+            self.define(Section::User, DEFAULT_USER, &body);
+        }
     }
 
     /// Opens the shard to clients once its keys and users have been loaded from disk.
     pub fn finish_loading(&mut self) {
         let stored = self.store.catalog.get(Section::User, DEFAULT_USER);
         let default = stored.and_then(|body| User::decode(DEFAULT_USER, body).ok());
-        self.has_loaded_nopass = default.is_some_and(|it| it.has_no_password());
+        self.has_loaded_nopass =
+            !self.settings.sources.is_upgrade && default.is_some_and(|it| it.has_no_password());
         self.availability = Availability::Open;
     }
 

@@ -99,6 +99,8 @@ pub struct Shard {
     /// Whether the default user was loaded from disk with `nopass`, which a configured password
     /// overrides.
     pub(super) has_loaded_nopass: bool,
+    /// Whether [`Shard::store_restored_password`] has yet to run.
+    pub has_unstored_password: bool,
     /// Whether a change of the configuration document has superseded a value that CONFIG REWRITE
     /// stored.
     pub(super) has_outdated_settings: bool,
@@ -133,6 +135,7 @@ impl Shard {
             users: Users::new(&settings),
             has_unapplied_users: settings.redis_server.is_some(),
             has_loaded_nopass: false,
+            has_unstored_password: false,
             has_outdated_settings: false,
             store,
             limiter,

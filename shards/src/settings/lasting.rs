@@ -90,6 +90,8 @@ pub struct Sources {
     pub password_file: Option<PathBuf>,
     /// The upper bound of `maxclients` that the process's open file limit imposes.
     pub client_limit: Option<u32>,
+    /// Whether this process has taken over from a previous one in an upgrade.
+    pub is_upgrade: bool,
     /// Parameters whose values were taken over from the previous process in an upgrade. Loading the
     /// stored settings skips them.
     pub carried: BTreeSet<&'static str>,

@@ -96,6 +96,7 @@ impl Inheritance {
 
     /// Applies the values that CONFIG SET has changed in the old process.
     pub(crate) fn carry_settings(&self, settings: &mut Settings) {
+        settings.sources.is_upgrade = self.has_predecessor();
         if let Some(offer) = self.offer() {
             super::settings::apply(&offer.settings, &offer.replaced_settings, settings);
         }

@@ -40,6 +40,9 @@ impl RespServer {
         }
         let has_new_users = cx.shard.replica.is_some() && cx.shard.store.catalog.has_changes();
         let closes_all = cx.shard.follow_catalog();
+        if cx.shard.has_unstored_password && cx.takes_writes() {
+            cx.shard.store_restored_password();
+        }
         if closes_all || has_new_users {
             let doomed =
                 self.conns.iter().filter(|it| closes_all || cx.shard.has_revoked(&it.session));

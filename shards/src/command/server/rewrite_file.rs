@@ -15,10 +15,20 @@ use crate::settings::config_file::{Edits, UNWRITABLE, defines_user};
 use crate::settings::lasting::Values;
 use crate::store::Section;
 
+/// The parameters whose change fails CONFIG REWRITE if the command line sets them, since a restart
+/// would reopen the server. Others are written to the file, as in Redis.
+const ACCESS_PARAMETERS: [&str; 2] = ["protected-mode", "requirepass"];
+
 /// Rewrites the configuration file, and returns the parameters that it has written.
 pub(super) fn rewrite(c: &mut Context<'_>) -> Result<Values, RewriteError> {
     let settings = &c.shard.settings;
-    if let Some(name) = settings.unstorable_changes().find(|name| UNWRITABLE.contains(name)) {
+    let is_flag = |name: &str| {
+        settings.redis_server.as_ref().is_some_and(|it| it.command_line.contains(name))
+    };
+    let is_lost = |name: &&str| {
+        UNWRITABLE.contains(name) || ACCESS_PARAMETERS.contains(name) && is_flag(name)
+    };
+    if let Some(name) = settings.unstorable_changes().find(is_lost) {
         return Err(RewriteError::Parameter(name));
     }
     let mut edits = Edits { parameters: settings.changes_for_file(), ..Edits::default() };
@@ -28,7 +38,7 @@ pub(super) fn rewrite(c: &mut Context<'_>) -> Result<Values, RewriteError> {
     }
     // The stored users are lost with the data directory, and the server would then be open.
     let needs_file = !can_store(c.shard)
-        || edits.users.contains_key(DEFAULT_USER)
+        || edits.users.contains_key(DEFAULT_USER) && has_new_login(c.shard)
         || settings.unstorable_changes().next().is_some();
     match write(c, &mut edits) {
         Ok(()) => {
@@ -49,7 +59,7 @@ fn write(c: &Context<'_>, edits: &mut Edits) -> Result<(), RewriteError> {
     let is_foreign =
         |name: &[u8]| configured(c.shard, name).is_some() && !defines_user(&text, name);
     for (name, _) in edits.users.extract_if(.., |name, _| is_foreign(name)) {
-        if name == DEFAULT_USER || !can_store(c.shard) {
+        if name == DEFAULT_USER && has_new_login(c.shard) || !can_store(c.shard) {
             return Err(RewriteError::ForeignUser);
         }
     }
@@ -72,14 +82,25 @@ fn configured(shard: &Shard, name: &[u8]) -> Option<User> {
         .ok()
 }
 
+/// The default user that the configuration and `requirepass` result in.
+fn configured_default(shard: &Shard) -> User {
+    let derived = || ConfiguredUsers::default().effective_default(&shard.settings);
+    configured(shard, DEFAULT_USER).unwrap_or_else(derived)
+}
+
+/// Whether the default user logs in differently than the configuration says.
+fn has_new_login(shard: &Shard) -> bool {
+    !configured_default(shard).has_same_login(shard.users.default_user())
+}
+
 /// The users that differ from the configuration, each with the arguments of its `user` directive.
 fn changed_users(shard: &Shard) -> impl Iterator<Item = (Vec<u8>, Vec<Vec<u8>>)> {
     let markers = shard.store.catalog.iter(Section::Setting);
     let mut names: BTreeSet<_> = markers.filter_map(|it| it.0.strip_prefix(CONFIGURED)).collect();
     names.extend(shard.users.all().into_iter().map(|user| &*user.name));
     names.into_iter().filter_map(|name| {
-        let derived = || ConfiguredUsers::default().effective_default(&shard.settings);
-        let old = configured(shard, name).or_else(|| (name == DEFAULT_USER).then(derived));
+        let is_default = name == DEFAULT_USER;
+        let old = is_default.then(|| configured_default(shard)).or_else(|| configured(shard, name));
         let new = shard.users.get(name).map(|user| user.describe());
         let line = new.as_deref().map(file_line).unwrap_or_default();
         let args = line.trim_ascii_end().split(|byte| *byte == b' ').skip(1).map(Vec::from);

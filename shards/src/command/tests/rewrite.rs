@@ -47,6 +47,42 @@ fn a_changed_parameter_of_one_node_or_of_a_flag_is_an_error() {
 }
 
 #[test]
+fn a_changed_access_parameter_of_the_command_line_is_named() {
+    for (name, value) in [("requirepass", "new"), ("protected-mode", "yes")] {
+        let command_line = std::sync::Arc::new([name.to_owned()].into());
+        let server = RedisServer { command_line, ..RedisServer::default() };
+        let settings = Settings { redis_server: Some(server), ..Settings::default() };
+        let reply = rewrite_after(&settings, &format!("CONFIG SET {name} {value}"));
+        assert!(reply.contains(&format!("cannot keep '{name}'")), "{reply}");
+    }
+}
+
+#[test]
+fn permissions_of_the_default_user_need_no_file() {
+    let redis = Settings { redis_server: Some(RedisServer::default()), ..Settings::default() };
+    assert_eq!(rewrite_after(&redis, "ACL SETUSER default -flushall"), "+OK");
+}
+
+#[test]
+fn a_restart_ends_nopass_for_good_and_an_upgrade_keeps_it() {
+    for is_upgrade in [false, true] {
+        let mut settings = Settings { requirepass: b"word".into(), ..Settings::default() };
+        settings.sources.is_upgrade = is_upgrade;
+        let mut client = Client::new(settings);
+        client.session.authenticated = true;
+        assert_eq!(client.run_line("ACL SETUSER default nopass"), "+OK");
+        let (shard, section) = (&mut client.shard, crate::store::Section::User);
+        let stored = shard.store.catalog.get(section, b"default").unwrap().to_vec();
+        shard.store.catalog.set(section, b"default", &stored);
+        shard.finish_loading();
+        shard.follow_catalog();
+        shard.store_restored_password();
+        assert_eq!(shard.users.default_user().has_no_password(), is_upgrade);
+        assert_eq!(shard.store.catalog.get(section, b"default") == Some(&stored[..]), is_upgrade);
+    }
+}
+
+#[test]
 fn a_password_is_accepted_if_the_stored_default_user_keeps_it() {
     let protected = Settings { requirepass: b"file".into(), ..Settings::default() };
     let rotation = "ACL SETUSER default resetpass >own;CONFIG SET requirepass new";
