@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{panic, process, thread};
 
 /// Time that reporting a failure may take. The reader of standard error may have stalled.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reporter = Box<dyn Fn(&str) + Send + Sync>;
 

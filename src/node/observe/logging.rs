@@ -172,7 +172,7 @@ pub(crate) fn start(options: &LogOptions) -> Log {
     Log(lines)
 }
 
-/// Writes the cause of a failed thread as the last line. It bypasses the queue and the level
+/// Writes the cause of a failed thread after the queued lines. It bypasses the queue and the level
 /// filter, which could drop it.
 fn report_fatal_errors(log: Log, format: LogFormat) {
     fatal::install(move |message| {

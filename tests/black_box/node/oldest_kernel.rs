@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use support::certificates::Authority;
-use support::commands::{apply, must};
+use support::commands::{apply_soon, must, run_with};
 use support::http_client::{HttpClient, content};
 use support::http_node::{Folder, proxy};
 use support::seccomp::{on_oldest_kernel, refusing};
@@ -108,8 +108,10 @@ fn a_job() {
         "apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": {"name": "daemon"},
         "spec": {"schedule": "@yearly", "command": {"argv": ["sh", "-c", script]}},
     });
-    apply(node.admin, &job.to_string());
-    must(node.admin, &["job", "run", "daemon"]);
+    apply_soon(node.admin, &job.to_string());
+    eventually("the worker has registered", LIMIT, || {
+        run_with(node.admin, &["job", "run", "daemon"], "").good
+    });
     let mut pid = String::new();
     eventually("the daemon runs", LIMIT, || {
         pid = fs::read_to_string(&pid_file).unwrap_or_default();

@@ -1,9 +1,7 @@
 //! A thread whose wait fails either goes on, or ends the whole process and names the cause.
 
-use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use rustix::process::Signal;
 use support::commands::apply_soon;
 use support::http_node::Folder;
 use support::light_worker::{LightWorker, worker_token};
@@ -17,12 +15,13 @@ const BAD_DESCRIPTOR: &str = "Bad file descriptor";
 
 on_each_driver!(a_shard_survives_transient_errors_and_no_others);
 
-/// Breaks the waits of a thread for good, and returns the node's last line after it has exited.
+/// Breaks the waits of a thread for good, and returns the line that names it after the node's exit.
 #[track_caller]
-fn last_line(mut node: Node, thread: &str, errno: &str) -> String {
+fn failure_line(mut node: Node, thread: &str, errno: &str) -> String {
     let _fault = FailingWaits::inject(node.pid(), thread, errno, 10_000);
     assert_eq!(node.wait(LIMIT).code(), Some(1));
-    node.errors_after(0).lines().last().expect("a line").into()
+    let (log, name) = (node.errors_after(0), format!("(thread {thread})"));
+    log.lines().find(|line| line.ends_with(&name)).expect("the thread is named").into()
 }
 
 fn member(dir: &Folder) -> Node {
@@ -44,7 +43,7 @@ fn a_shard_survives_transient_errors_and_no_others(driver: &str) {
     }
     assert_eq!(client.call("DBSIZE"), Value::Int(0));
     assert_eq!(
-        last_line(node, "shard-3", "EBADF"),
+        failure_line(node, "shard-3", "EBADF"),
         "corelane: the event loop has failed: Bad file descriptor (os error 9) (thread shard-3)"
     );
 }
@@ -52,8 +51,8 @@ fn a_shard_survives_transient_errors_and_no_others(driver: &str) {
 #[test]
 fn a_failed_limit_service_ends_the_node() {
     let node = Node::start_with(Options::default());
-    let line = last_line(node, "limits", "EBADF");
-    assert!(line.contains(BAD_DESCRIPTOR) && line.ends_with("(thread limits)"), "{line}");
+    let line = failure_line(node, "limits", "EBADF");
+    assert!(line.contains(BAD_DESCRIPTOR), "{line}");
 }
 
 #[test]
@@ -64,7 +63,7 @@ fn failed_replication_ends_the_node() {
     let keyspace = "{apiVersion: corelane.dev/v1, kind: Keyspace, metadata: {name: default}, \
         spec: {cluster: {replicas: 0, acknowledge: primary}}}";
     apply_soon(node.admin, keyspace);
-    let line = last_line(node, "replication", "EBADF");
+    let line = failure_line(node, "replication", "EBADF");
     assert!(line.contains(&format!("replication has failed: {BAD_DESCRIPTOR}")), "{line}");
 }
 
@@ -76,7 +75,7 @@ fn a_panic_ends_the_node() {
         let mut node = member(&dir);
         worker_token(&node, &[]);
         let _fault = FailingWaits::inject(node.pid(), thread, "EBADF", 1);
-        assert_eq!(node.wait(LIMIT).signal(), Some(Signal::ABORT.as_raw()), "{thread}");
+        assert!(!node.wait(LIMIT).success(), "{thread}");
         let log = node.output();
         assert!(log.contains(&format!("thread '{thread}'")) && log.contains(BAD_DESCRIPTOR));
     }

@@ -141,6 +141,8 @@ mod tests {
         };
         assert_eq!(read("to-dir/up/to-file"), Ok("root/dir/file".into()));
         assert_eq!(read("dir/sibling"), Ok("root/file".into()));
+        assert_eq!(read(&("self/".repeat(MAX_LINKS) + "file")), Ok("root/file".into()));
+        assert_eq!(read(&("self/".repeat(MAX_LINKS + 1) + "file")), Err(Errno::LOOP));
         for path in ["../secret", "out", "out-and-back", "dir/up/../secret", "absolute", "/"] {
             assert_eq!(read(path), Err(Errno::XDEV), "{path}");
         }
@@ -156,7 +158,6 @@ mod tests {
             paths.push(format!("{first}/{second}"));
             paths.extend(names.iter().map(|third| format!("{first}/{second}/{third}")));
         }
-        paths.extend([10, MAX_LINKS + 1].map(|count| "self/".repeat(count) + "file"));
         paths.extend([2_045, 2_046].map(|count| "./".repeat(count) + "file"));
         paths.push("n".repeat(256));
         let inode = |file: OwnedFd| rustix::fs::fstat(file).unwrap().st_ino;
