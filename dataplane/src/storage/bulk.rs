@@ -217,7 +217,7 @@ impl<D: Disk> BlockWriter<D> {
         while !self.pieces.is_empty() {
             self.wait_for_oldest()?;
         }
-        if !self.later.is_empty() && self.timed_out.iter().any(Completion::is_pending) {
+        if !self.later.is_empty() && !self.timed_out.drain(..).all(Completion::settle) {
             // A late write would restore the bytes that are about to be overwritten.
             return Err(io::Error::new(io::ErrorKind::TimedOut, "a write is still in flight"));
         }

@@ -19,8 +19,8 @@ use super::disk::Aligned;
 
 mod executor;
 
-/// Timeout of a read or write on the I/O executor. A merely slow disk can trigger it too, which is
-/// harmless: the caller repeats the I/O itself.
+/// Timeout of a read or write on the I/O executor. A merely slow disk can trigger it too. The
+/// caller then repeats the I/O itself, and must settle a write before it changes the same bytes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Result of a request.
@@ -42,9 +42,10 @@ type Started = flume::Sender<Result<(), String>>;
 pub(super) struct Completion(flume::Receiver<Outcome>);
 
 impl Completion {
-    /// Whether the executor may still execute the request.
-    pub(super) fn is_pending(&self) -> bool {
-        self.0.is_empty() && !self.0.is_disconnected()
+    /// Waits once more for a request that has timed out. Returns `false` if the executor may still
+    /// execute it afterwards.
+    pub(super) fn settle(self) -> bool {
+        !matches!(self.0.recv_timeout(TIMEOUT), Err(flume::RecvTimeoutError::Timeout))
     }
 }
 
