@@ -79,8 +79,8 @@ impl DiskFile for CrashingFile {
         self.0.size()
     }
 
-    fn read_at(&self, buffer: &mut Aligned, at: u64) -> io::Result<usize> {
-        self.0.read_at(buffer, at)
+    fn read_at(&self, buffer: &mut Aligned, from: usize, at: u64) -> io::Result<usize> {
+        self.0.read_at(buffer, from, at)
     }
 
     fn write_at(&self, buffer: &Aligned, from: usize, len: usize, at: u64) -> io::Result<usize> {
