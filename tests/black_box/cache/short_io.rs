@@ -29,7 +29,7 @@ impl ShortDir {
     }
 
     fn path(&self, name: &str) -> String {
-        self.0.0.canonicalize().unwrap().join(name).display().to_string()
+        self.0.0.canonicalize().expect("a directory").join(name).display().to_string()
     }
 
     fn env(&self) -> Vec<(String, String)> {

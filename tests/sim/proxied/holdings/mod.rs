@@ -216,7 +216,7 @@ impl World {
                 .count()
         };
         while ports.iter().any(|port| waiting(self, port) < self.features.permits) {
-            if self.idle_steps % 200 == 0 {
+            if self.idle_steps.is_multiple_of(200) {
                 self.send(Request::new(&format!("/{}", self.model.requests.len()), 0));
             }
             self.step(|_| false);
