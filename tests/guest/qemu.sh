@@ -5,17 +5,20 @@
 # shellcheck disable=SC2034 # for the scripts that source this one
 GUEST_SOURCES="$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")"
 readonly GUEST_CACHE="$HOME/.cache/corelane/guest"
+readonly QEMU_ROOT="$GUEST_CACHE/qemu"
 # Seconds after which a guest counts as hung.
 readonly GUEST_TIMEOUT="${CORELANE_GUEST_TIMEOUT:-1800}"
 # Debian 12's metapackages. Each depends on the current build of its kernel.
 declare -rA KERNEL_PACKAGES=([6.1]=linux-image-cloud-amd64 [6.12]=linux-image-6.12-cloud-amd64)
 export PATH="$PATH:/usr/sbin:/sbin"
 
+download() { apt-get download -qq -o APT::Sandbox::User="$(id -un)" "$@"; }
+
 download_kernel() {
     local package
     package="$(LC_ALL=C apt-cache depends "${KERNEL_PACKAGES[$1]}" | awk '$1 == "Depends:" {print $2; exit}')"
     [[ $package == "linux-image-$1."* ]] || { echo "apt knows no package of Linux $1" >&2; return 1; }
-    apt-get download -qq -o APT::Sandbox::User="$(id -un)" "$package"
+    download "$package"
 }
 
 # fetch_kernel VERSION: unpacks a kernel into the cache. It is not installed on the host.
@@ -28,6 +31,17 @@ fetch_kernel() (
     rm ./*.deb
     mv boot/vmlinuz-* vmlinuz
     mv "$dir.new" "$dir"
+)
+
+# Unpacks QEMU into the cache. Installing it would make apt remove the tools of another QEMU release.
+fetch_qemu() (
+    local packages=(qemu-system-x86 qemu-system-common qemu-system-data seabios) package
+    [ ! -e "$QEMU_ROOT" ] || return 0
+    rm -rf "$QEMU_ROOT.new" && mkdir -p "$QEMU_ROOT.new" && cd "$QEMU_ROOT.new" || return
+    download "${packages[@]}" || { apt-get update -q && download "${packages[@]}"; }
+    for package in ./*.deb; do dpkg-deb -x "$package" .; done
+    rm ./*.deb
+    mv "$QEMU_ROOT.new" "$QEMU_ROOT"
 )
 
 # make_workspace: sets WORK to a temporary directory that is removed at the exit.
@@ -44,7 +58,9 @@ make_workspace() {
 boot() {
     local options=(console=ttyS0 quiet panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests
         nvme_core.io_timeout=600 "$3")
-    timeout --foreground "$GUEST_TIMEOUT" qemu-system-x86_64 -accel tcg -icount shift=1 -cpu qemu64,+rdrand -m 2048 \
+    QEMU_MODULE_DIR="$QEMU_ROOT/usr/lib/x86_64-linux-gnu/qemu" timeout --foreground "$GUEST_TIMEOUT" \
+        "$QEMU_ROOT/usr/bin/qemu-system-x86_64" -L "$QEMU_ROOT/usr/share/qemu" -L "$QEMU_ROOT/usr/share/seabios" \
+        -accel tcg -icount shift=1 -cpu qemu64,+rdrand -m 2048 \
         -nodefaults -nic none -display none -no-reboot -serial "file:$WORK/console" -serial stdio \
         -drive "file=$2,format=raw,cache=unsafe,if=none,id=disk" -device nvme,serial=1,drive=disk \
         -kernel "$GUEST_CACHE/linux-$1/vmlinuz" -append "${options[*]}" "${@:4}" </dev/null \
