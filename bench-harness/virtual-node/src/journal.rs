@@ -133,7 +133,7 @@ impl DiskFile for NullDisk {
         Ok(0)
     }
 
-    fn read_at(&self, _: &mut Aligned, _: u64) -> io::Result<usize> {
+    fn read_at(&self, _: &mut Aligned, _: usize, _: u64) -> io::Result<usize> {
         Ok(0)
     }
 

@@ -104,7 +104,7 @@ impl Requester {
             if read.is_ok() && request == *REQUEST {
                 self.request(Some(client));
             } else if read.is_ok() && request == *WARNINGS_REQUEST {
-                let warnings = controlplane::rewrite_warnings(served.subscribe().get().config());
+                let warnings = documents::rewrite_warnings(served.subscribe().get().config());
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
                 let _ = serde_json::to_writer(client, &warnings); // the client may have left
             }

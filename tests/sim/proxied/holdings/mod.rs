@@ -52,7 +52,7 @@ fn activate(
     generation: u64,
 ) -> ActiveConfig {
     let yaml = features.documents();
-    let loaded = controlplane::load_text("site", &yaml, generation).unwrap_or_else(|errors| {
+    let loaded = documents::load_text("site", &yaml, generation).unwrap_or_else(|errors| {
         panic!("{:?}\n{yaml}", errors.iter().map(ToString::to_string).collect::<Vec<_>>())
     });
     endpoints.activate(loaded.config, &[None]).expect("a valid configuration")
