@@ -81,8 +81,8 @@ pub struct Coordinator<T> {
     /// Tokens of eventually consistent limits that this node has admitted since its last report to
     /// the other nodes, by bucket.
     unreported: BTreeMap<Box<[u8]>, u32>,
-    /// Buckets of durable, strictly consistent limits that have changed since they were last
-    /// replicated to other nodes.
+    /// Buckets to copy to other nodes with the next save: changed ones of durable, strictly
+    /// consistent limits, and those of eventual limits that other nodes have exhausted.
     uncopied: BTreeSet<Box<[u8]>>,
     /// While all durable buckets are being replicated to other members: the name of the last one
     /// sent.
@@ -214,8 +214,13 @@ impl<T> Coordinator<T> {
             Operation::Charge(cost) if rule.scope == Scope::Strict => cost,
             _ => 0,
         };
+        // Reports carry only differences. If this node counts more than the others, they would take
+        // every new token, so they get its level.
+        let is_outrun = matches!(operation, Operation::Charge(cost) if outcome.remaining < cost);
         match rule.scope {
-            _ if taken == 0 || self.peers.count() == 1 => {}
+            _ if self.peers.count() == 1 => {}
+            Scope::Eventual if is_outrun => insert_name(&mut self.uncopied, name),
+            _ if taken == 0 => {}
             Scope::Eventual => {
                 let unreported = self.unreported.entry(name.into()).or_default();
                 *unreported = unreported.saturating_add(taken);
@@ -247,7 +252,8 @@ impl<T> Coordinator<T> {
                     self.resync = Some(Box::default());
                 }
             }
-            Message::Request(..) | Message::Copy(..) => {
+            Message::Copy(name, state) => self.merge(&name, &state, self.peers.delay(from), now),
+            Message::Request(..) => {
                 let response = self.respond(message, now);
                 self.output.extend(response.map(|response| Output::Send(from, response)));
             }
@@ -276,11 +282,19 @@ impl<T> Coordinator<T> {
                 (id != 0).then_some(Message::Response(id, outcome))
             }
             Message::Copy(name, state) => {
-                self.store.merge(self.policies.managed(&name)?, &name, &state, Nanos(0), now);
+                self.merge(&name, &state, Nanos(0), now);
                 None
             }
             Message::Pong(_) | Message::Response(..) => None,
         }
+    }
+
+    /// Merges a copy that has travelled for about `delay`.
+    fn merge(&mut self, name: &[u8], state: &[u8], delay: Nanos, now: Now) {
+        let Some(rule) = self.policies.managed(name) else { return };
+        // Eventual copies go back and forth, and would lose the refill of each trip.
+        let age = if rule.scope == Scope::Eventual { delay } else { Nanos(0) };
+        self.store.merge(rule, name, state, age, now);
     }
 
     /// Handles a link to a member that has broken, or could not be opened.
@@ -381,7 +395,7 @@ impl<T> Coordinator<T> {
         None
     }
 
-    /// Sends a durable bucket to the members that keep a copy, and returns its size.
+    /// Sends a bucket to the members that keep a copy, and returns its size.
     fn copy(&mut self, name: &[u8], now: Nanos) -> usize {
         let Some(rule) = self.policies.managed(name).filter(|rule| self.is_copied(rule)) else {
             return 0;

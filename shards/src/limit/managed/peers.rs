@@ -165,6 +165,11 @@ impl Peers {
         self.others.get(&member).is_some_and(|peer| peer.health != Health::Down)
     }
 
+    /// The estimated time that a message from `member` has travelled.
+    pub(super) fn delay(&self, member: MemberId) -> Nanos {
+        Nanos(self.others.get(&member).and_then(|peer| peer.round_trip).map_or(0, |it| it.0 / 2))
+    }
+
     pub(super) fn max_round_trip(&self) -> Nanos {
         self.others.values().filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }

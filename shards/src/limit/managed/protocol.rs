@@ -92,7 +92,7 @@ pub enum Message {
     Request(u64, Box<[u8]>, Operation),
     /// The response to a request. The outcome is `None` if the node does not know the limit yet.
     Response(u64, Option<Outcome>),
-    /// The name and the encoded state of a durable bucket.
+    /// The name and the encoded state of a bucket.
     Copy(Box<[u8]>, Vec<u8>),
 }
 

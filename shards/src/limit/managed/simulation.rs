@@ -3,6 +3,7 @@
 //!
 //! Each node has its own clocks. Messages are encoded, delayed and delivered in order.
 
+mod overload;
 mod transitions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,6 +26,7 @@ struct Node {
     side: usize,
     is_running: bool,
     waiting: u64,
+    admitted: u64,
     /// Whether this is the old process of an upgrade, which is no longer a cluster member.
     is_guest: bool,
     /// The saved state of each bucket, and the millisecond of its save.
@@ -85,6 +87,7 @@ impl World {
             side: 0,
             is_running: true,
             waiting: 0,
+            admitted: 0,
             is_guest: false,
             disk: BTreeMap::new(),
         }
@@ -175,6 +178,7 @@ impl World {
         self.decisions += verdicts.len() as u64;
         let admitted = verdicts.iter().filter(|verdict| **verdict == Verdict::Admit).count();
         *self.admitted.last_mut().unwrap() += admitted as u64;
+        node.admitted += admitted as u64;
     }
 
     fn total(&self) -> u64 {

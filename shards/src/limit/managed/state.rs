@@ -3,8 +3,11 @@
 //! Times are monotonic nanoseconds, and signed because a restored state can predate the boot.
 //! Encoded times are relative, so nodes need no common clock.
 
+mod compare;
+
 use std::collections::VecDeque;
 
+pub(super) use self::compare::Alignment;
 use super::protocol::{FieldReader, put};
 use crate::limit::{Algorithm, LimitRule, Quota};
 use crate::time::{Nanos, Now};

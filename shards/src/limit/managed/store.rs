@@ -3,6 +3,8 @@
 //! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
 //! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
 
+mod merge;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -193,42 +195,6 @@ impl Store {
     pub(super) fn restore(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Nanos) {
         if let Some(entry) = decode(state, age, now) {
             self.insert(name, entry, now);
-        }
-    }
-
-    /// Replaces the local bucket with a copy that was made `age` ago, if the copy has more tokens
-    /// in use.
-    pub(super) fn merge(
-        &mut self,
-        rule: &LimitRule,
-        name: &[u8],
-        state: &[u8],
-        age: Nanos,
-        now: Now,
-    ) {
-        let (Some(quota), Some(mut copy)) = (rule.quota_of(name), decode(state, age, now.mono))
-        else {
-            return;
-        };
-        let terms = Terms { rule, quota, now };
-        let (usage_beyond, expires) = (copy.state.usage_beyond(terms), copy.expires);
-        copy.state.advance(terms);
-        let is_better = match self.buckets.get(name) {
-            Some(entry) => {
-                let mut own = entry.state.clone();
-                own.advance(terms);
-                copy.state.expect_growth(own.peer_usage());
-                copy.state.used(terms) > own.used(terms)
-            }
-            None => self.memory.of(name) < self.budget,
-        };
-        if is_better {
-            self.insert(name, copy, now.mono);
-            insert_name(&mut self.unsaved, name);
-        }
-        if let Some((entry, usage)) = self.buckets.get_mut(name).zip(usage_beyond) {
-            entry.state.expect_growth(usage);
-            entry.expires = entry.expires.max(expires);
         }
     }
 }

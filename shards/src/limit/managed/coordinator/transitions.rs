@@ -114,7 +114,9 @@ impl<T> Coordinator<T> {
     /// short-lived buckets, but not concurrency slots, which only the member that granted them can
     /// release.
     pub(super) fn is_copied(&self, rule: &LimitRule) -> bool {
-        rule.is_durable() || self.peers.is_leaving() && rule.algorithm != Algorithm::Concurrency
+        rule.is_durable()
+            || rule.scope == Scope::Eventual
+            || self.peers.is_leaving() && rule.algorithm != Algorithm::Concurrency
     }
 
     /// Delays operations on cluster-wide quotas until the other members are known and have sent
