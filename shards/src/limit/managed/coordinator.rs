@@ -13,7 +13,7 @@ use std::sync::Arc;
 use self::slots::PendingReleases;
 use self::transitions::Transitions;
 use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
-use super::protocol::{Message, Operation, Outcome};
+use super::protocol::{FEATURE_LEVEL, Message, Operation, Outcome};
 use super::store::{SavedBucket, Store, insert_name};
 use crate::limit::{Policies, Quota, Scope, Verdict};
 use crate::link::MemberId;
@@ -238,15 +238,19 @@ impl<T> Coordinator<T> {
 
     /// Handles a message of another member.
     pub fn receive(&mut self, from: MemberId, message: Message, now: Now) {
+        if let Message::Ping(_, level) | Message::Pong(_, level) = message {
+            self.peers.set_level(from, level);
+            self.store.set_mixed(self.peers.has_old_member());
+        }
         match message {
-            Message::Ping(sent) => {
+            Message::Ping(sent, _) => {
                 // A member pings only once it knows the limits. It has dropped earlier copies.
                 if self.peers.is_first_ping(from, now.mono) {
                     self.resync = Some(Box::default());
                 }
-                self.output.push(Output::Send(from, Message::Pong(sent)));
+                self.output.push(Output::Send(from, Message::Pong(sent, FEATURE_LEVEL)));
             }
-            Message::Pong(sent) => {
+            Message::Pong(sent, _) => {
                 if self.peers.pong(from, sent, now.mono) {
                     self.output.push(Output::Reachable(from, true));
                     self.resync = Some(Box::default());
@@ -276,7 +280,9 @@ impl<T> Coordinator<T> {
     /// the old process of an upgrade. Returns the response, if any.
     pub fn respond(&mut self, message: Message, now: Now) -> Option<Message> {
         match message {
-            Message::Ping(sent) => (self.peers.count() > 1).then_some(Message::Pong(sent)),
+            Message::Ping(sent, _) => {
+                (self.peers.count() > 1).then_some(Message::Pong(sent, FEATURE_LEVEL))
+            }
             Message::Request(id, name, operation) => {
                 let outcome = self.execute(&name, operation, now);
                 (id != 0).then_some(Message::Response(id, outcome))
@@ -285,7 +291,7 @@ impl<T> Coordinator<T> {
                 self.merge(&name, &state, Nanos(0), now);
                 None
             }
-            Message::Pong(_) | Message::Response(..) => None,
+            Message::Pong(..) | Message::Response(..) => None,
         }
     }
 
@@ -348,7 +354,7 @@ impl<T> Coordinator<T> {
         }
         if now.mono >= self.timers.ping {
             self.timers.ping = now.mono.after(PING_INTERVAL);
-            let ping = |member| Output::Send(member, Message::Ping(now.mono));
+            let ping = |member| Output::Send(member, Message::Ping(now.mono, FEATURE_LEVEL));
             self.output.extend(self.peers.all().map(ping));
         }
         while let Some(oldest) = self.forwarded.first_entry()

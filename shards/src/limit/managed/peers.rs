@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use super::protocol::FEATURE_LEVEL;
 use crate::link::MemberId;
 use crate::time::Nanos;
 
@@ -51,6 +52,8 @@ struct Peer {
     last_contact: Nanos,
     round_trip: Option<Nanos>,
     has_pinged: bool,
+    /// The feature level in the member's last heartbeat.
+    level: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +71,7 @@ pub(super) struct Peers {
 
 impl Peer {
     fn new(health: Health, now: Nanos) -> Self {
-        Self { health, last_contact: now, round_trip: None, has_pinged: false }
+        Self { health, last_contact: now, round_trip: None, has_pinged: false, level: None }
     }
 }
 
@@ -202,6 +205,17 @@ impl Peers {
         if let Some(peer) = self.others.get_mut(&member) {
             peer.last_contact = now;
         }
+    }
+
+    pub(super) fn set_level(&mut self, member: MemberId, level: u32) {
+        if let Some(peer) = self.others.get_mut(&member) {
+            peer.level = Some(level);
+        }
+    }
+
+    /// Whether a member is known to run a release before [`FEATURE_LEVEL`].
+    pub(super) fn has_old_member(&self) -> bool {
+        self.others.values().any(|peer| peer.level.is_some_and(|level| level < FEATURE_LEVEL))
     }
 
     /// Returns whether this is the member's first ping since it joined or was down.

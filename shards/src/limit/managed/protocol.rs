@@ -9,6 +9,11 @@ use crate::time::Nanos;
 /// copy of a bucket that holds a full sliding log.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
 
+/// The feature level of the last release that has changed this protocol. Heartbeats carry it, since
+/// the replicas of a gateway on Kubernetes share no control plane. Earlier releases send none, and
+/// ignore it.
+pub(super) const FEATURE_LEVEL: u32 = 5;
+
 /// An operation on one bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
@@ -83,10 +88,10 @@ impl Outcome {
 /// A message between the limit services of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// A heartbeat with the sender's clock.
-    Ping(Nanos),
-    /// The response to a ping, with the same value.
-    Pong(Nanos),
+    /// A heartbeat with the sender's clock and feature level.
+    Ping(Nanos, u32),
+    /// The response to a ping, with the same time and the responder's feature level.
+    Pong(Nanos, u32),
     /// A request ID, a bucket name, and an operation to apply to that bucket. With the ID 0, no
     /// response is sent.
     Request(u64, Box<[u8]>, Operation),
@@ -168,9 +173,9 @@ impl Message {
         let start = out.len();
         out.extend_from_slice(&[0; 5]);
         let kind = match self {
-            Self::Ping(time) | Self::Pong(time) => {
-                put(out, &[time.0]);
-                u8::from(matches!(self, Self::Pong(_)))
+            Self::Ping(time, level) | Self::Pong(time, level) => {
+                put(out, &[time.0, (*level).into()]);
+                u8::from(matches!(self, Self::Pong(..)))
             }
             Self::Request(id, name, operation) => {
                 let (kind, cost, other) = match *operation {
@@ -206,8 +211,8 @@ impl Message {
         let mut reader = FieldReader(fields);
         let first = reader.number()?;
         Some(match kind {
-            0 => Self::Ping(Nanos(first)),
-            1 => Self::Pong(Nanos(first)),
+            0 => Self::Ping(Nanos(first), reader.tokens().unwrap_or(0)),
+            1 => Self::Pong(Nanos(first), reader.tokens().unwrap_or(0)),
             2 => {
                 let operation = reader.operation()?;
                 Self::Request(first, reader.0.into(), operation)

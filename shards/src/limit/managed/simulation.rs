@@ -29,6 +29,8 @@ struct Node {
     admitted: u64,
     /// Whether this is the old process of an upgrade, which is no longer a cluster member.
     is_guest: bool,
+    /// Whether the node acts as a release whose heartbeats have no feature level.
+    is_old: bool,
     /// The saved state of each bucket, and the millisecond of its save.
     disk: BTreeMap<Box<[u8]>, (Vec<u8>, u64)>,
 }
@@ -89,6 +91,7 @@ impl World {
             waiting: 0,
             admitted: 0,
             is_guest: false,
+            is_old: false,
             disk: BTreeMap::new(),
         }
     }
@@ -104,7 +107,10 @@ impl World {
             self.time_ms += 1;
             self.admitted.push(0);
             while self.network.front().is_some_and(|packet| packet.0 <= self.time_ms) {
-                let (_, from, to, frame) = self.network.pop_front().unwrap();
+                let (_, from, to, mut frame) = self.network.pop_front().unwrap();
+                if frame[4] < 2 && (self.nodes[from].is_old || self.nodes[to].is_old) {
+                    frame.truncate(frame.len() - 8);
+                }
                 if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
                     let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
                     if !self.nodes[from].is_guest {

@@ -4,6 +4,7 @@
 //! Encoded times are relative, so nodes need no common clock.
 
 mod compare;
+mod debt;
 
 use std::collections::VecDeque;
 
@@ -18,6 +19,8 @@ pub(super) struct Terms<'a> {
     pub(super) rule: &'a LimitRule,
     pub(super) quota: Quota,
     pub(super) now: Now,
+    /// Whether a fixed window or a log pays back what the nodes have admitted beyond the quota.
+    pub(super) carries_debt: bool,
 }
 
 impl Terms<'_> {
@@ -43,7 +46,8 @@ pub(super) enum State {
     /// A token bucket. Taking a token adds `period` to `debt`, and each nanosecond subtracts the
     /// rate. `burst` is the bucket size at which `debt` was computed, or 0 if that is unknown.
     Bucket { debt: u128, period: u64, updated: i64, burst: u32, peer: PeerUsage },
-    /// A fixed or sliding window. A fixed window never has a `previous` count.
+    /// A fixed or sliding window. In a fixed window, `previous` is the part of `current` that
+    /// the next window has to pay back.
     Window { ends: i64, current: u64, previous: u64 },
     /// A log of the expiry time and cost of each admitted request, oldest first.
     Log { entries: VecDeque<(i64, u32)>, total: u64 },
@@ -99,10 +103,14 @@ impl State {
             {
                 // The window is also too long if the policy's period has been shortened.
                 let is_over = *ends <= now;
+                if is_over {
+                    let skipped = now.abs_diff(*ends) / length;
+                    (*current, *previous) = terms.next_window(*current, *previous, skipped);
+                }
+                *previous = terms.window_debt(*current, *previous);
                 if is_over || *current == 0 || ends.abs_diff(now) > 2 * length {
                     *ends = now + terms.rule.window_left(terms.now.wall_us).0 as i64;
                 }
-                (*current, *previous) = (if is_over { 0 } else { *current }, 0);
             }
             Self::Window { ends, current, previous } => {
                 if *ends <= now {
@@ -115,9 +123,13 @@ impl State {
                 *ends = (*ends).min(now + length as i64);
             }
             Self::Log { entries, total } => {
-                // A restored log can date from a longer period.
-                if entries.back().is_some_and(|entry| entry.0 > now + 2 * length as i64) {
-                    (*entries, *total) = (VecDeque::new(), 0);
+                // A restored log can date from a longer period, or have debt that no longer counts.
+                if entries.back().is_some_and(|entry| entry.0 > terms.latest_expiry()) {
+                    if *total > terms.quota.burst.into() {
+                        entries.iter_mut().for_each(|it| it.0 = it.0.min(now + length as i64));
+                    } else {
+                        (*entries, *total) = (VecDeque::new(), 0);
+                    }
                 }
                 while let Some(&(_, cost)) = entries.front().filter(|entry| entry.0 <= now) {
                     *total -= u64::from(cost);
@@ -159,6 +171,9 @@ impl State {
         let period = u128::from(terms.period());
         match self {
             Self::Bucket { debt, .. } => saturated(debt.div_ceil(period)),
+            Self::Window { current, .. } if terms.rule.algorithm == Algorithm::FixedWindow => {
+                *current
+            }
             Self::Window { ends, current, previous } => {
                 let weighted = u128::from(*previous) * u128::from(ends.abs_diff(terms.time()));
                 current.saturating_add(saturated(weighted.div_ceil(period)))
@@ -178,8 +193,11 @@ impl State {
                 let excess = debt - u128::from(target) * period;
                 saturated(excess.div_ceil(terms.quota.rate.max(1).into()))
             }
-            Self::Window { ends, .. } if terms.rule.algorithm == Algorithm::FixedWindow => {
-                ends.abs_diff(now)
+            Self::Window { ends, previous, .. }
+                if terms.rule.algorithm == Algorithm::FixedWindow =>
+            {
+                let windows = previous.saturating_sub(target).div_ceil(terms.limit());
+                ends.abs_diff(now).saturating_add(windows.saturating_mul(terms.period()))
             }
             Self::Window { ends, current, previous } if *current <= target => {
                 let overlap = u128::from(target - current) * period / u128::from(*previous);

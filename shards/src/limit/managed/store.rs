@@ -12,7 +12,7 @@ use super::grants::REMAINDER_DIVISOR;
 use super::protocol::{FieldReader, Operation, Outcome, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
-use crate::limit::{Algorithm, LimitRule, Verdict};
+use crate::limit::{Algorithm, LimitRule, Quota, Verdict};
 use crate::time::{Nanos, Now};
 
 /// Bytes of memory that a bucket takes, including B-tree overhead but excluding its name and any
@@ -78,6 +78,8 @@ pub(super) struct Store {
     unsaved: BTreeSet<Box<[u8]>>,
     swept_to: Box<[u8]>,
     inserts: usize,
+    /// Whether a member of the cluster runs a release before [`super::protocol::FEATURE_LEVEL`].
+    is_mixed: bool,
 }
 
 impl Store {
@@ -89,7 +91,18 @@ impl Store {
             unsaved: BTreeSet::new(),
             swept_to: Box::default(),
             inserts: 0,
+            is_mixed: false,
         }
+    }
+
+    /// Records whether a member of the cluster runs an earlier release.
+    pub(super) fn set_mixed(&mut self, is_mixed: bool) {
+        self.is_mixed = is_mixed;
+    }
+
+    fn terms<'a>(&self, rule: &'a LimitRule, quota: Quota, now: Now) -> Terms<'a> {
+        // An earlier release keeps no debt, and would take the tokens that are to pay for it.
+        Terms { rule, quota, now, carries_debt: !self.is_mixed && rule.carries_debt() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -104,7 +117,7 @@ impl Store {
         now: Now,
     ) -> Outcome {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
-        let terms = Terms { rule, quota, now };
+        let terms = self.terms(rule, quota, now);
         let has_room = self.memory.of(name) < self.budget;
         let mut fresh =
             Entry { state: State::new(rule.algorithm), expires: Nanos(0), period: None };
@@ -242,6 +255,7 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
             outcome.is_exhausted = spare < lease;
             outcome.ticket = state.charge(cost + outcome.leased, terms);
         }
+        Operation::Charge(cost) if terms.carries_debt => state.charge_as_debt(cost, terms),
         Operation::Charge(cost) => outcome.ticket = state.charge(cost, terms),
         Operation::Release { cost, ticket } => state.release(cost, ticket),
         Operation::Reset => {

@@ -282,7 +282,7 @@ fn a_release_is_repeated_until_the_home_has_it() {
     node.submit((), b"l".as_slice().into(), Operation::Release { cost: 1, ticket: 7 }, at(0));
     let request_after = |node: &mut Coordinator<()>, seconds| {
         node.output.clear(); // lost
-        node.receive(2, Message::Pong(Nanos(seconds * PERIOD)), at(seconds * PERIOD));
+        node.receive(2, Message::Pong(Nanos(seconds * PERIOD), 0), at(seconds * PERIOD));
         node.tick(at(seconds * PERIOD));
         node.output.drain(..).find_map(|output| match output {
             Output::Send(2, Message::Request(id, _, Operation::Release { ticket: 7, .. })) => {
@@ -304,7 +304,7 @@ fn the_old_process_of_an_upgrade_releases_its_slots_at_the_members() {
     node.set_policies(crate::limit::Policies::default().with_rules(vec![slots]).into());
     node.set_members(1, &[1, 2], at(0));
     node.become_guest(at(0));
-    node.receive(2, Message::Pong(Nanos(0)), at(0));
+    node.receive(2, Message::Pong(Nanos(0), 0), at(0));
     // About half of these buckets had their home on the node itself.
     for ticket in 0..10 {
         let bucket = format!("l:{ticket}");
@@ -331,4 +331,24 @@ fn a_slow_start_does_not_use_up_the_wait_for_the_members() {
         node.output.iter().any(|output| matches!(output, Output::Done(..)))
     });
     assert_eq!(is_decided, [false, true]);
+}
+
+#[test]
+fn later_periods_pay_for_the_excess_of_an_eventual_limit() {
+    for algorithm in [FixedWindow, SlidingLog] {
+        let eventual = LimitRule { scope: Scope::Eventual, ..rule(algorithm, 10, 10) };
+        let left_after = |charged: &LimitRule, read: &LimitRule, tokens, periods| {
+            let mut store = Store::new(16);
+            take(&mut store, charged, 10, at(HOUR));
+            store.apply(charged, b"l", Operation::Charge(tokens), at(HOUR));
+            take(&mut store, read, 0, at(HOUR + periods * PERIOD + MS)).remaining
+        };
+        let left = [1, 2, 3].map(|periods| left_after(&eventual, &eventual, 13, periods));
+        assert_eq!(left, [0, 7, 10], "{algorithm:?}");
+        assert_eq!(left_after(&eventual, &eventual, 1_000_000, 9), 10, "debt is bounded");
+        let lowered = LimitRule { quota: Quota { rate: 1, burst: 1 }, ..eventual.clone() };
+        assert_eq!(left_after(&eventual, &lowered, 0, 1), 1, "a lowered rate is no debt");
+        let overdraft = LimitRule { has_overdraft: true, ..eventual.clone() };
+        assert_eq!(left_after(&overdraft, &overdraft, 13, 1), 10, "{algorithm:?}");
+    }
 }

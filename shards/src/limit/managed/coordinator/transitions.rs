@@ -98,6 +98,7 @@ impl<T> Coordinator<T> {
             state.join_until = caught_up;
         }
         if self.peers.set_members(me, members, was_member, now.mono) {
+            self.store.set_mixed(self.peers.has_old_member());
             self.reroute(now);
         }
     }

@@ -42,3 +42,28 @@ fn every_node_gets_a_share_after_a_restart_or_a_cut() {
     }
     assert!(failures.is_empty(), "{failures:#?}");
 }
+
+#[test]
+fn a_flood_from_distant_nodes_gets_the_rate() {
+    let mut failures = Vec::new();
+    for algorithm in [TokenBucket, FixedWindow, SlidingWindow, SlidingLog] {
+        let mut world = World::new(3, 3, 40, eventual(algorithm));
+        world.run(2_000, &[400; 3]);
+        let shares = world.shares(15, &[400; 3]);
+        if !(85..=115).contains(&shares.iter().sum::<u64>()) {
+            failures.push(format!("{algorithm:?}: {shares:?}"));
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn nodes_keep_no_debt_beside_an_earlier_release() {
+    let mut world = World::new(4, 3, 40, eventual(FixedWindow));
+    world.nodes[0].is_old = true;
+    world.run(2_000, &[400; 3]);
+    for _ in 0..3 {
+        let shares = world.shares(1, &[400; 3]);
+        assert!(shares.iter().all(|share| *share >= 10), "{shares:?}");
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::{Store, decode, insert_name};
 use crate::limit::LimitRule;
-use crate::limit::managed::state::{Alignment, State, Terms};
+use crate::limit::managed::state::{Alignment, State};
 use crate::time::{Nanos, Now};
 
 impl Store {
@@ -24,7 +24,7 @@ impl Store {
         if stored.is_none() && self.memory.of(name) >= self.budget {
             return;
         }
-        let terms = Terms { rule, quota, now };
+        let terms = self.terms(rule, quota, now);
         let (usage_beyond, expires) = (copy.state.usage_beyond(terms), copy.expires);
         let mut own = stored.map_or_else(|| State::new(rule.algorithm), |it| it.state.clone());
         own.advance(terms);
