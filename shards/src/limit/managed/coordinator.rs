@@ -4,6 +4,7 @@
 //! Every submitted operation gets an outcome. If a home fails, its operations go to the next member
 //! in the bucket's rendezvous hash order, and finally to this node.
 
+mod reports;
 mod slots;
 mod transitions;
 
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 use self::slots::PendingReleases;
 use self::transitions::Transitions;
+use super::ledger::Origin;
 use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
 use super::protocol::{FEATURE_LEVEL, Message, Operation, Outcome};
 use super::store::{SavedBucket, Store, insert_name};
@@ -73,9 +75,9 @@ pub struct Coordinator<T> {
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
-    /// Requests for a slot of a concurrency limit that were resent elsewhere because their member
-    /// stopped responding: bucket name and cost by request ID. Kept so that a late grant can be
-    /// released.
+    /// Requests for a concurrency slot or a summed quota that were resent elsewhere because their
+    /// member stopped responding: bucket name and cost by request ID. Kept so that a late grant can
+    /// be released.
     abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
     /// Tokens of eventually consistent limits that this node has admitted since its last report to
@@ -101,9 +103,11 @@ impl<T> Coordinator<T> {
     /// Creates a coordinator. `first_id`, its first request ID, must differ between process runs,
     /// so that a late response to an earlier process matches no new request.
     pub fn new(max_buckets: u32, first_id: u64) -> Self {
+        let mut store = Store::new(max_buckets);
+        store.origin = Some(Origin::new(first_id));
         Self {
             policies: Arc::default(),
-            store: Store::new(max_buckets),
+            store,
             peers: Peers::default(),
             forwarded: BTreeMap::new(),
             abandoned: BTreeMap::new(),
@@ -164,7 +168,10 @@ impl<T> Coordinator<T> {
             (Scope::Strict, _) => true,
         };
         let home = if is_remote { self.peers.home(&name) } else { self.peers.me };
-        if scope == Scope::Eventual && matches!(operation, Operation::Charge(_)) {
+        if scope == Scope::Eventual
+            && matches!(operation, Operation::Charge(_))
+            && !self.is_summed(&name, scope)
+        {
             self.broadcast(&name, operation);
         }
         if operation == Operation::Reset && scope != Scope::Node {
@@ -189,6 +196,13 @@ impl<T> Coordinator<T> {
         // Without a rule, the limit has just been deleted.
         let outcome = self.execute(&name, operation, now);
         let outcome = outcome.unwrap_or(Outcome::unlimited(Quota::default()));
+        if let Operation::Charge(tokens @ 1..) = operation
+            && outcome.verdict == Verdict::Admit
+            && self.is_summed(&name, Scope::Eventual)
+        {
+            self.store.count_charge(&name, tokens, now);
+            self.queue_report(&name, tokens);
+        }
         if self.peers.is_guest()
             && let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
             && outcome.verdict == Verdict::Admit
@@ -217,14 +231,15 @@ impl<T> Coordinator<T> {
         // Reports carry only differences. If this node counts more than the others, they would take
         // every new token, so they get its level.
         let is_outrun = matches!(operation, Operation::Charge(cost) if outcome.remaining < cost);
+        let is_refund = matches!(operation, Operation::Release { .. } | Operation::Reset);
         match rule.scope {
             _ if self.peers.count() == 1 => {}
             Scope::Eventual if is_outrun => insert_name(&mut self.uncopied, name),
-            _ if taken == 0 => {}
-            Scope::Eventual => {
-                let unreported = self.unreported.entry(name.into()).or_default();
-                *unreported = unreported.saturating_add(taken);
+            Scope::Strict if is_refund && self.store.sums(rule) => {
+                insert_name(&mut self.uncopied, name)
             }
+            _ if taken == 0 => {}
+            Scope::Eventual => self.queue_report(name, taken),
             Scope::Strict if self.is_copied(rule) => insert_name(&mut self.uncopied, name),
             _ => {}
         }
@@ -257,7 +272,10 @@ impl<T> Coordinator<T> {
                 }
             }
             Message::Copy(name, state) => self.merge(&name, &state, self.peers.delay(from), now),
-            Message::Request(..) => {
+            Message::Report(name, tally, tokens) => {
+                self.receive_report(from, name, (tally, tokens), now)
+            }
+            Message::Request(..) | Message::Fetch(_) => {
                 let response = self.respond(message, now);
                 self.output.extend(response.map(|response| Output::Send(from, response)));
             }
@@ -291,7 +309,11 @@ impl<T> Coordinator<T> {
                 self.merge(&name, &state, Nanos(0), now);
                 None
             }
-            Message::Pong(..) | Message::Response(..) => None,
+            Message::Fetch(name) => {
+                let SavedBucket { name, state, .. } = self.store.encode(&name, now.mono);
+                (!state.is_empty()).then_some(Message::Copy(name, state))
+            }
+            Message::Pong(..) | Message::Response(..) | Message::Report(..) => None,
         }
     }
 
@@ -360,12 +382,11 @@ impl<T> Coordinator<T> {
         while let Some(oldest) = self.forwarded.first_entry()
             && now.mono.since(oldest.get().sent) > RESPONSE_TIMEOUT
         {
-            let Forwarded { tag, name, operation, .. } = oldest.remove();
+            let (id, Forwarded { tag, name, operation, .. }) = oldest.remove_entry();
+            self.abandon(id, &name, operation);
             self.complete_locally(tag, name, operation, now);
         }
-        for (name, tokens) in std::mem::take(&mut self.unreported) {
-            self.broadcast(&name, Operation::Charge(tokens));
-        }
+        self.send_reports(now.mono);
         if let Some(last) = self.resync.take().filter(|_| !self.peers.is_guest()) {
             self.resync = self.resync_after(&last, now.mono);
         }

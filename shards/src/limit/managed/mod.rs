@@ -15,6 +15,9 @@ mod coordinator;
 mod grant_tests;
 mod grants;
 mod leases;
+mod ledger;
+#[cfg(test)]
+mod ledger_tests;
 mod peers;
 mod protocol;
 mod shard;
@@ -27,6 +30,7 @@ mod tests;
 
 pub use coordinator::{Coordinator, Output, REPORT_INTERVAL};
 pub use leases::LEASE_TIME;
+pub use ledger::Tally;
 pub use protocol::{MAX_FRAME_BYTES, Message, Operation, Outcome};
 pub(super) use shard::ManagedLimits;
 pub use shard::{Batch, Caller, Waiter};

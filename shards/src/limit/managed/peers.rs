@@ -213,6 +213,11 @@ impl Peers {
         }
     }
 
+    /// The reachable members that are known to decode all messages of this release.
+    pub(super) fn up_to_date(&self) -> impl Iterator<Item = MemberId> {
+        self.reachable().filter(|member| self.others[member].level >= Some(FEATURE_LEVEL))
+    }
+
     /// Whether a member is known to run a release before [`FEATURE_LEVEL`].
     pub(super) fn has_old_member(&self) -> bool {
         self.others.values().any(|peer| peer.level.is_some_and(|level| level < FEATURE_LEVEL))

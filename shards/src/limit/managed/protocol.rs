@@ -2,6 +2,7 @@
 //!
 //! A frame is a 32-bit length, a kind byte and the fields. Numbers are little-endian.
 
+use super::ledger::Tally;
 use crate::limit::{Quota, Verdict};
 use crate::time::Nanos;
 
@@ -99,6 +100,11 @@ pub enum Message {
     Response(u64, Option<Outcome>),
     /// The name and the encoded state of a bucket.
     Copy(Box<[u8]>, Vec<u8>),
+    /// The name of a durable bucket, the sender's tally for it, and the tokens that the tally has
+    /// gained since the previous report. It needs feature level 5.
+    Report(Box<[u8]>, Tally, u32),
+    /// Requests a copy of the named bucket, after a missed report. It needs feature level 5.
+    Fetch(Box<[u8]>),
 }
 
 /// Reads fields from the front of a frame.
@@ -199,6 +205,17 @@ impl Message {
                 out.extend_from_slice(state);
                 4
             }
+            Self::Report(name, tally, tokens) => {
+                put(out, &[(*tokens).into()]);
+                put(out, &tally.encode());
+                out.extend_from_slice(name);
+                5
+            }
+            Self::Fetch(name) => {
+                put(out, &[0]);
+                out.extend_from_slice(name);
+                6
+            }
         };
         let len = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&len.to_le_bytes());
@@ -223,6 +240,12 @@ impl Message {
                 let (name, state) = reader.0.split_at_checked(usize::try_from(first).ok()?)?;
                 Self::Copy(name.into(), state.to_vec())
             }
+            5 => {
+                let tally =
+                    [reader.number()?, reader.number()?, reader.number()?, reader.number()?];
+                Self::Report(reader.0.into(), Tally::decode(tally), first.try_into().ok()?)
+            }
+            6 => Self::Fetch(reader.0.into()),
             _ => return None,
         })
     }

@@ -4,6 +4,7 @@
 //! Each node has its own clocks. Messages are encoded, delayed and delivered in order.
 
 mod overload;
+mod partitions;
 mod transitions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -50,6 +51,8 @@ struct World {
     admitted: Vec<u64>,
     decisions: u64,
     messages: u64,
+    /// The copies, reports and fetches that have been delivered, if they are to be repeated.
+    delivered: Option<Vec<(usize, usize, Vec<u8>)>>,
 }
 
 fn token_bucket(scope: Scope, rate: u32, burst: u32) -> LimitRule {
@@ -71,6 +74,7 @@ impl World {
             admitted: Vec::new(),
             decisions: 0,
             messages: 0,
+            delivered: None,
         };
         world.nodes = (0..nodes).map(|_| world.boot()).collect();
         world
@@ -113,6 +117,10 @@ impl World {
                 }
                 if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
                     let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
+                    assert!(frame[4] <= 4 || !self.nodes[to].is_old, "unknown: {message:?}");
+                    if let Some(delivered) = self.delivered.as_mut().filter(|_| frame[4] >= 4) {
+                        delivered.push((from, to, frame));
+                    }
                     if !self.nodes[from].is_guest {
                         self.nodes[to].coordinator.receive(from as u64, message, now);
                     } else if let Some(reply) = self.nodes[to].coordinator.respond(message, now) {

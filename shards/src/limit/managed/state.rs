@@ -3,13 +3,14 @@
 //! Times are monotonic nanoseconds, and signed because a restored state can predate the boot.
 //! Encoded times are relative, so nodes need no common clock.
 
+mod adjust;
 mod compare;
 mod debt;
+mod encoding;
 
 use std::collections::VecDeque;
 
 pub(super) use self::compare::Alignment;
-use super::protocol::{FieldReader, put};
 use crate::limit::{Algorithm, LimitRule, Quota};
 use crate::time::{Nanos, Now};
 
@@ -268,51 +269,6 @@ impl State {
             Self::Log { entries, .. } => entries.capacity() * size_of::<(i64, u32)>(),
             _ => 0,
         }
-    }
-
-    pub(super) fn encode(&self, now: i64, out: &mut Vec<u8>) {
-        let relative = |time: i64| time.saturating_sub(now) as u64;
-        match self {
-            Self::Bucket { debt, period, updated, burst, .. } => {
-                put(out, &[0, *debt as u64, (debt >> 64) as u64, *period, relative(*updated)]);
-                put(out, &[(*burst).into()]);
-            }
-            Self::Window { ends, current, previous } => {
-                put(out, &[1, relative(*ends), *current, *previous]);
-            }
-            Self::Log { entries, .. } => {
-                put(out, &[2]);
-                entries.iter().for_each(|&(at, cost)| put(out, &[relative(at), cost.into()]));
-            }
-        }
-    }
-
-    /// Decodes a bucket state. `encoded_at` is the time of the encoding by this node's clock.
-    pub(super) fn decode(reader: &mut FieldReader<'_>, encoded_at: i64) -> Option<Self> {
-        let absolute = |time: u64| encoded_at.saturating_add(time as i64);
-        Some(match reader.number()? {
-            0 => Self::Bucket {
-                debt: u128::from(reader.number()?) | u128::from(reader.number()?) << 64,
-                period: reader.number()?.max(1),
-                updated: absolute(reader.number()?),
-                burst: reader.tokens().unwrap_or(0),
-                peer: PeerUsage::default(),
-            },
-            1 => Self::Window {
-                ends: absolute(reader.number()?),
-                current: reader.number()?,
-                previous: reader.number()?,
-            },
-            2 => {
-                let mut entries = VecDeque::new();
-                while let Some(expires) = reader.number() {
-                    entries.push_back((absolute(expires), reader.tokens()?));
-                }
-                let total = entries.iter().map(|entry| u64::from(entry.1)).sum();
-                Self::Log { entries, total }
-            }
-            _ => return None,
-        })
     }
 }
 

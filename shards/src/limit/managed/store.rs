@@ -4,11 +4,13 @@
 //! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
 
 mod merge;
+mod tallies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::grants::REMAINDER_DIVISOR;
+use super::ledger::{Ledger, Origin};
 use super::protocol::{FieldReader, Operation, Outcome, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
@@ -36,16 +38,23 @@ pub struct SavedBucket {
     pub state: Vec<u8>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
     state: State,
     /// When the bucket is full again, and can be dropped.
     expires: Nanos,
     /// The limit's period at the last operation; unknown for a decoded state.
     period: Option<Nanos>,
+    /// Whose usage `state` includes. Its size is bounded, and is not part of the memory budget,
+    /// so that the number of keys that fit does not depend on the number of nodes.
+    ledger: Option<Box<Ledger>>,
 }
 
 impl Entry {
+    fn new(algorithm: Algorithm) -> Self {
+        Self { state: State::new(algorithm), expires: Nanos(0), period: None, ledger: None }
+    }
+
     fn bytes(&self, name: &[u8]) -> usize {
         BUCKET_BYTES + name.len() + self.state.heap_bytes()
     }
@@ -80,6 +89,8 @@ pub(super) struct Store {
     inserts: usize,
     /// Whether a member of the cluster runs a release before [`super::protocol::FEATURE_LEVEL`].
     is_mixed: bool,
+    /// The source of this process's tallies; `None` if it keeps none.
+    pub(super) origin: Option<Origin>,
 }
 
 impl Store {
@@ -92,12 +103,16 @@ impl Store {
             swept_to: Box::default(),
             inserts: 0,
             is_mixed: false,
+            origin: None,
         }
     }
 
     /// Records whether a member of the cluster runs an earlier release.
     pub(super) fn set_mixed(&mut self, is_mixed: bool) {
-        self.is_mixed = is_mixed;
+        // A ledger misleads once the state includes usage that no tally counts.
+        if !std::mem::replace(&mut self.is_mixed, is_mixed) && is_mixed {
+            self.drop_ledgers(|_| true);
+        }
     }
 
     fn terms<'a>(&self, rule: &'a LimitRule, quota: Quota, now: Now) -> Terms<'a> {
@@ -119,8 +134,7 @@ impl Store {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
         let terms = self.terms(rule, quota, now);
         let has_room = self.memory.of(name) < self.budget;
-        let mut fresh =
-            Entry { state: State::new(rule.algorithm), expires: Nanos(0), period: None };
+        let (mut fresh, is_summed) = (Entry::new(rule.algorithm), self.sums(rule));
         let stored = self.buckets.get_mut(name);
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
@@ -134,8 +148,15 @@ impl Store {
         let used_before = entry.state.used(terms);
         let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
         let outcome = execute(&mut entry.state, operation, terms, can_grow);
-        entry.expires = now.mono.after(outcome.reset_after);
-        if rule.is_durable() && entry.state.used(terms) != used_before {
+        let used = entry.state.used(terms);
+        entry.ledger.take_if(|_| entry.expires <= now.mono || !rule.has_ledgers());
+        if let Some(origin) = self.origin.as_mut().filter(|_| is_summed) {
+            entry.count(origin, operation, (used_before, used), terms);
+        }
+        // A ledger outlasts a reset or a refund, so that an older copy cannot undo it.
+        let kept_until = if entry.ledger.is_some() { entry.expires } else { Nanos(0) };
+        entry.expires = now.mono.after(outcome.reset_after).max(kept_until);
+        if rule.is_durable() && used != used_before {
             insert_name(&mut self.unsaved, name);
         }
         if bytes_before > 0 {
@@ -189,7 +210,8 @@ impl Store {
         if let Some(entry) = self.buckets.get(name).filter(|entry| entry.expires > now) {
             saved.lifetime = entry.expires.since(now);
             put(&mut saved.state, &[saved.lifetime.0]);
-            entry.state.encode(now.0 as i64, &mut saved.state);
+            let ledger = entry.ledger.as_deref().map(Ledger::encode).unwrap_or_default();
+            entry.state.encode(now.0 as i64, &ledger, &mut saved.state);
         }
         saved
     }
@@ -221,8 +243,10 @@ pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
 fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
     let mut reader = FieldReader(state);
     let lifetime = reader.number()?.checked_sub(age.0)?;
-    let state = State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
-    Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None })
+    let (state, ledger) =
+        State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
+    let ledger = Ledger::decode(&ledger).map(Box::new);
+    Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None, ledger })
 }
 
 /// Whether the state is a sliding log that would have to allocate for one more entry.

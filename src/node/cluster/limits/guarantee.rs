@@ -108,6 +108,9 @@ fn notes(rule: &LimitRule, round_trip: Nanos) -> Vec<String> {
         notes
             .push("A busy shard holds up to 0.13 % of a key's quota, which counts as used.".into());
     }
+    if rule.has_ledgers() {
+        notes.push("After a partition, the usage of all sides is summed.".into());
+    }
     if rule.is_dry_run {
         notes.push("This is a dry run: nothing is rejected.".into());
     }

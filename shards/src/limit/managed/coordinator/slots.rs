@@ -87,11 +87,11 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Remembers a concurrency slot request that was rerouted, because the unresponsive member that
-    /// got it first may still grant it.
+    /// Remembers a rerouted request for a concurrency slot or a summed quota, because the
+    /// unresponsive member that got it first may still grant it.
     pub(super) fn abandon(&mut self, id: u64, name: &[u8], operation: Operation) {
-        if let Operation::Take { cost, .. } = operation
-            && self.strict_concurrency(name).is_some()
+        if let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
+            && (self.strict_concurrency(name).is_some() || self.is_summed(name, Scope::Strict))
         {
             if self.abandoned.len() == MAX_ABANDONED {
                 self.abandoned.pop_first();
@@ -100,12 +100,13 @@ impl<T> Coordinator<T> {
         }
     }
 
-    /// Releases a slot that an unresponsive member granted late, after the request had been
+    /// Releases the tokens that an unresponsive member granted late, after the request had been
     /// rerouted.
     pub(super) fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
         if let Some((name, cost)) = self.abandoned.remove(&id)
-            && let Some(Outcome { verdict: Verdict::Admit, ticket, .. }) = outcome
+            && let Some(Outcome { verdict: Verdict::Admit, ticket, leased, .. }) = outcome
         {
+            let cost = cost.saturating_add(leased);
             let release = Message::Request(0, name, Operation::Release { cost, ticket });
             self.output.push(Output::Send(home, release));
         }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Coordinator;
+use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Policies, Scope};
 use crate::link::MemberId;
 use crate::time::{Nanos, Now};
@@ -70,6 +71,9 @@ impl<T> Coordinator<T> {
                 self.transitions.rescoped.insert(rule.name.clone());
                 self.transitions.rescoped_at = None;
                 self.resync = Some(Box::default());
+                if rule.scope == Scope::Node {
+                    self.store.drop_ledgers(|name| limit_name(name) == rule.name.as_bytes());
+                }
             }
         }
     }
@@ -133,6 +137,8 @@ impl<T> Coordinator<T> {
     /// From now on this coordinator owns no bucket. It forwards operations on cluster-wide limits
     /// to the members, which handle them in [`Self::respond`].
     pub fn become_guest(&mut self, now: Now) {
+        // A guest sends plain charges, since members do not know who it is.
+        self.store.origin = None;
         self.peers.become_guest(now.mono);
         self.reroute(now);
     }

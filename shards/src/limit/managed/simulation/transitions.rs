@@ -16,7 +16,7 @@ fn quota(algorithm: Algorithm, scope: Scope) -> LimitRule {
 
 impl World {
     /// Applies a new rule to the nodes, one after the other.
-    fn edit(&mut self, rule: LimitRule, load: &[usize]) {
+    pub(super) fn edit(&mut self, rule: LimitRule, load: &[usize]) {
         self.policies = Arc::new(Policies::default().with_rules(vec![rule]));
         let first = self.rng.below(self.nodes.len());
         for index in (first..self.nodes.len()).chain(0..first) {
@@ -29,7 +29,7 @@ impl World {
 
     /// Replaces the simulated node at `index` with a new, not yet running process that has loaded
     /// the node's saved buckets. Returns the old process.
-    fn replace(&mut self, index: usize) -> Node {
+    pub(super) fn replace(&mut self, index: usize) -> Node {
         let now = self.now(index);
         self.nodes[index].coordinator.save(now);
         self.step(index, 0);

@@ -1,0 +1,84 @@
+//! Keeps the ledgers of the store's buckets in step with their states.
+
+use super::{Entry, Store, insert_name};
+use crate::limit::managed::ledger::{Ledger, Origin, Tally};
+use crate::limit::managed::protocol::Operation;
+use crate::limit::managed::state::Terms;
+use crate::limit::{LimitRule, Scope};
+use crate::time::{Nanos, Now};
+
+/// Minimum time for which a changed ledger is kept. Tokens that refill at once must still reach the
+/// other nodes.
+const MIN_LIFETIME: Nanos = Nanos(2 * Nanos::SECOND.0);
+
+impl LimitRule {
+    /// Whether the usage of all sides of a partition is summed afterwards.
+    pub fn has_ledgers(&self) -> bool {
+        self.scope != Scope::Node && self.is_durable()
+    }
+}
+
+impl Entry {
+    fn ledger_mut(&mut self, now: Nanos) -> &mut Ledger {
+        self.expires = self.expires.max(now.after(MIN_LIFETIME));
+        self.ledger.get_or_insert_default()
+    }
+
+    /// Records an operation that has changed the tokens in use from `before` to `after`.
+    pub(super) fn count(
+        &mut self,
+        origin: &mut Origin,
+        operation: Operation,
+        (before, after): (u64, u64),
+        Terms { rule, now, .. }: Terms<'_>,
+    ) {
+        match operation {
+            Operation::Reset if self.expires > now.mono => self.ledger_mut(now.mono).reset(now),
+            // These tokens may be another node's; see `Store::count_charge`.
+            Operation::Charge(_) if rule.scope == Scope::Eventual => {}
+            _ if before == after => {}
+            _ => {
+                // Rejected `allOrNothing` requests must not fill the table for a whole period.
+                if after == 0 && !self.ledger.as_deref().is_some_and(Ledger::has_reset) {
+                    self.expires = now.mono;
+                }
+                let change = (after.saturating_sub(before), before.saturating_sub(after));
+                self.ledger_mut(now.mono).count(origin, change, now);
+            }
+        }
+    }
+}
+
+impl Store {
+    /// Whether this process keeps ledgers for the buckets of `rule`.
+    pub(in crate::limit::managed) fn sums(&self, rule: &LimitRule) -> bool {
+        self.origin.is_some() && !self.is_mixed && rule.has_ledgers()
+    }
+
+    pub(in crate::limit::managed) fn ledger(&self, name: &[u8], now: Nanos) -> Option<&Ledger> {
+        self.buckets.get(name).filter(|entry| entry.expires > now)?.ledger.as_deref()
+    }
+
+    /// Records that the charge just applied to an eventual bucket came from this node.
+    pub(in crate::limit::managed) fn count_charge(&mut self, name: &[u8], tokens: u32, now: Now) {
+        if let Some((entry, origin)) = self.buckets.get_mut(name).zip(self.origin.as_mut()) {
+            entry.ledger_mut(now.mono).count(origin, (tokens.into(), 0), now);
+        }
+    }
+
+    /// Records that a bucket has been charged all tokens of another node's `tally`.
+    pub(in crate::limit::managed) fn record(&mut self, name: &[u8], tally: Tally, now: Nanos) {
+        if let Some(entry) = self.buckets.get_mut(name) {
+            entry.ledger_mut(now).record(tally);
+        }
+    }
+
+    /// Drops the ledgers of the buckets whose names match `is_selected`.
+    pub(in crate::limit::managed) fn drop_ledgers(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
+        for (name, entry) in &mut self.buckets {
+            if entry.ledger.take_if(|_| is_selected(name)).is_some() {
+                insert_name(&mut self.unsaved, name);
+            }
+        }
+    }
+}
