@@ -224,8 +224,8 @@ impl View<'_> {
     /// stays.
     fn sum_after_reset(self, other: Self) -> u64 {
         let unseen = self.ledger.unseen_in(other.ledger).map(|it| it.0.saturating_sub(it.1));
-        let is_complete = other.ledger.horizon <= self.ledger.horizon;
-        let unseen = if is_complete { unseen.fold(0, u64::saturating_add) } else { u64::MAX };
-        self.used.saturating_add(unseen.min(other.used))
+        let sum = self.used.saturating_add(unseen.fold(0, u64::saturating_add).min(other.used));
+        // Both views may include the tallies that only `other` has dropped.
+        if other.ledger.horizon > self.ledger.horizon { sum.max(other.used) } else { sum }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests how stores sum the usage in their copies of a bucket.
 
-use super::ledger::{MAX_TALLIES, Origin};
+use super::ledger::{Ledger, MAX_TALLIES, Origin, View};
 use super::store::Store;
 use super::{Coordinator, Message, Operation, Outcome, Output};
 use crate::limit::Algorithm::{FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
@@ -152,4 +152,23 @@ fn a_rerouted_request_is_refunded_at_the_home_that_responds_late() {
         panic!("no refund");
     };
     assert_eq!(refund, Operation::Release { cost: 5, ticket: 7 });
+}
+
+#[test]
+fn dropped_tallies_are_not_doubled_after_a_reset() {
+    // Each node dates a reset by its own clock.
+    let [mut first, mut second] = [1, 2].map(|seconds| {
+        let mut ledger = Ledger::default();
+        ledger.reset(at(seconds));
+        ledger
+    });
+    second.count(&mut Origin::new(0), (500, 0), at(3));
+    first.record(second.own().unwrap());
+    for id in 1..=MAX_TALLIES as u64 {
+        let mut restarted = Ledger::default();
+        restarted.count(&mut Origin::new(id), (1, 0), at(3 + id));
+        first.merge(&restarted);
+    }
+    let views = [View { used: 564, ledger: &first }, View { used: 500, ledger: &second }];
+    assert_eq!([views[0].sum(views[1]), views[1].sum(views[0])], [564; 2]);
 }
