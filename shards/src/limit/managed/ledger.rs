@@ -12,6 +12,9 @@ use crate::time::Now;
 
 /// Maximum number of tallies of one bucket. Beyond it, the oldest are dropped.
 pub(super) const MAX_TALLIES: usize = 64;
+/// Number of tallies that a bucket keeps when those of its limit exceed their memory budget. That
+/// many fit for every bucket.
+const MIN_TALLIES: usize = 4;
 /// Minimum age of a tally that is replaced because it may soon be dropped.
 const RENEWAL_AGE_US: u64 = 1_000_000;
 /// The first number of an encoded ledger.
@@ -117,16 +120,30 @@ impl Ledger {
             Err(index) => {
                 self.tallies.reserve_exact(1);
                 self.tallies.insert(index, tally);
-                if self.tallies.len() > MAX_TALLIES {
-                    self.raise_horizon(self.tallies[0].id.started);
-                }
+                self.keep_newest(MAX_TALLIES);
             }
+        }
+    }
+
+    /// Drops old tallies to free memory.
+    pub(super) fn trim(&mut self) {
+        self.keep_newest(MIN_TALLIES);
+    }
+
+    pub(super) fn tally_bytes(&self) -> usize {
+        size_of_val(self.tallies.as_slice())
+    }
+
+    fn keep_newest(&mut self, count: usize) {
+        if let Some(dropped) = self.tallies.iter().nth_back(count) {
+            self.raise_horizon(dropped.id.started);
         }
     }
 
     fn raise_horizon(&mut self, horizon: u64) {
         self.horizon = self.horizon.max(horizon);
         self.tallies.retain(|tally| tally.id.started > self.horizon);
+        self.tallies.shrink_to_fit();
     }
 
     pub(super) fn has_reset(&self) -> bool {

@@ -172,3 +172,23 @@ fn dropped_tallies_are_not_doubled_after_a_reset() {
     let views = [View { used: 564, ledger: &first }, View { used: 500, ledger: &second }];
     assert_eq!([views[0].sum(views[1]), views[1].sum(views[0])], [564; 2]);
 }
+
+#[test]
+fn tallies_of_many_keys_stay_within_their_budget_and_lose_no_usage() {
+    const KEYS: usize = 1_000;
+    let (rule, mut store) = (rule(FixedWindow), Store::new(KEYS as u32));
+    let names = Vec::from_iter((0..KEYS).map(|key| format!("l:{key}").into_bytes()));
+    for round in 1..=30 {
+        store.origin = Some(Origin::new(round));
+        let now = at(round);
+        for name in &names {
+            // A restored ledger gets a new tally.
+            store.restore(name, &store.encode(name, now.mono).state, Nanos(0), now.mono);
+            let outcome = store.apply(&rule, name, Operation::Take { cost: 1, lease: 0 }, now);
+            assert_eq!(u64::from(QUOTA - outcome.remaining), round);
+        }
+        let tally_bytes = |name: &Vec<u8>| store.ledger(name, now.mono).unwrap().tally_bytes();
+        let bytes: usize = names.iter().map(tally_bytes).sum();
+        assert!(bytes <= 260 * KEYS, "{bytes} in round {round}");
+    }
+}

@@ -45,8 +45,7 @@ struct Entry {
     expires: Nanos,
     /// The limit's period at the last operation; unknown for a decoded state.
     period: Option<Nanos>,
-    /// Whose usage `state` includes. Its size is bounded, and is not part of the memory budget,
-    /// so that the number of keys that fit does not depend on the number of nodes.
+    /// Whose usage `state` includes.
     ledger: Option<Box<Ledger>>,
 }
 
@@ -70,6 +69,9 @@ impl MemoryUse {
     }
 
     fn adjust(&mut self, bucket: &[u8], before: usize, after: usize) {
+        if before == after {
+            return;
+        }
         let limit = limit_name(bucket);
         match self.0.get_mut(limit) {
             Some(bytes) => *bytes = *bytes + after - before,
@@ -82,6 +84,9 @@ impl MemoryUse {
 pub(super) struct Store {
     buckets: BTreeMap<Box<[u8]>, Entry>,
     memory: MemoryUse,
+    /// Tallies have a budget of their own, so that the number of keys that fit does not depend on
+    /// the number of nodes. The sweep trims the ledgers of a limit that exceeds it.
+    tally_memory: MemoryUse,
     budget: usize,
     /// Durable buckets that have changed since [`Store::take_unsaved`].
     unsaved: BTreeSet<Box<[u8]>>,
@@ -98,6 +103,7 @@ impl Store {
         Self {
             buckets: BTreeMap::new(),
             memory: MemoryUse::default(),
+            tally_memory: MemoryUse::default(),
             budget: max_buckets as usize * BUDGET_PER_BUCKET,
             unsaved: BTreeSet::new(),
             swept_to: Box::default(),
@@ -138,6 +144,7 @@ impl Store {
         let stored = self.buckets.get_mut(name);
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
+        let tally_bytes_before = entry.tally_bytes();
         let is_period_new = entry.period.replace(rule.period).is_some_and(|old| old != rule.period);
         if is_period_new
             && !matches!(rule.algorithm, Algorithm::TokenBucket | Algorithm::Concurrency)
@@ -161,6 +168,8 @@ impl Store {
         }
         if bytes_before > 0 {
             self.memory.adjust(name, bytes_before, entry.bytes(name));
+            let tally_bytes = entry.tally_bytes();
+            self.resize_tallies(name, tally_bytes_before, tally_bytes, now.mono);
         } else if outcome.reset_after > Nanos(0) {
             self.insert(name, fresh, now.mono);
         }
@@ -171,13 +180,18 @@ impl Store {
     }
 
     fn insert(&mut self, name: &[u8], entry: Entry, now: Nanos) {
-        let bytes = entry.bytes(name);
+        let (bytes, tally_bytes) = (entry.bytes(name), entry.tally_bytes());
         let replaced = self.buckets.insert(name.into(), entry);
+        self.tally_memory.adjust(
+            name,
+            replaced.as_ref().map_or(0, Entry::tally_bytes),
+            tally_bytes,
+        );
         self.memory.adjust(name, replaced.map_or(0, |old| old.bytes(name)), bytes);
         self.count_insert(now);
     }
 
-    /// Counts a new bucket, and sweeps often enough that refilled buckets are removed faster than
+    /// Counts a new bucket or tally, and sweeps often enough that old ones are removed faster than
     /// new ones are added.
     fn count_insert(&mut self, now: Nanos) {
         self.inserts += 1;
@@ -194,6 +208,9 @@ impl Store {
                 && let Some(entry) = self.buckets.remove(name)
             {
                 self.memory.adjust(name, entry.bytes(name), 0);
+                self.tally_memory.adjust(name, entry.tally_bytes(), 0);
+            } else if self.tally_memory.of(name) > self.budget {
+                self.trim_ledger(name);
             }
         }
         self.swept_to = names.into_iter().nth(SWEEP_STEP - 1).unwrap_or_default();

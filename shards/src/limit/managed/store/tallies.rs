@@ -19,6 +19,10 @@ impl LimitRule {
 }
 
 impl Entry {
+    pub(super) fn tally_bytes(&self) -> usize {
+        self.ledger.as_deref().map_or(0, Ledger::tally_bytes)
+    }
+
     fn ledger_mut(&mut self, now: Nanos) -> &mut Ledger {
         self.expires = self.expires.max(now.after(MIN_LIFETIME));
         self.ledger.get_or_insert_default()
@@ -62,21 +66,44 @@ impl Store {
     /// Records that the charge just applied to an eventual bucket came from this node.
     pub(in crate::limit::managed) fn count_charge(&mut self, name: &[u8], tokens: u32, now: Now) {
         if let Some((entry, origin)) = self.buckets.get_mut(name).zip(self.origin.as_mut()) {
+            let before = entry.tally_bytes();
             entry.ledger_mut(now.mono).count(origin, (tokens.into(), 0), now);
+            let after = entry.tally_bytes();
+            self.resize_tallies(name, before, after, now.mono);
         }
     }
 
     /// Records that a bucket has been charged all tokens of another node's `tally`.
     pub(in crate::limit::managed) fn record(&mut self, name: &[u8], tally: Tally, now: Nanos) {
         if let Some(entry) = self.buckets.get_mut(name) {
+            let before = entry.tally_bytes();
             entry.ledger_mut(now).record(tally);
+            let after = entry.tally_bytes();
+            self.resize_tallies(name, before, after, now);
+        }
+    }
+
+    /// Accounts for a bucket whose tallies have changed from `before` to `after` bytes.
+    pub(super) fn resize_tallies(&mut self, name: &[u8], before: usize, after: usize, now: Nanos) {
+        self.tally_memory.adjust(name, before, after);
+        if after > before {
+            self.count_insert(now);
+        }
+    }
+
+    pub(super) fn trim_ledger(&mut self, name: &[u8]) {
+        if let Some(ledger) = self.buckets.get_mut(name).and_then(|entry| entry.ledger.as_mut()) {
+            let before = ledger.tally_bytes();
+            ledger.trim();
+            self.tally_memory.adjust(name, before, ledger.tally_bytes());
         }
     }
 
     /// Drops the ledgers of the buckets whose names match `is_selected`.
     pub(in crate::limit::managed) fn drop_ledgers(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
         for (name, entry) in &mut self.buckets {
-            if entry.ledger.take_if(|_| is_selected(name)).is_some() {
+            if let Some(ledger) = entry.ledger.take_if(|_| is_selected(name)) {
+                self.tally_memory.adjust(name, ledger.tally_bytes(), 0);
                 insert_name(&mut self.unsaved, name);
             }
         }
