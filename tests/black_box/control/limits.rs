@@ -80,11 +80,12 @@ pub(crate) fn three_nodes(dir: &Folder, adjust: impl Fn(Options) -> Options) -> 
 /// Uses up the tokens of 20 buckets of the rate limit named `strict`, and waits until their state
 /// is replicated.
 fn use_up(node: &Node, dir: &Folder, burst: u32) -> Vec<String> {
-    let buckets: Vec<String> = (10..30).map(|n| format!("strict:spent-{n}")).collect();
-    for bucket in &buckets {
-        // A request to a slow home is repeated at the next node, which may know of the first one.
-        eventually("the bucket is spent", SOON, || throttle(node, bucket, burst).1 == 0);
-    }
+    // A request to a slow home is repeated at the next node, which may know of the first one and
+    // reject it. The first one is then refunded, so that bucket is skipped.
+    let names = (100..1_000).map(|n| format!("strict:spent-{n}"));
+    let buckets: Vec<String> =
+        names.filter(|bucket| throttle(node, bucket, burst) == (true, 0)).take(20).collect();
+    assert_eq!(buckets.len(), 20);
     eventually("two nodes have saved each bucket", SOON, || {
         let read = |n| std::fs::read(dir.path(&format!("{n}/quotas"))).unwrap_or_default();
         let files = [0, 1, 2].map(|n| String::from_utf8_lossy(&read(n)).into_owned());
