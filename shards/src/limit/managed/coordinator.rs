@@ -4,6 +4,7 @@
 //! Every submitted operation gets an outcome. If a home fails, its operations go to the next member
 //! in the bucket's rendezvous hash order, and finally to this node.
 
+mod reports;
 mod slots;
 mod transitions;
 
@@ -12,8 +13,9 @@ use std::sync::Arc;
 
 use self::slots::PendingReleases;
 use self::transitions::Transitions;
+use super::ledger::Origin;
 use super::peers::{CONNECT_TIMEOUT, PING_INTERVAL, Peers};
-use super::protocol::{Message, Operation, Outcome};
+use super::protocol::{FEATURE_LEVEL, Message, Operation, Outcome};
 use super::store::{SavedBucket, Store, insert_name};
 use crate::limit::{Policies, Quota, Scope, Verdict};
 use crate::link::MemberId;
@@ -73,16 +75,16 @@ pub struct Coordinator<T> {
     store: Store,
     peers: Peers,
     forwarded: BTreeMap<u64, Forwarded<T>>,
-    /// Requests for a slot of a concurrency limit that were resent elsewhere because their member
-    /// stopped responding: bucket name and cost by request ID. Kept so that a late grant can be
-    /// released.
+    /// Requests for a concurrency slot or a summed quota that were resent elsewhere because their
+    /// member stopped responding: bucket name and cost by request ID. Kept so that a late grant can
+    /// be released.
     abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
     last_id: u64,
     /// Tokens of eventually consistent limits that this node has admitted since its last report to
     /// the other nodes, by bucket.
     unreported: BTreeMap<Box<[u8]>, u32>,
-    /// Buckets of durable, strictly consistent limits that have changed since they were last
-    /// replicated to other nodes.
+    /// Buckets to copy to other nodes with the next save: changed ones of durable, strictly
+    /// consistent limits, and those of eventual limits that other nodes have exhausted.
     uncopied: BTreeSet<Box<[u8]>>,
     /// While all durable buckets are being replicated to other members: the name of the last one
     /// sent.
@@ -101,9 +103,11 @@ impl<T> Coordinator<T> {
     /// Creates a coordinator. `first_id`, its first request ID, must differ between process runs,
     /// so that a late response to an earlier process matches no new request.
     pub fn new(max_buckets: u32, first_id: u64) -> Self {
+        let mut store = Store::new(max_buckets);
+        store.origin = Some(Origin::new(first_id));
         Self {
             policies: Arc::default(),
-            store: Store::new(max_buckets),
+            store,
             peers: Peers::default(),
             forwarded: BTreeMap::new(),
             abandoned: BTreeMap::new(),
@@ -164,7 +168,10 @@ impl<T> Coordinator<T> {
             (Scope::Strict, _) => true,
         };
         let home = if is_remote { self.peers.home(&name) } else { self.peers.me };
-        if scope == Scope::Eventual && matches!(operation, Operation::Charge(_)) {
+        if scope == Scope::Eventual
+            && matches!(operation, Operation::Charge(_))
+            && !self.is_summed(&name, scope)
+        {
             self.broadcast(&name, operation);
         }
         if operation == Operation::Reset && scope != Scope::Node {
@@ -189,6 +196,13 @@ impl<T> Coordinator<T> {
         // Without a rule, the limit has just been deleted.
         let outcome = self.execute(&name, operation, now);
         let outcome = outcome.unwrap_or(Outcome::unlimited(Quota::default()));
+        if let Operation::Charge(tokens @ 1..) = operation
+            && outcome.verdict == Verdict::Admit
+            && self.is_summed(&name, Scope::Eventual)
+        {
+            self.store.count_charge(&name, tokens, now);
+            self.queue_report(&name, tokens);
+        }
         if self.peers.is_guest()
             && let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
             && outcome.verdict == Verdict::Admit
@@ -214,12 +228,18 @@ impl<T> Coordinator<T> {
             Operation::Charge(cost) if rule.scope == Scope::Strict => cost,
             _ => 0,
         };
+        // Reports carry only differences. If this node counts more than the others, they would take
+        // every new token, so they get its level.
+        let is_outrun = matches!(operation, Operation::Charge(cost) if outcome.remaining < cost);
+        let is_refund = matches!(operation, Operation::Release { .. } | Operation::Reset);
         match rule.scope {
-            _ if taken == 0 || self.peers.count() == 1 => {}
-            Scope::Eventual => {
-                let unreported = self.unreported.entry(name.into()).or_default();
-                *unreported = unreported.saturating_add(taken);
+            _ if self.peers.count() == 1 => {}
+            Scope::Eventual if is_outrun => insert_name(&mut self.uncopied, name),
+            Scope::Strict if is_refund && self.store.sums(rule) => {
+                insert_name(&mut self.uncopied, name)
             }
+            _ if taken == 0 => {}
+            Scope::Eventual => self.queue_report(name, taken),
             Scope::Strict if self.is_copied(rule) => insert_name(&mut self.uncopied, name),
             _ => {}
         }
@@ -233,21 +253,29 @@ impl<T> Coordinator<T> {
 
     /// Handles a message of another member.
     pub fn receive(&mut self, from: MemberId, message: Message, now: Now) {
+        if let Message::Ping(_, level) | Message::Pong(_, level) = message {
+            self.peers.set_level(from, level);
+            self.store.set_mixed(self.peers.has_old_member());
+        }
         match message {
-            Message::Ping(sent) => {
+            Message::Ping(sent, _) => {
                 // A member pings only once it knows the limits. It has dropped earlier copies.
                 if self.peers.is_first_ping(from, now.mono) {
                     self.resync = Some(Box::default());
                 }
-                self.output.push(Output::Send(from, Message::Pong(sent)));
+                self.output.push(Output::Send(from, Message::Pong(sent, FEATURE_LEVEL)));
             }
-            Message::Pong(sent) => {
+            Message::Pong(sent, _) => {
                 if self.peers.pong(from, sent, now.mono) {
                     self.output.push(Output::Reachable(from, true));
                     self.resync = Some(Box::default());
                 }
             }
-            Message::Request(..) | Message::Copy(..) => {
+            Message::Copy(name, state) => self.merge(&name, &state, self.peers.delay(from), now),
+            Message::Report(name, tally, tokens) => {
+                self.receive_report(from, name, (tally, tokens), now)
+            }
+            Message::Request(..) | Message::Fetch(_) => {
                 let response = self.respond(message, now);
                 self.output.extend(response.map(|response| Output::Send(from, response)));
             }
@@ -270,17 +298,31 @@ impl<T> Coordinator<T> {
     /// the old process of an upgrade. Returns the response, if any.
     pub fn respond(&mut self, message: Message, now: Now) -> Option<Message> {
         match message {
-            Message::Ping(sent) => (self.peers.count() > 1).then_some(Message::Pong(sent)),
+            Message::Ping(sent, _) => {
+                (self.peers.count() > 1).then_some(Message::Pong(sent, FEATURE_LEVEL))
+            }
             Message::Request(id, name, operation) => {
                 let outcome = self.execute(&name, operation, now);
                 (id != 0).then_some(Message::Response(id, outcome))
             }
             Message::Copy(name, state) => {
-                self.store.merge(self.policies.managed(&name)?, &name, &state, Nanos(0), now);
+                self.merge(&name, &state, Nanos(0), now);
                 None
             }
-            Message::Pong(_) | Message::Response(..) => None,
+            Message::Fetch(name) => {
+                let SavedBucket { name, state, .. } = self.store.encode(&name, now.mono);
+                (!state.is_empty()).then_some(Message::Copy(name, state))
+            }
+            Message::Pong(..) | Message::Response(..) | Message::Report(..) => None,
         }
+    }
+
+    /// Merges a copy that has travelled for about `delay`.
+    fn merge(&mut self, name: &[u8], state: &[u8], delay: Nanos, now: Now) {
+        let Some(rule) = self.policies.managed(name) else { return };
+        // Eventual copies go back and forth, and would lose the refill of each trip.
+        let age = if rule.scope == Scope::Eventual { delay } else { Nanos(0) };
+        self.store.merge(rule, name, state, age, now);
     }
 
     /// Handles a link to a member that has broken, or could not be opened.
@@ -334,18 +376,17 @@ impl<T> Coordinator<T> {
         }
         if now.mono >= self.timers.ping {
             self.timers.ping = now.mono.after(PING_INTERVAL);
-            let ping = |member| Output::Send(member, Message::Ping(now.mono));
+            let ping = |member| Output::Send(member, Message::Ping(now.mono, FEATURE_LEVEL));
             self.output.extend(self.peers.all().map(ping));
         }
         while let Some(oldest) = self.forwarded.first_entry()
             && now.mono.since(oldest.get().sent) > RESPONSE_TIMEOUT
         {
-            let Forwarded { tag, name, operation, .. } = oldest.remove();
+            let (id, Forwarded { tag, name, operation, .. }) = oldest.remove_entry();
+            self.abandon(id, &name, operation);
             self.complete_locally(tag, name, operation, now);
         }
-        for (name, tokens) in std::mem::take(&mut self.unreported) {
-            self.broadcast(&name, Operation::Charge(tokens));
-        }
+        self.send_reports(now.mono);
         if let Some(last) = self.resync.take().filter(|_| !self.peers.is_guest()) {
             self.resync = self.resync_after(&last, now.mono);
         }
@@ -381,7 +422,7 @@ impl<T> Coordinator<T> {
         None
     }
 
-    /// Sends a durable bucket to the members that keep a copy, and returns its size.
+    /// Sends a bucket to the members that keep a copy, and returns its size.
     fn copy(&mut self, name: &[u8], now: Nanos) -> usize {
         let Some(rule) = self.policies.managed(name).filter(|rule| self.is_copied(rule)) else {
             return 0;

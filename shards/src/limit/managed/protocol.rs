@@ -2,12 +2,18 @@
 //!
 //! A frame is a 32-bit length, a kind byte and the fields. Numbers are little-endian.
 
+use super::ledger::Tally;
 use crate::limit::{Quota, Verdict};
 use crate::time::Nanos;
 
 /// Maximum size of a frame in the rate limit protocol between nodes. The largest message is the
 /// copy of a bucket that holds a full sliding log.
 pub const MAX_FRAME_BYTES: usize = 1 << 20;
+
+/// The feature level of the last release that has changed this protocol. Heartbeats carry it, since
+/// the replicas of a gateway on Kubernetes share no control plane. Earlier releases send none, and
+/// ignore it.
+pub(super) const FEATURE_LEVEL: u32 = 5;
 
 /// An operation on one bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,17 +89,22 @@ impl Outcome {
 /// A message between the limit services of two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// A heartbeat with the sender's clock.
-    Ping(Nanos),
-    /// The response to a ping, with the same value.
-    Pong(Nanos),
+    /// A heartbeat with the sender's clock and feature level.
+    Ping(Nanos, u32),
+    /// The response to a ping, with the same time and the responder's feature level.
+    Pong(Nanos, u32),
     /// A request ID, a bucket name, and an operation to apply to that bucket. With the ID 0, no
     /// response is sent.
     Request(u64, Box<[u8]>, Operation),
     /// The response to a request. The outcome is `None` if the node does not know the limit yet.
     Response(u64, Option<Outcome>),
-    /// The name and the encoded state of a durable bucket.
+    /// The name and the encoded state of a bucket.
     Copy(Box<[u8]>, Vec<u8>),
+    /// The name of a durable bucket, the sender's tally for it, and the tokens that the tally has
+    /// gained since the previous report. It needs feature level 5.
+    Report(Box<[u8]>, Tally, u32),
+    /// Requests a copy of the named bucket, after a missed report. It needs feature level 5.
+    Fetch(Box<[u8]>),
 }
 
 /// Reads fields from the front of a frame.
@@ -168,9 +179,9 @@ impl Message {
         let start = out.len();
         out.extend_from_slice(&[0; 5]);
         let kind = match self {
-            Self::Ping(time) | Self::Pong(time) => {
-                put(out, &[time.0]);
-                u8::from(matches!(self, Self::Pong(_)))
+            Self::Ping(time, level) | Self::Pong(time, level) => {
+                put(out, &[time.0, (*level).into()]);
+                u8::from(matches!(self, Self::Pong(..)))
             }
             Self::Request(id, name, operation) => {
                 let (kind, cost, other) = match *operation {
@@ -194,6 +205,17 @@ impl Message {
                 out.extend_from_slice(state);
                 4
             }
+            Self::Report(name, tally, tokens) => {
+                put(out, &[(*tokens).into()]);
+                put(out, &tally.encode());
+                out.extend_from_slice(name);
+                5
+            }
+            Self::Fetch(name) => {
+                put(out, &[0]);
+                out.extend_from_slice(name);
+                6
+            }
         };
         let len = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&len.to_le_bytes());
@@ -206,8 +228,8 @@ impl Message {
         let mut reader = FieldReader(fields);
         let first = reader.number()?;
         Some(match kind {
-            0 => Self::Ping(Nanos(first)),
-            1 => Self::Pong(Nanos(first)),
+            0 => Self::Ping(Nanos(first), reader.tokens().unwrap_or(0)),
+            1 => Self::Pong(Nanos(first), reader.tokens().unwrap_or(0)),
             2 => {
                 let operation = reader.operation()?;
                 Self::Request(first, reader.0.into(), operation)
@@ -218,6 +240,12 @@ impl Message {
                 let (name, state) = reader.0.split_at_checked(usize::try_from(first).ok()?)?;
                 Self::Copy(name.into(), state.to_vec())
             }
+            5 => {
+                let tally =
+                    [reader.number()?, reader.number()?, reader.number()?, reader.number()?];
+                Self::Report(reader.0.into(), Tally::decode(tally), first.try_into().ok()?)
+            }
+            6 => Self::Fetch(reader.0.into()),
             _ => return None,
         })
     }

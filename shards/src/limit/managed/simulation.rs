@@ -3,6 +3,8 @@
 //!
 //! Each node has its own clocks. Messages are encoded, delayed and delivered in order.
 
+mod overload;
+mod partitions;
 mod transitions;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,8 +27,11 @@ struct Node {
     side: usize,
     is_running: bool,
     waiting: u64,
+    admitted: u64,
     /// Whether this is the old process of an upgrade, which is no longer a cluster member.
     is_guest: bool,
+    /// Whether the node acts as a release whose heartbeats have no feature level.
+    is_old: bool,
     /// The saved state of each bucket, and the millisecond of its save.
     disk: BTreeMap<Box<[u8]>, (Vec<u8>, u64)>,
 }
@@ -46,6 +51,8 @@ struct World {
     admitted: Vec<u64>,
     decisions: u64,
     messages: u64,
+    /// The copies, reports and fetches that have been delivered, if they are to be repeated.
+    delivered: Option<Vec<(usize, usize, Vec<u8>)>>,
 }
 
 fn token_bucket(scope: Scope, rate: u32, burst: u32) -> LimitRule {
@@ -67,6 +74,7 @@ impl World {
             admitted: Vec::new(),
             decisions: 0,
             messages: 0,
+            delivered: None,
         };
         world.nodes = (0..nodes).map(|_| world.boot()).collect();
         world
@@ -85,7 +93,9 @@ impl World {
             side: 0,
             is_running: true,
             waiting: 0,
+            admitted: 0,
             is_guest: false,
+            is_old: false,
             disk: BTreeMap::new(),
         }
     }
@@ -101,9 +111,16 @@ impl World {
             self.time_ms += 1;
             self.admitted.push(0);
             while self.network.front().is_some_and(|packet| packet.0 <= self.time_ms) {
-                let (_, from, to, frame) = self.network.pop_front().unwrap();
+                let (_, from, to, mut frame) = self.network.pop_front().unwrap();
+                if frame[4] < 2 && (self.nodes[from].is_old || self.nodes[to].is_old) {
+                    frame.truncate(frame.len() - 8);
+                }
                 if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
                     let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
+                    assert!(frame[4] <= 4 || !self.nodes[to].is_old, "unknown: {message:?}");
+                    if let Some(delivered) = self.delivered.as_mut().filter(|_| frame[4] >= 4) {
+                        delivered.push((from, to, frame));
+                    }
                     if !self.nodes[from].is_guest {
                         self.nodes[to].coordinator.receive(from as u64, message, now);
                     } else if let Some(reply) = self.nodes[to].coordinator.respond(message, now) {
@@ -175,6 +192,7 @@ impl World {
         self.decisions += verdicts.len() as u64;
         let admitted = verdicts.iter().filter(|verdict| **verdict == Verdict::Admit).count();
         *self.admitted.last_mut().unwrap() += admitted as u64;
+        node.admitted += admitted as u64;
     }
 
     fn total(&self) -> u64 {

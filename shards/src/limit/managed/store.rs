@@ -3,14 +3,18 @@
 //! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
 //! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
 
+mod merge;
+mod tallies;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::grants::REMAINDER_DIVISOR;
+use super::ledger::{Ledger, Origin};
 use super::protocol::{FieldReader, Operation, Outcome, put};
 use super::state::{State, Terms};
 use crate::limit::policy::limit_name;
-use crate::limit::{Algorithm, LimitRule, Verdict};
+use crate::limit::{Algorithm, LimitRule, Quota, Verdict};
 use crate::time::{Nanos, Now};
 
 /// Bytes of memory that a bucket takes, including B-tree overhead but excluding its name and any
@@ -34,16 +38,22 @@ pub struct SavedBucket {
     pub state: Vec<u8>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
     state: State,
     /// When the bucket is full again, and can be dropped.
     expires: Nanos,
     /// The limit's period at the last operation; unknown for a decoded state.
     period: Option<Nanos>,
+    /// Whose usage `state` includes.
+    ledger: Option<Box<Ledger>>,
 }
 
 impl Entry {
+    fn new(algorithm: Algorithm) -> Self {
+        Self { state: State::new(algorithm), expires: Nanos(0), period: None, ledger: None }
+    }
+
     fn bytes(&self, name: &[u8]) -> usize {
         BUCKET_BYTES + name.len() + self.state.heap_bytes()
     }
@@ -59,6 +69,9 @@ impl MemoryUse {
     }
 
     fn adjust(&mut self, bucket: &[u8], before: usize, after: usize) {
+        if before == after {
+            return;
+        }
         let limit = limit_name(bucket);
         match self.0.get_mut(limit) {
             Some(bytes) => *bytes = *bytes + after - before,
@@ -71,11 +84,18 @@ impl MemoryUse {
 pub(super) struct Store {
     buckets: BTreeMap<Box<[u8]>, Entry>,
     memory: MemoryUse,
+    /// Tallies have a budget of their own, so that the number of keys that fit does not depend on
+    /// the number of nodes. The sweep trims the ledgers of a limit that exceeds it.
+    tally_memory: MemoryUse,
     budget: usize,
     /// Durable buckets that have changed since [`Store::take_unsaved`].
     unsaved: BTreeSet<Box<[u8]>>,
     swept_to: Box<[u8]>,
     inserts: usize,
+    /// Whether a member of the cluster runs a release before [`super::protocol::FEATURE_LEVEL`].
+    is_mixed: bool,
+    /// The source of this process's tallies; `None` if it keeps none.
+    pub(super) origin: Option<Origin>,
 }
 
 impl Store {
@@ -83,11 +103,27 @@ impl Store {
         Self {
             buckets: BTreeMap::new(),
             memory: MemoryUse::default(),
+            tally_memory: MemoryUse::default(),
             budget: max_buckets as usize * BUDGET_PER_BUCKET,
             unsaved: BTreeSet::new(),
             swept_to: Box::default(),
             inserts: 0,
+            is_mixed: false,
+            origin: None,
         }
+    }
+
+    /// Records whether a member of the cluster runs an earlier release.
+    pub(super) fn set_mixed(&mut self, is_mixed: bool) {
+        // A ledger misleads once the state includes usage that no tally counts.
+        if !std::mem::replace(&mut self.is_mixed, is_mixed) && is_mixed {
+            self.drop_ledgers(|_| true);
+        }
+    }
+
+    fn terms<'a>(&self, rule: &'a LimitRule, quota: Quota, now: Now) -> Terms<'a> {
+        // An earlier release keeps no debt, and would take the tokens that are to pay for it.
+        Terms { rule, quota, now, carries_debt: !self.is_mixed && rule.carries_debt() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -102,13 +138,13 @@ impl Store {
         now: Now,
     ) -> Outcome {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
-        let terms = Terms { rule, quota, now };
+        let terms = self.terms(rule, quota, now);
         let has_room = self.memory.of(name) < self.budget;
-        let mut fresh =
-            Entry { state: State::new(rule.algorithm), expires: Nanos(0), period: None };
+        let (mut fresh, is_summed) = (Entry::new(rule.algorithm), self.sums(rule));
         let stored = self.buckets.get_mut(name);
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
+        let tally_bytes_before = entry.tally_bytes();
         let is_period_new = entry.period.replace(rule.period).is_some_and(|old| old != rule.period);
         if is_period_new
             && !matches!(rule.algorithm, Algorithm::TokenBucket | Algorithm::Concurrency)
@@ -119,12 +155,21 @@ impl Store {
         let used_before = entry.state.used(terms);
         let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
         let outcome = execute(&mut entry.state, operation, terms, can_grow);
-        entry.expires = now.mono.after(outcome.reset_after);
-        if rule.is_durable() && entry.state.used(terms) != used_before {
+        let used = entry.state.used(terms);
+        entry.ledger.take_if(|_| entry.expires <= now.mono || !rule.has_ledgers());
+        if let Some(origin) = self.origin.as_mut().filter(|_| is_summed) {
+            entry.count(origin, operation, (used_before, used), terms);
+        }
+        // A ledger outlasts a reset or a refund, so that an older copy cannot undo it.
+        let kept_until = if entry.ledger.is_some() { entry.expires } else { Nanos(0) };
+        entry.expires = now.mono.after(outcome.reset_after).max(kept_until);
+        if rule.is_durable() && used != used_before {
             insert_name(&mut self.unsaved, name);
         }
         if bytes_before > 0 {
             self.memory.adjust(name, bytes_before, entry.bytes(name));
+            let tally_bytes = entry.tally_bytes();
+            self.resize_tallies(name, tally_bytes_before, tally_bytes, now.mono);
         } else if outcome.reset_after > Nanos(0) {
             self.insert(name, fresh, now.mono);
         }
@@ -135,13 +180,18 @@ impl Store {
     }
 
     fn insert(&mut self, name: &[u8], entry: Entry, now: Nanos) {
-        let bytes = entry.bytes(name);
+        let (bytes, tally_bytes) = (entry.bytes(name), entry.tally_bytes());
         let replaced = self.buckets.insert(name.into(), entry);
+        self.tally_memory.adjust(
+            name,
+            replaced.as_ref().map_or(0, Entry::tally_bytes),
+            tally_bytes,
+        );
         self.memory.adjust(name, replaced.map_or(0, |old| old.bytes(name)), bytes);
         self.count_insert(now);
     }
 
-    /// Counts a new bucket, and sweeps often enough that refilled buckets are removed faster than
+    /// Counts a new bucket or tally, and sweeps often enough that old ones are removed faster than
     /// new ones are added.
     fn count_insert(&mut self, now: Nanos) {
         self.inserts += 1;
@@ -158,6 +208,9 @@ impl Store {
                 && let Some(entry) = self.buckets.remove(name)
             {
                 self.memory.adjust(name, entry.bytes(name), 0);
+                self.tally_memory.adjust(name, entry.tally_bytes(), 0);
+            } else if self.tally_memory.of(name) > self.budget {
+                self.trim_ledger(name);
             }
         }
         self.swept_to = names.into_iter().nth(SWEEP_STEP - 1).unwrap_or_default();
@@ -174,7 +227,8 @@ impl Store {
         if let Some(entry) = self.buckets.get(name).filter(|entry| entry.expires > now) {
             saved.lifetime = entry.expires.since(now);
             put(&mut saved.state, &[saved.lifetime.0]);
-            entry.state.encode(now.0 as i64, &mut saved.state);
+            let ledger = entry.ledger.as_deref().map(Ledger::encode).unwrap_or_default();
+            entry.state.encode(now.0 as i64, &ledger, &mut saved.state);
         }
         saved
     }
@@ -195,42 +249,6 @@ impl Store {
             self.insert(name, entry, now);
         }
     }
-
-    /// Replaces the local bucket with a copy that was made `age` ago, if the copy has more tokens
-    /// in use.
-    pub(super) fn merge(
-        &mut self,
-        rule: &LimitRule,
-        name: &[u8],
-        state: &[u8],
-        age: Nanos,
-        now: Now,
-    ) {
-        let (Some(quota), Some(mut copy)) = (rule.quota_of(name), decode(state, age, now.mono))
-        else {
-            return;
-        };
-        let terms = Terms { rule, quota, now };
-        let (usage_beyond, expires) = (copy.state.usage_beyond(terms), copy.expires);
-        copy.state.advance(terms);
-        let is_better = match self.buckets.get(name) {
-            Some(entry) => {
-                let mut own = entry.state.clone();
-                own.advance(terms);
-                copy.state.expect_growth(own.peer_usage());
-                copy.state.used(terms) > own.used(terms)
-            }
-            None => self.memory.of(name) < self.budget,
-        };
-        if is_better {
-            self.insert(name, copy, now.mono);
-            insert_name(&mut self.unsaved, name);
-        }
-        if let Some((entry, usage)) = self.buckets.get_mut(name).zip(usage_beyond) {
-            entry.state.expect_growth(usage);
-            entry.expires = entry.expires.max(expires);
-        }
-    }
 }
 
 pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
@@ -242,8 +260,10 @@ pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
 fn decode(state: &[u8], age: Nanos, now: Nanos) -> Option<Entry> {
     let mut reader = FieldReader(state);
     let lifetime = reader.number()?.checked_sub(age.0)?;
-    let state = State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
-    Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None })
+    let (state, ledger) =
+        State::decode(&mut reader, (now.0 as i64).saturating_sub_unsigned(age.0))?;
+    let ledger = Ledger::decode(&ledger).map(Box::new);
+    Some(Entry { state, expires: now.after(Nanos(lifetime)), period: None, ledger })
 }
 
 /// Whether the state is a sliding log that would have to allocate for one more entry.
@@ -276,6 +296,7 @@ fn execute(state: &mut State, operation: Operation, terms: Terms<'_>, can_grow: 
             outcome.is_exhausted = spare < lease;
             outcome.ticket = state.charge(cost + outcome.leased, terms);
         }
+        Operation::Charge(cost) if terms.carries_debt => state.charge_as_debt(cost, terms),
         Operation::Charge(cost) => outcome.ticket = state.charge(cost, terms),
         Operation::Release { cost, ticket } => state.release(cost, ticket),
         Operation::Reset => {
