@@ -192,3 +192,29 @@ fn the_cookies_of_a_login_service_reach_only_their_client() {
         (["s=ann-renewed", "s=bob-renewed", ""].map(String::from), 1)
     );
 }
+
+#[test]
+fn vary_compares_the_removed_headers_of_forward_authentication() {
+    let service = Mock::start(|head| match http::header(head, "x-session") {
+        Some(user) => response(200, &format!("X-User: {user}\r\n"), ""),
+        None => response(401, "", ""),
+    });
+    let backend = Mock::start(|head| {
+        let user = http::header(head, "x-name").unwrap_or("nobody");
+        response(200, "Cache-Control: public, max-age=999\r\nVary: X-User\r\n", user)
+    });
+    let filters = "{type: HeaderTemplate, headerTemplate: {request: [{name: X-Name, value: '${header:X-User}'}]}}, \
+                   {type: RequestHeaderModifier, requestHeaderModifier: {remove: [X-User]}}, {type: Cache}";
+    let forward = format!("forward: {{url: '{}', responseHeaders: [X-User]}}", service.url());
+    let documents =
+        routes(&format!("{{backendRefs: [{{url: '{}'}}], filters: [{filters}]}}", backend.url()))
+            + &policy("AuthPolicy", &format!("optional: true, {forward}"));
+    let dir = Folder::new();
+    let node = start(&dir, Options::default(), &documents);
+    for _ in 0..2 {
+        let bodies = ["X-Session: ann", "X-Session: bob", "A: b"]
+            .map(|header| send(node.http[0], "GET /", &[header]).text());
+        assert_eq!(bodies, ["ann", "bob", "nobody"]);
+    }
+    assert_eq!(backend.heads().len(), 3);
+}

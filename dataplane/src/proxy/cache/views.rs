@@ -71,11 +71,12 @@ impl<'a> RequestViews<'a> {
     }
 
     /// The client's headers that the backend does not get, but on which its response may depend:
-    /// credentials, the inputs of templates, and any that an AuthPolicy may have read.
+    /// credentials, the inputs of templates, and any that an AuthPolicy may have read. The headers
+    /// of forward authentication are among them, since filters can remove those, too.
     pub(super) fn withheld_headers(&self) -> impl Iterator<Item = Header<'a>> {
         let (Request { fields, bytes, identity, .. }, edits) = (self.client, &self.edits.headers);
         let rule = self.rule;
-        fields.iter().filter_map(move |field| {
+        let own = fields.iter().filter_map(move |field| {
             let name = field.name.of(bytes);
             let is_input = || {
                 is_credential_header(name) && !rule.config.ignores_removed_headers
@@ -84,7 +85,8 @@ impl<'a> RequestViews<'a> {
             };
             ((field.hop || edits.removes(name)) && is_input())
                 .then(|| (name, field.value.of(bytes)))
-        })
+        });
+        own.chain(identity.headers.iter())
     }
 
     /// Appends the client's URL, which is the first part of the key.
