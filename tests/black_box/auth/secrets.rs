@@ -176,6 +176,11 @@ fn unusable_policies_and_secrets_are_errors() {
         (USERS, users, "line 1 of htpasswd: expected USER:HASH with bcrypt"),
         (USERS, secret("users", &json!({"other": "hidden"})), "there is no key htpasswd"),
         ("jwt: {issuer: shop}", String::new(), "or add jwksUri"),
+        (
+            "jwt: {issuer: a, jwksUri: 'http://a/keys', issuers: [{issuer: b}]}",
+            String::new(),
+            "spec.jwt.issuers[0].issuer: expected a URL",
+        ),
         ("forward: {url: 'http://a:hidden@auth/'}", String::new(), "without credentials"),
         (
             "forward: {url: 'http://auth/', responseHeaders: [Content-Length]}",

@@ -30,7 +30,7 @@ static ISSUER: FieldType = FieldType::Object(&[
     optional(
         "jwksUri",
         FieldType::Text(&ANY),
-        "URL of this issuer's public keys; by default jwt.jwksUri.",
+        "URL of this issuer's public keys; by default jwt.jwksUri, unless that belongs to jwt.issuer.",
     ),
 ]);
 

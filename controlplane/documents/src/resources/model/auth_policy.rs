@@ -158,13 +158,17 @@ fn secret_refs(spec: &Node, reader: &ModelReader<'_>) -> Vec<SecretRef> {
     single("apiKey").into_iter().chain(list).chain(single("basic")).filter_map(reference).collect()
 }
 
-/// Reads the issuer at `path`. The fields that `node` lacks come from `jwt`.
+/// Reads the issuer at `path`. The fields that `node` lacks come from `jwt`, except for the keys
+/// of an issuer that `jwt` names itself, which could otherwise sign for the others.
 fn read_issuer(
     (path, node): (&str, &Node),
     jwt: &Node,
     reader: &mut ModelReader<'_>,
 ) -> Option<AcceptedIssuer> {
-    let owner = |field| if node.get(field).is_some() { (path, node) } else { ("spec.jwt", jwt) };
+    let owner = |field| {
+        let is_inherited = field != "jwksUri" || jwt.get("issuer").is_none();
+        if node.get(field).is_none() && is_inherited { ("spec.jwt", jwt) } else { (path, node) }
+    };
     let (name, jwks_uri) = (text(node, "issuer")?, text(owner("jwksUri").1, "jwksUri"));
     if absolute_url(jwks_uri.unwrap_or(name), &["http", "https"]).is_none() {
         let (field, advice) =
