@@ -1,11 +1,15 @@
 //! AccessPolicies and limits that apply before authentication.
 
+use std::process::Command;
+
 use serde_json::json;
 use support::Options;
 use support::commands::must;
 use support::http_node::{Folder, reload};
+use support::node::binary;
+use support::tools;
 
-use super::{Mock, policy, routes, secret, send, start};
+use super::{LIMIT, Mock, policy, routes, secret, send, start};
 
 #[test]
 fn wrong_keys_are_limited_and_barred_addresses_learn_nothing() {
@@ -41,5 +45,26 @@ fn wrong_keys_are_limited_and_barred_addresses_learn_nothing() {
     for (key, rule) in [("client.consumer", open), ("client.address", "consumers: [ann]")] {
         dir.write("a.yaml", &documents(key, rule));
         assert!(!reload(&node), "{key} {rule}");
+    }
+}
+
+#[test]
+fn an_early_limit_cannot_use_a_header_of_forward_authentication() {
+    let dir = Folder::new();
+    let forward = "forward: {url: 'http://auth/', responseHeaders: [X-Org], consumerHeader: X-Id}";
+    for (fields, is_valid) in [
+        ("key: ['header:x-org'], beforeAuthentication: true", false),
+        ("when: {'header:X-Id': ann}, beforeAuthentication: true", false),
+        ("key: ['header:X-Other'], beforeAuthentication: true", true),
+        ("key: ['header:X-Org']", true),
+    ] {
+        let documents = routes("{backendRefs: [{url: 'http://127.0.0.1:1'}]}")
+            + &policy("AuthPolicy", forward)
+            + &policy("RateLimitPolicy", &format!("limits: [{{name: a, rate: 1, {fields}}}]"));
+        let file = dir.write("a.yaml", &documents);
+        let output = tools::run(Command::new(binary()).arg("validate").arg(file), LIMIT);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let is_reported = errors.contains("only known after authentication");
+        assert_eq!((output.status.success(), is_reported), (is_valid, !is_valid), "{errors}");
     }
 }

@@ -12,6 +12,7 @@ mod auth_warnings;
 mod backend_tls;
 mod backends;
 mod certificates;
+mod early_limits;
 mod extensions;
 mod gateway_policies;
 pub(crate) mod jobs;
@@ -96,6 +97,7 @@ pub(crate) fn compile(
     check_size(model, &routes, &mut faults);
     mesh::check(model, known, &mut faults);
     auth_gaps::check(model, &mut faults);
+    early_limits::check(model, &mut faults);
     url_backends::check_mesh(model, &mut faults);
     // Routes of Services are checked here, and applied by sidecars.
     let mut documents = model.routes.iter();
