@@ -47,7 +47,10 @@ pub enum TokenError {
     UnknownKey,
     /// The issuer's key set lacks the token's key, and is being fetched again.
     #[error("the keys of the issuer are not available yet")]
-    KeysPending,
+    KeysPending {
+        /// The position of the token's issuer in the policy.
+        issuer: usize,
+    },
     /// No fetch of the issuer's key set has succeeded.
     #[error("the keys of the issuer could not be fetched")]
     NoKeys,
@@ -147,8 +150,8 @@ impl TokenVerifier {
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(TokenError::Malformed));
         // Before the signature, so that the tokens of other issuers cause no fetch.
         let issuer = self.check_parties(&claims)?;
-        let epoch = Self::check_signature(
-            &self.keys[issuer],
+        let epoch = self.check_signature(
+            issuer,
             (key_id.transpose()?, algorithm),
             signed,
             &decode(signature)?,
@@ -179,12 +182,14 @@ impl TokenVerifier {
     /// Verifies a token's signature, and returns the version (epoch) of the key set that verified
     /// it.
     fn check_signature(
-        store: &KeyStore,
+        &self,
+        issuer: usize,
         (key_id, algorithm): (Option<&str>, Algorithm),
         signed: &[u8],
         signature: &[u8],
         may_refetch: bool,
     ) -> Result<u64, TokenError> {
+        let store = &self.keys[issuer];
         let (keys, epoch) = store.keys();
         let mut candidates = keys.candidates(key_id, algorithm).take(MAX_CANDIDATES).peekable();
         let has_candidate = candidates.peek().is_some();
@@ -194,7 +199,9 @@ impl TokenVerifier {
         let is_known = key_id.is_some_and(|id| keys.has(id));
         let may_be_outdated = !is_known || !store.is_recent();
         Err(match (is_known, has_candidate) {
-            _ if may_be_outdated && may_refetch && store.refetch(&keys) => TokenError::KeysPending,
+            _ if may_be_outdated && may_refetch && store.refetch(&keys) => {
+                TokenError::KeysPending { issuer }
+            }
             _ if keys.json.is_none() => TokenError::NoKeys,
             (_, true) => TokenError::Signature,
             (true, false) => TokenError::Algorithm,
@@ -260,4 +267,24 @@ fn flatten(name: &str, value: &Value, max_bytes: usize, out: &mut Pairs) -> Resu
         }
     }
     if out.bytes() > max_bytes { Err(TokenError::TooLarge) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_keys_name_the_issuer_of_the_token() {
+        let accepted = |name: &str| AcceptedIssuer {
+            issuer: Issuer { name: name.into(), jwks_uri: None },
+            audiences: Vec::new(),
+        };
+        let settings = Jwt { issuers: vec![accepted("a"), accepted("b")], ..Jwt::default() };
+        let verifier = TokenVerifier::new(settings, |_| Some(KeyStore::new(|| {}).into())).unwrap();
+        for (issuer, claims) in [r#"{"iss":"a"}"#, r#"{"iss":"b"}"#].into_iter().enumerate() {
+            let parts = [r#"{"alg":"RS256"}"#, claims, "x"].map(|it| URL_SAFE_NO_PAD.encode(it));
+            let result = verifier.verify(parts.join(".").as_bytes(), true);
+            assert_eq!(result.err(), Some(TokenError::KeysPending { issuer }));
+        }
+    }
 }

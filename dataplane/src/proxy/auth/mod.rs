@@ -86,8 +86,8 @@ struct MethodProgress {
     outcome: Option<Outcome>,
     /// The first reason for which a method has rejected the request's credentials.
     rejection: Option<Rejection>,
-    /// When the request stops waiting for the JWKS of its token's issuer to be fetched.
-    keys_deadline: Option<Nanos>,
+    /// The position of the issuer whose JWKS the request waits for, and the deadline of that wait.
+    keys_wait: Option<(usize, Nanos)>,
 }
 
 /// The decision of one authentication method about a request.

@@ -205,8 +205,8 @@ impl HttpProxy {
             if let Some(auth) = self.exchanges.get(id).and_then(|it| it.routing.auth.as_mut()) {
                 auth.job = None;
                 match done.outcome(now.wall_us, &mut auth.identity) {
-                    Outcome::Rejected(Rejection::Token(TokenError::KeysPending)) => {
-                        auth.progress.keys_deadline = Some(now.mono.after(KEYS_TIMEOUT));
+                    Outcome::Rejected(Rejection::Token(TokenError::KeysPending { issuer })) => {
+                        auth.progress.keys_wait = Some((issuer, now.mono.after(KEYS_TIMEOUT)));
                     }
                     outcome => auth.progress.outcome = Some(outcome),
                 }
@@ -294,10 +294,12 @@ impl MethodProgress {
     /// Delays a request whose token has an unknown signing key while the issuer's keys are being
     /// fetched. The token is then verified once more, without another fetch.
     fn await_keys(&self, job: &mut Job, now: Nanos) -> Result<(), AuthInterrupt> {
-        if let (Some(deadline), Job::Token { verifier, may_refetch, .. }) =
-            (self.keys_deadline, job)
+        if let (Some((issuer, deadline)), Job::Token { verifier, may_refetch, .. }) =
+            (self.keys_wait, job)
         {
-            if verifier.keys().any(|(_, keys)| keys.is_fetching()) && now < deadline {
+            if verifier.keys().nth(issuer).is_some_and(|(_, keys)| keys.is_fetching())
+                && now < deadline
+            {
                 return Err(AuthInterrupt::Wait(Wait::Delay(now.after(KEYS_POLL_INTERVAL))));
             }
             *may_refetch = false;
