@@ -6,12 +6,11 @@ use super::model::{Action, HeaderChange, Piece, Text};
 use super::report::{Unsupported, unsupported};
 
 /// Headers that Corelane sets by default, each with the template variable that holds its value.
-/// `X-Real-IP` is not among them, since that of a trusted proxy would pass unchanged.
-const DEFAULTS: [(&str, &str); 3] = [
-    ("x-forwarded-for", "client.address"),
-    ("x-forwarded-host", "header:host"),
-    ("x-forwarded-proto", "scheme"),
-];
+/// The [`ADDRESS_HEADERS`] are not among them.
+const DEFAULTS: [(&str, &str); 2] =
+    [("x-forwarded-host", "header:host"), ("x-forwarded-proto", "scheme")];
+/// Headers that hold only the client's address by default, unless a trusted proxy has sent them.
+pub(super) const ADDRESS_HEADERS: [&str; 2] = ["x-forwarded-for", "x-real-ip"];
 
 fn check(name: &str, value: &Text) -> Result<(), Unsupported> {
     let is_token = !name.is_empty()

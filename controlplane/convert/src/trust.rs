@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use super::headers::ADDRESS_HEADERS;
 use super::model::{Action, Conversion, Handler, HeaderChange};
 use super::report::{Directive, Report};
 
@@ -44,10 +45,11 @@ impl Conversion {
         let declared = std::mem::take(&mut self.trusts);
         let preferred = declared.iter().min_by_key(|(_, it)| it.source == AddressSource::Unused);
         let Some(mut node) = required.clone().or(preferred.map(|(_, it)| it.clone())) else {
-            // Without trusted proxies, the node sets this header to the same value by default.
+            // Without trusted proxies, the node sets these headers to the same value by default.
             let is_default = |change: &HeaderChange| {
                 matches!(change, HeaderChange::Set(name, value)
-                    if name.eq_ignore_ascii_case("x-real-ip") && value.is("client.address"))
+                    if ADDRESS_HEADERS.iter().any(|it| name.eq_ignore_ascii_case(it))
+                        && value.is("client.address"))
             };
             return self.actions().for_each(|it| it.request_headers.retain(|it| !is_default(it)));
         };

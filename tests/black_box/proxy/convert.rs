@@ -302,3 +302,29 @@ fn invalid_files_give_an_error_and_no_documents() {
         }
     }
 }
+
+#[test]
+fn a_replaced_x_forwarded_for_loses_the_entries_of_a_trusted_proxy() {
+    let upstream = Upstream::with(([127, 0, 0, 1], 0).into(), |line, request| {
+        let addresses = format!("{:?}", request.field("x-forwarded-for"));
+        line.head(&format!("Content-Length: {}\r\n", addresses.len()))?;
+        line.write(addresses).map(|()| true)
+    });
+    let (dir, address) = (Folder::new(), free_address());
+    let [replace, append] = ["remote_addr", "proxy_add_x_forwarded_for"].map(|variable| {
+        format!(
+            "proxy_set_header X-Forwarded-For ${variable}; proxy_pass http://{};",
+            upstream.addr
+        )
+    });
+    let site = format!(
+        "server {{ listen {address}; set_real_ip_from 127.0.0.1; real_ip_header X-Forwarded-For; \
+         location /replace {{ {replace} }} location /append {{ {append} }} }}"
+    );
+    let _node = start_converted(&dir, &convert("nginx", &dir.write("site", &site)));
+    let [replaced, appended] = ["replace", "append"].map(|path| {
+        observe(address, &format!("a GET /{path} X-Forwarded-For: 10.0.0.1, 192.0.2.1"))
+    });
+    assert!(replaced.contains("192.0.2.1") && !replaced.contains("10.0.0.1"), "{replaced}");
+    assert!(appended.contains("10.0.0.1, 192.0.2.1, 127.0.0.1"), "{appended}");
+}

@@ -168,6 +168,11 @@ impl Converter<'_> {
                 self.report.error(directive, "wrong number of arguments");
                 continue;
             };
+            // Corelane appends to this header by default.
+            if name.eq_ignore_ascii_case("x-forwarded-for") && value == "$proxy_add_x_forwarded_for"
+            {
+                continue;
+            }
             let value = scope.text(&value.replace("$proxy_host", own_host));
             let is_forwarding = name.to_ascii_lowercase().starts_with("x-forwarded-")
                 && scope.levels[0]
