@@ -503,6 +503,27 @@ fn exact_paths_are_expressions_on_a_host_with_expressions() {
 }
 
 #[test]
+fn expressions_match_the_escapes_of_blanks_and_of_characters_beyond_ascii() {
+    let mut fixture = fixture();
+    let annotations = [("allowlist-source-range", "192.0.2.0/24"), ("use-regex", "true")];
+    fixture.ingress("all", &[], spec("shop.test", &["/ a"]));
+    for (path, denied, open) in [
+        ("/Human Resources/.*", "/Human%20Resources/pay", "/HumanResources/pay"),
+        (r"/a\ ?b$", "/a%20b", "/a%2b"),
+        (r"/a\s+b", "/a%20%09b", "/ab"),
+        (r"/u/[]\w ]+/admin", "/u/a%20b/admin", "/u/a%21b/admin"),
+        (r"/u/[^ ]x", "/u/ax", "/u/%20x"),
+        ("/café/", "/caf%C3%A9/x", "/cafe/x"),
+    ] {
+        let mut staff = spec("shop.test", &["/staff b"]);
+        *staff.pointer_mut("/rules/0/http/paths/0/path").unwrap() = path.into();
+        assert!(fixture.ingress("staff", &annotations, staff).is_empty(), "{path}");
+        let [denied, open] = [denied, open].map(|path| format!("http://shop.test{path}"));
+        fixture.expect(&[(&denied, "403"), (&open, "a")]);
+    }
+}
+
+#[test]
 fn a_target_that_equals_the_path_is_no_rewrite() {
     let mut fixture = fixture();
     assert!(

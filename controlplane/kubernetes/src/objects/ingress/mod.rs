@@ -7,6 +7,7 @@ mod access;
 mod annotations;
 mod auth;
 mod cors;
+mod encoded;
 mod rule;
 mod snippet_headers;
 mod snippets;
@@ -128,7 +129,7 @@ impl IngressPath {
 
 /// Builds a case-insensitive regex for all paths that begin with a match of `start`.
 fn pattern(start: &str) -> String {
-    format!("(?is)(?:{start}).*")
+    format!("(?is)(?:{}).*", encoded::translate(start))
 }
 
 fn escape(literal: &str) -> String {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::annotations::{Annotations, NGINX};
 use super::snippets::{self, Return, SNIPPETS};
 use super::variables::{host_template, redirect_replacement};
-use super::{escape, snippet_headers};
+use super::{encoded, escape, snippet_headers};
 use crate::objects::Invalid;
 
 const SESSION_COOKIE: &str = "INGRESSCOOKIE";
@@ -35,6 +35,7 @@ pub(super) fn route_rule(
         let missing = (1..=9)
             .filter(|n| compiled.as_ref().and_then(|it| it.group(&format!("{n}"))).is_none());
         let target = missing.fold(target.to_owned(), |it, n| it.replace(&format!("${n}"), ""));
+        let start = encoded::translate(start);
         let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
         if target.contains("://") {
             rewrite["redirect"] = 302.into();
