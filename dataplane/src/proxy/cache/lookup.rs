@@ -331,15 +331,13 @@ impl Search<'_> {
 
     fn fetch(&mut self, adjust: impl FnOnce(&mut Fetch)) -> Decision {
         self.state.request.copy_headers(self.views);
-        // Without room for the whole body, the client would get that in place of its range.
-        let is_full = self.state.entry.is_none() && self.cache.shared.memory.is_above_target();
         let mut fetch = Fetch {
             rule: self.views.rule.clone(),
             stamp: self.stamp(),
             started: self.now,
             is_claimed: false,
             is_unconditional: true,
-            keeps_range: is_full || !self.is_known_as_shared(),
+            keeps_range: !self.is_known_as_shared(),
             is_background: false,
             is_head: false,
         };

@@ -207,9 +207,9 @@ impl ShardCache {
     }
 
     /// Fails unless the response to a range request has the whole body. If a part shows that the
-    /// whole could be stored, eviction makes room, and the next request for a range fetches all of it.
+    /// whole could be stored, the next request for a range fetches all of it.
     fn check_range(
-        &mut self,
+        &self,
         state: &State,
         (head, headers): (&ResponseHead, ParsedHeaders<'_>),
         max_bytes: u64,
@@ -225,9 +225,6 @@ impl ShardCache {
         }
         let freshness = Freshness::of(200, headers, arrival).filter(|_| complete <= max_bytes);
         self.note_storable(state, &freshness.ok_or(NotStored::Uncacheable)?, headers);
-        self.shared.memory.note_body(complete as usize);
-        self.make_room();
-        self.handle_own_messages();
         Err(NotStored::Outdated)
     }
 

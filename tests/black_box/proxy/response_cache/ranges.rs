@@ -1,8 +1,6 @@
 //! Tests of range requests for responses that the cache does not have.
 
-use support::{Options, eventually};
-
-use super::{FRESH, LIMIT, Site, body, status};
+use super::{FRESH, Site, body, status};
 
 /// The headers with which the backend responds with the first `len` of 10 bytes.
 fn part(len: usize, caching: &str) -> String {
@@ -48,17 +46,4 @@ fn range_requests_fill_the_cache() {
         );
     }
     assert_eq!(site.server.requests(), 3);
-}
-
-#[test]
-fn a_full_cache_makes_room_before_it_fetches_a_whole_body_for_a_range() {
-    let site = Site::with(Options::default().arg("--proxy-cache-memory=4mb"), "{type: Cache}");
-    for n in 0..40 {
-        site.get(&format!("/{n}"), &format!("{FRESH}X-Length: 100000\n"));
-    }
-    let first = part(4, "max-age=999").replace("/10", "/1000000");
-    assert_eq!(site.get("/long", &first).status, 206);
-    eventually("there is room for the body", LIMIT, || site.gauge("bytes") <= 3_000_000);
-    let next = site.get("/long", &format!("{FRESH}X-Length: 1000000\nRange: bytes=4-7\n"));
-    assert_eq!((next.status, &next.body[..]), (206, &body(1_000_000)[4..8]));
 }
