@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use atomic_file::{AtomicFile, PRIVATE};
@@ -29,10 +29,16 @@ pub fn read_from(input: impl Read) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Replaces a file atomically, and keeps its permissions.
+/// Replaces a file atomically, and keeps its permissions. It also keeps the owner and the group, as
+/// far as the process may set them.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mode = path.metadata().map_or(PRIVATE, |it| it.permissions().mode() & 0o777);
+    let old = path.metadata().ok();
+    let mode = old.as_ref().map_or(PRIVATE, |it| it.permissions().mode() & 0o777);
     let new = AtomicFile::create(path, mode)?;
+    if let Some(old) = old {
+        let _ = fchown(new.file(), Some(old.uid()), Some(old.gid()))
+            .or_else(|_| fchown(new.file(), None, Some(old.gid())));
+    }
     new.file().write_all(content)?;
     new.commit().map(drop)
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::process::Command;
 use std::time::Duration;
 
@@ -252,6 +253,20 @@ fn config_rewrite_writes_users_to_the_file() {
     for (credentials, is_valid) in [("word", true), ("app secret", true), ("gone old", false)] {
         assert_eq!(logins(&server, credentials), (is_valid, true), "{credentials}");
     }
+}
+
+#[test]
+fn config_rewrite_keeps_the_owner_of_the_file() {
+    let dir = Folder::new();
+    let file = dir.write("redis.conf", "timeout 1\n");
+    if rustix::process::geteuid().is_root() {
+        chown(&file, Some(65_534), Some(65_534)).expect("chown");
+    }
+    let owner = || fs::metadata(&file).map(|it| (it.uid(), it.gid())).expect("the file");
+    let before = owner();
+    Server::corelane(&dir, &["redis.conf"]).run(&["CONFIG SET timeout 900", "CONFIG REWRITE"]);
+    assert!(fs::read_to_string(&file).expect("the file").contains("timeout 900"));
+    assert_eq!(owner(), before);
 }
 
 #[test]
