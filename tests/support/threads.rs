@@ -1,4 +1,4 @@
-//! Finds a thread of a running process, and makes its waits for events fail.
+//! Finds a thread of a running process, and makes its system calls fail.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -28,7 +28,7 @@ pub fn find(pid: u32, name: &str) -> u32 {
     found.expect("a thread")
 }
 
-/// An `strace` that injects errors into one thread until it is dropped.
+/// An `strace` that injects errors into a process until it is dropped.
 pub struct FailingWaits {
     strace: Child,
     dir: Folder,
@@ -47,7 +47,22 @@ impl FailingWaits {
         Self { strace: strace.spawn().expect("strace"), dir }
     }
 
-    /// The number of waits that have failed so far.
+    /// Makes each start of a thread fail, as at the host's limit of threads. Returns once the thread
+    /// `admin` is affected.
+    #[track_caller]
+    pub fn refuse_new_threads(pid: u32) -> Self {
+        let status = format!("/proc/{pid}/task/{}/status", find(pid, "admin"));
+        let (dir, mut strace) = (Folder::new(), Command::new("strace"));
+        strace.args(["-qq", "-f", "-p", &pid.to_string(), "-o"]).arg(dir.path("trace"));
+        strace.args(["--trace=clone,clone3", "--inject=clone,clone3:error=EAGAIN"]);
+        let fault = Self { strace: strace.spawn().expect("strace"), dir };
+        eventually("strace is attached", Duration::from_secs(20), || {
+            !fs::read_to_string(&status).expect("it runs").contains("TracerPid:\t0\n")
+        });
+        fault
+    }
+
+    /// The number of calls that have failed so far.
     pub fn count(&self) -> usize {
         fs::read_to_string(self.dir.path("trace")).unwrap_or_default().matches("INJECTED").count()
     }

@@ -120,7 +120,7 @@ pub fn spawn(
         listener.set_nonblocking(true)?;
     }
     // Timers are required: axum sleeps after an accept fails for lack of descriptors.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = net::runtime::build_runtime()?;
     std::thread::Builder::new().name("admin".into()).spawn(move || {
         let pages = router(source.clone(), control.clone());
         let api = source.api().layer(Extension(control.clone()));

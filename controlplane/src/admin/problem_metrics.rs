@@ -42,7 +42,7 @@ impl Default for ProblemMetrics {
 impl ProblemMetrics {
     pub(super) async fn render(&self, control: &Arc<ControlPlane>) -> String {
         let control = control.clone();
-        self.refresh(move || control.status_with_problems().problems.unwrap_or_default()).await;
+        self.refresh(move || control.problems()).await;
         let mut page = Page::default();
         let help = "Problems of the whole cluster, as `corelane status` on this node lists them.";
         page.family("corelane_problems", "gauge", help);

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::member::lock;
-use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats};
+use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats, StatsSource};
 use super::{ByNode, Cluster};
 use crate::mesh::Traffic;
 
@@ -15,6 +15,9 @@ use crate::mesh::Traffic;
 pub(super) const HEALTH: u8 = 70;
 pub(super) const HISTORY: u8 = 71;
 pub(super) const ROUTE_TRAFFIC: u8 = 72;
+
+/// The body of a [`HEALTH`] call that also asks for host warnings. Older releases ignore it.
+pub(super) const WITH_HOST: bool = true;
 
 /// The length of one [`Interval`] of a node's history, in seconds.
 pub const INTERVAL_SECONDS: u64 = 10;
@@ -35,7 +38,7 @@ pub struct NodeHealth {
     pub jobs: JobHealth,
     /// The errors of changed configuration and certificate files that the node has rejected.
     pub reload_errors: Vec<String>,
-    /// What the node's host lacks.
+    /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
 }
 
@@ -126,7 +129,16 @@ pub struct Interval {
     pub limits: LimitStats,
 }
 
+/// The health of this node, with its host warnings.
+pub(crate) fn health_with_host(source: &dyn StatsSource) -> NodeHealth {
+    NodeHealth { host_warnings: source.host_warnings(), ..source.health() }
+}
+
 impl Cluster {
+    pub(crate) fn health_with_host(&self) -> ByNode<NodeHealth> {
+        self.collect_with(HEALTH, &WITH_HOST, self.member.read_source(health_with_host))
+    }
+
     pub(crate) fn health(&self) -> ByNode<NodeHealth> {
         self.collect(HEALTH, self.member.read_source(|source| source.health()))
     }

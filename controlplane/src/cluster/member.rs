@@ -501,6 +501,9 @@ impl Member {
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),
+            health::HEALTH if matches!(read(body), Ok(health::WITH_HOST)) => {
+                written(&self.read_source(health::health_with_host).await)
+            }
             health::HEALTH => written(&self.read_source(|source| source.health()).await),
             health::HISTORY => written(&self.read_source(|source| source.history()).await),
             health::ROUTE_TRAFFIC => written(&self.read_source(|it| it.route_traffic()).await),

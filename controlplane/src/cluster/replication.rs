@@ -124,13 +124,23 @@ impl Member {
         call: u8,
         own: Option<A>,
     ) -> BTreeMap<NodeId, Option<A>> {
+        self.query_all_with(call, &(), own).await
+    }
+
+    /// Like [`Self::query_all`], for a call with a body.
+    pub(super) async fn query_all_with<A: DeserializeOwned>(
+        &self,
+        call: u8,
+        body: &impl serde::Serialize,
+        own: Option<A>,
+    ) -> BTreeMap<NodeId, Option<A>> {
         // These calls wait for the shards.
         let limit =
             if matches!(call, CACHE_REPORT | super::stats::STATS) { 4 * SHORT } else { SHORT };
         let members = self.group.status().members;
         let others = members.iter().filter(|(node, _)| **node != self.id());
         let ask = async |(node, address): (&NodeId, &String)| {
-            (*node, self.ask((*node, address), call, &(), limit).await.ok().flatten())
+            (*node, self.ask((*node, address), call, body, limit).await.ok().flatten())
         };
         join_all(others.map(ask)).await.into_iter().chain([(self.id(), own)]).collect()
     }

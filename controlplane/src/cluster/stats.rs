@@ -37,6 +37,8 @@ pub trait StatsSource: Send + Sync {
     fn gateway_traffic(&self) -> TrafficByCallee;
     /// The facts from which the node's problems are derived. Wakes no shard.
     fn health(&self) -> NodeHealth;
+    /// What the node's host lacks. Reads all memory mappings of the process.
+    fn host_warnings(&self) -> Vec<HostWarning>;
     /// The counts of the last hour, oldest first.
     fn history(&self) -> Vec<Interval>;
     /// The rates of the routes that have had requests in the last seconds.
@@ -226,7 +228,18 @@ impl Cluster {
         call: u8,
         own: impl Future<Output = Option<T>>,
     ) -> ByNode<T> {
-        let all = self.runtime.block_on(async { self.member.query_all(call, own.await).await });
+        self.collect_with(call, &(), own)
+    }
+
+    /// Like [`Self::collect`], for a call with a body.
+    pub(super) fn collect_with<T: DeserializeOwned>(
+        &self,
+        call: u8,
+        body: &impl Serialize,
+        own: impl Future<Output = Option<T>>,
+    ) -> ByNode<T> {
+        let all = async { self.member.query_all_with(call, body, own.await).await };
+        let all = self.runtime.block_on(all);
         all.into_iter().map(|(node, value)| (node.to_string(), value)).collect()
     }
 

@@ -11,9 +11,9 @@ use controlplane::mesh::{
     INBOUND, LATENCY_BOUNDS_MS, TapHub, Traffic, TrafficByCallee, TrafficWindow,
 };
 use controlplane::stats::{
-    BackendHealth, INTERVAL_SECONDS, Interval, KeyPage, KeySearch, KeyValue, LimitStats,
-    NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad, ShardStalled,
-    SlowCommand, StatsSource, Usage,
+    BackendHealth, HostWarning, INTERVAL_SECONDS, Interval, KeyPage, KeySearch, KeyValue,
+    LimitStats, NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad,
+    ShardStalled, SlowCommand, StatsSource, Usage,
 };
 use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, ProxyError, RequestMetrics};
@@ -229,8 +229,12 @@ impl StatsSource for NodeStatsSource {
             unhealthy_backends: self.unhealthy_backends(),
             jobs: self.jobs.health(MAX_NAMED),
             reload_errors: self.config.reload_errors(),
-            host_warnings: self.host.warnings(),
+            host_warnings: Vec::new(),
         }
+    }
+
+    fn host_warnings(&self) -> Vec<HostWarning> {
+        self.host.warnings()
     }
 
     fn history(&self) -> Vec<Interval> {

@@ -92,7 +92,7 @@ pub(crate) fn start(
     shards: &ShardThreads,
     certificates: Publisher<TlsConfigs>,
 ) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = net::runtime::build_runtime()?;
     listener.set_nonblocking(true)?;
     let sentinel = Arc::new(Sentinel {
         name: options.sentinel_name.clone(),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use support::commands::apply_soon;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use support::commands::{apply_soon, must};
 use support::http_node::Folder;
 use support::light_worker::{LightWorker, worker_token};
 use support::peer::free_address;
@@ -95,4 +96,38 @@ fn sidecars_and_workers_end_with_their_threads() {
     let _fault = FailingWaits::inject(worker.pid(), "corelane", "EBADF", 1);
     assert!(!worker.wait().success());
     assert!(worker.log().contains(BAD_DESCRIPTOR));
+}
+
+#[test]
+fn the_limit_of_threads_does_not_end_the_node() {
+    let dir = Folder::new();
+    let node = member(&dir);
+    let fault = FailingWaits::refuse_new_threads(node.pid());
+    must(node.admin, &["status"]);
+    drop(fault);
+    worker_token(&node, &[]); // founds the cluster, whose status needs a further thread
+    let fault = FailingWaits::refuse_new_threads(node.pid());
+    eventually("the start of a thread fails", LIMIT, || {
+        must(node.admin, &["status"]);
+        fault.count() > 0
+    });
+}
+
+/// glommio panics if it runs out of descriptors while it opens its first file on a device.
+#[test]
+fn the_limit_of_descriptors_does_not_end_the_node() {
+    let dir = Folder::new();
+    let node = member(&dir);
+    let mut client = node.client();
+    assert_eq!(client.call("SET key 1").text(), "OK");
+    let is_free = |number: &u64| {
+        std::fs::symlink_metadata(format!("/proc/{}/fd/{number}", node.pid())).is_err()
+    };
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    for spare in [2, 3, 4, 5] {
+        let limit = Rlimit { current: (0..).filter(is_free).nth(spare), maximum };
+        prlimit(Pid::from_raw(node.pid() as i32), Resource::Nofile, limit).expect("prlimit");
+        client.call("SAVE"); // may fail
+        assert_eq!(client.call("GET key").text(), "1");
+    }
 }

@@ -153,7 +153,7 @@ impl LightWorker {
                 never = keep_enrolment => match never as Infallible {},
             }
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = net::runtime::build_runtime();
         let outcome = runtime.map_err(LightWorkerError::Runtime)?.block_on(work);
         if is_temporary {
             context.workspaces.remove_all();

@@ -22,7 +22,7 @@ impl WorkerThread {
         transport: impl Transport + Send + 'static,
     ) -> io::Result<Self> {
         std::fs::create_dir_all(&context.directory)?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = net::runtime::build_runtime()?;
         let (stop, stopped) = oneshot::channel();
         let (worker, finished) = Worker::new(Arc::new(context), transport);
         let running = worker.running.clone();

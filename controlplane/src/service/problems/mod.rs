@@ -14,7 +14,7 @@ use std::panic::resume_unwind;
 
 use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
-use crate::cluster::health::{HostWarning, NodeHealth};
+use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
 use crate::placement::{CacheRole, CacheStatus};
 pub(crate) use kinds::KINDS;
@@ -47,13 +47,27 @@ impl ControlPlane {
     /// The status of all nodes, with the operational problems detected on them. An unresponsive
     /// node delays the result by up to two seconds.
     pub(crate) fn status_with_problems(&self) -> Status {
-        let reports = || (self.by_node(Cluster::health, |it| it.health()), self.edges().edges);
+        self.observe(|| self.by_node(Cluster::health_with_host, health_with_host))
+    }
+
+    /// The problems of all nodes, without the cost of checking their hosts.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let status = self.observe(|| self.by_node(Cluster::health, |it| it.health()));
+        status.problems.unwrap_or_default()
+    }
+
+    fn observe(&self, health: impl Fn() -> ByNode<NodeHealth> + Sync) -> Status {
+        let reports = || (health(), self.edges().edges);
         let (status, (health, edges)) = match self.cluster.get() {
             None => (self.status(), reports()),
             // Each of the two makes two calls that may wait for the same frozen node.
             Some(_) => std::thread::scope(|scope| {
-                let reports = scope.spawn(reports);
-                (self.status(), reports.join().unwrap_or_else(|panic| resume_unwind(panic)))
+                let thread = std::thread::Builder::new().spawn_scoped(scope, reports);
+                let status = self.status();
+                match thread {
+                    Ok(thread) => (status, thread.join().unwrap_or_else(|it| resume_unwind(it))),
+                    Err(_) => (status, reports()),
+                }
             }),
         };
         let expired = self.cluster.get().filter(|cluster| cluster.has_expired_certificate());

@@ -58,11 +58,21 @@ async fn serve(requests: &flume::Receiver<Request>) {
 }
 
 async fn open(path: &Path) -> io::Result<Rc<DmaFile>> {
+    check_process(path)?;
     let major = rustix::fs::major(std::fs::metadata(path)?.dev());
     check_device(Path::new(&format!("/sys/dev/block/{major}:0")))?;
     disable_polling(path).await?;
     let file = OpenOptions::new().read(true).write(true).dma_open(path).await;
     file.map(Rc::new).map_err(io::Error::from)
+}
+
+/// Checks that the process has spare descriptors and may call `statfs`. glommio needs both to open
+/// a file, and panics without them.
+fn check_process(path: &Path) -> io::Result<()> {
+    const SPARE_DESCRIPTORS: usize = 16;
+    rustix::fs::statfs(path)?;
+    let spare = (0..SPARE_DESCRIPTORS).map(|_| std::fs::File::open(path));
+    spare.collect::<io::Result<Vec<_>>>().map(drop)
 }
 
 /// Keeps glommio from using its `IORING_SETUP_IOPOLL` ring for the device of a file.
