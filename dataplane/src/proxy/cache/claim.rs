@@ -1,27 +1,54 @@
 //! The duty of one request to fetch a response for which other requests may wait.
 
 use std::cell::RefCell;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use super::shard::{Grant, Message, ShardCache};
+
+/// Identifies a fetch for which requests may wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ClaimId {
+    /// A hash of the cache key, its variant, and the purges that preceded the request.
+    pub(super) response: u64,
+    /// A hash of the request's credentials; 0 if it has none, or if the response is known to be shared.
+    pub(super) audience: u64,
+}
+
+/// The fetch that a request asks to wait for, or else to make.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClaimRequest {
+    pub(super) id: ClaimId,
+    /// Whether the response is known to be shared, so that the fetch of any audience will do. The
+    /// fetch that has just shown this still has its caller's audience, and its response may not have
+    /// reached the home shard yet.
+    pub(super) is_shared: bool,
+}
+
+impl ClaimRequest {
+    /// The fetches that can serve the request.
+    pub(super) fn accepted(self) -> RangeInclusive<ClaimId> {
+        let last = if self.is_shared { ClaimId { audience: u64::MAX, ..self.id } } else { self.id };
+        self.id..=last
+    }
+}
 
 /// A request's claim on a fetch, which the URL's home shard has granted. If it is dropped without
 /// [`ShardCache::release`], the waiting requests search the cache again, and one of them takes over.
 #[derive(Debug)]
 pub(in crate::proxy) struct Claim {
     url_hash: u64,
-    /// The request collapsing key; see [`super::shard::Lookup::claim`].
-    id: u64,
+    id: ClaimId,
     /// `None` once the claim is released.
     dropped: Option<DroppedClaims>,
 }
 
 /// The URL hashes and IDs of a shard's dropped claims, until their home shards are notified.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DroppedClaims(Rc<RefCell<Vec<(u64, u64)>>>);
+pub(super) struct DroppedClaims(Rc<RefCell<Vec<(u64, ClaimId)>>>);
 
 impl Claim {
-    pub(super) fn id(&self) -> u64 {
+    pub(super) fn id(&self) -> ClaimId {
         self.id
     }
 }
@@ -40,7 +67,7 @@ impl DroppedClaims {
         self.0.borrow().is_empty()
     }
 
-    fn pop(&self) -> Option<(u64, u64)> {
+    fn pop(&self) -> Option<(u64, ClaimId)> {
         self.0.borrow_mut().pop()
     }
 }

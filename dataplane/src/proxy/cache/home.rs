@@ -1,13 +1,14 @@
 //! The work of a URL's home shard, the one that owns its cache entries: it indexes and evicts the
 //! responses, lets one request at a time fetch a missing one, and applies purges and invalidations.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use shards::ids::ShardId;
 
 use super::HashedMap;
+use super::claim::ClaimId;
 use super::object::Object;
 use super::purge::{PurgeLog, PurgeOrder};
 use super::queues::{Queues, Slot};
@@ -25,9 +26,8 @@ const PURGE_STEP: Slot = 512;
 pub(super) struct Home {
     urls: HashedMap<Variants>,
     queues: Queues,
-    /// The requests that wait for each backend fetch in progress (request collapsing), keyed by the
-    /// fetch's hash.
-    claims: HashedMap<Vec<(ShardId, ExchangeId)>>,
+    /// The requests that wait for each backend fetch in progress (request collapsing).
+    claims: BTreeMap<ClaimId, Vec<(ShardId, ExchangeId)>>,
     last_version: u64,
     pub(super) purges: PurgeLog,
     scans: VecDeque<Scan>,
@@ -112,12 +112,13 @@ impl ShardCache {
             self.home.add_holder(url_hash, from);
             self.send_variants(url_hash, from);
         }
-        let Some(claim) = claim.filter(|_| is_current) else {
+        let Some(request) = claim.filter(|_| is_current) else {
             return self.post(from, Message::Resume(exchange, Grant::Retry));
         };
-        if let Some(waiters) = self.home.claims.get_mut(&claim) {
+        if let Some((_, waiters)) = self.home.claims.range_mut(request.accepted()).next() {
             waiters.push((from, exchange));
         } else {
+            let claim = request.id;
             self.home.claims.insert(claim, Vec::new());
             self.post(from, Message::Resume(exchange, Grant::Fetch { url_hash, claim }));
         }
@@ -125,7 +126,7 @@ impl ShardCache {
 
     /// Ends the backend fetch identified by `claim`, and resumes the requests that were waiting for
     /// it (request collapsing). `grant` tells them how to continue.
-    pub(super) fn home_release(&mut self, claim: u64, grant: &Grant) {
+    pub(super) fn home_release(&mut self, claim: ClaimId, grant: &Grant) {
         for (shard, exchange) in self.home.claims.remove(&claim).unwrap_or_default() {
             self.post(shard, Message::Resume(exchange, grant.clone()));
         }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use shards::time::Nanos;
 
-use super::claim::Claim;
+use super::claim::{Claim, ClaimId, ClaimRequest};
 use super::freshness::Reuse;
 use super::mix;
 use super::object::Object;
@@ -281,12 +281,14 @@ impl Search<'_> {
             return self
                 .fetch(|fetch| (fetch.is_unconditional, fetch.keeps_range) = (can_validate, true));
         }
-        let Some(audience) = self.audience().filter(|_| is_shareable) else {
+        let is_shared = self.is_known_as_shared();
+        let Some(audience) = self.audience(is_shared).filter(|_| is_shareable) else {
             return self.fetch(|_| {});
         };
         // A request must not share a fetch that began before a purge which preceded the request.
-        let claim = mix(mix(variant, audience), stamp.hash());
-        if self.claim.as_ref().is_some_and(|own| own.id() == claim) {
+        let id = ClaimId { response: mix(variant, stamp.hash()), audience };
+        let claim = ClaimRequest { id, is_shared };
+        if self.claim.as_ref().is_some_and(|own| claim.accepted().contains(&own.id())) {
             return self.fetch(|fetch| fetch.is_claimed = true);
         }
         if self.has_permit || self.state.waits == MAX_WAITS {
@@ -304,8 +306,8 @@ impl Search<'_> {
 
     /// A hash of the callers with whom the request may share a fetch: everybody if the response is
     /// known to be shared, and else those with the same credentials. `None` if there is nobody.
-    fn audience(&mut self) -> Option<u64> {
-        if self.state.request.credentials.is_anonymous() || self.is_known_as_shared() {
+    fn audience(&mut self, is_shared: bool) -> Option<u64> {
+        if self.state.request.credentials.is_anonymous() || is_shared {
             return Some(0);
         }
         self.state.request.copy_headers(self.views);
@@ -314,7 +316,7 @@ impl Search<'_> {
 
     /// Reports a cache miss to the shard that owns the URL, and continues at once if that is the
     /// current shard.
-    fn ask_home(&mut self, claim: Option<u64>) -> Decision {
+    fn ask_home(&mut self, claim: Option<ClaimRequest>) -> Decision {
         let url_hash = self.state.request.url_hash;
         self.state.waits += 1;
         self.state.request.copy_headers(self.views);

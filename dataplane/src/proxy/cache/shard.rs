@@ -11,7 +11,7 @@ use shards::time::Nanos;
 
 use super::HashedMap;
 use super::body::Progress;
-use super::claim::DroppedClaims;
+use super::claim::{ClaimId, ClaimRequest, DroppedClaims};
 use super::home::Home;
 use super::invalidation::Invalidation;
 use super::object::Object;
@@ -33,7 +33,7 @@ pub(super) enum Message {
     Store { object: Arc<Object>, validated: Option<Arc<Object>> },
     /// Tells the shard that owns a URL that the backend fetch with this hash, for which other
     /// requests may be waiting, has ended. The [`Grant`] says how they continue.
-    Release(u64, Grant),
+    Release(ClaimId, Grant),
     /// Notifies the shard that owns a URL that one of the URL's responses has grown, failed or been
     /// removed.
     Changed(u64),
@@ -56,9 +56,8 @@ pub(super) struct Lookup {
     /// The version of the URL's list of cached responses that the sender has searched, by which the
     /// owning shard detects an outdated list.
     pub(super) version: u64,
-    /// The request collapsing key: a hash that is the same for all requests that one backend fetch
-    /// can serve. `None` if the request only asks for the URL's current responses.
-    pub(super) claim: Option<u64>,
+    /// `None` if the request only asks for the URL's current responses.
+    pub(super) claim: Option<ClaimRequest>,
     pub(super) exchange: ExchangeId,
 }
 
@@ -67,7 +66,7 @@ pub(super) struct Lookup {
 pub(super) enum Grant {
     /// The request fetches the response on behalf of all requests for it. On arrival, the grant
     /// becomes a [`super::Claim`].
-    Fetch { url_hash: u64, claim: u64 },
+    Fetch { url_hash: u64, claim: ClaimId },
     /// The request searches the cache again.
     Retry,
     /// The request waited for another request's backend fetch (request collapsing), which returned
