@@ -5,9 +5,12 @@
 //! driver wakes it (`driver::Waker`). Callers define the messages, and the credit-based flow
 //! control that keeps full rings from deadlocking.
 //!
-//! Both are checked with loom, which explores all interleavings and all stale reads that the memory
+//! The `log` orders what concerns several shards.
+//!
+//! All are checked with loom, which explores all interleavings and all stale reads that the memory
 //! model allows: `RUSTFLAGS="--cfg loom" cargo test -p lock-free --release mesh`.
 
 pub mod doorbell;
+pub mod log;
 pub mod ring;
 pub(crate) mod sync;

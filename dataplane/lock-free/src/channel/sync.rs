@@ -11,4 +11,4 @@ use loom::sync;
 use std::sync;
 
 pub(crate) use sync::Arc;
-pub(crate) use sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering, fence};
+pub(crate) use sync::atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence};
