@@ -1,8 +1,8 @@
 //! A shard's slot locks for multi-shard operations.
 //!
 //! Requests are granted in arrival order: each waits for exactly those earlier requests, granted or
-//! waiting, that share a slot with it. Operations cannot deadlock as long as they lock shards one
-//! at a time, in ascending order.
+//! waiting, that share a slot with it. Operations cannot deadlock, since the log gives their
+//! requests the same order on all shards.
 //!
 //! ```text
 //! request --- conflicts with an earlier request ---> waiting --- withdrawn ---> removed
@@ -42,6 +42,13 @@ pub struct OpId {
     pub number: u64,
 }
 
+impl Default for OpId {
+    /// An ID that no operation has, since their numbers start at 1.
+    fn default() -> Self {
+        Self { shard: ShardId(0), number: 0 }
+    }
+}
+
 /// The hash slots that a multi-shard operation locks on one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockRequest {
@@ -63,7 +70,7 @@ impl LockRequest {
 
 /// A non-empty, sorted set of hash slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotSet(Arc<[SlotId]>);
+pub struct SlotSet(Arc<Vec<SlotId>>);
 
 impl SlotSet {
     /// Creates a set from slots in any order. Returns `None` if there are none.
@@ -76,7 +83,21 @@ impl SlotSet {
     /// Creates a set from non-empty, strictly ascending slots.
     pub(crate) fn from_ascending(slots: &[SlotId]) -> Self {
         debug_assert!(!slots.is_empty() && slots.is_sorted_by(|a, b| a < b));
-        Self(slots.into())
+        Self(slots.to_vec().into())
+    }
+
+    /// Like [`Self::new`], but reuses the memory of `spare` if it has no other owner.
+    pub(crate) fn reusing(
+        spare: Option<Self>,
+        slots: impl Iterator<Item = SlotId>,
+    ) -> Option<Self> {
+        let mut shared = spare.map_or_else(Arc::default, |spare| spare.0);
+        let own = Arc::make_mut(&mut shared);
+        own.clear();
+        own.extend(slots);
+        own.sort_unstable();
+        own.dedup();
+        (!own.is_empty()).then_some(Self(shared))
     }
 
     /// The slots in ascending order.
@@ -142,6 +163,19 @@ impl LockTable {
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
         self.locked.has(slot) || self.is_all_locked()
+    }
+
+    /// Whether a request for the slot is waiting or granted.
+    #[inline]
+    pub fn is_requested(&self, slot: SlotId) -> bool {
+        self.head(slot).is_some() || self.barrier.is_some()
+    }
+
+    /// Whether a request may be waiting behind the one that has locked the slot.
+    pub fn has_waiter(&self, slot: SlotId) -> bool {
+        self.behind.contains_key(&slot)
+            || self.barrier.is_some_and(|barrier| !barrier.granted)
+            || !self.after_barrier.is_empty()
     }
 
     /// Whether a request for all slots is granted.

@@ -87,7 +87,7 @@ fn a_command_waiting_for_a_lock_is_not_overtaken() {
         report(&mut world, 1, &["PING"]);
         let (here, there) = (keys_of(0, 2, 2), keys_of(1, 2, 1));
         for n in 1..30 {
-            let holds = format!("MSET {} x {} y", here[1], there[0]);
+            let holds = format!("MSETNX {} x {} y", here[1], there[0]);
             let held = ask(&mut world, 1, &[holds.as_str(); 4]);
             let gap = world.rng.below(60);
             let end = world.trace.steps + gap as u64;
@@ -115,7 +115,7 @@ fn a_read_of_a_contended_slot_does_not_starve() {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
         let hot = keys_of(seed as u16 % 2, 2, 1).remove(0);
-        let hold = format!("MSET {hot} x {} y", keys_of(1 - seed as u16 % 2, 2, 1)[0]);
+        let hold = format!("MSETNX {hot} x {} y", keys_of(1 - seed as u16 % 2, 2, 1)[0]);
         for reader in [0, 1] {
             report(&mut world, reader, &["PING"]);
         }
@@ -166,7 +166,7 @@ fn ask_for_held_slots(world: &mut World<'_>, client: usize) -> usize {
     const HOLDS: usize = 100;
     let (hot, cold) = (keys_of(0, 2, 2), keys_of(1, 2, 2));
     (0..2).for_each(|n| drop(report(world, n, &["PING"])));
-    let holds = [0, 1].map(|n| format!("MSET {} {n} {} {n}", hot[n], cold[n]));
+    let holds = [0, 1].map(|n| format!("MSETNX {} {n} {} {n}", hot[n], cold[n]));
     let held: Vec<_> =
         (0..HOLDERS).map(|n| ask(world, n + 2, &vec![holds[n % 2].as_str(); HOLDS])).collect();
     world.run(|_| held.iter().all(|replies| !replies.borrow().is_empty()), false).unwrap();

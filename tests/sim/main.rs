@@ -15,6 +15,7 @@ mod crashes;
 mod faults;
 mod key_shards;
 mod linearizability;
+mod log;
 mod node;
 mod plan;
 mod proxied;

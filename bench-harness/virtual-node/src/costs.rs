@@ -1,11 +1,17 @@
 //! The stated costs of work that the simulation does not execute: the kernel's, the disk's and that
 //! of moving memory between cores.
 
+use dataplane::shard::links::Delivery;
 use shards::time::Nanos;
 
 const CACHE_LINE_BYTES: usize = 64;
 /// Cache lines of a batch apart from its contents: the ring's slot, and the batch's header.
 const LINES_PER_BATCH: usize = 2;
+/// Cache lines of an entry's part apart from its contents: the log's head, the entry's stamp, the
+/// ring's slot and its ticket.
+const LINES_PER_PART: usize = 4;
+/// Cache lines that an append takes from other cores: the log's head, its clock and two stamps.
+const LINES_PER_APPEND: usize = 4;
 /// Cache lines of a message between shards, with the heap memory that it points to. An estimate.
 const LINES_PER_MESSAGE: usize = 8;
 
@@ -68,10 +74,16 @@ impl Costs {
         ]
     }
 
-    /// The cost of reading a batch from another shard.
-    pub(crate) fn of_batch(&self, bytes: usize, messages: usize) -> Nanos {
-        let lines =
-            LINES_PER_BATCH + bytes.div_ceil(CACHE_LINE_BYTES) + messages * LINES_PER_MESSAGE;
+    /// The cost of reading a batch or a part of an entry from another shard.
+    pub(crate) fn of_delivery(&self, delivery: &Delivery) -> Nanos {
+        let lines = if delivery.is_logged { LINES_PER_PART } else { LINES_PER_BATCH }
+            + delivery.bytes.div_ceil(CACHE_LINE_BYTES)
+            + delivery.messages * LINES_PER_MESSAGE;
         Nanos(lines as u64 * self.cache_line.0)
+    }
+
+    /// The cost of appending an entry to the log.
+    pub(crate) fn of_append(&self) -> Nanos {
+        Nanos(LINES_PER_APPEND as u64 * self.cache_line.0)
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dataplane::driver::{Event, HeapBuffers, RECEIVE_BUFFERS};
-use dataplane::shard::links::DelayLine;
+use dataplane::shard::links::{DelayLine, Delivery};
 use shards::time::{Nanos, Now};
 
 use crate::costs::Costs;
@@ -21,6 +21,8 @@ use crate::totals::Counts;
 pub(crate) const START: Nanos = Nanos::SECOND;
 /// The wall clock when the monotonic clock was 0, in microseconds since 1970.
 const BOOT_US: u64 = 1_700_000_000_000_000;
+/// The time after which an entry tries again to enter a full log.
+const FULL_LOG_RETRY: Nanos = Nanos(100_000);
 
 pub(crate) fn clocks(mono: Nanos) -> Now {
     Now { mono, wall_us: BOOT_US + mono.0 / 1_000 }
@@ -143,6 +145,7 @@ pub(crate) struct Machine {
     pub(crate) counts: Counts,
     pub(crate) has_closed_client: bool,
     peer_output: Vec<u8>,
+    deliveries: Vec<Delivery>,
 }
 
 impl Machine {
@@ -157,6 +160,7 @@ impl Machine {
             counts: Counts::default(),
             has_closed_client: false,
             peer_output: Vec::new(),
+            deliveries: Vec::new(),
         }
     }
 
@@ -207,16 +211,38 @@ impl Machine {
         self.collect_wake_requests(at);
     }
 
-    pub(crate) fn deliver_batch(&mut self, from: usize) {
-        let Some(batch) = self.cores[from].batches.deliver() else {
-            return;
-        };
-        let to = usize::from(batch.to.0);
-        self.counts.round_trips += u64::from(batch.is_return);
-        self.counts.messages += (batch.requests + batch.messages) as u64;
-        self.cores[to].debt.0 += self.costs.of_batch(batch.bytes, batch.messages).0;
-        if batch.needs_wakeup && self.wake(to) {
-            self.cores[from].debt.0 += self.costs.wake.0;
+    /// Delivers the next `count` batches and entries of a core.
+    pub(crate) fn deliver(&mut self, from: usize, mut count: usize) {
+        let mut deliveries = std::mem::take(&mut self.deliveries);
+        while count > 0 && self.cores[from].batches.deliver(&mut deliveries) {
+            count -= 1;
+        }
+        if count > 0 {
+            self.agenda.add(self.now.after(FULL_LOG_RETRY), Action::DeliverBatches { from, count });
+        }
+        for delivery in deliveries.drain(..) {
+            let to = usize::from(delivery.to.0);
+            if to == from {
+                // A real shard reads its own part in the turn of the append, and does not sleep.
+                self.wake_itself(from);
+                self.cores[from].debt.0 += self.costs.of_append().0;
+                continue;
+            }
+            self.counts.round_trips += u64::from(delivery.is_return);
+            self.counts.messages += (delivery.requests + delivery.messages) as u64;
+            self.cores[to].debt.0 += self.costs.of_delivery(&delivery).0;
+            if delivery.needs_wakeup && self.wake(to) {
+                self.cores[from].debt.0 += self.costs.wake.0;
+            }
+        }
+        self.deliveries = deliveries;
+    }
+
+    fn wake_itself(&mut self, core: usize) {
+        match self.cores[core].phase {
+            Phase::Asleep => self.schedule(core, Phase::Turn, Some(self.now)),
+            Phase::Wait { .. } => self.cores[core].phase = Phase::Turn,
+            Phase::Turn | Phase::Park => {}
         }
     }
 

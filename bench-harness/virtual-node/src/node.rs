@@ -142,9 +142,7 @@ impl VirtualNode {
             }
             Action::Step { .. } => {}
             Action::Wake { core } => _ = machine.wake(core),
-            Action::DeliverBatches { from, count } => {
-                (0..count).for_each(|_| machine.deliver_batch(from));
-            }
+            Action::DeliverBatches { from, count } => machine.deliver(from, count),
             Action::ReachPeer { conn, len } => machine.reach_peer(conn, len)?,
             Action::ReachNode { conn, len } => machine.reach_node(conn, len),
             Action::Journal => self.journal.iter_mut().for_each(|it| it.step(&mut machine)),

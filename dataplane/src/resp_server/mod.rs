@@ -60,6 +60,8 @@ use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
 pub(crate) use blocking::reservations::WaiterCounts;
 use conn::Conn;
+use cross_shard::groups::GroupMessage;
+pub(crate) use cross_shard::groups::LongScripts;
 use cross_shard::in_flight::CrossShard;
 use execute::batch::Batch;
 use execute::eviction::EvictionProgress;
@@ -171,6 +173,8 @@ pub(crate) struct RespServer {
 /// A message between the Redis servers of two shards.
 #[derive(Debug)]
 pub enum Message {
+    /// A step of a group of one-step operations.
+    Group(GroupMessage),
     /// The receiver's part of a multi-shard operation.
     Task(SendTask),
     /// The result of one shard's part of a multi-shard operation, with the changes to record in the
@@ -218,6 +222,18 @@ pub enum Message {
     Client(Socket, Box<MovedClient>),
     /// State that the receiver takes over when keys are rebalanced between shards.
     Moved(Box<Moved>),
+}
+
+impl Message {
+    /// Size of the requests or replies that the message carries as the part of a group.
+    pub(crate) fn part_bytes(&self) -> usize {
+        match self {
+            Self::Group(GroupMessage::Returned(it) | GroupMessage::Run(it)) => {
+                it.transferred_bytes()
+            }
+            _ => 0,
+        }
+    }
 }
 
 impl RespServer {

@@ -9,7 +9,7 @@ use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
 use super::conn::{Conn, Gate, Reason};
-use super::cross_shard::in_flight::{CHECK_UNUSED_EVERY, CrossShard};
+use super::cross_shard::in_flight::CHECK_UNUSED_EVERY;
 use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::shard::message::{AcceptedConn, ReplyTo};
@@ -114,6 +114,9 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.flush(cx);
         self.move_connections(cx);
         self.post_messages(cx);
+        if let Some(cross) = &mut self.cross {
+            cross.announce_scripts(cx, !self.scripts.is_empty());
+        }
         let is_locked = self.cross.as_ref().is_some_and(|cross| cross.home.is_all_locked());
         self.lock_timer.sample(is_locked, cx.now.mono, &cx.shard.stats.all_slots_locked_ns);
         self.next_retry = cx.shard.store.watches.next_retry();
@@ -129,8 +132,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             || self.blocked.has_ended()
             || !self.scripts.is_empty()
             || self.can_export()
-            || self.migrations.has_held_operations()
-            || self.cross.as_ref().is_some_and(CrossShard::is_busy);
+            || self.migrations.has_held_operations();
         let wait = match self.wheel.next_deadline() {
             _ if busy => Wait::Poll,
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
@@ -138,6 +140,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         };
         let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
+        let wait = self.cross.as_ref().map_or(wait, |cross| cross.limit_wait(wait, now));
         let has_reads = self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty());
         let wait = if has_reads { wait.at_most(10 * POLL_INTERVAL_NS) } else { wait };
         let awaits_eviction = self.eviction.is_behind() && !self.awaiting_journal.is_empty();
@@ -215,15 +218,18 @@ impl RespServer {
         cx.refresh_settings(); // a command of this turn may have changed them
         self.step_tasks(cx);
         // Running one connection may make others runnable.
-        while let Some(cross) = &mut self.cross
-            && !cross.runnable.is_empty()
-        {
-            for key in std::mem::take(&mut cross.runnable) {
-                self.run_queued(cx, key);
+        while let Some(cross) = &mut self.cross {
+            if !cross.runnable.is_empty() {
+                for key in std::mem::take(&mut cross.runnable) {
+                    self.run_queued(cx, key);
+                }
+            } else if cross.append(cx) {
+                self.catch_up(cx);
+            } else {
+                break;
             }
             self.advance(cx);
         }
-
         cx.shard.publish_memory_usage();
         if cx.mesh.is_none() {
             self.end_locking(cx);
@@ -248,6 +254,12 @@ impl RespServer {
         } else {
             self.cross = None;
         }
+    }
+
+    /// The time up to which keys may expire, if a request from the log waits and must still see them.
+    #[inline]
+    pub(crate) fn expiry_limit_us(&self) -> Option<u64> {
+        self.cross.as_ref()?.home.oldest_waiting_time()
     }
 
     /// Requests executed in this event loop iteration.

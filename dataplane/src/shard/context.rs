@@ -121,10 +121,16 @@ impl<D: Driver> Context<'_, D> {
         }
     }
 
-    /// Expires keys and releases unused memory, doing a bounded amount of work.
-    pub(super) fn tick(&mut self) -> NextTick {
+    /// Expires keys and releases unused memory, doing a bounded amount of work. Keys that are due
+    /// after `limit_us` stay.
+    pub(super) fn tick(&mut self, limit_us: Option<u64>) -> NextTick {
         let began = self.shard.times_own_work().then(|| self.driver.monotonic());
-        let next = self.shard.store.tick(self.now, TICK_BUDGET);
+        let wall_us = limit_us.map_or(self.now.wall_us, |limit| limit.min(self.now.wall_us));
+        let next = match self.shard.store.tick(Now { wall_us, ..self.now }, TICK_BUDGET) {
+            // The limit ends with a message, or in a turn of this shard.
+            NextTick::At(at) if limit_us.is_some() && at <= self.now.unix_ms() => NextTick::Idle,
+            next => next,
+        };
         if let Some(began) = began {
             self.shard.note_expiry(self.driver.monotonic().since(began), self.now);
         }

@@ -83,6 +83,8 @@ pub struct ShardHandle {
     /// Counter that is incremented when any shard's number of monitors or tracking clients changes.
     /// Used only on the first shard's handle.
     pub(crate) observers_version: AtomicU64,
+    /// The shards on which a long script runs. Used only on the first shard's handle.
+    pub(crate) long_scripts: crate::resp_server::LongScripts,
     /// Listeners opened by `CONFIG SET bind`. Used only on the first shard's handle.
     pub(super) new_addresses: Arc<NewAddresses>,
     /// The sockets through which a background thread reads the node's keys to write the RDB file

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod delay;
+mod log;
 
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -30,6 +31,7 @@ use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
 
 pub use delay::{DelayLine, Delivery};
+pub use log::OperationLog;
 
 /// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;
@@ -59,6 +61,10 @@ struct Link {
     /// requests, and the other shard's, with replies.
     leaving: Vec<OpenBatch>,
     outbox: Vec<Message>,
+    /// Number of this shard's batches that are away and not awaited.
+    unawaited: usize,
+    /// Number of batches that have returned to the other shard since it was last woken.
+    silent_returns: usize,
 }
 
 /// A command batch that is being filled with requests for another shard.
@@ -99,6 +105,8 @@ pub struct ShardLinkStats {
     pub messages: Counter,
     /// Batches sent, including returned ones.
     pub batches: Counter,
+    /// Entries appended to the operation log.
+    pub entries: Counter,
     /// Wake-ups of sleeping shards.
     pub doorbells: Counter,
     /// Requests that had to wait because all batches to their shard were in flight.
@@ -112,6 +120,8 @@ pub struct Mesh {
     batches: usize,
     /// The channel to each other shard, indexed by shard ID; `None` for this shard.
     links: Vec<Option<Link>>,
+    /// The order of all operations over several shards.
+    pub(crate) log: OperationLog,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
     /// The index of the shard whose channel is polled next, round-robin for fairness.
@@ -136,7 +146,10 @@ pub struct MeshEndpoint {
     me: ShardId,
     batches: usize,
     rings: Vec<Option<Pair>>,
+    log: OperationLog,
     parker: Parker,
+    /// The doorbell of this shard itself.
+    notifier: Notifier,
     waker: Arc<OnceLock<Waker>>,
     /// The shard's traffic counters.
     pub stats: Arc<ShardLinkStats>,
@@ -180,8 +193,9 @@ impl MeshEndpoint {
             .into_iter()
             .zip(senders)
             .zip(receivers)
+            .zip(OperationLog::between(count))
             .enumerate()
-            .map(|(me, (((parker, _), senders), receivers))| {
+            .map(|(me, ((((parker, notifier), senders), receivers), log))| {
                 let ends = senders.into_iter().zip(receivers).zip(&wakeups);
                 let rings = ends.map(|((to, from), wakeup)| {
                     Some(Pair { to: to?, from: from?, wakeup: wakeup.clone() })
@@ -190,7 +204,9 @@ impl MeshEndpoint {
                     me: ShardId(me as u16),
                     batches,
                     rings: rings.collect(),
+                    log,
                     parker,
+                    notifier,
                     waker: wakers[me].clone(),
                     stats: Arc::default(),
                 }
@@ -202,7 +218,7 @@ impl MeshEndpoint {
 impl Mesh {
     /// Activates an endpoint. Must be called on the thread of the shard that owns `blobs`.
     pub fn new(endpoint: MeshEndpoint, blobs: BlobSource) -> Self {
-        let MeshEndpoint { me, batches, rings, parker, waker, stats } = endpoint;
+        let MeshEndpoint { me, batches, rings, log, parker, waker, stats, .. } = endpoint;
         let (exports, releases) = (BlobExports::new(me), Rc::default());
         let links = rings.into_iter().map(|ring| ring.map(|ends| Link::new(me, batches, ends)));
         let links = links.collect();
@@ -211,6 +227,7 @@ impl Mesh {
             me,
             batches,
             links,
+            log,
             parker,
             waker,
             next,
@@ -288,7 +305,9 @@ impl Mesh {
     pub fn recycle(&mut self, shard: ShardId, mut batch: Box<CommandBatch>) {
         debug_assert_eq!(batch.owner, self.me, "only local batches are recycled");
         batch.reset();
-        self.link(shard).spare.push(batch);
+        let link = self.link(shard);
+        link.unawaited -= usize::from(!batch.is_awaited);
+        link.spare.push(batch);
     }
 
     /// Queues a command batch received from `shard`, now filled with replies, to be returned to it.
@@ -304,29 +323,46 @@ impl Mesh {
             let mut released = std::mem::take(&mut self.released);
             self.releases.take(&mut released);
             for id in released.drain(..) {
-                self.post(id.home(), Message::ReleaseBlob(id));
+                match id.home() {
+                    home if home == self.me => self.release(id), // from its own part of a group
+                    home => self.post(home, Message::ReleaseBlob(id)),
+                }
             }
             self.released = released;
         }
         let (stats, blobs) = (&self.stats, &self.blobs);
-        for link in self.links.iter_mut().flatten() {
+        for (shard, link) in self.links.iter_mut().enumerate() {
+            let Some(link) = link else { continue };
             if !link.outbox.is_empty() && link.open.is_none() && link.leaving.is_empty() {
                 link.open = link.spare.pop().map(OpenBatch::new);
             }
             link.leaving.extend(link.open.take());
-            let Some(first) = link.leaving.first_mut() else { continue };
-            first.batch.messages.append(&mut link.outbox);
+            if let Some(first) = link.leaving.first_mut() {
+                first.batch.messages.append(&mut link.outbox);
+            }
+            let mut has_news = self.log.take_named(shard);
             for OpenBatch { mut batch, long } in link.leaving.drain(..) {
                 stats.batches.add(1);
                 if batch.owner == self.me {
                     stats.requests.add(batch.headers.len() as u64);
+                    batch.is_awaited = !batch.headers.is_empty()
+                        || !batch.messages.iter().all(Message::is_for_group);
+                    link.unawaited += usize::from(!batch.is_awaited);
                 }
+                // The owner is still woken before it can run out of batches.
+                batch.is_silent =
+                    !batch.is_awaited && batch.is_empty() && link.silent_returns < self.batches / 2;
+                link.silent_returns = if batch.is_silent { link.silent_returns + 1 } else { 0 };
+                has_news |= !batch.is_silent;
                 let detach = |(request, n, blob)| (request, n, blobs.detach(blob));
                 batch.long.extend(long.into_iter().map(detach));
                 let sent = link.to.push(batch);
                 assert!(sent.is_ok(), "the ring has room for all batches of both sides");
             }
-            if !fault::is_active("doorbell_not_rung") && link.wakeup.notifier.needs_wakeup() {
+            if has_news
+                && !fault::is_active("doorbell_not_rung")
+                && link.wakeup.notifier.needs_wakeup()
+            {
                 stats.doorbells.add(1);
                 if let Some(waker) = link.wakeup.waker.get() {
                     wake(waker);
@@ -375,9 +411,9 @@ impl Mesh {
         self.releases.clone()
     }
 
-    /// Whether no command batch from another shard is waiting to be received.
+    /// Whether no command batch from another shard and no entry of the log is waiting to be read.
     pub fn is_quiet(&self) -> bool {
-        self.links.iter().flatten().all(|link| link.from.is_empty())
+        self.links.iter().flatten().all(|link| link.from.is_empty()) && !self.log.has_unread()
     }
 
     /// Announces that this shard is about to sleep. Returns `false` if a batch has arrived, in
@@ -399,9 +435,11 @@ impl Mesh {
         posted + usize::from(!self.releases.is_empty())
     }
 
-    /// Number of local batches that have not returned.
+    /// Number of awaited local batches that have not returned.
     pub fn batches_in_flight(&self) -> usize {
-        let away = |link: &Link| self.batches - link.spare.len() - usize::from(link.open.is_some());
+        let away = |link: &Link| {
+            self.batches - link.spare.len() - usize::from(link.open.is_some()) - link.unawaited
+        };
         self.links.iter().flatten().map(away).sum()
     }
 }
@@ -416,6 +454,8 @@ impl Link {
             open: None,
             leaving: Vec::new(),
             outbox: Vec::new(),
+            unawaited: 0,
+            silent_returns: 0,
         }
     }
 }

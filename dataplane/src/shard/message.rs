@@ -101,6 +101,11 @@ pub struct CommandBatch {
     pub lent: Vec<(usize, ExportedBlob)>,
     /// Protocol messages piggybacked on the batch, in either direction.
     pub messages: Vec<Message>,
+    /// Whether the owner awaits the batch, and so must be woken when it returns. It does not if the
+    /// batch has only carried steps of groups, which are frequent and count their own progress.
+    pub(super) is_awaited: bool,
+    /// Whether the receiver was left asleep when the batch was sent.
+    pub(super) is_silent: bool,
 }
 
 /// A connection on its way to the shard that will serve it.
@@ -130,6 +135,8 @@ impl CommandBatch {
             ends: Vec::new(),
             lent: Vec::new(),
             messages: Vec::new(),
+            is_awaited: true,
+            is_silent: false,
         }
     }
 

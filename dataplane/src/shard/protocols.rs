@@ -143,6 +143,11 @@ impl Message {
     pub(super) fn is_for_redis(&self) -> bool {
         matches!(self, Self::Resp(_) | Self::DeferredReply(..))
     }
+
+    /// Whether the message is a step of a group of one-step operations.
+    pub(super) fn is_for_group(&self) -> bool {
+        matches!(self, Self::Resp(resp_server::Message::Group(_)))
+    }
 }
 
 /// Setup that is specific to individual protocols.
@@ -422,11 +427,12 @@ impl Protocols {
     /// Receives batches of commands and replies from other shards, up to a limit per event loop
     /// iteration. Without the limit, senders could extend one iteration forever.
     pub(super) fn receive<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        self.resp.catch_up(cx);
         let (requests, mut queued) = (self.resp.requests(), 0);
         while queued + (self.resp.requests() - requests) < REMOTE_COMMANDS_PER_TURN
             && let Some((from, mut batch)) = cx.mesh.as_mut().and_then(|mesh| mesh.receive())
         {
-            for message in std::mem::take(&mut batch.messages) {
+            for message in batch.messages.drain(..) {
                 self.message(cx, from, message);
             }
             self.resp.flush_if_due(cx)?;
@@ -637,6 +643,12 @@ impl Protocols {
     #[inline]
     pub(super) fn report_rebalance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.report_rebalance(cx);
+    }
+
+    /// The time up to which keys may expire, if it is not the current one.
+    #[inline]
+    pub(super) fn expiry_limit_us(&self) -> Option<u64> {
+        self.resp.expiry_limit_us()
     }
 
     /// Requests the lock of a hash slot that a snapshot needs to read next.

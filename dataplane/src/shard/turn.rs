@@ -111,7 +111,7 @@ impl<D: Driver> EventLoop<D> {
         let tick = match (loading, follows || is_rebalancing) {
             (true, _) => NextTick::Idle,
             (_, true) => cx.release_memory(),
-            _ => cx.tick(),
+            _ => cx.tick(protocols.expiry_limit_us()),
         };
         cx.shard.notify_changes();
         if cx.shard.settings.maxmemory > 0 {

@@ -1,6 +1,6 @@
 //! Tests that the cache neither allocates nor waits on a futex in steady state, on both I/O
 //! drivers: GET, same-size SET, INCR, EXPIRE, CL.THROTTLE and misses, with and without pipelining.
-//! With several shards, it covers single requests and pipelined reads.
+//! With several shards, it covers single requests, pipelines, and commands with many keys.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -269,8 +269,33 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
         // The last batch is rarely used, so warming up takes a while.
         until_steady(&server, || reads(&mut clients, 50));
     }
+    one_step_operations_allocate_nothing(&server, &mut clients);
     let sent: u64 = server.mesh.iter().map(|stats| stats.requests.get()).sum();
     assert!(sent > 100_000, "they are at home elsewhere: {sent}");
+}
+
+/// Checks MGET, MSET, EXISTS and pipelined writes whose keys belong to several shards.
+fn one_step_operations_allocate_nothing(server: &Server, clients: &mut [TcpStream]) {
+    let each_key = |text: fn(usize) -> String| (0..20).map(text).collect::<String>();
+    let mut sets = Vec::new();
+    (0..20).for_each(|n| request(&mut sets, &format!("SET key:{n:03} {n:064}")));
+    let mut cases = vec![(sets, 20 * "+OK\r\n".len())];
+    for (words, reply) in [
+        (format!("MSET{}", each_key(|n| format!(" key:{n:03} {n:064}"))), "+OK\r\n".len()),
+        (format!("MGET{}", each_key(|n| format!(" key:{n:03}"))), "*20\r\n".len() + 20 * 71),
+        (format!("EXISTS{}", each_key(|n| format!(" key:{n:03}"))), ":20\r\n".len()),
+    ] {
+        let mut out = Vec::new();
+        request(&mut out, &words);
+        cases.push((out, reply));
+    }
+    let mut buffer = Vec::new();
+    until_steady(server, || {
+        for (requests, reply) in cases.iter().cycle().take(40) {
+            clients[..3].iter_mut().for_each(|it| exchange(it, requests, *reply, &mut buffer));
+        }
+    });
+    assert!(server.mesh.iter().all(|stats| stats.entries.get() >= 150), "they use the log");
 }
 
 #[test]

@@ -622,6 +622,30 @@ pub(crate) fn run_sub_command(
     }
 }
 
+/// Runs one shard's share of a one-step command or transaction. The client's shard has admitted it,
+/// and counts it.
+#[inline]
+pub(crate) fn run_piece(
+    shard: &mut Shard,
+    session: &mut Session,
+    node: &mut dyn NodeApi,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+    now: Now,
+    reply: &mut Reply,
+) {
+    run_local(shard, session, node, spec, args, now, reply);
+    if shard.store.has_changes() {
+        events::notify(shard, Some((session, spec, args)));
+    }
+}
+
+/// Whether [`admit`] would accept the command. Evicts keys if it needs room.
+pub fn is_admissible(shard: &mut Shard, spec: &'static CommandSpec, now: Now) -> bool {
+    (shard.availability == Availability::Open || shard.availability.rejection(spec).is_none())
+        && (!spec.flags.has(Flags::DENYOOM) || shard.has_room(now))
+}
+
 /// Runs a keyless command of a multi-shard operation on the client's shard. Returns whether to
 /// close the connection.
 pub fn run_local(

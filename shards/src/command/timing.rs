@@ -144,6 +144,24 @@ impl Shard {
         }
     }
 
+    /// Records the latency and reply size of a one-step command over several shards, which have
+    /// counted its execution time.
+    pub(crate) fn end_operation(
+        &mut self,
+        session: &Session,
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        took: Nanos,
+        reply: (&Reply, Mark),
+        now: Now,
+    ) {
+        if self.settings.latency_tracking {
+            self.stats.latencies.record(spec, took, 1);
+        }
+        self.note_end(spec, took, reply, || {
+            SlowCommand::new(session, TruncatedArgs::of(spec, args), took, now.unix_seconds())
+        });
+    }
+
     fn note_end(
         &mut self,
         spec: &'static CommandSpec,

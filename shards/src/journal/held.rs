@@ -67,24 +67,20 @@ impl HeldSlots {
         number.checked_sub(1).or(self.of_all)
     }
 
-    pub(super) fn hold(&mut self, op: OpId, slots: LockRequest) {
+    pub(super) fn hold(&mut self, op: OpId, slots: LockRequest, records: Records) {
         let number = self.free.pop().unwrap_or_else(|| {
             self.operations.push(None);
             let number = self.operations.len() - 1;
             u16::try_from(number).expect("each operation holds at least one slot")
         });
-        let records = match &slots {
-            LockRequest::All => {
-                self.of_all = Some(number);
-                Records::default()
-            }
+        match &slots {
+            LockRequest::All => self.of_all = Some(number),
             LockRequest::Slots(slots) => {
                 self.of_slot.resize(usize::from(SLOTS), 0);
                 let places = slots.as_slice().iter().map(|slot| usize::from(slot.get()));
                 places.for_each(|slot| self.of_slot[slot] = number + 1);
-                Records::with_room(slots.as_slice().len())
             }
-        };
+        }
         self.operations[usize::from(number)] = Some(HeldOperation { slots, records });
         self.numbers.insert(op, number);
     }

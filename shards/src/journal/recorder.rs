@@ -137,10 +137,19 @@ impl Recorder {
     /// Diverts the journal records of changes in `slots` to the multi-shard operation `op`. They
     /// stay out of this shard's batches until [`Recorder::release`].
     pub fn hold(&mut self, op: OpId, slots: LockRequest) {
+        let records = match &slots {
+            LockRequest::All => Records::default(),
+            LockRequest::Slots(slots) => Records::with_room(slots.as_slice().len()),
+        };
+        self.hold_in(op, slots, records);
+    }
+
+    /// Like [`Recorder::hold`], with `records` as the empty buffer.
+    pub(crate) fn hold_in(&mut self, op: OpId, slots: LockRequest, records: Records) {
         if let Some(followed) = &mut self.followed {
             followed.held(&slots);
         }
-        self.held.hold(op, slots);
+        self.held.hold(op, slots, records);
     }
 
     /// Starts capturing changes to collections that a snapshot writes in several steps, until

@@ -1,8 +1,8 @@
 //! Makes a multi-shard operation appear instantaneous on all its shards: it sees one clock time and
 //! one `maxmemory` decision, and its slots are exempt from expiry and eviction.
 //!
-//! Each lock advances the operation's clock to the time of its grant. After the last lock the clock
-//! is frozen, so no key expires between two commands of the operation.
+//! An operation in the log has the time of its entry. One with a single lock has the time of the
+//! grant. The clock is then frozen, so no key expires between two commands of the operation.
 
 #![forbid(unsafe_code)]
 
@@ -12,14 +12,15 @@ use crate::time::Now;
 
 /// Maximum number of keys that a shard evicts under `maxmemory` just before a multi-shard operation
 /// starts on it. The operation's hash slots are then exempt from eviction until it ends.
-const MAX_EVICTIONS: usize = 64;
+pub(super) const MAX_EVICTIONS: usize = 64;
 
 /// The clock and the `maxmemory` decision that a multi-shard operation uses on all of its shards.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Isolation {
-    /// Whether the operation is atomic. False for pipelines, whose requests are independent, and
-    /// for operations without locks.
+    /// Whether the operation is atomic. False for operations without locks.
     pub(super) is_atomic: bool,
+    /// Whether the order of the log has decided `wall_us`, so that the grant does not advance it.
+    pub(super) is_frozen: bool,
     /// The operation's wall clock, in microseconds since 1970.
     pub(super) wall_us: u64,
     /// Whether `maxmemory` was exhausted when the operation began.
@@ -33,10 +34,12 @@ impl Isolation {
         if !self.is_atomic {
             return;
         }
+        if !self.is_frozen {
+            self.wall_us = now.wall_us;
+        }
         // Operations can follow each other without a gap, so this may be the only chance to evict.
-        shard.evict_excess(MAX_EVICTIONS, now);
+        shard.evict_excess(MAX_EVICTIONS, self.clock(now));
         shard.notify_changes();
-        self.wall_us = self.wall_us.max(now.wall_us);
         shard.store.pins.pin(op, slots.clone(), self.clock(now).unix_ms());
     }
 

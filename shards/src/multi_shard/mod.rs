@@ -1,28 +1,28 @@
 //! Atomic, isolated commands across shards.
 //!
-//! The coordinator is a state machine without I/O: it emits tasks and consumes their replies. The
-//! transport must deliver each once and in order. It uses two-phase locking (Bernstein, Hadzilacos,
-//! Goodman 1987, chapter 3), and locks shards in ascending order to prevent deadlock.
+//! Operations of one step form a [`Group`]. The others take locks, and have a [`MultiShardOp`] as
+//! their coordinator: a state machine without I/O that emits tasks and consumes their replies. The
+//! transport must deliver each once and in order. All lock requests of an operation enter the log
+//! together, so each shard queues them in the same order, and there is no deadlock.
 //!
 //! With a journal, an operation's changes on all shards form one batch. The participants then keep
 //! their locks until the coordinator has all their records.
 //!
 //! ```text
-//! begin -> lock shard 0 -> lock shard 1 ... -> [watches intact?] -> stage -> ... -> done
-//!                                  |                 | no                ^ |
-//!                                  |                 +-> release, null   +-+ the next stage
-//!                                  +-> one stage: its parts go with the last lock, and each
-//!                                      shard releases after running its own
+//! begin -> lock all shards -> [watches intact?] -> stage -> ... -> done
+//!                                  | no             ^ |
+//!                                  +-> release      +-+ the next stage
 //! ```
+//!
+//! A single lock bypasses the log, and takes the commands along if they form one stage.
 
 #![forbid(unsafe_code)]
 
 mod gather;
+mod group;
 mod isolation;
 mod merge;
 mod participant;
-mod pipeline;
-mod request_list;
 mod reservations;
 mod scan;
 mod script;
@@ -34,8 +34,8 @@ mod sub_command;
 mod tests;
 mod transfer;
 
-pub use participant::{Granted, Participant, RunningTask};
-pub use pipeline::Pipeline;
+pub use group::{Atomicity, Destination, Group, Part, PartState, Progress};
+pub use participant::{Granted, Participant, Refused, RunningTask};
 pub use reservations::ReservationId;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
 pub use transfer::{FromThread, SendReply, SendTask, SendTaskReply, ToThread};
@@ -80,8 +80,10 @@ pub struct ShardTask {
     /// of the other shards.
     pub grouped: bool,
     /// Whether the task's lock request first lets blocked clients (as in BLPOP) be served from its
-    /// hash slots. Allowed only for an operation's first lock.
+    /// hash slots. A request for the log does so before it is appended.
     pub yields_to_waiters: bool,
+    /// Whether no commands of the operation follow.
+    is_last: bool,
     /// The hash slots that the task has asked to lock; set when the task is submitted on its shard.
     held: Option<LockRequest>,
     isolation: Isolation,
@@ -121,6 +123,8 @@ pub type Tasks = Vec<(ShardId, ShardTask)>;
 pub enum Step {
     /// Send these tasks and wait for their replies.
     Go(Tasks),
+    /// Append these lock requests to the log, in one entry, and wait for their replies.
+    Lock(Tasks),
     /// The operation is complete. Add the records to this shard's journal batch, then send the
     /// tasks, and call [`MultiShardOp::finish`].
     Done(Tasks, Records),
@@ -135,8 +139,6 @@ pub struct Outcome {
     pub closes: bool,
     /// Whether a WATCHed key had changed, which aborted the transaction.
     pub broken: bool,
-    /// The operation's pipeline, if it had one, for reuse of its buffers.
-    pub pipeline: Option<Box<Pipeline>>,
     /// The failed commands of a transaction: the index of each, and the start of its error in
     /// `reply`.
     pub failed: Vec<(usize, Mark)>,
@@ -146,6 +148,14 @@ pub struct Outcome {
 enum Kind {
     Single,
     Exec,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Locking,
+    Running,
+    /// A lock request has met a busy script. Replies of other shards no longer matter.
+    Refused,
 }
 
 /// A reply that the coordinator of a multi-shard operation still expects from a shard, and the
@@ -160,15 +170,14 @@ struct PendingAnswer {
 /// its command in the operation, and its own index among that command's sub-commands.
 type Stage = Vec<(ShardId, Vec<(usize, usize, SubCommand)>)>;
 
-/// The coordinator of one command, transaction or pipeline that spans shards.
+/// The coordinator of one command or transaction that takes locks or spans shards.
 #[derive(Debug)]
 pub struct MultiShardOp {
     id: OpId,
     client: ClientInfo,
     kind: Kind,
-    /// The locks to take, in ascending shard order.
     locks: Vec<(ShardId, LockRequest)>,
-    granted: usize,
+    phase: Phase,
     /// Shards that have already been told to release the operation's lock.
     released: Vec<ShardId>,
     /// Shards on which the client's watches must be checked.
@@ -186,8 +195,6 @@ pub struct MultiShardOp {
     /// The sub-command replies of each running command, in the order of its sub-commands.
     replies: Vec<Vec<Option<SubReply>>>,
     pending: Vec<PendingAnswer>,
-    /// The final round of sub-commands, held back until the operation has locked its last shard.
-    last_stage: Stage,
     random: u64,
     /// Number of sub-commands sent.
     parts: usize,
@@ -269,7 +276,7 @@ impl MultiShardOp {
             _ => locks(start, every, slots),
         };
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
-        let step = operation.next();
+        let step = operation.start();
         (operation, step)
     }
 
@@ -333,25 +340,7 @@ impl MultiShardOp {
         operation.watched = watching;
         operation.refused = refused;
         operation.protocols = protocols;
-        let step = operation.next();
-        (operation, step)
-    }
-
-    /// Starts an operation for a non-empty pipeline of one connection's requests.
-    pub fn from_pipeline(
-        start: OpStart<'_>,
-        session: &Session,
-        mut pipeline: Pipeline,
-    ) -> (Self, Step) {
-        let spec = pipeline.first().expect("the pipeline is not empty");
-        let locks = if pipeline.has_buckets() && !start.partition.is_spread() {
-            locks_with_buckets(start, false, pipeline.take_slots())
-        } else {
-            locks(start, false, pipeline.take_slots())
-        };
-        let item = OpCommand::Pipeline(spec, session.db, Box::new(pipeline));
-        let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
-        let step = operation.next();
+        let step = operation.start();
         (operation, step)
     }
 
@@ -368,7 +357,7 @@ impl MultiShardOp {
             .map(|(shard, _)| (*shard, SubCommand::new(DbId(0), Work::BeginDump(start.port))));
         let item = OpCommand::Split(spec, parts.collect(), split::Merge::Sum);
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
-        let step = operation.next();
+        let step = operation.start();
         (operation, step)
     }
 
@@ -382,7 +371,8 @@ impl MultiShardOp {
         let several = locks.len() > 1 || items.iter().any(OpCommand::is_script);
         let grouped = start.journaled && several && items.iter().any(OpCommand::may_change);
         let isolation = Isolation {
-            is_atomic: !locks.is_empty() && !matches!(items[..], [OpCommand::Pipeline(..)]),
+            is_atomic: !locks.is_empty(),
+            is_frozen: false,
             wall_us: 0,
             no_room: start.scripts.is_some_and(|scripts| scripts.no_room),
         };
@@ -394,7 +384,7 @@ impl MultiShardOp {
             changes: Records::default(),
             kind,
             locks,
-            granted: 0,
+            phase: Phase::Locking,
             released: Vec::new(),
             watched: Vec::new(),
             checking_watches: false,
@@ -406,7 +396,6 @@ impl MultiShardOp {
             items,
             started: 0,
             pending: Vec::new(),
-            last_stage: Vec::new(),
             random: start.random,
             parts: 0,
         }
@@ -420,8 +409,12 @@ impl MultiShardOp {
     /// The locks that this operation holds for its Lua script. Empty if it has no script, or is
     /// still acquiring locks.
     pub fn held_by_script(&self) -> &[(ShardId, LockRequest)] {
-        let runs = self.granted == self.locks.len() && self.items.iter().any(OpCommand::is_script);
-        if runs { &self.locks } else { &[] }
+        if self.phase == Phase::Running && self.has_script() { &self.locks } else { &[] }
+    }
+
+    /// Whether the operation has an unfinished script, which may keep its locks for any time.
+    pub fn has_script(&self) -> bool {
+        self.items.iter().any(OpCommand::is_script)
     }
 
     /// The operation's commands, for statistics.
@@ -434,11 +427,6 @@ impl MultiShardOp {
         self.parts
     }
 
-    /// The shards whose task replies are outstanding.
-    pub fn awaits(&self) -> impl Iterator<Item = ShardId> {
-        self.pending.iter().map(|owed| owed.shard)
-    }
-
     /// The time that the operation's commands see: `now` with the wall clock frozen, so that no key
     /// expires in the middle of an atomic operation.
     pub fn clock(&self, now: Now) -> Now {
@@ -447,6 +435,9 @@ impl MultiShardOp {
 
     /// Processes a shard's reply to its task.
     pub fn task_reply(&mut self, shard: ShardId, sub_reply: TaskReply) -> Step {
+        if self.phase == Phase::Refused {
+            return Step::Go(Vec::new());
+        }
         let TaskReply { replies, mut changes, wall_us } = sub_reply;
         self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
         self.changes.append(&mut changes);
@@ -456,9 +447,9 @@ impl MultiShardOp {
         };
         let owed = self.pending.swap_remove(at);
         if let [SubReply::Busy(error)] = replies[..] {
-            // Locks are requested one at a time, so only the earlier ones need releasing.
-            self.refused = Some(CommandError::Text(error));
-            self.last_stage.clear();
+            // A release also withdraws a request that still waits.
+            (self.phase, self.refused) = (Phase::Refused, Some(CommandError::Text(error)));
+            self.released.push(shard);
             return self.done();
         }
         debug_assert!(
@@ -477,21 +468,27 @@ impl MultiShardOp {
         if !self.pending.is_empty() {
             return Step::Go(Vec::new());
         }
-        if self.granted < self.locks.len() {
-            self.granted += 1;
-        }
         self.next()
+    }
+
+    fn start(&mut self) -> Step {
+        match &self.locks[..] {
+            [] => self.next(),
+            [(shard, slots)] => Step::Go(self.lock_one(*shard, slots.clone())),
+            locks => {
+                let owed = |(shard, _): &(_, _)| PendingAnswer { shard: *shard, items: Vec::new() };
+                self.pending.extend(locks.iter().map(owed));
+                let request = |(shard, slots): &(_, LockRequest)| {
+                    (*shard, self.task(Some(slots.clone()), Vec::new(), false))
+                };
+                Step::Lock(locks.iter().map(request).collect())
+            }
+        }
     }
 
     /// Decides the next step, once all outstanding replies have arrived.
     fn next(&mut self) -> Step {
-        if self.granted < self.locks.len() {
-            return Step::Go(self.lock_next());
-        }
-        if !self.last_stage.is_empty() {
-            let kept = std::mem::take(&mut self.last_stage);
-            return self.send(kept, true);
-        }
+        self.phase = Phase::Running;
         if self.checking_watches {
             self.checking_watches = false;
             if self.broken {
@@ -515,25 +512,18 @@ impl MultiShardOp {
         }
     }
 
-    /// Requests the lock on the next shard. If the operation needs only one round of sub-commands,
-    /// they are sent along with the last lock request.
-    fn lock_next(&mut self) -> Tasks {
-        let (shard, set) = self.locks[self.granted].clone();
-        let last = self.granted + 1 == self.locks.len();
-        let mut task = self.task(Some(set), Vec::new(), false);
+    /// Requests the only lock. If the operation is one round of sub-commands for that shard, they
+    /// are sent along.
+    fn lock_one(&mut self, shard: ShardId, slots: LockRequest) -> Tasks {
+        let mut task = self.task(Some(slots), Vec::new(), false);
         let mut items = Vec::new();
-        if last && self.watched.is_empty() && self.items.iter().all(OpCommand::is_simple) {
-            let mut stage = self.begin_stage();
-            let own = stage.iter().position(|(home, _)| *home == shard);
-            for (item, nth, part) in own.map(|at| stage.swap_remove(at).1).into_iter().flatten() {
+        if self.watched.is_empty() && self.items.iter().all(|item| item.is_one_step_at(shard)) {
+            for (item, nth, part) in self.begin_stage().into_iter().flat_map(|(_, parts)| parts) {
                 items.push(item << 32 | nth);
                 task.commands.push(part);
             }
-            if !self.grouped {
-                task.release = true;
-                self.released.push(shard);
-            }
-            self.last_stage = stage;
+            (task.is_last, task.release) = (true, !self.grouped);
+            self.released.extend(task.release.then_some(shard));
         }
         self.pending.push(PendingAnswer { shard, items });
         vec![(shard, task)]
@@ -602,8 +592,8 @@ impl MultiShardOp {
 
     /// Sends one round of sub-commands to their shards. If it is the `last` round, the shards are
     /// also told to release their locks where possible.
-    fn send(&mut self, stage: Stage, last: bool) -> Step {
-        let last = last && !self.grouped;
+    fn send(&mut self, stage: Stage, is_last: bool) -> Step {
+        let last = is_last && !self.grouped;
         let mut tasks: Tasks = Vec::new();
         for (shard, list) in stage {
             let items = list.iter().map(|(item, nth, _)| item << 32 | nth).collect();
@@ -613,7 +603,7 @@ impl MultiShardOp {
             if release {
                 self.released.push(shard);
             }
-            tasks.push((shard, self.task(None, parts, release)));
+            tasks.push((shard, ShardTask { is_last, ..self.task(None, parts, release) }));
         }
         if last {
             tasks.extend(self.release_all());
@@ -627,9 +617,8 @@ impl MultiShardOp {
 
     /// Builds release tasks for all remaining locks.
     fn release_all(&mut self) -> Tasks {
-        let held: Vec<ShardId> = self.locks[..self.granted].iter().map(|(s, _)| *s).collect();
-        let left: Vec<ShardId> =
-            held.into_iter().filter(|shard| !self.released.contains(shard)).collect();
+        let held = self.locks.iter().map(|(shard, _)| *shard);
+        let left: Vec<ShardId> = held.filter(|shard| !self.released.contains(shard)).collect();
         self.released.extend(&left);
         left.into_iter().map(|shard| (shard, self.task(None, Vec::new(), true))).collect()
     }
@@ -651,7 +640,8 @@ impl MultiShardOp {
             uninterrupted,
             wants_reply,
             grouped: self.grouped,
-            yields_to_waiters: self.granted == 0,
+            yields_to_waiters: self.phase == Phase::Locking,
+            is_last: false,
             held: None,
             isolation: self.isolation,
         }
@@ -667,20 +657,15 @@ impl MultiShardOp {
         let (mut closes, mut failed) = (self.closes, Vec::new());
         if self.broken {
             reply.null_array();
-            return Outcome { reply, closes, broken: true, pipeline: None, failed };
+            return Outcome { reply, closes, broken: true, failed };
         }
         if let Some(error) = self.refused {
-            let replies = match &self.items[..] {
-                [OpCommand::Pipeline(_, _, pipeline)] => pipeline.replies(),
-                _ => 1,
-            };
-            (0..replies).for_each(|_| reply.error(error.text().as_bytes()));
-            return Outcome { reply, closes, broken: false, pipeline: None, failed };
+            reply.error(error.text().as_bytes());
+            return Outcome { reply, closes, broken: false, failed };
         }
         if self.kind == Kind::Exec {
             reply.array(self.items.len());
         }
-        let mut done = None;
         for (index, item) in self.items.into_iter().enumerate() {
             let mark = reply.mark();
             match item {
@@ -688,13 +673,6 @@ impl MultiShardOp {
                     closes |= local(spec, &args.as_args(), &mut reply);
                 }
                 OpCommand::Done(_, sub_reply) => reply.append(sub_reply),
-                OpCommand::Pipeline(_, _, mut pipeline) => {
-                    let merged = pipeline.take_merged();
-                    let merged =
-                        merged.unwrap_or_else(|| sub_command::missing_reply(reply.protocol));
-                    reply.append(merged);
-                    done = Some(pipeline);
-                }
                 // Finished before its parts were answered.
                 OpCommand::Split(..) | OpCommand::Staged(..) => {
                     reply.append(sub_command::missing_reply(reply.protocol));
@@ -704,7 +682,7 @@ impl MultiShardOp {
                 failed.push((index, mark));
             }
         }
-        Outcome { reply, closes, broken: false, pipeline: done, failed }
+        Outcome { reply, closes, broken: false, failed }
     }
 }
 

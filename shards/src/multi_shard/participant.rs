@@ -1,12 +1,16 @@
 //! A shard's side of multi-shard operations: acquiring locks and running tasks.
 //!
-//! This module does no I/O. The caller delivers tasks and sends their replies.
+//! This module does no I/O. The caller delivers tasks and parts, and sends their replies.
+//!
+//! A request from the log may already have run on another shard. So while one waits here, nothing
+//! overtakes a waiting request, and nothing ahead of it sees a later time.
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 use crate::command::{CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard};
+use crate::fault;
 use crate::ids::{DbId, SlotId};
 use crate::journal::Records;
 use crate::lock_table::{LockRequest, LockTable, OpId, SlotSet};
@@ -17,7 +21,10 @@ use crate::time::{Nanos, Now};
 
 use super::isolation::Isolation;
 use super::reservations::{ReservationId, Reservations};
-use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskReply, Work};
+use super::{
+    Atomicity, ClientInfo, Part, PartState, ShardTask, Started, SubCommand, SubReply, TaskReply,
+    Work,
+};
 
 /// A shard's side of multi-shard operations: its hash slot locks, and the tasks that wait for them.
 /// At most one task waits per operation.
@@ -25,7 +32,9 @@ use super::{ClientInfo, ShardTask, Started, SubCommand, SubReply, TaskReply, Wor
 pub struct Participant {
     locks: LockTable,
     reservations: Reservations,
-    waiting: HashMap<OpId, ShardTask, rapidhash::fast::RandomState>,
+    waiting: HashMap<OpId, Granted, rapidhash::fast::RandomState>,
+    /// The waiting requests from the log, in its order, with their times in microseconds.
+    logged: VecDeque<(OpId, u64)>,
     granted: Vec<OpId>,
 }
 
@@ -34,8 +43,19 @@ pub struct Participant {
 pub enum Granted {
     /// This task of a multi-shard operation has got its lock and may run.
     Task(ShardTask),
+    /// This part of a group may take its next step.
+    Part(Box<Part>),
     /// A command that called [`Participant::lock`] may run, and must then release its lock.
     Command(OpId),
+}
+
+/// Work that has waited behind a busy script, and does not run.
+#[derive(Debug)]
+pub enum Refused {
+    /// The lock request of this operation.
+    Task(OpId),
+    /// A part, which must return to its coordinator.
+    Part(Box<Part>),
 }
 
 impl Participant {
@@ -46,11 +66,47 @@ impl Participant {
         self.locks.is_idle() && self.reservations.is_empty()
     }
 
-    /// Whether the slot is locked, or reserved for a blocked client, so that commands on it have to
-    /// wait.
+    /// Whether commands on the slot have to wait, because it is locked, awaited, or reserved for a
+    /// blocked client.
     #[inline]
     pub fn is_locked(&self, slot: SlotId) -> bool {
-        self.locks.is_locked(slot) || self.is_reserved(slot)
+        self.locks.is_locked(slot)
+            || self.is_ordered() && self.locks.is_requested(slot)
+            || self.is_reserved(slot)
+    }
+
+    /// Whether a request from the log waits, so that no waiting request may be overtaken.
+    #[inline]
+    pub fn is_ordered(&self) -> bool {
+        !self.logged.is_empty()
+    }
+
+    /// The time of the oldest waiting request from the log. No key may expire after it.
+    #[inline]
+    pub fn oldest_waiting_time(&self) -> Option<u64> {
+        self.logged.front().map(|(_, wall_us)| *wall_us)
+    }
+
+    /// The time of work that has requested its lock at `requested_us`, and has got it. It is not
+    /// later than that of the requests from the log behind it.
+    pub fn time_of_grant(&self, requested_us: u64) -> Option<u64> {
+        self.oldest_waiting_time().map(|oldest| oldest.max(requested_us))
+    }
+
+    /// Whether nobody waits for `slot`, and nobody but `holder` has locked it.
+    pub fn is_uncontended(&self, slot: SlotId, holder: Option<OpId>) -> bool {
+        !self.locks.is_requested(slot)
+            || holder.is_some_and(|op| self.holds(op, slot)) && !self.locks.has_waiter(slot)
+    }
+
+    /// Whether `op` has locked `slot`.
+    pub fn holds(&self, op: OpId, slot: SlotId) -> bool {
+        self.locks.is_granted_to(op, slot)
+    }
+
+    /// The number of the last reservation, and the number up to which all have ended.
+    pub fn reservation_progress(&self) -> (u64, u64) {
+        self.reservations.progress()
     }
 
     /// Whether a single command on `slot` must request a lock. A script also queues behind a
@@ -106,14 +162,57 @@ impl Participant {
         (self.locks.granted() + self.reservations.len(), self.locks.waiting())
     }
 
-    /// Requests a task's lock. Returns the task if it can run now, and otherwise queues it.
-    pub fn submit(&mut self, mut task: ShardTask) -> Option<ShardTask> {
+    /// Requests the lock of a task that has come by message, if it needs one. Returns the task if it
+    /// can run now, and otherwise queues it.
+    pub fn submit(&mut self, mut task: ShardTask, now: Now) -> Option<ShardTask> {
         let Some(set) = task.lock.take() else { return Some(task) };
-        task.held = Some(set.clone());
+        (task.held, task.isolation.wall_us) = (Some(set.clone()), now.wall_us);
         if self.request(task.op, set, task.yields_to_waiters) {
             return Some(task);
         }
-        self.waiting.insert(task.op, task);
+        self.waiting.insert(task.op, Granted::Task(task));
+        None
+    }
+
+    /// Requests the lock of the next task of the log, whose entry has the time `wall_us`. Returns
+    /// the task if it has got the lock, and otherwise queues it.
+    pub fn admit_task(&mut self, mut task: ShardTask, wall_us: u64) -> Option<Granted> {
+        (task.isolation.wall_us, task.isolation.is_frozen) = (wall_us, true);
+        task.held = task.lock.take();
+        self.admit((task.op, wall_us), task.held.clone(), Granted::Task(task))
+    }
+
+    /// Admits the next part of the log. Returns it if it may take its step, and otherwise queues it.
+    /// `has_scripts` tells whether a script could start before its entry.
+    pub fn admit_part(
+        &mut self,
+        mut part: Box<Part>,
+        wall_us: u64,
+        has_scripts: bool,
+    ) -> Option<Granted> {
+        part.wall_us = wall_us;
+        if has_scripts && part.atomicity == Atomicity::Ordered {
+            part.atomicity = Atomicity::Locked; // the script may make one shard refuse its part
+        }
+        let is_behind = !self.locks.is_idle()
+            && part.slots().any(|slot| self.locks.is_requested(slot))
+            && !fault::is_active("parts_pass_locks");
+        let lock = if is_behind || part.needs_lock() { part.lock_request() } else { None };
+        part.has_lock = lock.is_some();
+        self.admit((part.op, wall_us), lock, Granted::Part(part))
+    }
+
+    fn admit(
+        &mut self,
+        (op, wall_us): (OpId, u64),
+        lock: Option<LockRequest>,
+        work: Granted,
+    ) -> Option<Granted> {
+        if lock.is_none_or(|slots| self.locks.request(op, slots)) {
+            return Some(work);
+        }
+        self.waiting.insert(op, work);
+        self.logged.push_back((op, wall_us));
         None
     }
 
@@ -142,29 +241,59 @@ impl Participant {
         self.locks.seize(op, slots)
     }
 
-    /// Removes and returns one waiting task that needs a slot matching `wants`, together with the
-    /// work whose locks are granted as a result.
-    pub fn refuse(&mut self, wants: impl Fn(SlotId) -> bool) -> Option<(ShardTask, Vec<Granted>)> {
-        let op = *self.waiting.keys().find(|op| self.locks.asks_for(**op, &wants))?;
-        let task = self.waiting.remove(&op)?;
-        Some((task, self.release(op)))
+    /// Refuses one waiting task or part that needs a slot matching `wants` with `error`. Also
+    /// returns the work whose locks are granted as a result.
+    pub fn refuse(
+        &mut self,
+        wants: impl Fn(SlotId) -> bool,
+        error: &'static str,
+    ) -> Option<(Refused, Vec<Granted>)> {
+        // Such a part only waits for the release of a script that has ended.
+        let has_begun = |work: &Granted| matches!(work, Granted::Part(it) if it.atomicity == Atomicity::Ordered);
+        let waiting = self.waiting.iter().filter(|(_, work)| !has_begun(work)).map(|(op, _)| *op);
+        let op = waiting.filter(|op| self.locks.asks_for(*op, &wants)).min()?;
+        let refused = self.withdraw_part(op, error).map_or(Refused::Task(op), Refused::Part);
+        Some((refused, self.release(op)))
     }
 
-    /// Releases a lock. Returns the work that is now granted, in arrival order.
+    /// Refuses the part of the group `op` with `error`, if it waits. [`Self::release`] must follow.
+    pub fn withdraw_part(&mut self, op: OpId, error: &'static str) -> Option<Box<Part>> {
+        let Granted::Part(mut part) = self.take_waiting(op)? else { return None };
+        part.state = PartState::Refused(error);
+        Some(part)
+    }
+
+    /// Releases a lock, or withdraws its request. Returns the work that is now granted, in arrival
+    /// order.
     pub fn release(&mut self, op: OpId) -> Vec<Granted> {
+        self.take_waiting(op);
         self.reservations.withdraw(op);
         self.locks.release(op, &mut self.granted);
         self.take_granted()
     }
 
+    fn take_waiting(&mut self, op: OpId) -> Option<Granted> {
+        let work = self.waiting.remove(&op)?;
+        if let Some(at) = self.logged.iter().position(|(other, _)| *other == op) {
+            self.logged.remove(at);
+        }
+        Some(work)
+    }
+
     fn take_granted(&mut self) -> Vec<Granted> {
-        let granted = std::mem::take(&mut self.granted);
-        let ready = granted
-            .iter()
-            .map(|op| self.waiting.remove(op).map_or(Granted::Command(*op), Granted::Task))
-            .collect();
+        let mut granted = std::mem::take(&mut self.granted);
+        let take = |op| {
+            let mut work = self.take_waiting(op).unwrap_or(Granted::Command(op));
+            if let Granted::Task(ShardTask { isolation, .. }) = &mut work
+                && !isolation.is_frozen
+                && let Some(wall_us) = self.time_of_grant(isolation.wall_us)
+            {
+                (isolation.wall_us, isolation.is_frozen) = (wall_us, true);
+            }
+            work
+        };
+        let ready = granted.drain(..).map(take).collect();
         self.granted = granted;
-        self.granted.clear();
         ready
     }
 }
@@ -178,6 +307,8 @@ pub struct RunningTask {
     pub release: bool,
     /// Whether the coordinator expects a reply.
     pub wants_reply: bool,
+    /// Whether no commands of the operation follow.
+    pub is_last: bool,
     /// The replies so far.
     replies: Vec<SubReply>,
     /// The finished task's journal records, if they are to be journaled in one batch with those of
@@ -204,12 +335,19 @@ enum Incremental {
 }
 
 /// Measures the time per command, and reads the clock only when the command changes.
-struct Stopwatch {
+#[derive(Default)]
+pub(super) struct Stopwatch {
     running: Option<(&'static CommandSpec, Nanos)>,
 }
 
 impl Stopwatch {
-    fn turn_to(&mut self, spec: Option<&'static CommandSpec>, shard: &Shard, node: &dyn NodeApi) {
+    #[inline]
+    pub(super) fn turn_to(
+        &mut self,
+        spec: Option<&'static CommandSpec>,
+        shard: &Shard,
+        node: &dyn NodeApi,
+    ) {
         let same = match (&self.running, spec) {
             (None, None) => true,
             (Some((running, _)), Some(next)) => std::ptr::eq(*running, next),
@@ -234,6 +372,7 @@ impl From<ShardTask> for RunningTask {
             op: task.op,
             release: task.release,
             wants_reply: task.wants_reply,
+            is_last: task.is_last,
             replies,
             changes: Records::default(),
             grouped: task.grouped,
@@ -248,18 +387,14 @@ impl From<ShardTask> for RunningTask {
 }
 
 impl RunningTask {
-    /// The connection of the operation's client, if the task has just been granted its lock.
-    pub fn locking_connection(&self) -> Option<u64> {
-        self.held.as_ref().map(|_| self.client.connection)
+    /// The connection of the operation's client.
+    pub fn connection(&self) -> u64 {
+        self.client.connection
     }
 
     /// Number of commands that the task has not started yet.
     pub fn commands(&self) -> u64 {
-        let of_part = |part: &SubCommand| match &part.work {
-            Work::Pipeline(requests) => requests.len() as u64,
-            _ => 1,
-        };
-        self.left.as_slice().iter().map(of_part).sum()
+        self.left.len() as u64
     }
 
     /// Runs the task's sub-commands. Returns `true` when all are done, or `false` if a long one,
@@ -325,7 +460,7 @@ impl RunningTask {
         node: &mut dyn NodeApi,
         now: Now,
     ) -> bool {
-        let mut stopwatch = Stopwatch { running: None };
+        let mut stopwatch = Stopwatch::default();
         let done = self.run_timed(shard, session, node, now, &mut stopwatch);
         stopwatch.turn_to(None, shard, node);
         done
@@ -367,7 +502,7 @@ impl RunningTask {
             }
             let spec = match &part.work {
                 Work::Command(spec, _) | Work::Gather { spec, .. } => Some(*spec),
-                _ => None, // requests of a pipeline are timed one by one
+                _ => None,
             };
             stopwatch.turn_to(spec, shard, node);
             match part.run(shard, session, node, self.uninterrupted, now) {

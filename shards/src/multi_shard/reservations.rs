@@ -1,8 +1,8 @@
 //! Slots reserved for a blocked client (as in BLPOP) whose keys belong to several shards.
 //!
 //! Such a client pops its element with a multi-shard operation, which needs a few round trips. Lock
-//! requests that arrive meanwhile wait here, outside of the lock table. Only requests that hold no
-//! lock anywhere are deferred, so the client's operation never waits for one of them.
+//! requests that arrive meanwhile wait here, outside of the lock table. Requests in the log keep their
+//! order, so they wait before they are appended.
 
 #![forbid(unsafe_code)]
 
@@ -38,6 +38,11 @@ impl Reservations {
 
     pub(super) fn len(&self) -> usize {
         self.active.len()
+    }
+
+    /// The number of the last reservation, and the number up to which all have ended.
+    pub(super) fn progress(&self) -> (u64, u64) {
+        (self.last.0, self.active.first().map_or(self.last.0, |(oldest, _)| oldest.0 - 1))
     }
 
     pub(super) fn contains(&self, slot: SlotId) -> bool {

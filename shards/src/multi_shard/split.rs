@@ -21,7 +21,6 @@ use crate::slot::slot_of;
 use super::ScriptContext;
 use super::gather::Gather;
 use super::merge;
-use super::pipeline::Pipeline;
 use super::script::ScriptOp;
 use super::sort::Sort;
 use super::staged::{StageOutcome, StagedCommand};
@@ -40,9 +39,6 @@ pub(super) enum OpCommand {
     Announced(&'static CommandSpec, OwnedArgs, Parts),
     /// All sub-commands are sent at once, and their replies are merged.
     Split(&'static CommandSpec, Parts, Merge),
-    /// A pipeline of requests, with the spec of its first command and the database that all its
-    /// requests use.
-    Pipeline(&'static CommandSpec, DbId, Box<Pipeline>),
     /// The command runs in stages that depend on earlier replies.
     Staged(&'static CommandSpec, Box<StagedCommand>),
     /// The command has completed with this reply.
@@ -440,7 +436,6 @@ impl OpCommand {
             Self::Local(spec, _)
             | Self::Announced(spec, ..)
             | Self::Split(spec, ..)
-            | Self::Pipeline(spec, ..)
             | Self::Staged(spec, _)
             | Self::Done(spec, _) => spec,
         }
@@ -452,12 +447,22 @@ impl OpCommand {
         !matches!(self, Self::Staged(..))
     }
 
+    /// Whether the command needs at most one round trip, and no other shard than `shard`.
+    pub(super) fn is_one_step_at(&self, shard: ShardId) -> bool {
+        match self {
+            Self::Local(..) | Self::Done(..) => true,
+            Self::Split(_, parts, _) | Self::Announced(.., parts) => {
+                parts.iter().all(|(home, _)| *home == shard)
+            }
+            Self::Staged(..) => false,
+        }
+    }
+
     /// Whether the command may write, or temporarily move a value to another shard.
     pub(super) fn may_change(&self) -> bool {
         match self {
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => false,
             Self::Split(spec, ..) => spec.may_write() || spec.changes_catalog(),
-            Self::Pipeline(_, _, pipeline) => pipeline.may_change(),
             Self::Staged(_, staged) => staged.may_change(),
         }
     }
@@ -472,7 +477,6 @@ impl OpCommand {
         match self {
             Self::Local(..) | Self::Done(..) => Vec::new(),
             Self::Split(_, parts, _) | Self::Announced(.., parts) => std::mem::take(parts),
-            Self::Pipeline(_, db, pipeline) => pipeline.start(*db),
             Self::Staged(_, staged) => staged.start(),
         }
     }
@@ -490,10 +494,6 @@ impl OpCommand {
             }
             Self::Local(..) | Self::Done(..) | Self::Announced(..) => return Vec::new(),
             Self::Split(_, _, merge) => merged(merge, replies, protocol, random),
-            Self::Pipeline(_, _, pipeline) => {
-                pipeline.merge(replies, protocol);
-                return Vec::new();
-            }
             Self::Staged(_, staged) => match staged.resume(replies, protocol, random) {
                 StageOutcome::Parts(parts) => return parts,
                 StageOutcome::Reply(reply) => reply,

@@ -4,8 +4,6 @@
 
 use std::sync::Arc;
 
-use super::pipeline;
-use super::request_list::RequestList;
 use crate::command::{
     self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
 };
@@ -59,8 +57,6 @@ pub struct SubCommand {
 pub enum Work {
     /// Runs a command whose keys all belong to this shard.
     Command(&'static CommandSpec, OwnedArgs),
-    /// Runs independent requests in order.
-    Pipeline(RequestList),
     /// Runs a command with keys temporarily moved here from other shards.
     Gather {
         /// The command to run.
@@ -158,9 +154,6 @@ pub enum SubReply {
     Reply(Reply),
     /// A command's reply, after which the client's connection is to be closed.
     Closing(Reply),
-    /// The result of `Pipeline`: the concatenated replies, and the request list with their end
-    /// offsets.
-    Pipeline(Reply, RequestList),
     /// The reply of a command that ran with keys moved here from other shards, and those keys, each
     /// with whether it has changed.
     Gather(Reply, Vec<(bool, Visitor)>),
@@ -222,7 +215,6 @@ impl SubCommand {
                     now,
                 );
             }
-            Work::Pipeline(requests) => pipeline::execute(requests, shard, session, node, now),
             Work::FindScript(spec, args) => {
                 let args = args.as_args();
                 command::learn_script(shard, spec, &args);

@@ -3,12 +3,12 @@
 
 mod actors;
 mod checks;
+mod groups;
 mod isolation;
 mod journal;
 mod lines;
 mod memory;
 mod node;
-mod runs;
 mod scripts;
 mod seat;
 mod tree;

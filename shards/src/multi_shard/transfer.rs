@@ -20,7 +20,6 @@ use crate::store::{
 };
 
 use super::isolation::Isolation;
-use super::request_list::RequestList;
 use super::sub_command::SourceKey;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
 
@@ -36,13 +35,13 @@ pub struct SendTask {
     wants_reply: bool,
     grouped: bool,
     yields_to_waiters: bool,
+    is_last: bool,
     isolation: Isolation,
 }
 
 #[derive(Debug)]
 enum SendWork {
     Command(&'static CommandSpec, SendArgs),
-    Pipeline(RequestList<SendBlob>),
     Gather(&'static CommandSpec, SendArgs, Vec<PackedVisitor>),
     FindScript(&'static CommandSpec, SendArgs),
     AnyExists(Vec<Box<[u8]>>),
@@ -76,8 +75,6 @@ pub enum SendTaskReply {
     Reply(SendReply),
     /// A reply after which the connection closes.
     Closing(SendReply),
-    /// A pipeline's replies and its request list.
-    Pipeline(SendReply, RequestList<SendBlob>),
     /// The reply of a command that ran with keys moved from other shards, and those keys, each with
     /// whether it has changed.
     Gather(SendReply, Vec<(bool, PackedVisitor)>),
@@ -130,9 +127,6 @@ impl ToThread<'_> {
         let part = |part: SubCommand| {
             let work = match part.work {
                 Work::Command(spec, args) => SendWork::Command(spec, self.args(args)),
-                Work::Pipeline(requests) => {
-                    SendWork::Pipeline(requests.with_blobs(|blob| self.detach(blob)))
-                }
                 Work::Gather { spec, args, remote_keys } => {
                     let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
                     SendWork::Gather(spec, self.args(args), remote_keys)
@@ -163,6 +157,7 @@ impl ToThread<'_> {
             wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
+            is_last: task.is_last,
             isolation: task.isolation,
         }
     }
@@ -188,10 +183,6 @@ impl ToThread<'_> {
         match sub_reply {
             SubReply::Reply(reply) => SendTaskReply::Reply(self.reply(reply)),
             SubReply::Closing(reply) => SendTaskReply::Closing(self.reply(reply)),
-            SubReply::Pipeline(reply, requests) => {
-                let requests = requests.with_blobs(|blob| self.detach(blob));
-                SendTaskReply::Pipeline(self.reply(reply), requests)
-            }
             SubReply::Gather(reply, remote_keys) => {
                 let remote_keys =
                     remote_keys.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
@@ -220,9 +211,6 @@ impl FromThread<'_> {
         let part = |(db, protocol, work)| {
             let work = match work {
                 SendWork::Command(spec, args) => Work::Command(spec, self.args(args)),
-                SendWork::Pipeline(requests) => {
-                    Work::Pipeline(requests.with_blobs(|detached| self.blobs.adopt(detached)))
-                }
                 SendWork::Gather(spec, args, remote_keys) => {
                     let remote_keys = remote_keys.into_iter().map(|v| self.visitor(v)).collect();
                     Work::Gather { spec, args: self.args(args), remote_keys }
@@ -255,6 +243,7 @@ impl FromThread<'_> {
             wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
+            is_last: task.is_last,
             isolation: task.isolation,
             held: None,
         }
@@ -281,10 +270,6 @@ impl FromThread<'_> {
         match sub_reply {
             SendTaskReply::Reply(reply) => SubReply::Reply(self.reply(reply)),
             SendTaskReply::Closing(reply) => SubReply::Closing(self.reply(reply)),
-            SendTaskReply::Pipeline(reply, requests) => {
-                let requests = requests.with_blobs(|detached| self.blobs.adopt(detached));
-                SubReply::Pipeline(self.reply(reply), requests)
-            }
             SendTaskReply::Gather(reply, remote_keys) => {
                 let remote_keys =
                     remote_keys.into_iter().map(|(c, v)| (c, self.visitor(v))).collect();
@@ -303,6 +288,7 @@ impl FromThread<'_> {
 
 const _: () = {
     const fn travels<T: Send>() {}
+    travels::<super::Part>();
     travels::<SendTask>();
     travels::<SendTaskReply>();
     travels::<SendReply>();

@@ -66,6 +66,8 @@ impl Client {
             let reply = Reply::from(&value);
             match self.pending.pop_front() {
                 Some((index, 1)) => {
+                    let is_drain = matches!(history[index].command, Command::Drain(_));
+                    let reply = if is_drain { reply.drained() } else { reply };
                     history[index].outcome = Some(Outcome { reply, step, time: net.now().mono });
                 }
                 Some((index, left)) if matches!(&reply, Reply::Status(it) if it == "OK" || it == "QUEUED") =>

@@ -21,6 +21,8 @@ pub struct Commands {
     large_percent: usize,
     /// Makes each written string unique.
     texts: u64,
+    /// Whether there are scripts, beside which writes take their locks first.
+    has_scripts: bool,
 }
 
 impl Commands {
@@ -29,15 +31,16 @@ impl Commands {
         let first_tag = rng.below(1_000_000);
         let names =
             std::array::from_fn(|key| format!("{{{}}}{key}", first_tag + rng.below(2 * KEYS)));
-        Self { names, large_percent: *rng.pick(&[0, 0, 0, 0, 0, 3, 3, 30]), texts: 0 }
+        let large_percent = *rng.pick(&[0, 0, 0, 0, 0, 3, 3, 30]);
+        Self { names, large_percent, texts: 0, has_scripts: rng.chance(60) }
     }
 
     pub fn draw(&mut self, rng: &mut Rng) -> Command {
         match rng.below(100) {
-            0..15 => {
-                Command::Transaction((0..rng.between(1, 4)).map(|_| self.single(rng)).collect())
-            }
-            15..22 => {
+            0..12 => Command::Transaction(self.several(rng)),
+            12..15 => Command::Watched(self.several(rng)),
+            15..18 => Command::Drain(rng.below(KEYS)),
+            18..28 if self.has_scripts => {
                 let kinds = [ScriptKind::Declared, ScriptKind::Slow, ScriptKind::Undeclared];
                 let (first, second) = two_keys(rng);
                 Command::Script(*rng.pick(&kinds), first, second, self.text(rng))
@@ -46,12 +49,16 @@ impl Commands {
         }
     }
 
+    fn several(&mut self, rng: &mut Rng) -> Vec<Command> {
+        (0..rng.between(1, 4)).map(|_| self.single(rng)).collect()
+    }
+
     fn single(&mut self, rng: &mut Rng) -> Command {
         let ((key, other), keys) = (two_keys(rng), some_keys(rng));
         match rng.below(100) {
             0..8 => Command::Get(key),
-            8..10 => Command::ReadList,
-            10..26 => Command::Mget(keys),
+            8..10 if self.has_scripts => Command::ReadList,
+            8..26 => Command::Mget(keys),
             26..29 => Command::Exists(keys),
             29..31 => Command::DbSize,
             31..43 => Command::Set(key, self.text(rng)),
@@ -107,6 +114,17 @@ impl Commands {
                     ScriptKind::Undeclared => (UNDECLARED, b"0"),
                 };
                 ("EVAL", vec![script.as_bytes(), declared, name(first), name(second), &text.bytes])
+            }
+            Command::Drain(key) => {
+                let (list, empty) = (&self.names[LIST], format!("{}-empty", self.names[*key]));
+                out.extend(request(&[
+                    "BLMPOP", "0.003", "2", &empty, list, "LEFT", "COUNT", "999",
+                ]));
+                return 1;
+            }
+            Command::Watched(commands) => {
+                out.extend(request(&["WATCH", "unchanged"]));
+                return 1 + self.encode(&Command::Transaction(commands.clone()), out);
             }
             Command::Transaction(commands) => {
                 out.extend(request(&["MULTI"]));

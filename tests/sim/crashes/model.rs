@@ -84,6 +84,8 @@ pub enum Command {
     Append(Key, Text),
     /// RPUSH. Unlike the records of strings, its record shows when recovery applies it twice.
     Push(Text),
+    /// A blocking pop of all elements, which also waits for this key's neighbour, an empty list.
+    Drain(Key),
     Mset(Vec<(Key, Text)>),
     MsetNx(Vec<(Key, Text)>),
     Del(Vec<Key>),
@@ -93,6 +95,8 @@ pub enum Command {
     /// Returns the first key's value, replaces it with the text, and appends the text to the second key.
     Script(ScriptKind, Key, Key, Text),
     Transaction(Vec<Command>),
+    /// A transaction after WATCH of a key that never changes, so that it takes locks.
+    Watched(Vec<Command>),
 }
 
 /// A reply, with digests in place of strings.
@@ -110,7 +114,7 @@ impl From<&Value> for Reply {
             Value::Simple(_) | Value::Error(_) => Self::Status(value.text()),
             Value::Int(n) => Self::Int(*n),
             Value::Bulk(bytes) => Self::Value(Some(Digest::of(bytes))),
-            Value::NullBulk => Self::Value(None),
+            Value::NullBulk | Value::NullArray => Self::Value(None),
             Value::Array(items) => Self::Array(items.iter().map(Self::from).collect()),
             other => Self::Status(format!("{other:?}")),
         }
@@ -122,6 +126,16 @@ impl Reply {
     pub fn state(&self) -> State {
         let mut values = self.values().into_iter();
         std::array::from_fn(|_| values.next().flatten().filter(|value| value.len > 0))
+    }
+
+    /// Reduces the reply to [`Command::Drain`] to the concatenation of its elements.
+    pub fn drained(self) -> Self {
+        match &self {
+            Self::Array(items) => {
+                Self::Value(items[1].values().into_iter().flatten().reduce(Digest::followed_by))
+            }
+            _ => self,
+        }
     }
 
     fn values(&self) -> Vec<Option<Digest>> {
@@ -142,7 +156,9 @@ impl Command {
     pub fn is_read(&self) -> bool {
         match self {
             Self::Get(_) | Self::Mget(_) | Self::Exists(_) | Self::DbSize | Self::ReadList => true,
-            Self::Transaction(commands) => commands.iter().all(Self::is_read),
+            Self::Transaction(commands) | Self::Watched(commands) => {
+                commands.iter().all(Self::is_read)
+            }
             _ => false,
         }
     }
@@ -159,6 +175,7 @@ impl Command {
             Self::DbSize => count(state.iter().flatten().count()),
             Self::ReadList => Reply::Value(Some(state[LIST].unwrap_or_default())),
             Self::Push(text) => count(append(&mut state[LIST], text).len as usize / ELEMENT_BYTES),
+            Self::Drain(_) => Reply::Value(state[LIST].take()),
             Self::Set(key, text) => {
                 state[*key] = Some(text.digest);
                 ok()
@@ -190,7 +207,7 @@ impl Command {
                 append(&mut state[*second], text);
                 Reply::Value(old)
             }
-            Self::Transaction(commands) => {
+            Self::Transaction(commands) | Self::Watched(commands) => {
                 Reply::Array(commands.iter().map(|command| command.apply(state)).collect())
             }
         }

@@ -9,6 +9,7 @@ mod queues;
 mod random_commands;
 mod registers;
 mod script;
+mod twins;
 mod write_order;
 
 use super::client::Role;
@@ -20,6 +21,7 @@ pub use atomic::Atomic;
 pub use bank::{Bank, preface};
 pub use queues::Queues;
 pub use script::Script;
+pub use twins::Twins;
 
 /// Number of client workloads that [`choose`] can create.
 pub const KINDS: usize = 9;

@@ -12,18 +12,19 @@ use std::collections::HashMap;
 
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
 use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_blocked};
-use shards::ids::{ClientId, DbId};
-use shards::lock_table::{OpId, SlotSet};
-use shards::multi_shard::ReservationId;
+use shards::ids::{ClientId, DbId, SlotId};
+use shards::lock_table::SlotSet;
+use shards::multi_shard::{Participant, ReservationId};
 use shards::replication::SLOT_HAS_NO_PRIMARY;
 use shards::reply::{Protocol, Reply};
 use shards::reply_queue::{EncodedReply, Seq};
 use shards::session::Session;
 use shards::slot::slot_of;
-use shards::store::{KeyHash, Kind};
+use shards::store::{KeyHash, Kind, PinnedSlots};
 use shards::time::Now;
 use shards::timer_wheel::TimerId;
 
+use super::reservations::Holder;
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::reply_to;
@@ -145,8 +146,7 @@ impl BlockedClients {
         !self.ends.is_empty()
     }
 
-    /// Records that a multi-shard command of `client` has been granted its hash slot locks on this
-    /// shard.
+    /// Records that a multi-shard command of `client` has its hash slot locks on this shard.
     pub(in crate::resp_server) fn note_lock(&mut self, client: RemoteConn) {
         let waiter = self.numbers.get(&client).and_then(|number| self.queue.get_mut(*number));
         if let Some((_, Waiter::Elsewhere { has_locked, .. })) = waiter {
@@ -297,7 +297,7 @@ impl RespServer {
     pub(in crate::resp_server) fn serve_blocked<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        holder: Option<OpId>,
+        holder: Holder,
     ) {
         let mut locked = Vec::new();
         while cx.shard.collect_effects()
@@ -317,13 +317,14 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
         key: AwaitedKey,
-        holder: Option<OpId>,
+        holder: Holder,
     ) -> bool {
         // Consumer groups in which an earlier reader has an offer. Later ones await its outcome.
         let mut offered_groups: Vec<Box<[u8]>> = Vec::new();
         for number in self.blocked.queue.of(key) {
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
-            let client = *client;
+            let (client, pins) = (*client, &cx.shard.store.pins);
+            let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
             match waiter {
                 Waiter::Elsewhere { awaited: AwaitedKeys { group: Some(group), .. }, .. }
                     if offered_groups.contains(group) => {}
@@ -334,7 +335,8 @@ impl RespServer {
                 } => offered_groups.push(group.clone()),
                 Waiter::Elsewhere { offered: true, .. } => return true, // later waiters await its outcome
                 Waiter::Elsewhere { awaited, .. } => {
-                    if awaited.keys.iter().any(|key| self.is_held(cx, key, holder)) {
+                    let slots = || awaited.keys.iter().map(|key| slot_of(key));
+                    if home.is_some_and(|home| !may_use(home, pins, slots, holder)) {
                         return false;
                     }
                     if let Some(group) = &awaited.group {
@@ -361,7 +363,10 @@ impl RespServer {
                 }
                 Waiter::Command { command, .. } => {
                     let (spec, args) = (command.spec, command.args.as_args());
-                    if spec.keys.of(&args).any(|n| self.is_held(cx, args.at(n), holder)) {
+                    let slots = || spec.keys.of(&args).map(|n| slot_of(args.at(n)));
+                    let holder =
+                        if let Holder::Journaling(_) = holder { Holder::None } else { holder };
+                    if home.is_some_and(|home| !may_use(home, pins, slots, holder)) {
                         return false;
                     }
                     let keys = || awaited_keys(spec, &args).map(|n| args.at(n));
@@ -379,17 +384,6 @@ impl RespServer {
             }
         }
         true
-    }
-
-    /// Whether the hash slot of `key` is in use by a running script, or locked by an operation
-    /// other than `holder`.
-    fn is_held<D: Driver>(&self, cx: &Context<'_, D>, key: &[u8], holder: Option<OpId>) -> bool {
-        let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
-        // A script that has begun under the lock of `holder` has pinned its slots.
-        home.is_some_and(|home| {
-            let slot = slot_of(key);
-            home.is_locked_by_other(slot, holder) || cx.shard.store.pins.contains(slot)
-        })
     }
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
@@ -439,6 +433,7 @@ impl RespServer {
             {
                 let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
+                cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
             }
         }
         self.send_offer(cx, client);
@@ -570,6 +565,30 @@ impl RespServer {
             Some(Place::Across) | None => self.unblock_across(cx, key, end),
         }
     }
+}
+
+/// Whether a blocked client may use `slots`: no running script or other operation has them, and it
+/// overtakes no request from the log.
+fn may_use<I: Iterator<Item = SlotId>>(
+    home: &Participant,
+    pins: &PinnedSlots,
+    slots: impl Fn() -> I,
+    holder: Holder,
+) -> bool {
+    let (op, has_pinned) = match holder {
+        Holder::None => (None, false),
+        Holder::Ending(op) => (Some(op), false),
+        Holder::Journaling(op) => (Some(op), true),
+    };
+    let is_own = |slot| op.is_some_and(|op| home.holds(op, slot));
+    // A script that has begun under the lock of `holder` has pinned its slots.
+    let is_used = |slot| {
+        home.is_locked_by_other(slot, op) || pins.contains(slot) && !(has_pinned && is_own(slot))
+    };
+    // An early offer changes nothing, so it has no place in the order.
+    let keeps_order =
+        || has_pinned || slots().all(is_own) || slots().all(|slot| home.is_uncontended(slot, op));
+    !slots().any(is_used) && (!home.is_ordered() || keeps_order())
 }
 
 /// Whether any of `keys` holds a value of type `kind`.

@@ -192,7 +192,7 @@ impl RespServer {
         };
         let (operation, mut step) =
             MultiShardOp::from_command(start, &mut conn.session, spec, &args);
-        if let Step::Go(tasks) = &mut step {
+        if let Step::Go(tasks) | Step::Lock(tasks) = &mut step {
             // Slots are reserved for this operation.
             tasks.iter_mut().for_each(|(_, task)| task.yields_to_waiters = false);
         }

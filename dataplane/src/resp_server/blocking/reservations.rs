@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use shards::command::{CommandSpec, Flags, Group};
 use shards::lock_table::OpId;
-use shards::multi_shard::ReservationId;
+use shards::multi_shard::{Participant, ReservationId};
 use shards::stats::Counter;
 use shards::store::Kind;
 
@@ -24,9 +24,40 @@ pub(crate) struct WaiterCounts {
     lists: Counter,
     sorted_sets: Counter,
     streams: Counter,
+    last_reservation: Counter,
+    /// The number up to which all reservations have ended.
+    ended_reservations: Counter,
+}
+
+/// The operation or command that has locked slots, but lets blocked clients use them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::resp_server) enum Holder {
+    None,
+    /// It is about to release its lock.
+    Ending(OpId),
+    /// It has run, but its changes are not journaled, so that nothing may change them. Clients that
+    /// are blocked on several shards already get their offers: its own client's next command could
+    /// otherwise enter the log before the reservation is made.
+    Journaling(OpId),
 }
 
 impl WaiterCounts {
+    /// Publishes the reservations of `home`, for operations that must not overtake them in the log.
+    pub(in crate::resp_server) fn publish_reservations(&self, home: &Participant) {
+        let (last, ended) = home.reservation_progress();
+        self.ended_reservations.set(ended);
+        self.last_reservation.set(last);
+    }
+
+    /// The number of the shard's last reservation, unless all have ended.
+    pub(in crate::resp_server) fn last_reservation(&self) -> Option<u64> {
+        Some(self.last_reservation.get()).filter(|last| !self.have_reservations_ended(*last))
+    }
+
+    pub(in crate::resp_server) fn have_reservations_ended(&self, up_to: u64) -> bool {
+        self.ended_reservations.get() >= up_to
+    }
+
     pub(in crate::resp_server) fn add(&self, kind: Kind, change: i64) {
         let counter = match kind {
             Kind::List => &self.lists,
@@ -60,7 +91,7 @@ impl RespServer {
     pub(in crate::resp_server) fn serve_under_lock<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        holder: Option<OpId>,
+        holder: Holder,
     ) {
         if cx.shard.collect_effects() {
             self.serve_blocked(cx, holder);
@@ -77,6 +108,7 @@ impl RespServer {
         self.apply_effects(cx);
         let Some(cross) = &mut self.cross else { return };
         let granted = cross.home.end_reservation(id);
+        cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
         self.run_granted(cx, granted.into_iter().rev().collect(), None);
     }
 }

@@ -5,15 +5,16 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
 
 use shards::command::{BUSY, FUNCTION_BUSY};
-use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs};
+use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, Shard};
 use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
 
 use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{
-    MultiShardOp, Participant, Pipeline, ReservationId, RunningTask, ShardTask, Step, TaskReply,
+    Group, MultiShardOp, Participant, ReservationId, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
@@ -21,15 +22,17 @@ use shards::session::Session;
 use shards::store::KeyHash;
 use shards::time::{Nanos, Now};
 
+use super::groups::GroupMessage;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
+use super::outgoing::Outgoing;
 use super::route::is_write;
-use crate::driver::ConnKey;
+use crate::driver::{ConnKey, Wait};
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, ReplyTo};
-use crate::shard::{Outstanding, Owner};
+use crate::shard::{Outstanding, Owner, ShardHandle};
 
 /// The locks, operations and queues through which a shard cooperates with other shards.
 pub(in crate::resp_server) struct CrossShard {
@@ -44,9 +47,14 @@ pub(in crate::resp_server) struct CrossShard {
     /// The multi-shard operations that this shard coordinates. They are boxed, since the map moves
     /// its values.
     pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
-    /// Empty buffers for multi-shard pipelines (a client's pipelined writes run as one operation),
-    /// kept for reuse.
-    pub(in crate::resp_server) spare_pipelines: Vec<Pipeline>,
+    /// The groups and lock requests of this shard's clients.
+    pub(in crate::resp_server) outgoing: Outgoing,
+    /// Messages about groups that this shard has sent to itself.
+    pub(in crate::resp_server) own_messages: VecDeque<GroupMessage>,
+    /// When the shard next checks whether it still has to announce scripts in the log.
+    pub(super) claim_review: Option<Nanos>,
+    /// Whether this shard is counted in the node's `LongScripts`.
+    pub(super) has_long_script: bool,
     /// Blocked commands of local clients whose keys belong to several shards.
     pub(in crate::resp_server) waits: HashMap<ConnKey, WaitAcross>,
     /// Local clients blocked on keys of several shards that were notified of new data, and whose
@@ -99,10 +107,6 @@ pub(in crate::resp_server) struct CrossShard {
 /// too, since another long script may follow soon.
 pub(in crate::resp_server) const CHECK_UNUSED_EVERY: Nanos = Nanos::SECOND;
 
-/// Maximum number of pooled buffers for multi-shard pipelines, roughly the number that run
-/// concurrently.
-const SPARE_PIPELINES: usize = 32;
-
 impl CrossShard {
     pub(in crate::resp_server) fn new(me: ShardId, now: Now) -> Self {
         Self {
@@ -111,7 +115,10 @@ impl CrossShard {
             lock_queue: LockQueue::default(),
             reads: ReadQueues::default(),
             operations: BTreeMap::new(),
-            spare_pipelines: Vec::new(),
+            outgoing: Outgoing::default(),
+            own_messages: VecDeque::new(),
+            claim_review: None,
+            has_long_script: false,
             waits: HashMap::new(),
             offers: VecDeque::new(),
             ended_reservations: Vec::new(),
@@ -134,9 +141,21 @@ impl CrossShard {
         }
     }
 
-    /// Whether there is work that can proceed without a message from another shard.
-    pub(in crate::resp_server) fn is_busy(&self) -> bool {
-        !self.running.is_empty() || !self.runnable.is_empty() || !self.ended_reservations.is_empty()
+    /// Shortens the shard's sleep if work can proceed without a message from another shard.
+    #[inline]
+    pub(in crate::resp_server) fn limit_wait(&self, wait: Wait, now: Now) -> Wait {
+        let is_busy = !self.running.is_empty()
+            || !self.runnable.is_empty()
+            || !self.ended_reservations.is_empty()
+            || !self.own_messages.is_empty();
+        let wait = self.claim_review.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
+        if is_busy { Wait::Poll } else { self.outgoing.wait(wait) }
+    }
+
+    /// Whether an operation or a group with a number below `number` is unfinished.
+    pub(in crate::resp_server) fn has_operation_before(&self, number: u64) -> bool {
+        let oldest = self.operations.keys().next().copied().into_iter();
+        oldest.chain(self.outgoing.oldest()).any(|oldest| oldest < number)
     }
 
     /// Whether a request, operation or lock is unfinished. Blocked commands do not count.
@@ -165,17 +184,20 @@ impl CrossShard {
         }
     }
 
-    /// Takes an empty pipeline from the pool, or creates one.
-    pub(in crate::resp_server) fn new_pipeline(&mut self) -> Pipeline {
-        self.spare_pipelines.pop().unwrap_or_default()
-    }
-
-    /// Returns a finished pipeline to the pool.
-    pub(in crate::resp_server) fn keep_pipeline(&mut self, mut pipeline: Pipeline) {
-        if self.spare_pipelines.len() < SPARE_PIPELINES {
-            pipeline.clear();
-            self.spare_pipelines.push(pipeline);
-        }
+    /// Begins a client's one-step operation, and returns the group that takes its commands.
+    pub(in crate::resp_server) fn begin_operation(
+        &mut self,
+        (shard, node): (&Shard, &[Arc<ShardHandle>]),
+        session: &Session,
+        writes: bool,
+        now: Now,
+    ) -> &mut Group {
+        let group = self.outgoing.open_group((shard, node), writes, || {
+            self.next_operation += 1;
+            OpId { shard: self.me, number: self.next_operation - 1 }
+        });
+        group.begin(session, now.mono);
+        group
     }
 
     /// Adds the outstanding cross-shard work to the server's `own` counts.
@@ -183,6 +205,8 @@ impl CrossShard {
         let (granted, in_line) = self.home.counts();
         Outstanding {
             operations: self.operations.len()
+                + self.outgoing.len()
+                + self.own_messages.len()
                 + self.steps.len()
                 + self.own_tasks.len()
                 + self.departing.len()
@@ -205,9 +229,14 @@ impl CrossShard {
     }
 
     /// Queues a command until its slots are unlocked.
-    pub(in crate::resp_server) fn wait(&mut self, client: RemoteConn, waiting: WaitingCommand) {
+    pub(in crate::resp_server) fn wait(
+        &mut self,
+        client: RemoteConn,
+        waiting: WaitingCommand,
+        now: Now,
+    ) {
         let op = self.next_op();
-        self.lock_queue.wait(&mut self.home, op, client, waiting);
+        self.lock_queue.wait(&mut self.home, (op, now), client, waiting);
     }
 
     /// Allocates an ID for a multi-shard operation, or for the lock request of a single command.

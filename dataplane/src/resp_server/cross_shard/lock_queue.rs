@@ -3,6 +3,7 @@
 //! Each client has a FIFO queue. Its first command requests its slots like an operation
 //! (`shards::lock_table`), so that later arrivals cannot overtake it, and holds them only while it
 //! runs. The following commands run under the same grant unless they need other locked slots.
+//! While a request from the log waits, that holds only for those that were queued before the request.
 //!
 //! ```text
 //! queued -> head of the queue -> requests its slots -> granted: runs -> released
@@ -14,13 +15,14 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use shards::command::{Args, CommandSpec, OwnedArgs, each_slot};
+use shards::command::{Args, CommandSpec, OwnedArgs, RequestPolicy, each_slot};
 use shards::ids::{DbId, ShardId, SlotId};
 use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{Granted, Participant};
 use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
 use shards::store::PinnedSlots;
+use shards::time::Now;
 
 use crate::driver::ConnKey;
 use crate::shard::message::ReplyTo;
@@ -71,12 +73,29 @@ impl WaitingCommand {
     }
 }
 
+/// The lock request of a client's first queued command.
+struct LockRequest {
+    client: RemoteConn,
+    /// Number of commands that were queued at the request, and so precede all later requests.
+    commands: usize,
+    wall_us: u64,
+}
+
+/// The lock under which a client's queued commands run. The default is none.
+#[derive(Default)]
+pub(in crate::resp_server) struct Grant {
+    pub(in crate::resp_server) holder: Option<OpId>,
+    slots: Vec<SlotId>,
+    /// Number of further commands that precede the requests behind this lock.
+    commands: usize,
+    requested_us: u64,
+}
+
 /// Per-client queues of commands that wait for locks.
 #[derive(Default)]
 pub(in crate::resp_server) struct LockQueue {
     lines: HashMap<RemoteConn, VecDeque<WaitingCommand>>,
-    /// The client of each pending lock request.
-    requested: HashMap<OpId, RemoteConn>,
+    requested: HashMap<OpId, LockRequest>,
     /// Clients whose script is suspended. Their later commands wait for it, and request no lock.
     suspended: HashSet<RemoteConn>,
     count: usize,
@@ -91,6 +110,11 @@ impl LockQueue {
     /// Whether `client` has a queued command or a suspended script.
     pub(in crate::resp_server) fn has(&self, client: RemoteConn) -> bool {
         self.count > 0 && self.lines.contains_key(&client) || self.suspended.contains(&client)
+    }
+
+    /// Whether a queued command is a script.
+    pub(in crate::resp_server) fn has_script(&self) -> bool {
+        self.lines.values().flatten().any(|it| it.spec.request_policy == RequestPolicy::Script)
     }
 
     /// Keeps the client's later commands queued while its script is suspended.
@@ -108,7 +132,7 @@ impl LockQueue {
     pub(in crate::resp_server) fn wait(
         &mut self,
         home: &mut Participant,
-        op: OpId,
+        (op, now): (OpId, Now),
         client: RemoteConn,
         waiting: WaitingCommand,
     ) {
@@ -116,7 +140,7 @@ impl LockQueue {
         line.push_back(waiting);
         self.count += 1;
         if line.len() == 1 {
-            self.ask(home, op, client);
+            self.ask(home, (op, now), client);
         }
     }
 
@@ -125,13 +149,14 @@ impl LockQueue {
     pub(in crate::resp_server) fn ask(
         &mut self,
         home: &mut Participant,
-        op: OpId,
+        (op, now): (OpId, Now),
         client: RemoteConn,
     ) {
         if self.suspended.contains(&client) {
             return;
         }
-        let Some(first) = self.lines.get(&client).and_then(VecDeque::front) else { return };
+        let Some(line) = self.lines.get(&client) else { return };
+        let Some(first) = line.front() else { return };
         let granted = if first.needs_all_slots {
             home.lock_all(op)
         } else {
@@ -140,16 +165,15 @@ impl LockQueue {
             home.lock(op, slots)
         };
         debug_assert!(!granted, "a slot is locked, or all are requested");
-        self.requested.insert(op, client);
+        self.requested
+            .insert(op, LockRequest { client, commands: line.len(), wall_us: now.wall_us });
     }
 
-    /// Returns the client and the slots of the granted lock request `op`.
-    pub(in crate::resp_server) fn granted(
-        &mut self,
-        op: OpId,
-    ) -> Option<(RemoteConn, Vec<SlotId>)> {
-        let client = self.requested.remove(&op)?;
-        Some((client, self.lines.get(&client)?.front()?.slots.clone()))
+    /// Returns the client of the granted lock request `op`.
+    pub(in crate::resp_server) fn granted(&mut self, op: OpId) -> Option<(RemoteConn, Grant)> {
+        let LockRequest { client, commands, wall_us } = self.requested.remove(&op)?;
+        let slots = self.lines.get(&client)?.front()?.slots.clone();
+        Some((client, Grant { holder: Some(op), slots, commands, requested_us: wall_us }))
     }
 
     /// Removes one client's first queued command if it needs a hash slot for which `wants` is true,
@@ -170,7 +194,7 @@ impl LockQueue {
         let op = self
             .requested
             .iter()
-            .find(|(_, requested)| **requested == client)
+            .find(|(_, requested)| requested.client == client)
             .map(|(op, _)| *op)?;
         self.requested.remove(&op);
         let line = self.lines.get_mut(&client)?;
@@ -182,37 +206,45 @@ impl LockQueue {
         Some((client, waiting, home.release(op)))
     }
 
-    /// Pops the client's next queued command if each of its hash slots is unlocked or in `own`, the
-    /// slots whose locks the caller holds.
+    /// Pops the client's next queued command if each of its hash slots is unlocked or covered by
+    /// `grant`. Also returns the time that it must see, unless that is the current one.
     pub(in crate::resp_server) fn next(
         &mut self,
         home: &Participant,
         client: RemoteConn,
-        own: &[SlotId],
-        holder: Option<OpId>,
+        grant: &mut Grant,
         pins: &PinnedSlots,
-    ) -> Option<WaitingCommand> {
+    ) -> Option<(WaitingCommand, Option<u64>)> {
         if self.suspended.contains(&client) {
             return None;
         }
         let line = self.lines.get_mut(&client)?;
+        let WaitingCommand { spec, slots, needs_all_slots, .. } = line.front()?;
         // An earlier queued command may be a script that still runs, or have woken a blocked
         // client.
-        let is_usable = |slot: SlotId| !pins.contains(slot) && !home.is_reserved(slot);
-        let spec = line.front()?.spec;
-        let free =
-            |slot: &SlotId| own.contains(slot) && is_usable(*slot) || !home.must_wait(spec, *slot);
-        let has_all_slots =
-            || home.is_idle() || holder.is_some_and(|op| home.holds_all(op)) && pins.is_empty();
-        line.front().filter(|waiting| match waiting.needs_all_slots {
-            true => has_all_slots(),
-            false => waiting.slots.iter().all(free),
-        })?;
+        let is_own = |slot: &SlotId| {
+            grant.slots.contains(slot) && !pins.contains(*slot) && !home.is_reserved(*slot)
+        };
+        let may_run = match needs_all_slots {
+            true => {
+                home.is_idle()
+                    || grant.holder.is_some_and(|op| home.holds_all(op)) && pins.is_empty()
+            }
+            false => slots.iter().all(|slot| is_own(slot) || !home.must_wait(spec, *slot)),
+        };
+        let passes_waiter = home.is_ordered()
+            && (*needs_all_slots || !slots.iter().all(|it| home.is_uncontended(*it, grant.holder)));
+        let is_ahead = grant.commands > 0 && (*needs_all_slots || slots.iter().all(is_own));
+        if !may_run || passes_waiter && !is_ahead {
+            return None;
+        }
+        let wall_us = home.time_of_grant(grant.requested_us).filter(|_| passes_waiter);
         let waiting = line.pop_front()?;
+        grant.commands = grant.commands.saturating_sub(1);
         self.count -= 1;
         if line.is_empty() {
             self.lines.remove(&client);
         }
-        Some(waiting)
+        Some((waiting, wall_us))
     }
 }

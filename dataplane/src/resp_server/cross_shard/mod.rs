@@ -1,8 +1,10 @@
-//! Requests whose keys belong to other shards: routing, forwarding and locks.
+//! Requests whose keys belong to other shards: routing, forwarding, the log and locks.
 
+pub(super) mod groups;
 pub(super) mod in_flight;
 pub(super) mod lock_queue;
 pub(super) mod multi_shard;
+pub(super) mod outgoing;
 pub(super) mod pipelines;
 pub(super) mod remote;
 pub(super) mod route;

@@ -20,6 +20,7 @@ use super::lock_queue::RemoteConn;
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server;
 use crate::resp_server::RespServer;
+use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::conn::{Conn, Reason};
 use crate::resp_server::output::export::is_export;
 use crate::resp_server::output::pubsub::{key_of, number_of};
@@ -44,9 +45,12 @@ impl RespServer {
     fn advance_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         loop {
             let Some(cross) = &mut self.cross else { return };
-            if let Some((number, step)) = cross.steps.pop_front() {
+            if let Some(message) = cross.own_messages.pop_front() {
+                self.on_group_message(cx, message);
+            } else if let Some((number, step)) = cross.steps.pop_front() {
                 self.take_step(cx, number, step);
             } else if let Some(task) = cross.own_tasks.pop_front() {
+                self.catch_up(cx); // its script may just have been announced
                 self.task_arrived(cx, task);
             } else if let Some((number, reply)) = cross.local_replies.pop_front() {
                 let me = cx.shard.id;
@@ -75,6 +79,7 @@ impl RespServer {
         }
         let (tasks, done) = match step {
             Step::Go(tasks) => (tasks, false),
+            Step::Lock(tasks) => return cross.outgoing.request_locks(tasks),
             Step::Done(tasks, mut changes) => {
                 if let Some(recorder) = &mut cx.shard.store.recorder {
                     recorder.join(&mut changes);
@@ -119,7 +124,7 @@ impl RespServer {
         task: ShardTask,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        if let Some(task) = cross.home.submit(task) {
+        if let Some(task) = cross.home.submit(task, cx.now) {
             self.run_task(cx, RunningTask::from(task));
         }
     }
@@ -149,8 +154,8 @@ impl RespServer {
         mut ended: Option<OpId>,
     ) {
         loop {
-            if ended.is_some() {
-                self.serve_under_lock(cx, ended);
+            if let Some(op) = ended {
+                self.serve_under_lock(cx, Holder::Ending(op));
             }
             if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
                 // The first waiter in the queue is popped first.
@@ -159,6 +164,7 @@ impl RespServer {
             }
             ended = match ready.pop() {
                 Some(Granted::Task(task)) => self.step_task(cx, RunningTask::from(task)),
+                Some(Granted::Part(part)) => self.step_part(cx, part),
                 // The script is already running.
                 Some(Granted::Command(op)) if self.is_script(op) => None,
                 Some(Granted::Command(op)) => {
@@ -186,9 +192,9 @@ impl RespServer {
         mut running: RunningTask,
     ) -> Option<OpId> {
         self.refresh_hooks(cx);
-        if let Some(connection) = running.locking_connection() {
-            self.blocked
-                .note_lock(RemoteConn { shard: running.op.shard, conn: key_of(connection) });
+        if running.wants_reply {
+            let conn = key_of(running.connection());
+            self.blocked.note_lock(RemoteConn { shard: running.op.shard, conn });
         }
         let now = cx.now;
         let cross = self.cross.as_mut()?;
@@ -199,6 +205,9 @@ impl RespServer {
             return None;
         }
         let (op, release) = (running.op, running.release);
+        if running.is_last && !release {
+            self.serve_under_lock(cx, Holder::Journaling(op));
+        }
         if running.wants_reply {
             self.answer_task(cx, op, running.into_answer());
         }
@@ -270,9 +279,6 @@ impl RespServer {
         let mut outcome = self.outcome(cx, operation, key, conn.as_deref_mut());
         if is_dump {
             return self.dump_started(cx, client, conn, outcome.reply);
-        }
-        if let (Some(pipeline), Some(cross)) = (outcome.pipeline.take(), &mut self.cross) {
-            cross.keep_pipeline(*pipeline);
         }
         if let Some(mut waits) =
             conn.take_if(|conn| !self.settle_wait(cx, conn, &mut outcome.reply))
@@ -382,7 +388,9 @@ impl RespServer {
     }
 
     fn post_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let (Some(cross), Some(mesh)) = (&mut self.cross, &mut cx.mesh) else { return };
+        let Some(cross) = &mut self.cross else { return };
+        cross.append(cx);
+        let Some(mesh) = &mut cx.mesh else { return };
         cross.return_batches(mesh);
         let mut post = |shard, message| mesh.post(shard, Message::Resp(message));
         // Unwatch messages must precede the tasks: a client may UNWATCH and WATCH again in one

@@ -1,22 +1,23 @@
-//! Sends pipelined writes for several shards as one operation.
+//! Turns pipelined requests for several shards into one operation of a group.
 //!
-//! A write waits for the connection's requests on other shards (`InFlight`), so a pipeline of
-//! writes to many shards would cost a round trip each. This module groups such requests into a
-//! `shards::multi_shard::Pipeline`, either from the current batch or from a connection's queue.
+//! A write waits for the connection's requests on other shards (`InFlight`), and so does a command
+//! such as MGET. A pipeline of them would cost a round trip each. This module adds such requests to a
+//! `shards::multi_shard::Group`, either from the current batch or from a connection's queue.
 
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
 
 use shards::command::{
-    Admission, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
-    command_target, home_of_one_key, resolve,
+    Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
+    command_target, home_of_one_key, is_admissible, resolve,
 };
 use shards::fault;
-use shards::ids::ShardId;
-use shards::multi_shard::{MultiShardOp, OpStart, Pipeline};
+use shards::multi_shard::Destination;
+use shards::session::{ServerMode, Session};
+use shards::time::Now;
 
-use super::in_flight::{QueuedRequest, StartedOperation};
+use super::in_flight::{CrossShard, QueuedRequest};
 use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::driver::Driver;
 use crate::resp_server::RespServer;
@@ -24,67 +25,78 @@ use crate::resp_server::blocking::reservations::may_overtake_waiter;
 use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
 use crate::shard::{Context, ShardHandle};
+use crate::telemetry::LoopStats;
 
 /// How to execute the first requests in a connection's queue.
 pub(in crate::resp_server) enum Lookahead {
-    /// Execute the requests together as one multi-shard operation. Holds the owning shard of each
-    /// request.
-    Pipeline(Vec<ShardId>),
+    /// Execute up to this many requests together, with [`Pipeline::take_queued`].
+    Pipeline(usize),
     /// Execute at least this many requests individually.
     Single(usize),
 }
 
+/// Whether a client's commands over several shards, and its transactions, may join a group.
+pub(super) fn may_join_group(shard: &Shard, session: &Session) -> bool {
+    shard.partition.key_shards() > 1
+        && session.mode == ServerMode::Standalone
+        && shard.replica.is_none()
+        && !shard.taps.is_active()
+}
+
 /// Whether the first request is a write for another shard that a later request for a different
-/// shard would have to wait for, so that grouping them into one operation saves round trips.
-fn starts_pipeline(shard: &Shard, conn: &Conn, entries: &[BatchEntry]) -> bool {
+/// shard would have to wait for.
+fn starts_with_remote_write(shard: &Shard, entries: &[BatchEntry]) -> bool {
     let [entry, behind @ ..] = entries else { return false };
     let home = entry.home(shard.partition);
     let together = |next: &&BatchEntry| next.origin == entry.origin && next.key != 0;
-    entry.key != 0
-        && home != shard.id
+    home != shard.id
         && entry.spec.is_some_and(is_write)
-        && conn.in_flight.is_empty()
-        && !conn.is_blocked()
-        && !fault::is_active("no_pipelines")
         && behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
 }
 
-/// The shard that owns all keys of a request, if there is exactly one and the request may be part
-/// of a multi-shard pipeline.
-fn single_home(
+/// Where a request runs, if it may be part of a pipeline.
+fn destination(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
-    conn: &Conn,
+    session: &Session,
     spec: &'static CommandSpec,
     request: &Request<'_>,
-) -> Option<ShardId> {
+) -> Option<Destination> {
     let may_wait_for_limit = spec.group == Group::Limits
         && request.args.len() > 1
         && shard.limiter.is_managed(request.args.at(1));
-    let is_admitted = admission(shard, &conn.session, spec, &request.args) == Admission::Serve;
+    let is_admitted = admission(shard, session, spec, &request.args) == Admission::Serve;
     if !is_admitted || may_wait_for_limit || may_overtake_waiter(spec, node) {
         return None;
     }
     let first = request.first.map(|at| at.slot);
     let args = request.args.len();
     if !spec.flags.has(Flags::BLOCKING)
-        && let Some(home) = home_of_one_key(shard, &conn.session, spec, args, first)
+        && let Some(home) = home_of_one_key(shard, session, spec, args, first)
     {
-        return Some(home);
+        return Some(Destination::Home(home));
     }
     let alone = spec.flags.has(Flags::BLOCKING)
         || matches!(
             resolve(spec, &request.args).request_policy,
             RequestPolicy::Watch | RequestPolicy::Exec | RequestPolicy::Script
         );
-    match command_target(shard, &conn.session, spec, &request.args, first) {
-        CommandTarget::Shard(home) if !alone => Some(home),
+    match command_target(shard, session, spec, &request.args, first) {
+        CommandTarget::Shard(home) if !alone => Some(Destination::Home(home)),
+        CommandTarget::MultiShard if may_join_group(shard, session) => {
+            Destination::each_key(spec, &request.args)
+        }
         _ => None,
     }
 }
 
-/// Decides whether a connection's queued requests execute as one multi-shard pipeline or
-/// individually. During CLIENT PAUSE they run individually.
+fn queued(request: &QueuedRequest) -> Option<Request<'_>> {
+    let QueuedRequest::Request { spec, args, first } = request else { return None };
+    Some(Request { spec: *spec, args: args.as_args(), first: *first })
+}
+
+/// Decides whether a connection's queued requests execute as one pipeline or individually. During
+/// CLIENT PAUSE they run individually.
 pub(in crate::resp_server) fn look_ahead(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
@@ -94,26 +106,88 @@ pub(in crate::resp_server) fn look_ahead(
     if paused || !conn.in_flight.is_empty() {
         return Lookahead::Single(1);
     }
-    // `homes` is allocated only when a second home shard appears.
-    let (mut only, mut homes, mut count) = (None, Vec::new(), 0);
-    for request in conn.queued.iter().take(BATCH_MAX) {
-        let QueuedRequest::Request { spec: Some(spec), args, first } = request else { break };
-        let request = Request { spec: Some(spec), args: args.as_args(), first: *first };
-        let Some(home) = single_home(shard, node, conn, spec, &request) else { break };
-        if count == 0 && (home == shard.id || !spec.flags.has(Flags::WRITE)) {
+    let (mut first, mut is_mixed, mut count) = (None, false, 0);
+    for request in conn.queued.iter().take(BATCH_MAX).map_while(queued) {
+        let Some(spec) = request.spec else { break };
+        let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
+        if let (0, Destination::Home(home)) = (count, to)
+            && (home == shard.id || !spec.flags.has(Flags::WRITE))
+        {
             return Lookahead::Single(1);
         }
-        let only = *only.get_or_insert(home);
-        if home != only || !homes.is_empty() {
-            homes.resize(count, only);
-            homes.push(home);
-        }
+        is_mixed |= *first.get_or_insert(to) != to || count > 0 && to == Destination::EachKey;
         count += 1;
     }
-    if homes.is_empty() || fault::is_active("no_pipelines") {
-        return Lookahead::Single(count);
+    match is_mixed && !fault::is_active("no_pipelines") {
+        true => Lookahead::Pipeline(count),
+        false => Lookahead::Single(count),
     }
-    Lookahead::Pipeline(homes)
+}
+
+/// The state with which requests of one connection become a pipeline.
+pub(in crate::resp_server) struct Pipeline<'a> {
+    pub(in crate::resp_server) cross: &'a mut CrossShard,
+    pub(in crate::resp_server) shard: &'a mut Shard,
+    pub(in crate::resp_server) node: &'a [Arc<ShardHandle>],
+    pub(in crate::resp_server) stats: &'a LoopStats,
+    pub(in crate::resp_server) now: Now,
+}
+
+impl Pipeline<'_> {
+    /// Starts a pipeline with up to `count` of a connection's queued requests. Returns `false` if
+    /// the first one has to run alone.
+    pub(in crate::resp_server) fn take_queued(self, conn: &mut Conn, count: usize) -> bool {
+        let requests = || conn.queued.iter().take(count).map_while(queued);
+        let writes = requests().any(|request| request.spec.is_some_and(may_change));
+        let taken = self.take(&mut conn.session, requests(), writes);
+        if taken > 0 {
+            conn.queued.drain(..taken);
+            conn.gate = Gate::MultiShard;
+        }
+        taken > 0
+    }
+
+    /// Adds the leading `requests` to a group as one operation, and returns their number.
+    fn take<'r>(
+        self,
+        session: &mut Session,
+        requests: impl Iterator<Item = Request<'r>>,
+        writes: bool,
+    ) -> usize {
+        let Self { cross, shard, node, stats, now } = self;
+        let (mut group, mut cross, mut taken) = (None, Some(cross), 0);
+        for request in requests {
+            let Some(spec) = request.spec else { break };
+            let Some(to) = destination(shard, node, session, spec, &request) else { break };
+            if to == Destination::EachKey && !is_admissible(shard, spec, now) {
+                break;
+            }
+            if let Some(cross) = cross.take() {
+                group = Some(cross.begin_operation((shard, node), session, writes, now));
+            }
+            let Some(group) = &mut group else { break };
+            note_command(shard, session, spec, &request.args, now);
+            let is_silent = takes_no_reply(session);
+            group.push((shard, session), to, (spec, &request.args), request.first, is_silent);
+            taken += 1;
+        }
+        if taken > 0 && writes {
+            stats.runs.add(1);
+            stats.run_requests.add(taken as u64);
+        }
+        taken
+    }
+}
+
+/// Whether a request must not run on one shard while another one refuses its pipeline.
+fn may_change(spec: &'static CommandSpec) -> bool {
+    !spec.flags.has(Flags::READONLY)
+}
+
+/// Whether a request is a command like MGET whose keys have several homes.
+fn is_split(shard: &Shard, session: &Session, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+    Destination::each_key(spec, args).is_some()
+        && command_target(shard, session, spec, args, None) == CommandTarget::MultiShard
 }
 
 impl RespServer {
@@ -126,9 +200,8 @@ impl RespServer {
             || shard.lacks_port_slots(&conn.session)
     }
 
-    /// Groups the leading `entries` into one multi-shard pipeline operation if that saves round
-    /// trips between shards, and returns how many it took. `unread` is the connection's buffered
-    /// input.
+    /// Makes the leading `entries` one pipeline if that saves round trips between shards, and
+    /// returns how many it took. `unread` is the connection's buffered input.
     pub(in crate::resp_server) fn pipeline_received<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -137,92 +210,33 @@ impl RespServer {
         batch: &Batch,
         entries: &[BatchEntry],
     ) -> usize {
-        if !starts_pipeline(cx.shard, conn, entries) || self.may_hold(cx.shard, conn) {
+        let [first @ BatchEntry { spec: Some(spec), key: 1.., .. }, next, ..] = entries else {
+            return 0;
+        };
+        if next.origin != first.origin || !conn.in_flight.is_empty() || conn.is_blocked() {
             return 0;
         }
-        let origin = entries[0].origin;
-        let source = batch.origins[origin as usize].source;
-        let bytes = batch.bytes(source, cx.driver, unread);
-        let together = entries.iter().take_while(|entry| entry.origin == origin);
-        let Some(cross) = &mut self.cross else { return 0 };
-        let mut pipeline = cross.new_pipeline();
-        pipeline.reserve(together.clone().count(), cx.shard.partition);
-        for entry in together.take_while(|entry| entry.fault == 0) {
-            let first = (entry.key != 0).then_some(entry.at);
-            let request = Request { spec: entry.spec, args: batch.args(entry, bytes), first };
-            let Some(spec) = entry.spec else { break };
-            let Some(home) = single_home(cx.shard, cx.node, conn, spec, &request) else { break };
-            note_command(cx.shard, &mut conn.session, spec, &request.args, cx.now);
-            let silent = takes_no_reply(&mut conn.session);
-            pipeline.push(home, spec, &request.args, first, silent);
+        let bytes = batch.bytes(batch.origins[first.origin as usize].source, cx.driver, unread);
+        let saves_round_trips = starts_with_remote_write(cx.shard, entries)
+            || !spec.keys.is_single()
+                && is_split(cx.shard, &conn.session, spec, &batch.args(first, bytes));
+        if !saves_round_trips || self.may_hold(cx.shard, conn) || fault::is_active("no_pipelines") {
+            return 0;
         }
-        let taken = pipeline.len();
+        let together = entries.iter().take_while(|it| it.origin == first.origin && it.fault == 0);
+        let writes = together.clone().any(|entry| entry.spec.is_some_and(may_change));
+        let requests = together.map(|entry| Request {
+            spec: entry.spec,
+            args: batch.args(entry, bytes),
+            first: (entry.key != 0).then_some(entry.at),
+        });
+        let Some(cross) = &mut self.cross else { return 0 };
+        let pipeline =
+            Pipeline { cross, shard: cx.shard, node: cx.node, stats: &self.stats, now: cx.now };
+        let taken = pipeline.take(&mut conn.session, requests, writes);
         if taken > 0 {
-            self.begin_pipeline(cx, conn, pipeline);
-        } else if let Some(cross) = &mut self.cross {
-            cross.keep_pipeline(pipeline);
+            conn.gate = Gate::MultiShard;
         }
         taken
-    }
-
-    /// Starts a multi-shard pipeline operation with a connection's first queued requests. `homes`
-    /// holds the owning shard of each.
-    pub(in crate::resp_server) fn pipeline_waiting<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        conn: &mut Conn,
-        homes: &[ShardId],
-    ) {
-        let Some(cross) = &mut self.cross else { return };
-        let mut pipeline = cross.new_pipeline();
-        pipeline.reserve(homes.len(), cx.shard.partition);
-        for home in homes {
-            let next = conn.queued.pop_front();
-            let Some(QueuedRequest::Request { spec: Some(spec), args, first }) = next else {
-                debug_assert!(false, "a routed request has a command spec");
-                next.into_iter().for_each(|next| conn.queued.push_front(next));
-                break;
-            };
-            note_command(cx.shard, &mut conn.session, spec, &args.as_args(), cx.now);
-            let silent = takes_no_reply(&mut conn.session);
-            pipeline.push(*home, spec, &args.as_args(), first, silent);
-        }
-        self.begin_pipeline(cx, conn, pipeline);
-    }
-
-    fn begin_pipeline<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        conn: &mut Conn,
-        pipeline: Pipeline,
-    ) {
-        let random = self.random();
-        let Some(cross) = &mut self.cross else { return };
-        self.stats.runs.add(1);
-        self.stats.run_requests.add(pipeline.len() as u64);
-        let id = cross.next_op();
-        let start = OpStart {
-            id,
-            partition: cx.shard.partition,
-            databases: cx.shard.store.databases(),
-            random,
-            port: None,
-            journaled: cx.shard.store.recorder.is_some(),
-            scripts: None,
-        };
-        let (operation, step) = MultiShardOp::from_pipeline(start, &conn.session, pipeline);
-        let started = StartedOperation {
-            operation,
-            client: conn.session.id,
-            conn: conn.key,
-            silent: false,
-            specs: Vec::new(),
-            watch: Vec::new(),
-            timer: None,
-            tap: None,
-        };
-        cross.operations.insert(id.number, Box::new(started));
-        cross.steps.push_back((id.number, step));
-        conn.gate = Gate::MultiShard;
     }
 }

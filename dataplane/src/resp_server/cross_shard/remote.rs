@@ -7,27 +7,30 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, ConnStats, Flow, dispatch, each_slot, execute_read, learn_script, needs_whole_shard,
-    resolve,
+    Args, ConnStats, Flow, RequestPolicy, dispatch, each_slot, execute_read, learn_script,
+    needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::fault;
-use shards::ids::{ClientId, ShardId, SlotId};
+use shards::ids::{ClientId, ShardId};
 use shards::lock_table::OpId;
 use shards::reply::Reply;
 use shards::reply_queue::EncodedReply;
 use shards::store::{Blob, EntryHint};
 
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
-use super::lock_queue::{RemoteConn, WaitingCommand};
+use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::driver::{ConnKey, Driver};
+use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
-use crate::shard::message::{self, CommandBatch, REPLY_BYTES_MAX, ReplyEnd, ReplyTo};
+use crate::shard::message::{
+    self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd, ReplyTo,
+};
 
 /// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
@@ -48,6 +51,10 @@ impl RespServer {
         if requests == 0 {
             mesh.give_back(from, batch);
             return Ok(());
+        }
+        let is_script = |head: &CommandHeader| head.spec.request_policy == RequestPolicy::Script;
+        if cx.shard.partition.key_shards() > 1 && batch.headers.iter().any(is_script) {
+            mesh.log.claim_for_script(cx.now.mono); // the shard catches up before each batch
         }
         let mut place = cross.remote_batches.len();
         // Reuses the batch's reply buffer from earlier round trips.
@@ -121,15 +128,15 @@ impl RespServer {
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
             }
         } else if !home.is_idle() {
-            let (mut waits, mut slots) = (lock_queue.has(client), Vec::new());
-            each_slot(remote_session, head.spec, &args, &mut |slot| slots.push(slot));
-            waits |= slots.iter().any(|slot| home.must_wait(head.spec, *slot));
+            let (mut waits, mut is_busy) = (lock_queue.has(client), false);
+            each_slot(remote_session, head.spec, &args, &mut |slot| {
+                waits |= home.must_wait(head.spec, slot);
+                is_busy |= is_busy_with(busy, slot);
+            });
             learn_script(cx.shard, head.spec, &args); // its text decides which slots it needs
             let needs_all_slots = needs_whole_shard(cx.shard, remote_session, head.spec, &args);
             waits |= needs_all_slots;
-            if needs_all_slots && !busy.is_empty()
-                || waits && slots.iter().any(|slot| is_busy_with(busy, *slot))
-            {
+            if needs_all_slots && !busy.is_empty() || waits && is_busy {
                 reply.error(busy_error(busy).as_bytes());
                 cx.shard.stats.refused_busy.add(1);
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
@@ -138,7 +145,7 @@ impl RespServer {
                 let waiting = WaitingCommand::new(reply_to, remote_session, head.spec, &args);
                 let waiting = WaitingCommand { needs_all_slots, ..waiting };
                 batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
-                return cross.wait(client, waiting);
+                return cross.wait(client, waiting, cx.now);
             }
         }
         debug_assert!(!home.is_idle() || lock_queue.len() == 0, "commands queue only behind locks");
@@ -244,8 +251,13 @@ impl RespServer {
             self.advance(cx); // completes pending subscriptions first
             return self.deliver(cx, &publication);
         }
+        // These must not overtake the entry of their operation, or one that their client has seen.
+        if matches!(message, Message::Task(_) | Message::TaskReply(..) | Message::Group(_)) {
+            self.catch_up(cx);
+        }
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
         match message {
+            Message::Group(message) => self.on_group_message(cx, message),
             Message::Publish(_) => {}
             Message::Notice(notice) => self.handle_notice(cx, notice),
             Message::Client(socket, client) => self.adopt_moved(cx, socket, *client),
@@ -296,33 +308,35 @@ impl RespServer {
         op: OpId,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        let Some((client, own)) = cross.lock_queue.granted(op) else { return };
-        self.run_lock_queue(cx, client, Some(op), &own);
+        let Some((client, grant)) = cross.lock_queue.granted(op) else { return };
+        self.run_lock_queue(cx, client, grant);
     }
 
     /// Runs a client's commands that wait for locks, as long as each of their hash slots is
-    /// unlocked or in `own`, the slots whose locks the caller holds.
+    /// unlocked or covered by `grant`.
     pub(in crate::resp_server) fn run_lock_queue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,
-        holder: Option<OpId>,
-        own: &[SlotId],
+        mut grant: Grant,
     ) {
+        let now = cx.now;
         while let Some(cross) = &mut self.cross
-            && let Some(waiting) =
-                cross.lock_queue.next(&cross.home, client, own, holder, &cx.shard.store.pins)
+            && let Some((waiting, wall_us)) =
+                cross.lock_queue.next(&cross.home, client, &mut grant, &cx.shard.store.pins)
         {
+            cx.now.wall_us = wall_us.unwrap_or(now.wall_us);
             if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
                 self.answer_blocked(cx, client, waiting.reply_to, reply);
             }
-            self.serve_under_lock(cx, holder);
+            self.serve_under_lock(cx, grant.holder.map_or(Holder::None, Holder::Ending));
         }
+        cx.now = now;
         if let Some(cross) = &mut self.cross
             && cross.lock_queue.has(client)
         {
             let op = cross.next_op();
-            cross.lock_queue.ask(&mut cross.home, op, client);
+            cross.lock_queue.ask(&mut cross.home, (op, now), client);
         }
     }
 

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use shards::command::{
     self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTap,
-    OperationTimer, ReadTarget, RequestPolicy, Shard, command_target, dispatch, each_slot,
-    home_of_one_key, learn_script, needs_whole_shard, script_context,
+    OperationTimer, OwnedArgs, ReadTarget, RequestPolicy, Shard, command_target, dispatch,
+    each_slot, home_of_one_key, learn_script, needs_whole_shard, script_context,
 };
 use shards::fault;
 use shards::ids::{DbId, ShardId};
 use shards::lock_table::LockRequest;
-use shards::multi_shard::{MultiShardOp, OpStart, ScriptContext};
+use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext};
 use shards::reply_queue::Seq;
 use shards::session::{ReplyMode, Session};
 use shards::store::KeyHash;
@@ -24,10 +24,11 @@ use shards::time::Now;
 
 use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};
-use super::pipelines::{Lookahead, look_ahead};
+use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
+use crate::resp_server::blocking::reservations::may_overtake_waiter;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
@@ -189,6 +190,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) {
+        self.catch_up(cx);
         let alive = |conn: &Conn| conn.closing.is_none();
         let Some(mut conn) = self.conns.take_if(key, alive) else { return };
         conn.runnable = false;
@@ -196,9 +198,14 @@ impl RespServer {
         while !conn.gate.is_busy() && conn.can_continue() {
             if looked_at == 0 {
                 match look_ahead(cx.shard, cx.node, &conn, self.may_hold(cx.shard, &conn)) {
-                    Lookahead::Pipeline(homes) => {
-                        self.pipeline_waiting(cx, &mut conn, &homes);
-                        break;
+                    Lookahead::Pipeline(count) => {
+                        let Some(cross) = &mut self.cross else { break };
+                        let (shard, stats) = (&mut *cx.shard, &*self.stats);
+                        let pipeline = Pipeline { cross, shard, node: cx.node, stats, now: cx.now };
+                        if pipeline.take_queued(&mut conn, count) {
+                            break;
+                        }
+                        looked_at = 1;
                     }
                     Lookahead::Single(count) => looked_at = count.max(1),
                 }
@@ -321,6 +328,13 @@ impl<D: Driver> RequestContext<'_, D> {
                 command_target(self.shard, &self.conn.session, spec, &request.args, first)
             }
         };
+        if spec.request_policy == RequestPolicy::Script
+            && target == CommandTarget::Shard(me)
+            && !self.announce_script()
+        {
+            self.conn.make_runnable(&mut self.cross.runnable);
+            return Routed::Queued;
+        }
         match target {
             // A keyless command runs after all earlier requests have completed.
             CommandTarget::Local if !self.conn.in_flight.is_empty() => Routed::Queued,
@@ -340,6 +354,12 @@ impl<D: Driver> RequestContext<'_, D> {
             }
             CommandTarget::MultiShard => self.begin(spec, &request.args),
         }
+    }
+
+    /// Announces a script in the log. Returns `false` if the shard must catch up before it starts.
+    fn announce_script(&mut self) -> bool {
+        self.shard.partition.key_shards() == 1
+            || self.mesh.as_mut().is_none_or(|mesh| mesh.log.claim_for_script(self.now.mono))
     }
 
     /// Executes, forwards or queues a read on a replica. A read that must be relayed to the primary
@@ -431,8 +451,8 @@ impl<D: Driver> RequestContext<'_, D> {
         self.gate_if_blocking(self.shard.id, spec, reply_to.seq);
         self.conn.in_flight.sent(self.shard.id, reply_to.write);
         self.conn.in_flight.deferred();
-        self.cross
-            .wait(client, WaitingCommand::new(reply_to, &self.conn.session, spec, &request.args));
+        let waiting = WaitingCommand::new(reply_to, &self.conn.session, spec, &request.args);
+        self.cross.wait(client, waiting, self.now);
         Routed::Remote
     }
 
@@ -498,6 +518,39 @@ impl<D: Driver> RequestContext<'_, D> {
         takes_no_reply(&mut self.conn.session) && !command::is_confirmed(spec)
     }
 
+    /// Adds an admitted command or transaction to a group. Returns `false` if it has several steps.
+    fn join_group(&mut self, spec: &'static CommandSpec, args: &Args<'_>, is_silent: bool) -> bool {
+        let Self { shard, cross, handles, conn, now, .. } = self;
+        let (shard, session) = (&**shard, &mut conn.session);
+        if !may_join_group(shard, session) {
+            return false;
+        }
+        if let Some(to) = Destination::each_key(spec, args) {
+            let group = cross.begin_operation((shard, handles), session, spec.may_write(), *now);
+            group.push((shard, session), to, (spec, args), None, is_silent);
+            return true;
+        }
+        let has_one_step = |(spec, args): &(&'static CommandSpec, OwnedArgs)| {
+            let (args, spec) = (args.as_args(), command::resolve(spec, &args.as_args()));
+            Destination::in_transaction(shard.partition, spec, &args).is_some()
+                && !may_overtake_waiter(spec, handles)
+        };
+        let is_unwatched_exec =
+            spec.request_policy == RequestPolicy::Exec && session.watched.is_empty();
+        let Some(transaction) = session.transaction.take_if(|it| {
+            is_unwatched_exec
+                && it.denied.is_empty()
+                && !it.queue.is_empty()
+                && it.queue.iter().all(has_one_step)
+        }) else {
+            return false;
+        };
+        let writes = transaction.queue.iter().any(|(spec, _)| !spec.flags.has(Flags::READONLY));
+        let group = cross.begin_operation((shard, handles), session, writes, *now);
+        group.push_transaction((shard, session), spec, &transaction, is_silent);
+        true
+    }
+
     /// Begins an operation over several shards.
     fn begin(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
         let caller = command::caller_of(self.shard, &self.conn.session);
@@ -517,6 +570,9 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         let refused =
             is_exec.then(|| command::refuse_exec(self.shard, &self.conn.session, self.now));
+        if !matches!(refused, Some(Some(_))) && self.join_group(spec, args, silent) {
+            return Routed::Operation;
+        }
         let runs_scripts = is_exec || spec.request_policy == RequestPolicy::Script;
         let tap = OperationTap::start(self.shard, &self.conn.session, (spec, args), self.now);
         let start = OpStart {
@@ -550,6 +606,9 @@ impl<D: Driver> RequestContext<'_, D> {
                 MultiShardOp::from_command(start, &mut self.conn.session, spec, &args);
             (operation, step, Vec::new())
         };
+        if operation.has_script() {
+            self.announce_script(); // its locks follow the announcement in the log
+        }
         specs.extend(operation.commands());
         let watches = specs.iter().any(|spec| spec.name == "watch");
         let keys = spec.keys.positions(args.len()).filter(|_| watches);

@@ -15,6 +15,7 @@ use shards::effects::Slow;
 
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
+use super::blocking::reservations::Holder;
 use super::conn::{Conn, Gate, Reason};
 use super::cross_shard::in_flight::QueuedRequest;
 use crate::driver::{ConnKey, Driver};
@@ -45,6 +46,7 @@ impl RespServer {
         self.check_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
         cx.refresh_reads();
+        self.catch_up(cx);
         let spare = self.spare_batch.take().unwrap_or_default();
         let mut batch = std::mem::replace(&mut self.batch, spare);
         if !batch.large_requests.is_empty() {
@@ -392,7 +394,7 @@ impl RespServer {
         self.close_killed(cx);
         self.unblock_some(cx);
         self.send_publications(cx);
-        self.serve_blocked(cx, None);
+        self.serve_blocked(cx, Holder::None);
         self.send_notices(cx);
     }
 

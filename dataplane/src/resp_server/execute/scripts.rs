@@ -16,17 +16,18 @@ use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard,
 use shards::ids::ClientId;
 
 use shards::lock_table::{LockRequest, OpId, SlotSet};
-use shards::multi_shard::TaskReply;
+use shards::multi_shard::{Refused, TaskReply};
 use shards::reply::{Mark, Reply};
 use shards::script::ScriptRun;
 use shards::slow_log::{SlowCommand, TruncatedArgs};
 use shards::time::{Nanos, Now};
 
 use crate::driver::Driver;
+use crate::resp_server::cross_shard::groups::GroupMessage;
 use crate::resp_server::cross_shard::in_flight::{
     BusyScript, CrossShard, busy_error, is_busy_with,
 };
-use crate::resp_server::cross_shard::lock_queue::RemoteConn;
+use crate::resp_server::cross_shard::lock_queue::{Grant, RemoteConn};
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
@@ -146,15 +147,20 @@ impl RespServer {
             let command = (waiting.spec, &waiting.args.as_args());
             cx.shard.tap_rejected(command, None, busy_error(busy).as_bytes(), cx.now);
             self.answer_blocked(cx, client, waiting.reply_to, reply);
-            self.run_lock_queue(cx, client, None, &[]);
+            self.run_lock_queue(cx, client, Grant::default());
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
-        while let Some(CrossShard { home, busy, .. }) = &mut self.cross
-            && !busy.is_empty()
-            && let Some((task, granted)) = home.refuse(|slot| is_busy_with(busy, slot))
+        while let Some(cross) = self.cross.as_mut().filter(|cross| !cross.busy.is_empty())
+            && let error = busy_error(&cross.busy)
+            && let Some((refused, granted)) =
+                cross.home.refuse(|slot| is_busy_with(&cross.busy, slot), error)
         {
-            let reply = TaskReply::busy(busy_error(busy));
-            self.answer_task(cx, task.op, reply);
+            match refused {
+                Refused::Task(op) => self.answer_task(cx, op, TaskReply::busy(error)),
+                Refused::Part(part) => {
+                    cross.notify(cx, part.op.shard, GroupMessage::Returned(part))
+                }
+            }
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
     }
@@ -217,7 +223,7 @@ impl RespServer {
             && let Some(cross) = &mut self.cross
         {
             cross.lock_queue.resume(client);
-            self.run_lock_queue(cx, client, None, &[]);
+            self.run_lock_queue(cx, client, Grant::default());
         }
     }
 }

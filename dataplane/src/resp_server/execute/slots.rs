@@ -104,8 +104,7 @@ impl RespServer {
         let executed = cx.shard.routing.as_ref().map_or(StripeSet::ALL, |routing| routing.executed);
         let locked = plan.held | (executed - plan.executed);
         if let Some(cross) = self.cross.as_mut().filter(|_| !locked.is_empty()) {
-            if cross.operations.keys().next().is_some_and(|op| *op < self.slots.first_new_operation)
-            {
+            if cross.has_operation_before(self.slots.first_new_operation) {
                 return false;
             }
             let slots = locked.slots(&cx.shard.partition.slots(cx.shard.id)).collect();

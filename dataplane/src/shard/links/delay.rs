@@ -1,8 +1,8 @@
-//! Holds back the batches that a shard sends, for simulations in virtual time.
+//! Holds back the batches and log entries of a shard, for simulations in virtual time.
 //!
 //! There a shard runs a whole turn at once, while other shards' clocks are still behind. Its batches
 //! must stay invisible until those clocks reach the time of the send. The shards' code is unchanged:
-//! they only get other rings.
+//! they only get other rings, and append to a log of their own.
 //!
 //! ```text
 //! Mesh::flush -> ring -> collect -> held -> deliver -> ring, doorbell -> Mesh::receive
@@ -14,85 +14,155 @@ use std::collections::VecDeque;
 use std::mem::replace;
 
 use shards::ids::ShardId;
+use shards::multi_shard::Part;
 
-use super::{CommandBatch, MeshEndpoint};
+use super::log::ENTRIES_PER_SHARD;
+use super::{CommandBatch, MeshEndpoint, Message, Pair};
 use crate::channel::doorbell::{Notifier, doorbell};
+use crate::channel::log::{Reader, Stamp, Writer, log};
 use crate::channel::ring::{Receiver, Sender, ring};
 
-/// The batches on their way from one shard to the others.
+/// The batches and entries on their way from one shard to the others.
 pub struct DelayLine {
     sender: ShardId,
     routes: Vec<Route>,
-    /// Collected batches in the order of their delivery, each with its index in `routes`.
-    held: VecDeque<(usize, Box<CommandBatch>)>,
+    /// The doorbell of each shard.
+    notifiers: Vec<Notifier>,
+    /// The readers of the shard's own log, and its writer of the node's log.
+    appended: Vec<Reader<Part>>,
+    log: Writer<Part>,
+    /// Collected parts in the order of their entries, each with its shard.
+    parts: VecDeque<(Stamp, usize, Box<Part>)>,
+    held: VecDeque<Held>,
+}
+
+/// What has been collected, in the order of its delivery.
+enum Held {
+    /// A batch, with its index in `routes`.
+    Batch(usize, Box<CommandBatch>),
+    /// The next entry in `parts`.
+    Entry,
 }
 
 struct Route {
     receiver: ShardId,
     sent: Receiver<CommandBatch>,
     delivered: Sender<CommandBatch>,
-    notifier: Notifier,
 }
 
-/// A batch that has reached its receiver's ring.
+/// A batch or a part of an entry that has reached its receiver.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery {
     /// The receiving shard.
     pub to: ShardId,
+    /// Whether this is a part of an entry.
+    pub is_logged: bool,
     /// Whether the batch returns to its owner, which completes a round trip.
     pub is_return: bool,
     /// Number of forwarded requests; 0 in a returning batch.
     pub requests: usize,
     /// Number of other messages.
     pub messages: usize,
-    /// Size of the requests or replies that the receiver reads, without the messages.
+    /// Size of the requests or replies that the receiver reads, also in the parts of groups.
     pub bytes: usize,
     /// Whether the receiver has parked, and must be woken.
     pub needs_wakeup: bool,
 }
 
 impl MeshEndpoint {
-    /// Diverts this shard's batches into the returned line. The shard then rings no doorbell.
+    /// Diverts this shard's batches and entries into the returned line. The shard then rings no doorbell.
     pub fn delay(&mut self) -> DelayLine {
         let (_, never_parked) = doorbell();
+        let divert = |pair: &mut Option<Pair>| match pair {
+            Some(pair) => replace(&mut pair.wakeup.notifier, never_parked.clone()),
+            None => self.notifier.clone(),
+        };
+        let notifiers = self.rings.iter_mut().map(divert).collect();
         let routes = (0..).zip(&mut self.rings).filter_map(|(receiver, pair)| {
-            let pair = pair.as_mut()?;
             let (to, sent) = ring(2 * self.batches);
-            Some(Route {
-                receiver: ShardId(receiver),
-                sent,
-                delivered: replace(&mut pair.to, to),
-                notifier: replace(&mut pair.wakeup.notifier, never_parked.clone()),
-            })
+            let delivered = replace(&mut pair.as_mut()?.to, to);
+            Some(Route { receiver: ShardId(receiver), sent, delivered })
         });
-        DelayLine { sender: self.me, routes: routes.collect(), held: VecDeque::new() }
+        let routes = routes.collect();
+        let (mut writers, appended) = log(1, self.rings.len(), ENTRIES_PER_SHARD);
+        let log = replace(&mut self.log.writer, writers.remove(0));
+        let (parts, held) = Default::default();
+        DelayLine { sender: self.me, routes, notifiers, appended, log, parts, held }
     }
 }
 
 impl DelayLine {
-    /// Takes the batches that the shard has sent since the last call, and returns their number.
+    /// Takes the entries and batches that the shard has sent since the last call, and returns their
+    /// number.
     pub fn collect(&mut self) -> usize {
-        let before = self.held.len();
+        let (before, known) = (self.held.len(), self.parts.len());
+        for (shard, reader) in self.appended.iter_mut().enumerate() {
+            reader.catch_up();
+            let parts = std::iter::from_fn(|| reader.pop());
+            self.parts.extend(parts.map(|(stamp, part)| (stamp, shard, part)));
+        }
+        let new = &mut self.parts.make_contiguous()[known..];
+        new.sort_unstable_by_key(|(stamp, shard, _)| (stamp.number, *shard));
+        self.held.extend(new.chunk_by(|a, b| a.0 == b.0).map(|_| Held::Entry));
         for (index, route) in self.routes.iter_mut().enumerate() {
             while let Some(batch) = route.sent.pop() {
-                self.held.push_back((index, batch));
+                self.held.push_back(Held::Batch(index, batch));
             }
         }
         self.held.len() - before
     }
 
-    /// Delivers the oldest collected batch.
-    pub fn deliver(&mut self) -> Option<Delivery> {
-        let (index, batch) = self.held.pop_front()?;
+    /// Delivers the oldest collected entry or batch, and adds its receivers to `deliveries`. Returns
+    /// `false` if the node's log has no room.
+    pub fn deliver(&mut self, deliveries: &mut Vec<Delivery>) -> bool {
+        let first = deliveries.len();
+        match self.held.pop_front() {
+            Some(Held::Entry) if !self.log.has_room() => {
+                self.held.push_front(Held::Entry);
+                return false;
+            }
+            Some(Held::Entry) => self.deliver_entry(deliveries),
+            Some(Held::Batch(index, batch)) => deliveries.push(self.deliver_batch(index, batch)),
+            None => {}
+        }
+        for delivery in &mut deliveries[first..] {
+            let notifier = &self.notifiers[usize::from(delivery.to.0)];
+            delivery.needs_wakeup = delivery.needs_wakeup && notifier.needs_wakeup();
+        }
+        true
+    }
+
+    fn deliver_entry(&mut self, deliveries: &mut Vec<Delivery>) {
+        let Some(&(stamp, ..)) = self.parts.front() else { return };
+        let count = self.parts.iter().take_while(|(other, ..)| *other == stamp).count();
+        let items = self.parts.drain(..count).map(|(_, shard, part)| {
+            deliveries.push(Delivery {
+                to: ShardId(shard as u16),
+                is_logged: true,
+                is_return: false,
+                requests: 0,
+                messages: part.lock_tasks.len().max(1),
+                bytes: part.transferred_bytes(),
+                needs_wakeup: true,
+            });
+            (shard, part)
+        });
+        self.log.append(items, || stamp.time);
+    }
+
+    fn deliver_batch(&mut self, index: usize, batch: Box<CommandBatch>) -> Delivery {
         let route = &mut self.routes[index];
         let (is_return, messages) = (batch.owner != self.sender, batch.messages.len());
         let (requests, bytes) = match is_return {
             true => (0, batch.replies.len() + size_of_val(&batch.ends[..])),
             false => (batch.headers.len(), batch.request_bytes()),
         };
+        let part_bytes =
+            |it: &Message| if let Message::Resp(it) = it { it.part_bytes() } else { 0 };
+        let bytes = bytes + batch.messages.iter().map(part_bytes).sum::<usize>();
+        let (to, is_logged, needs_wakeup) = (route.receiver, false, !batch.is_silent);
         let sent = route.delivered.push(batch);
         assert!(sent.is_ok(), "the ring has room for all batches of both sides");
-        let needs_wakeup = route.notifier.needs_wakeup();
-        Some(Delivery { to: route.receiver, is_return, requests, messages, bytes, needs_wakeup })
+        Delivery { to, is_logged, is_return, requests, messages, bytes, needs_wakeup }
     }
 }

@@ -1,7 +1,8 @@
 //! A deterministic, single-threaded simulation of a multi-shard node.
 //!
 //! Each ordered pair of shards has a FIFO queue, and the seed picks which one delivers next. That
-//! produces the interleavings of real threads. Messages are packed as they are between threads.
+//! produces the interleavings of real threads. Messages are packed as they are between threads. The
+//! log is one more queue for each shard, which the shard reads to its end before anything else.
 
 use std::collections::VecDeque;
 
@@ -35,6 +36,7 @@ const NONE_SLOW: (usize, usize) = (usize::MAX, usize::MAX);
 #[derive(Clone, Copy)]
 enum Turn {
     Deliver { from: usize, to: usize },
+    CatchUp(usize),
     Run(usize, usize),
     GoOn(usize, usize),
 }
@@ -45,6 +47,8 @@ pub(super) struct Node {
     pub(super) clients: Vec<Client>,
     /// Message queues, indexed by sender and then receiver.
     queues: Vec<Vec<VecDeque<Message>>>,
+    /// The unread lock requests of the log, for each shard.
+    log: Vec<VecDeque<SendTask>>,
     pub(super) partition: Partition,
     node: Alone,
     random: u64,
@@ -65,6 +69,7 @@ impl Node {
             seats: (0..shards).map(|n| SimulatedShard::new(ShardId(n), partition)).collect(),
             clients: Vec::new(),
             queues: (0..shards).map(|_| queues()).collect(),
+            log: (0..shards).map(|_| VecDeque::new()).collect(),
             partition,
             node: Alone::default(),
             random,
@@ -101,6 +106,8 @@ impl Node {
     pub(super) fn ask(&mut self, client: ClientNo, words: &[Vec<u8>]) {
         let Client { seat, session, .. } = &self.clients[client.0];
         let (own, db, caller) = (*seat, session.db, ClientInfo::of(session));
+        self.catch_up(own);
+        let session = &self.clients[client.0].session;
         let seat = &mut self.seats[usize::from(own.0)];
         let args = arguments(&seat.blobs, words);
         let Some(spec) = lookup(&words[0]) else { return self.run_own(client, None, &args) };
@@ -154,6 +161,7 @@ impl Node {
             let to = self.queues[n].iter().enumerate().filter(|(_, queue)| !queue.is_empty());
             let fast = to.filter(|(to, _)| (n, *to) != self.slow);
             turns.extend(fast.map(|(to, _)| Turn::Deliver { from: n, to }));
+            turns.extend((!self.log[n].is_empty()).then_some(Turn::CatchUp(n)));
             turns.extend((0..seat.running.len()).map(|i| Turn::Run(n, i)));
             turns.extend((0..seat.long.len()).map(|i| Turn::GoOn(n, i)));
         }
@@ -166,6 +174,7 @@ impl Node {
                     self.deliver(ShardId(from as u16), ShardId(to as u16), message);
                 }
             }
+            Turn::CatchUp(n) => self.catch_up(ShardId(n as u16)),
             Turn::Run(n, i) => {
                 let running = self.seats[n].running.swap_remove(i);
                 self.run(ShardId(n as u16), running);
@@ -225,7 +234,19 @@ impl Node {
         }
     }
 
+    fn catch_up(&mut self, at: ShardId) {
+        while let Some(task) = self.log[usize::from(at.0)].pop_front() {
+            let seat = &mut self.seats[usize::from(at.0)];
+            let mut task = seat.unpacker().task(task);
+            task.lock.take_if(|_| !self.holds);
+            if let Some(Granted::Task(task)) = seat.home.admit_task(task, NOW.wall_us) {
+                self.run(at, RunningTask::from(task));
+            }
+        }
+    }
+
     fn deliver(&mut self, from: ShardId, at: ShardId, message: Message) {
+        self.catch_up(at);
         let seat = &mut self.seats[usize::from(at.0)];
         match message {
             Message::Task(task) => {
@@ -233,7 +254,7 @@ impl Node {
                 if !self.holds {
                     task.lock = None;
                 }
-                if let Some(task) = seat.home.submit(task) {
+                if let Some(task) = seat.home.submit(task, NOW) {
                     self.run(at, RunningTask::from(task));
                 }
             }
@@ -368,6 +389,13 @@ impl Node {
     pub(super) fn advance(&mut self, op: OpId, step: Step) {
         let (tasks, done) = match step {
             Step::Go(tasks) => (tasks, false),
+            Step::Lock(tasks) => {
+                for (to, task) in tasks {
+                    let task = self.seats[usize::from(op.shard.0)].packer().task(task);
+                    self.log[usize::from(to.0)].push_back(task);
+                }
+                return;
+            }
             Step::Done(tasks, mut changes) => {
                 let recorder = &mut self.seats[usize::from(op.shard.0)].shard.store.recorder;
                 recorder.iter_mut().for_each(|recorder| recorder.join(&mut changes));

@@ -1,0 +1,248 @@
+//! Reads the operation log, runs the parts of groups, and completes this shard's own groups.
+//!
+//! Connects `shards::multi_shard::Group` to the log and to the channels between shards. Parts reach
+//! their shards through the log, and everything later travels by message.
+
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use shards::command::ConnStats;
+use shards::fault;
+use shards::ids::ShardId;
+use shards::lock_table::OpId;
+use shards::multi_shard::{Granted, Group, Part, PartState, Progress};
+use shards::reply::Reply;
+use shards::time::Nanos;
+
+use super::in_flight::CrossShard;
+use crate::driver::Driver;
+use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::output::pubsub::key_of;
+use crate::resp_server::{Message, RespServer};
+use crate::shard::{Context, message};
+
+/// Age from which an operation with a script counts as a long script.
+const LONG_OPERATION: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+
+/// A message about a group, after its entry in the log.
+#[derive(Debug)]
+pub enum GroupMessage {
+    /// A part returns to its coordinator.
+    Returned(Box<Part>),
+    /// The receiver runs this part, since all parts have their locks.
+    Run(Box<Part>),
+    /// The receiver refuses the group's part with this error if it still waits, and releases its lock.
+    Withdraw(OpId, &'static str),
+    /// The receiver releases the group's lock.
+    Release(OpId),
+}
+
+/// The number of shards on which a long script runs.
+#[derive(Debug, Default)]
+#[repr(align(128))] // read for each operation, and rarely written
+pub(crate) struct LongScripts(AtomicU32);
+
+impl LongScripts {
+    #[inline]
+    pub(in crate::resp_server) fn any(&self) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+    }
+}
+
+impl CrossShard {
+    /// Sends a message about a group, to this shard or another one.
+    pub(in crate::resp_server) fn notify<D>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        to: ShardId,
+        message: GroupMessage,
+    ) {
+        match &mut cx.mesh {
+            Some(mesh) if to != cx.shard.id => {
+                mesh.post(to, message::Message::Resp(Message::Group(message)));
+            }
+            _ => self.own_messages.push_back(message),
+        }
+    }
+
+    /// Appends the groups and lock requests that may go. Returns whether there were any.
+    #[inline]
+    pub(in crate::resp_server) fn append<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        if !self.outgoing.has_unappended() {
+            return false;
+        }
+        cx.end_batch(); // another shard may journal a client's next write at once
+        cx.mesh.as_mut().is_some_and(|mesh| {
+            self.outgoing.append(mesh, (cx.shard, cx.node), &*cx.driver, cx.now.mono)
+        })
+    }
+
+    /// Updates what the other shards know about this one's scripts. `has_suspended` tells whether a
+    /// script of a single shard has yielded.
+    #[inline]
+    pub(in crate::resp_server) fn announce_scripts<D>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        has_suspended: bool,
+    ) {
+        let Some(mesh) = &mut cx.mesh else { return };
+        let now = cx.now.mono;
+        mesh.log.review_claim(now, || {
+            has_suspended
+                || self.lock_queue.has_script()
+                || self.operations.values().any(|started| started.operation.has_script())
+        });
+        self.claim_review = mesh.log.claimed_until();
+        let is_old = |(_, since): &(u64, Nanos)| now.since(*since) > LONG_OPERATION;
+        let is_long = has_suspended
+            || !self.busy.is_empty()
+            || self.claim_review.is_some() && self.scripts.first().is_some_and(is_old);
+        let count = &cx.node[0].long_scripts.0;
+        match (std::mem::replace(&mut self.has_long_script, is_long), is_long) {
+            (false, true) => _ = count.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = count.fetch_sub(1, Ordering::Relaxed),
+            _ => {}
+        }
+    }
+}
+
+impl RespServer {
+    /// Admits this shard's parts of all entries that are in the log now.
+    #[inline]
+    pub(crate) fn catch_up<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(mesh) = &mut cx.mesh else { return };
+        mesh.log.catch_up(cx.now);
+        while let Some((stamp, mut part)) = cx.mesh.as_mut().and_then(|mesh| mesh.log.pop()) {
+            // The clients that a part wakes must not see a later time than the next part.
+            let now = cx.now;
+            cx.now.wall_us = now.wall_us.min(stamp.time);
+            for task in std::mem::take(&mut part.lock_tasks) {
+                let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { break };
+                let granted = cross.home.admit_task(mesh.unpacker().task(task), stamp.time);
+                self.run_granted(cx, granted.into_iter().collect(), None);
+            }
+            if let Some(cross) = self.cross.as_mut().filter(|_| !part.is_empty())
+                && let Some(Granted::Part(part)) =
+                    cross.home.admit_part(part, stamp.time, stamp.is_claimed)
+            {
+                let ended = self.step_part(cx, part);
+                self.run_granted(cx, Vec::new(), ended);
+            }
+            cx.now = now;
+        }
+    }
+
+    /// Lets a part take its next step, and returns it to its coordinator. Returns the ID of its lock
+    /// if that is to be released.
+    pub(in crate::resp_server) fn step_part<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut part: Box<Part>,
+    ) -> Option<OpId> {
+        self.refresh_hooks(cx);
+        let (cross, mesh) = (self.cross.as_mut()?, cx.mesh.as_mut()?);
+        let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let session = &mut cross.remote_session;
+        let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), cx.now);
+        let (op, state) = (part.op, part.state);
+        if state != PartState::Locked {
+            self.requests += part.commands();
+        }
+        if state == PartState::Held {
+            if fault::is_active("parts_journaled_separately") {
+                part.journal(cx.shard.store.recorder.as_deref_mut());
+            }
+            self.serve_under_lock(cx, Holder::Journaling(op));
+        }
+        // Invalidations and messages precede the reply.
+        if !releases {
+            self.apply_effects(cx);
+        }
+        self.cross.as_mut()?.notify(cx, op.shard, GroupMessage::Returned(part));
+        releases.then_some(op)
+    }
+
+    /// Handles a message about a group. The shard must have caught up with the log.
+    pub(in crate::resp_server) fn on_group_message<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        message: GroupMessage,
+    ) {
+        let Some(cross) = &mut self.cross else { return };
+        let ended = match message {
+            GroupMessage::Returned(part) => {
+                if let Some(group) = take_back(cross, cx, part) {
+                    self.reply_to_group(cx, group);
+                }
+                return;
+            }
+            GroupMessage::Run(part) => self.step_part(cx, part),
+            GroupMessage::Withdraw(op, error) => {
+                if let Some(part) = cross.home.withdraw_part(op, error) {
+                    cross.notify(cx, op.shard, GroupMessage::Returned(part));
+                }
+                cx.shard.store.pins.unpin(op);
+                Some(op)
+            }
+            GroupMessage::Release(op) => {
+                cx.shard.store.recorder.iter_mut().for_each(|recorder| recorder.release(op));
+                cx.shard.store.pins.unpin(op);
+                Some(op)
+            }
+        };
+        self.run_granted(cx, Vec::new(), ended);
+    }
+
+    /// Replies to the clients of a finished group, and lets them continue.
+    fn reply_to_group<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut group: Box<Group>) {
+        let times = (cx.now, cx.driver.monotonic());
+        while let Some(key) = group.next_connection().map(key_of) {
+            let conn = self.take_client(key);
+            let (Some(cross), Some(mesh)) = (&self.cross, &cx.mesh) else { return };
+            let Some(mut conn) = conn else {
+                let (gone, discarded) = (&cross.remote_session, &mut Reply::default());
+                group.write_replies((cx.shard, gone), mesh.unpacker(), times, discarded);
+                continue;
+            };
+            group.write_replies((cx.shard, &conn.session), mesh.unpacker(), times, &mut conn.reply);
+            self.reopen(&mut conn);
+            conn.send.enlist(key, &mut self.dirty);
+            self.conns.put(conn);
+        }
+        if self.cross.as_mut().is_some_and(|cross| !cross.outgoing.recycle(group)) {
+            self.stats.large_operations.add(1);
+        }
+    }
+}
+
+/// Gives a part back to its group. Returns the group if it has finished, after journaling it and
+/// releasing its locks.
+fn take_back<D>(
+    cross: &mut CrossShard,
+    cx: &mut Context<'_, D>,
+    part: Box<Part>,
+) -> Option<Box<Group>> {
+    let op = part.op;
+    let group = cross.outgoing.get_mut(op)?;
+    match group.part_returned(part) {
+        Progress::Waits => {}
+        Progress::Refused(error) => {
+            for home in group.homes().to_vec() {
+                cross.notify(cx, home, GroupMessage::Withdraw(op, error));
+            }
+        }
+        Progress::Due => {
+            for part in group.take_parts().collect::<Vec<_>>() {
+                cross.notify(cx, part.home(), GroupMessage::Run(part));
+            }
+        }
+        Progress::Done => {
+            let mut group = cross.outgoing.finish(op)?;
+            group.journal(cx.shard.store.recorder.as_deref_mut());
+            group.holders().for_each(|home| cross.notify(cx, home, GroupMessage::Release(op)));
+            return Some(group);
+        }
+    }
+    None
+}

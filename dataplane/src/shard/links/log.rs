@@ -1,0 +1,129 @@
+//! A shard's end of the node's operation log, which orders all operations over several shards.
+//!
+//! A shard *catches up* with the log before it admits a command that has bypassed it. Otherwise the
+//! command could miss an operation that its client has already seen on another shard.
+
+#![forbid(unsafe_code)]
+
+use shards::ids::ShardId;
+use shards::multi_shard::Part;
+use shards::time::{Nanos, Now};
+
+use crate::channel::log::{Reader, Stamp, Writer, log};
+
+/// Maximum entries of one shard that another one has not read. Further operations wait.
+pub(super) const ENTRIES_PER_SHARD: usize = 16;
+/// How long a shard keeps announcing scripts after its last one.
+const SCRIPT_CLAIM_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+
+/// Whether a shard has announced in the log that it runs scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ScriptClaim {
+    None,
+    /// The shard has not caught up since, so it may still owe writes that cannot be refused.
+    Made,
+    Effective,
+}
+
+/// A shard's access to the operation log.
+pub struct OperationLog {
+    pub(super) writer: Writer<Part>,
+    reader: Reader<Part>,
+    /// For each shard, whether an entry has named it since its doorbell was last rung.
+    named: Vec<bool>,
+    /// The last millisecond that this shard has published as the log's time.
+    published_ms: u64,
+    claim: ScriptClaim,
+    claimed_until: Nanos,
+}
+
+impl OperationLog {
+    /// Creates a node's log, and returns the end of each shard.
+    pub(super) fn between(shards: usize) -> Vec<Self> {
+        let (writers, readers) = log(shards, shards, ENTRIES_PER_SHARD);
+        let end = |(writer, reader)| Self {
+            writer,
+            reader,
+            named: vec![false; shards],
+            published_ms: 0,
+            claim: ScriptClaim::None,
+            claimed_until: Nanos(0),
+        };
+        writers.into_iter().zip(readers).map(end).collect()
+    }
+
+    /// Whether an entry may be appended.
+    pub(crate) fn has_room(&self) -> bool {
+        self.writer.has_room()
+    }
+
+    /// Appends an entry. Its shards are woken at the next flush.
+    pub(crate) fn append(
+        &mut self,
+        parts: impl Iterator<Item = (ShardId, Box<Part>)>,
+        read_clock: impl FnOnce() -> Now,
+    ) {
+        let items = parts.map(|(home, part)| (usize::from(home.0), part));
+        let items = items.inspect(|(home, _)| self.named[*home] = true);
+        self.writer.append(items, || read_clock().wall_us);
+    }
+
+    /// Whether `shard` has been named since the last call.
+    pub(super) fn take_named(&mut self, shard: usize) -> bool {
+        std::mem::take(&mut self.named[shard])
+    }
+
+    /// Reads the log to its end, for [`Self::pop`]. Later entries do not have a time before `now`,
+    /// so this shard may then expire keys.
+    #[inline]
+    pub(crate) fn catch_up(&mut self, now: Now) {
+        if std::mem::replace(&mut self.published_ms, now.unix_ms().0) != self.published_ms {
+            self.reader.advance_clock(now.wall_us);
+        }
+        self.reader.catch_up();
+        if self.claim == ScriptClaim::Made {
+            self.claim = ScriptClaim::Effective;
+        }
+    }
+
+    /// Takes this shard's next part, in the order of the log.
+    #[inline]
+    pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
+        self.reader.pop()
+    }
+
+    /// Whether a catch-up may find a part.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.reader.has_unread()
+    }
+
+    /// Announces a script, so that later writes for several shards can be refused with BUSY. Returns
+    /// `false` if the shard must catch up before the script starts.
+    pub(crate) fn claim_for_script(&mut self, now: Nanos) -> bool {
+        self.claimed_until = now.after(SCRIPT_CLAIM_TIME);
+        if self.claim == ScriptClaim::None {
+            self.claim = ScriptClaim::Made;
+            self.reader.claim();
+        }
+        self.claim == ScriptClaim::Effective
+    }
+
+    /// The time at which [`Self::review_claim`] is due, if this shard announces scripts.
+    #[inline]
+    pub(crate) fn claimed_until(&self) -> Option<Nanos> {
+        (self.claim != ScriptClaim::None).then_some(self.claimed_until)
+    }
+
+    /// Ends the announcement of scripts if it is due, and `has_scripts` finds none.
+    pub(crate) fn review_claim(&mut self, now: Nanos, has_scripts: impl FnOnce() -> bool) {
+        if self.claimed_until().is_none_or(|until| now < until) {
+            return;
+        }
+        if has_scripts() {
+            self.claimed_until = now.after(SCRIPT_CLAIM_TIME);
+        } else {
+            self.claim = ScriptClaim::None;
+            self.reader.unclaim();
+        }
+    }
+}

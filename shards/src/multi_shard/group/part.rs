@@ -1,0 +1,377 @@
+//! One shard's share of a group: its requests on the way there, and their replies on the way back.
+//!
+//! A part belongs to the shard that fills it, and its buffers are reused.
+//!
+//! ```text
+//! Unread --runs--------------------------------> Done, or Held until its records are journaled
+//!    +---- beside scripts --> Locked --> Due --runs--^
+//!    +---- behind a busy script --> Refused
+//! ```
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+
+use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve, run_piece};
+use crate::ids::{ClientId, DbId, ShardId, SlotId};
+use crate::journal::{Recorder, Records};
+use crate::lock_table::{LockRequest, OpId, SlotSet};
+use crate::multi_shard::isolation::MAX_EVICTIONS;
+use crate::multi_shard::participant::Stopwatch;
+use crate::multi_shard::{FromThread, SendTask, ToThread};
+use crate::reply::{Protocol, Reply};
+use crate::session::{ServerMode, Session};
+use crate::slot::slot_of;
+use crate::store::{Blob, EntryHint, ExportedBlob, KeyHash, SendBlob};
+use crate::time::Now;
+
+/// Number of requests whose keys are prefetched together.
+const CHUNK: usize = 32;
+/// Maximum size of a buffer that is kept for reuse.
+const MAX_POOLED_BYTES: usize = 256 << 10;
+
+/// How far a [`Part`] has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PartState {
+    /// Its shard has not run it, and has not replied.
+    #[default]
+    Unread,
+    /// Its slots are locked. It runs when those of all parts are.
+    Locked,
+    /// All parts have their locks, so it may run.
+    Due,
+    /// It has run, and keeps its lock until the coordinator has journaled its records.
+    Held,
+    /// It has run, and has no lock.
+    Done,
+    /// It has not run and has no lock, because a script is busy. Holds the error.
+    Refused(&'static str),
+}
+
+/// What keeps a group atomic. The coordinator and the log decide it alike for all parts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Atomicity {
+    /// The group only reads, or has one part. So each part may run or be refused by itself.
+    #[default]
+    Independent,
+    /// Each part runs in the order of the log, and cannot be refused.
+    Ordered,
+    /// No part runs before all have their locks.
+    Locked,
+}
+
+/// The session state with which a request runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Requester {
+    pub(super) connection: u64,
+    pub(super) db: DbId,
+    pub(super) protocol: Protocol,
+    pub(super) no_touch: bool,
+    pub(super) mode: ServerMode,
+}
+
+/// The header of a request. Its arguments start where those of the previous request end.
+#[derive(Clone, Copy, Debug)]
+struct Head {
+    spec: &'static CommandSpec,
+    /// Hash of the first key, if `has_key`.
+    at: KeyHash,
+    spans_end: u32,
+    /// Index in [`Part::requesters`].
+    requester: u16,
+    has_key: bool,
+    /// Whether the request belongs to a command or transaction that the coordinator has admitted.
+    is_piece: bool,
+}
+
+/// The item of a log entry for one shard.
+#[derive(Debug, Default)]
+pub struct Part {
+    /// The lock requests of operations with several steps. An item that has any is no group's part.
+    pub lock_tasks: Vec<SendTask>,
+    /// The group, and the ID of its lock.
+    pub op: OpId,
+    pub(super) home: u16,
+    /// How far the part has come.
+    pub state: PartState,
+    /// What keeps the group atomic.
+    pub atomicity: Atomicity,
+    /// The time of the entry, which all requests see, in microseconds since 1970.
+    pub wall_us: u64,
+    /// Whether the part has asked for the lock of its slots.
+    pub(in crate::multi_shard) has_lock: bool,
+    pub(super) writes: bool,
+    /// Whether the records return with the replies, to form one batch with those of the other parts.
+    pub(super) returns_records: bool,
+    changes: Records,
+    pub(super) long_arguments: VecDeque<(u32, u32, SendBlob)>,
+    heads: Vec<Head>,
+    requesters: Vec<Requester>,
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+    /// The slots of the keys that `heads` has no hash of.
+    other_slots: Vec<SlotId>,
+    locked_slots: Option<SlotSet>,
+    replies: Vec<u8>,
+    ends: Vec<usize>,
+    /// Large values of the replies, with their offsets in `replies`.
+    lent: VecDeque<(usize, ExportedBlob)>,
+    /// Number of replies that the coordinator has taken.
+    taken: usize,
+}
+
+impl Part {
+    /// The shard that runs the part.
+    pub fn home(&self) -> ShardId {
+        ShardId(self.home)
+    }
+
+    /// Moves the part's records to the open batch of `recorder`.
+    pub fn journal(&mut self, recorder: Option<&mut Recorder>) {
+        match recorder {
+            Some(recorder) => recorder.join(&mut self.changes),
+            None => self.changes = Records::default(),
+        }
+    }
+
+    /// Number of requests.
+    pub fn len(&self) -> usize {
+        self.heads.len()
+    }
+
+    /// Whether the part has no request.
+    pub fn is_empty(&self) -> bool {
+        self.heads.is_empty()
+    }
+
+    /// Number of requests, of which those of one command or transaction count as one.
+    pub fn commands(&self) -> u64 {
+        let continues = |a: &Head, b: &Head| a.is_piece && b.is_piece && a.requester == b.requester;
+        self.heads.chunk_by(continues).count() as u64
+    }
+
+    /// Size of the requests or replies that the next shard reads.
+    pub fn transferred_bytes(&self) -> usize {
+        match self.state {
+            PartState::Unread | PartState::Due => {
+                let heads = size_of_val(&self.heads[..]) + size_of_val(&self.requesters[..]);
+                heads + size_of_val(&self.spans[..]) + self.bytes.len()
+            }
+            _ => self.replies.len() + size_of_val(&self.ends[..]) + self.changes.bytes_copied(),
+        }
+    }
+
+    /// Adds a request whose keys all belong to this part. The caller passes its large arguments.
+    pub(super) fn push(
+        &mut self,
+        requester: Requester,
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        first: Option<KeyHash>,
+        is_piece: bool,
+    ) {
+        let keys = resolve(spec, args).keys;
+        if first.is_none() || !keys.is_single() {
+            self.other_slots.extend(keys.of(args).map(|n| slot_of(args.at(n))));
+        }
+        args.append_to(&mut self.bytes, &mut self.spans);
+        self.push_head(requester, spec, first, is_piece);
+    }
+
+    /// Adds the command `spec` for one key. `words` are the key and its value, if any.
+    #[inline]
+    pub(super) fn push_key<'a>(
+        &mut self,
+        requester: Requester,
+        spec: &'static CommandSpec,
+        at: KeyHash,
+        words: impl Iterator<Item = &'a [u8]>,
+    ) {
+        self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
+        for word in words {
+            self.spans.push(Span { start: self.bytes.len() as u32, len: word.len() as u32 });
+            self.bytes.extend_from_slice(word);
+        }
+        self.push_head(requester, spec, Some(at), true);
+    }
+
+    #[inline]
+    fn push_head(
+        &mut self,
+        requester: Requester,
+        spec: &'static CommandSpec,
+        first: Option<KeyHash>,
+        is_piece: bool,
+    ) {
+        if self.requesters.last() != Some(&requester) {
+            self.requesters.push(requester);
+        }
+        self.heads.push(Head {
+            spec,
+            at: first.unwrap_or_default(),
+            spans_end: self.spans.len() as u32,
+            requester: (self.requesters.len() - 1) as u16,
+            has_key: first.is_some(),
+            is_piece,
+        });
+    }
+
+    /// The slots of all keys, in any order and with repetitions.
+    pub(in crate::multi_shard) fn slots(&self) -> impl Iterator<Item = SlotId> {
+        let hashed = self.heads.iter().filter(|head| head.has_key).map(|head| head.at.slot);
+        hashed.chain(self.other_slots.iter().copied())
+    }
+
+    /// Whether the part needs its lock even if nobody else has asked for its slots.
+    pub(in crate::multi_shard) fn needs_lock(&self) -> bool {
+        self.returns_records || self.atomicity == Atomicity::Locked
+    }
+
+    /// Builds the part's lock request. Returns `None` if it has no key.
+    pub(in crate::multi_shard) fn lock_request(&mut self) -> Option<LockRequest> {
+        let spare = self.locked_slots.take();
+        self.locked_slots = SlotSet::reusing(spare, self.slots());
+        self.locked_slots.clone().map(LockRequest::Slots)
+    }
+
+    /// Takes the next step, when nothing is ahead of the part on its shard. It must then return to
+    /// its coordinator. Returns whether its lock is to be released.
+    pub fn step(
+        &mut self,
+        shard: &mut Shard,
+        session: &mut Session,
+        node: &mut dyn NodeApi,
+        packer: &mut ToThread<'_>,
+        now: Now,
+    ) -> bool {
+        let now = Now { wall_us: self.wall_us, ..now };
+        let lock = self.locked_slots.clone().filter(|_| self.has_lock).map(LockRequest::Slots);
+        if self.state == PartState::Unread && self.atomicity == Atomicity::Locked {
+            lock.into_iter().for_each(|slots| shard.store.pins.pin(self.op, slots, now.unix_ms()));
+            self.state = PartState::Locked;
+            return false;
+        } else if self.state == PartState::Due {
+            shard.store.pins.unpin(self.op);
+        }
+        if self.writes {
+            // The pieces of a command evict nothing, and groups can follow each other without a gap.
+            shard.evict_excess(MAX_EVICTIONS.max(self.len()), now);
+            shard.notify_changes();
+        }
+        let lock = lock.filter(|_| self.returns_records);
+        self.state = if lock.is_some() { PartState::Held } else { PartState::Done };
+        if let (Some(recorder), Some(slots)) = (&mut shard.store.recorder, lock) {
+            recorder.hold_in(self.op, slots, std::mem::take(&mut self.changes));
+        }
+        self.execute(shard, session, node, packer, now);
+        if let (Some(recorder), PartState::Held) = (&mut shard.store.recorder, self.state) {
+            self.changes = recorder.take_held(self.op);
+        }
+        self.has_lock && self.state == PartState::Done
+    }
+
+    fn execute(
+        &mut self,
+        shard: &mut Shard,
+        session: &mut Session,
+        node: &mut dyn NodeApi,
+        packer: &mut ToThread<'_>,
+        now: Now,
+    ) {
+        let mut reply = Reply { bytes: std::mem::take(&mut self.replies), ..Reply::default() };
+        let (mut hints, mut stopwatch) = ([EntryHint::default(); CHUNK], Stopwatch::default());
+        let (mut blobs, mut spans_start, mut requester) = (Vec::new(), 0, None);
+        for (n, head) in self.heads.iter().enumerate() {
+            if n % CHUNK == 0 {
+                self.prefetch(n, shard, &mut hints);
+            }
+            if requester.replace(head.requester) != Some(head.requester) {
+                let Requester { connection, db, protocol, no_touch, mode } = self.requester(head);
+                session.impersonate(ClientId(0), protocol, db, no_touch);
+                (session.mode, session.stands_for) = (mode, Some((self.op.shard, connection)));
+                reply.protocol = protocol;
+            }
+            blobs.clear();
+            while self.long_arguments.front().is_some_and(|(request, ..)| *request as usize == n) {
+                let long = self.long_arguments.pop_front();
+                blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
+            }
+            let spans = &self.spans[spans_start..head.spans_end as usize];
+            spans_start = head.spans_end as usize;
+            let mut args = Args::new(&self.bytes, spans, &blobs);
+            if head.has_key {
+                args = args.with_key(head.spec.keys.first as u32, head.at, hints[n % CHUNK]);
+            }
+            // The requests of a pipeline are timed one by one.
+            stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
+            if head.is_piece {
+                run_piece(shard, session, node, head.spec, &args, now, &mut reply);
+            } else {
+                // Commands with keys are never incremental and never close the connection.
+                dispatch(shard, session, node, Some(head.spec), &args, now, &mut reply);
+                if shard.effects.blocked.take().is_some() {
+                    // Only CL.THROTTLE gets here, if its limit has changed since it was routed.
+                    reply.error(b"TRYAGAIN The rate limit has just been changed");
+                }
+            }
+            self.ends.push(reply.bytes.len());
+        }
+        stopwatch.turn_to(None, shard, node);
+        self.replies = reply.bytes;
+        self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
+    }
+
+    fn requester(&self, head: &Head) -> Requester {
+        self.requesters[usize::from(head.requester)]
+    }
+
+    /// Prefetches the first keys of the [`CHUNK`] requests from index `from`.
+    fn prefetch(&self, from: usize, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
+        let heads = &self.heads[from..self.len().min(from + CHUNK)];
+        let key = |head: &Head| head.has_key.then(|| (self.requester(head).db, head.at));
+        let store = &shard.store;
+        heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_head(db, at));
+        heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_line(db, at));
+        for (key, hint) in heads.iter().map(key).zip(hints) {
+            *hint = key.map_or(EntryHint::default(), |(db, at)| store.prefetch_entry(db, at));
+        }
+    }
+
+    /// Takes the next reply and its offset. It must have no large value.
+    #[inline]
+    pub(super) fn take_reply(&mut self) -> (usize, &[u8]) {
+        let start = self.taken.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+        self.taken += 1;
+        (start, &self.replies[start..self.ends[self.taken - 1]])
+    }
+
+    /// Appends the next reply to `out`, without its first `skip` bytes.
+    #[inline]
+    pub(super) fn copy_reply(&mut self, skip: usize, unpacker: FromThread<'_>, out: &mut Reply) {
+        let (offset, (start, reply)) = (out.bytes.len(), self.take_reply());
+        out.bytes.extend_from_slice(&reply[skip..]);
+        let end = start + reply.len();
+        while self.lent.front().is_some_and(|(at, _)| *at < end) {
+            let borrow =
+                |(at, lent)| (at - start - skip + offset, Blob::imported(lent, unpacker.releases));
+            out.blobs.extend(self.lent.pop_front().map(borrow));
+        }
+    }
+
+    /// Empties the part for reuse. Returns `false` if its buffers are too large to keep.
+    pub(super) fn reset(&mut self) -> bool {
+        debug_assert!(self.lent.is_empty() && self.changes.is_empty(), "all was taken out");
+        self.long_arguments.clear();
+        self.heads.clear();
+        self.requesters.clear();
+        self.bytes.clear();
+        self.spans.clear();
+        self.other_slots.clear();
+        self.replies.clear();
+        self.ends.clear();
+        (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
+        let heads = self.heads.capacity() * size_of::<Head>();
+        let spans = self.spans.capacity() * size_of::<Span>();
+        let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];
+        sizes.into_iter().chain([heads, spans]).all(|size| size <= MAX_POOLED_BYTES)
+    }
+}

@@ -1,0 +1,138 @@
+//! Builds the clients' replies from those in a group's parts, and counts the commands.
+
+#![forbid(unsafe_code)]
+
+use super::{Command, Group, Part, PartState, Shape};
+use crate::command::{Args, CommandSpec, RequestPolicy, Shard};
+use crate::multi_shard::{FromThread, merge};
+use crate::reply::{Mark, Reply};
+use crate::session::Session;
+use crate::time::{Nanos, Now};
+
+/// The start of MGET's reply for one key.
+const ARRAY_OF_ONE: &[u8] = b"*1\r\n";
+
+/// How much of a group has been replied to: indexes in its lists.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Cursor {
+    operation: usize,
+    command: usize,
+    request: usize,
+    span: usize,
+    /// The error of a refused part that the current command has needed.
+    refusal: Option<&'static str>,
+}
+
+impl Group {
+    /// The connection of the next operation that has no reply yet, in a finished group.
+    pub fn next_connection(&self) -> Option<u64> {
+        self.operations.get(self.cursor.operation).map(|operation| operation.connection)
+    }
+
+    /// Appends the replies of the operation of [`Self::next_connection`] to `out`. `ended` is the
+    /// time at which the group has finished.
+    pub fn write_replies(
+        &mut self,
+        (shard, session): (&mut Shard, &Session),
+        unpacker: FromThread<'_>,
+        (now, ended): (Now, Nanos),
+        out: &mut Reply,
+    ) {
+        let operation = self.operations[self.cursor.operation];
+        self.cursor.operation += 1;
+        out.protocol = operation.protocol;
+        for _ in 0..operation.commands {
+            let (command, mark) = (self.commands[self.cursor.command], out.mark());
+            self.write_reply(shard, unpacker, out);
+            if let Some(error) = self.cursor.refusal.take() {
+                out.rewind(mark);
+                out.error(error.as_bytes());
+            }
+            if !matches!(command.shape, Shape::Forwarded) {
+                count_error(shard, command.spec, out, mark);
+            }
+            if let Shape::EachKey { spans_end, .. } = command.shape {
+                let start = std::mem::replace(&mut self.cursor.span, spans_end as usize);
+                let spans = &self.copied_spans[start..spans_end as usize];
+                let call = (command.spec, &Args::new(&self.copied_bytes, spans, &[]));
+                shard.end_operation(
+                    session,
+                    call,
+                    ended.since(operation.started),
+                    (out, mark),
+                    now,
+                );
+            }
+            if command.is_silent {
+                out.rewind(mark);
+            }
+        }
+    }
+
+    fn write_reply(&mut self, shard: &Shard, unpacker: FromThread<'_>, out: &mut Reply) {
+        let Command { spec, shape, .. } = self.commands[self.cursor.command];
+        self.cursor.command += 1;
+        if !matches!(shape, Shape::Forwarded) {
+            shard.stats.commands.add(1);
+            shard.stats.count_call_elsewhere(spec);
+        }
+        match shape {
+            Shape::Forwarded | Shape::Whole => {
+                self.next_part().into_iter().for_each(|part| part.copy_reply(0, unpacker, out));
+            }
+            Shape::Transaction { commands } => {
+                out.array(commands as usize);
+                (0..commands).for_each(|_| self.write_reply(shard, unpacker, out));
+            }
+            Shape::EachKey { keys, .. } if spec.request_policy == RequestPolicy::Values => {
+                out.array(keys as usize);
+                for _ in 0..keys {
+                    let Some(part) = self.next_part() else { continue };
+                    part.copy_reply(ARRAY_OF_ONE.len(), unpacker, out);
+                }
+            }
+            Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),
+        }
+    }
+
+    /// Writes the first error of the next `keys` replies, or else their sum or OK.
+    fn write_total(&mut self, spec: &CommandSpec, keys: u32, out: &mut Reply) {
+        let (mut sum, mut has_failed) = (0, false);
+        for _ in 0..keys {
+            let Some((_, reply)) = self.next_part().map(Part::take_reply) else { continue };
+            match reply.first() {
+                Some(b':') => sum += merge::head(reply).map_or(0, |(number, _)| number),
+                Some(b'-') if !std::mem::replace(&mut has_failed, true) => {
+                    out.bytes.extend_from_slice(reply);
+                }
+                _ => {}
+            }
+        }
+        match spec.request_policy {
+            _ if has_failed => {}
+            RequestPolicy::Sum => out.integer(sum),
+            _ => out.ok(),
+        }
+    }
+
+    /// The part with the reply to the next request, or `None` if that has not run.
+    #[inline]
+    fn next_part(&mut self) -> Option<&mut Part> {
+        let home = self.order[self.cursor.request];
+        self.cursor.request += 1;
+        let part = self.parts[usize::from(home.0)].as_deref_mut()?;
+        match part.state {
+            PartState::Done | PartState::Held => return Some(part),
+            PartState::Refused(error) => self.cursor.refusal = Some(error),
+            _ => self.cursor.refusal = self.refusal,
+        }
+        None
+    }
+}
+
+fn count_error(shard: &Shard, spec: &'static CommandSpec, reply: &Reply, mark: Mark) {
+    if let Some(text) = reply.error_since(mark) {
+        shard.stats.count_error(text);
+        shard.stats.failed_calls.of(spec).add(1);
+    }
+}
