@@ -15,12 +15,10 @@ use shards::stats::ShardStats;
 use shards::time::Nanos;
 
 use super::key_shards::PendingChange;
-use super::scaler::{Bounds, Level, Load, Scaler};
+use super::scaler::{Bounds, Level, Load, Scaler, WINDOW};
 use super::{Context, PortFallback, ShardHandle};
 use crate::driver::{Driver, Wait};
 
-/// The period over which shard load is averaged.
-const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// The shortest period over which shard load is measured. It lets a trial increase of the number of
 /// active shards be reverted early if throughput drops.
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
@@ -152,7 +150,7 @@ impl LoadMonitor {
             let commands = Counts::read(node).commands.saturating_sub(self.window.counts.commands);
             commands as f64 * 1e9 < rate * elapsed.0 as f64
         };
-        elapsed >= WINDOW
+        elapsed >= self.scaler.window()
             || elapsed >= MIN_WINDOW && self.scaler.harmful_rate().is_some_and(is_below)
     }
 
@@ -172,7 +170,7 @@ impl LoadMonitor {
         };
         match level != self.scaler.bounds().min {
             _ if shard.settings.cycles_key_shards => wait.at_most(CYCLE.0),
-            true => wait.at_most(WINDOW.0),
+            true => wait.at_most(self.scaler.window().0),
             false => wait,
         }
     }

@@ -1,12 +1,17 @@
 //! Decides how many shards own keys and serve Redis connections. It does no I/O and reads no clock.
 //!
 //! A saturated shard starts a trial with more shards. They do not help if the clients are the bottleneck
-//! or the commands span many keys, so a trial is undone unless the throughput rises, and stays up.
+//! or the commands lock many keys, so a trial is undone unless the throughput rises, and stays up.
+//! While a search is under way, windows are short, and a trial with a clear gain is followed by the next.
 
 #![forbid(unsafe_code)]
 
 use shards::time::Nanos;
 
+/// The period over which the load is averaged.
+pub(super) const WINDOW: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
+/// That period during a search for the best level.
+const SEARCH_WINDOW: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// The CPU use, as a fraction of a core, at which a shard counts as saturated.
 const SATURATED: f64 = 0.85;
 /// The fraction of a core up to which a shard counts as lightly loaded.
@@ -16,6 +21,10 @@ const LIGHT: f64 = 0.6;
 const MIN_RATE: f64 = 10.0;
 /// The factor by which a trial with more shards must raise the throughput to be kept.
 const MIN_GAIN: f64 = 1.1;
+/// The factor of a gain that needs no second window before the next trial.
+const CLEAR_GAIN: f64 = 1.3;
+/// Number of connection shards from which a gain of the next level shows that a workload scales.
+const MIN_REVIEWED_SHARDS: u16 = 8;
 /// The fraction of the previous throughput below which a trial with more shards is ended early.
 const HARMFUL: f64 = 0.8;
 /// Number of consecutive measurement windows with a throughput gain below `MIN_GAIN` after which an
@@ -125,6 +134,8 @@ pub(super) struct Scaler {
     retry_delay: Nanos,
     /// When a scale-up attempt became due and began to wait for an idle CPU core.
     waiting_since: Option<Nanos>,
+    /// Whether the workload has changed, so that the level falls until a trial has a gain again.
+    is_reviewing: bool,
 }
 
 impl Scaler {
@@ -139,6 +150,7 @@ impl Scaler {
             next_trial: Nanos(0),
             retry_delay: MIN_RETRY_DELAY,
             waiting_since: None,
+            is_reviewing: false,
         }
     }
 
@@ -151,6 +163,17 @@ impl Scaler {
         self.level
     }
 
+    /// The length of the next measurement window.
+    pub(super) fn window(&self) -> Nanos {
+        let is_in_doubt = |last: &Expansion| last.cost.is_none() || last.misses > 0;
+        let is_searching = self.is_reviewing
+            || self.failures > 0
+            || self.expansions.last().is_some_and(|last| {
+                is_in_doubt(last) || self.saturated_rate.is_some() && self.waiting_since.is_none()
+            });
+        if is_searching { SEARCH_WINDOW } else { WINDOW }
+    }
+
     /// While more shards are being tried, the command rate below which the measurement window
     /// should end early.
     pub(super) fn harmful_rate(&self) -> Option<f64> {
@@ -160,8 +183,15 @@ impl Scaler {
 
     /// Updates the scaling decision with the load of the window that ended at `now`.
     pub(super) fn observe(&mut self, load: Load, now: Nanos) {
-        let previous_rate = self.saturated_rate.take();
-        if !self.keeps_last_expansion(load, now) {
+        let trial = self.expansions.last().filter(|last| last.cost.is_none());
+        let has_clear_gain = trial.is_some_and(|it| load.rate > it.previous_rate * CLEAR_GAIN);
+        let is_confirmed = has_clear_gain || self.is_reviewing;
+        let previous_rate = self.saturated_rate.take().or(is_confirmed.then_some(load.rate));
+        if self.is_reviewing && trial.is_none() {
+            if !load.is_saturated() || load.serial > MAX_SERIAL {
+                return self.review_lower_level();
+            }
+        } else if !self.keeps_last_expansion(load, now) {
             return;
         }
         if load.busiest < LIGHT {
@@ -177,6 +207,7 @@ impl Scaler {
                 None => self.saturated_rate = Some(load.rate),
             }
         }
+        self.is_reviewing &= self.harmful_rate().is_some();
     }
 
     /// Returns whether the last scale-up is kept, and undoes it if it has not raised throughput
@@ -186,26 +217,56 @@ impl Scaler {
         let (has_gain, cost) = (load.rate > last.previous_rate * MIN_GAIN, load.total / load.rate);
         let Some(known_cost) = last.cost.or(has_gain.then_some(cost)) else {
             self.undo();
-            self.fail(now);
+            if self.is_reviewing {
+                self.review_lower_level()
+            } else {
+                self.fail(now)
+            }
             return false;
         };
         if last.cost.replace(known_cost).is_none() {
-            self.failures = 0;
+            (self.failures, self.is_reviewing) = (0, false);
         }
         let is_same_workload = (cost / known_cost).max(known_cost / cost) < WORKLOAD_CHANGE;
         last.misses = if has_gain && is_same_workload { 0 } else { last.misses + 1 };
         if last.misses < MAX_MISSES {
             return true;
         }
-        self.undo();
         if is_same_workload {
+            self.undo();
             self.fail(now);
+        } else if last.previous.connection_shards >= MIN_REVIEWED_SHARDS {
+            self.start_review(cost / known_cost, now);
+        } else {
+            self.undo();
         }
         // The levels below have the same problem.
         while load.serial > MAX_SERIAL && self.level.key_shards > self.bounds.min.key_shards {
             self.undo();
         }
         false
+    }
+
+    /// Searches again from the level below, for a workload whose commands cost `factor` times as much.
+    /// Starting at the lowest level would nearly stop a large node for a moment.
+    fn start_review(&mut self, factor: f64, now: Nanos) {
+        // An idle node has no cost for each command.
+        let factor = if factor.is_normal() { factor } else { 1.0 };
+        for expansion in &mut self.expansions {
+            expansion.previous_rate /= factor;
+            (expansion.cost, expansion.misses) = (expansion.cost.map(|cost| cost * factor), 0);
+        }
+        (self.trial, self.failures) = (0, 0);
+        (self.next_trial, self.retry_delay) = (now, MIN_RETRY_DELAY);
+        self.review_lower_level();
+    }
+
+    fn review_lower_level(&mut self) {
+        self.undo();
+        if self.level.connection_shards < MIN_REVIEWED_SHARDS {
+            self.undo_while(|_| true);
+        }
+        self.is_reviewing = !self.expansions.is_empty();
     }
 
     fn may_take_a_core(&mut self, load: Load, now: Nanos) -> bool {

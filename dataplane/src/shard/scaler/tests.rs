@@ -2,7 +2,6 @@
 
 use super::*;
 
-const WINDOW: Nanos = Nanos(Nanos::SECOND.0 / 4);
 const MINUTE: usize = 240;
 const FLOOD: f64 = 1e9;
 
@@ -33,6 +32,16 @@ impl Node {
         let min = Level { key_shards: 1, connection_shards: 1 };
         let max = Level { key_shards: max_key_shards, connection_shards: shards };
         Self { scaler: Scaler::new(Bounds { min, max }), now: Nanos(0), serial: 0.0, idle: None }
+    }
+
+    /// Floods the node for 2 s, in windows of the length that the scaler asks for. Returns the levels.
+    fn flood_briefly(&mut self, capacity: Capacity) -> Vec<(u16, u16)> {
+        let (mut elapsed, mut levels) = (self.scaler.window(), Vec::new());
+        while elapsed.0 <= 2 * Nanos::SECOND.0 {
+            levels.extend(self.run(1, FLOOD, capacity));
+            elapsed = elapsed.after(self.scaler.window());
+        }
+        steps(levels)
     }
 
     /// Simulates `windows` measurement windows at a load of `demand` commands per second. Returns
@@ -76,6 +85,19 @@ fn key_shards_follow_the_load_up_and_down() {
     assert_eq!(steps(node.run(10 * MINUTE, FLOOD, PIPELINES)), [(8, 8)]);
     assert_eq!(steps(node.run(MINUTE, 300.0, PIPELINES)), [(8, 8), (4, 4)]);
     assert_eq!(node.run(1, 10.0, PIPELINES), [(1, 1)]);
+}
+
+#[test]
+fn a_large_node_finds_its_level_within_two_seconds() {
+    const COSTLY: Capacity = |keys, _| 10.0 * keys;
+    const CONTENDED: Capacity = |_, connections| 20.0 / connections;
+    for shards in [16, 64] {
+        let mut node = Node::new(shards, shards);
+        assert_eq!(node.flood_briefly(PIPELINES).last(), Some(&(shards, shards)));
+        let half = (shards / 2, shards / 2);
+        assert_eq!(node.flood_briefly(COSTLY), [(shards, shards), half, (shards, shards)]);
+        assert!(node.flood_briefly(CONTENDED).contains(&(1, 1)), "{shards} shards");
+    }
 }
 
 #[test]
@@ -123,7 +145,7 @@ fn idle_connection_shards_do_not_undo_key_shards_that_are_needed() {
         scaler.observe(Load { rate, busiest, total: 3.0, ..Load::default() }, now);
         scaler.level().key_shards
     };
-    assert_eq!([100.0, 100.0, 200.0, 200.0, 200.0].map(|rate| observe(rate, 1.0)), [1, 2, 2, 4, 2]);
+    assert_eq!([100.0, 100.0, 200.0, 200.0].map(|rate| observe(rate, 1.0)), [1, 2, 4, 2]);
     assert_eq!([observe(120.0, 0.55), observe(90.0, 0.4)], [2, 1]);
 }
 
