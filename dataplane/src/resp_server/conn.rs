@@ -14,6 +14,7 @@ use shards::session::Session;
 use shards::timer_wheel::TimerId;
 
 use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
 use super::migration::Mobility;
 use super::output::OutputStall;
@@ -184,6 +185,21 @@ impl Conn {
         self.closing = Some(Reason::Peer);
         self.gate = Gate::Closed;
         self.queued.clear();
+    }
+
+    /// Handles a fatal input error, after the connection's earlier requests have completed.
+    pub(super) fn fail_in_order(&mut self, fault: &Fault) {
+        if self.is_blocked() || !self.in_flight.is_empty() {
+            self.queued.push_back(QueuedRequest::Fault(fault.clone()));
+        } else {
+            self.fail(fault);
+        }
+    }
+
+    /// Replies with a fatal input error and starts closing the connection.
+    pub(super) fn fail(&mut self, fault: &Fault) {
+        fault.write(&mut self.reply);
+        self.closing = Some(fault.reason());
     }
 
     /// Whether further requests may be parsed.

@@ -47,7 +47,7 @@ impl RespServer {
             conn.make_runnable(&mut cross.runnable);
             if conn.is_blocked_on_key() {
                 let place = conn.waits_at();
-                self.unblock(cx, key, place, WaitEnd::Handover);
+                self.blocking().unblock(cx, key, place, WaitEnd::Handover);
             }
         }
     }

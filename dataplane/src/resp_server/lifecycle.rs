@@ -101,7 +101,7 @@ impl RespServer {
             // The client may be gone, so no element must be popped for it.
             let waits_at = conn.waits_at();
             self.conns.put(conn);
-            return self.unblock(cx, key, waits_at, WaitEnd::PeerEnded);
+            return self.blocking().unblock(cx, key, waits_at, WaitEnd::PeerEnded);
         }
         conn.ended = true;
         // With unparsed input, the connection closes after that has been executed.
@@ -158,7 +158,7 @@ impl RespServer {
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
         }
-        self.unblock(cx, key, conn.waits_at(), WaitEnd::Gone);
+        self.blocking().unblock(cx, key, conn.waits_at(), WaitEnd::Gone);
         if conn.export.is_some() {
             end_dumps(cx, conn.session.id);
         }
@@ -201,7 +201,7 @@ impl RespServer {
             if let Some(place) = conn.waits_at() {
                 // A handover closes the connection, and the client blocks again on the new primary.
                 if !cx.has_successor() {
-                    self.unblock(cx, key, Some(place), WaitEnd::TimedOut);
+                    self.blocking().unblock(cx, key, Some(place), WaitEnd::TimedOut);
                 }
                 continue; // closed after the reply is sent
             }

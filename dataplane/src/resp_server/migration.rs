@@ -21,8 +21,11 @@ use shards::session::{PortableSession, Session};
 
 use super::RespServer;
 use super::conn::{Conn, Gate, Reason};
+use super::cross_shard::in_flight::CrossShard;
 use super::output::pubsub::number_of;
+use super::output::replies::Replies;
 use super::relayed::is_dead_relay;
+use crate::conn::Table;
 use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
@@ -176,17 +179,23 @@ fn is_self_contained(shard: &Shard, conn: &Conn) -> bool {
         && conn.session.is_portable()
 }
 
-impl RespServer {
-    /// Marks a connection for migration when input arrives, if it should be served by another
-    /// shard.
+/// Whether a connection has nothing in progress.
+fn may_move(shard: &Shard, conn: &Conn) -> bool {
+    conn.is_idle() && is_self_contained(shard, conn)
+}
+
+impl Migrations {
+    /// Whether a connection at which input has arrived should be served by another shard. The batch
+    /// may hold earlier requests of it, so it must run before [`Self::mark`].
     #[inline]
-    pub(super) fn check_placement<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
+    pub(super) fn wants_move<D: Driver>(
+        &self,
+        cx: &Context<'_, D>,
+        conns: &mut Table<Conn>,
         key: ConnKey,
         received: RecvBuffer,
-    ) {
-        if let Some(conn) = self.conns.get(key)
+    ) -> bool {
+        if let Some(conn) = conns.get(key)
             && conn.mobility == Mobility::Subscriber
             && conn.input.is_empty()
             && !conn.session.is_subscriber()
@@ -194,37 +203,56 @@ impl RespServer {
             conn.mobility = Mobility::Free;
         }
         if cx.shard.subscriptions.len() >= MANY_SUBSCRIPTIONS
-            && let Some(conn) = self.conns.get(key).filter(|conn| conn.mobility == Mobility::Free)
+            && let Some(conn) = conns.get(key).filter(|conn| conn.mobility == Mobility::Free)
             && !received.is_notification()
             && starts_subscription(cx.driver.bytes(received))
         {
             conn.mobility = Mobility::Subscriber;
         }
-        if self.conns.peek(key).is_some_and(|conn| destination(cx, conn).is_some())
-            && self.migrations.marked.len() < MOVES_PER_TURN
-        {
-            self.mark_for_move(cx, key);
-        }
+        conns.peek(key).is_some_and(|conn| {
+            destination(cx, conn).is_some()
+                && self.marked.len() < MOVES_PER_TURN
+                && may_move(cx.shard, conn)
+        })
     }
 
+    /// Marks a connection to move at the end of the event loop iteration, if it is still idle.
     #[cold]
-    fn mark_for_move<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let may_move =
-            |shard: &Shard, conn: &Conn| conn.is_idle() && is_self_contained(shard, conn);
-        if !self.conns.peek(key).is_some_and(|conn| may_move(cx.shard, conn)) {
-            return;
-        }
-        self.run_batch(cx); // the batch may hold earlier requests of this connection
-        if let Some(conn) = self.conns.get(key).filter(|conn| may_move(cx.shard, conn)) {
+    pub(super) fn mark(&mut self, shard: &Shard, conn: Option<&mut Conn>) {
+        if let Some(conn) = conn.filter(|conn| may_move(shard, conn)) {
             conn.gate = Gate::Moving;
-            self.migrations.marked.push(key);
+            self.marked.push(conn.key);
         }
     }
 
+    /// Starts the operations that were waiting for connections to finish moving between shards.
+    #[inline]
+    pub(super) fn start_held_operations(
+        &mut self,
+        placement: &SharedPlacement,
+        cross: &mut CrossShard,
+    ) {
+        if self.has_held_operations() && !placement.has_moves() {
+            let take =
+                |search: &mut ClientSearch| Some((search.operation, search.held_step.take()?));
+            cross.steps.extend(self.searches.iter_mut().filter_map(take));
+        }
+    }
+}
+
+/// The marked connections, with the counts that they leave.
+pub(super) struct Departures<'a> {
+    migrations: &'a mut Migrations,
+    clients: &'a mut usize,
+    pending_output: &'a mut usize,
+    replies: Replies<'a>,
+}
+
+impl Departures<'_> {
     /// Detaches the connections marked for migration, at the end of an event loop iteration.
     #[inline]
     pub(super) fn move_connections<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let Some(cross) = &self.cross else { return };
+        let Some(cross) = &*self.replies.cross else { return };
         self.migrations.searches.retain(|search| cross.operations.contains_key(&search.operation));
         while let Some(key) = self.migrations.marked.pop() {
             self.detach(cx, key);
@@ -233,7 +261,8 @@ impl RespServer {
 
     #[cold]
     fn detach<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let Some(mut conn) = self.conns.take_if(key, |conn| matches!(conn.gate, Gate::Moving))
+        let Some(mut conn) =
+            self.replies.conns.take_if(key, |conn| matches!(conn.gate, Gate::Moving))
         else {
             return;
         };
@@ -242,17 +271,37 @@ impl RespServer {
         let Some((destination, guard)) =
             destination.and_then(|to| Some((to, cx.node[0].placement.begin_move()?)))
         else {
-            self.reopen(&mut conn);
-            return self.conns.put(conn);
+            self.replies.reopen(&mut conn);
+            return self.replies.conns.put(conn);
         };
-        conn.send.account(0, &mut self.pending_output);
+        conn.send.account(0, self.pending_output);
         let Conn { session, mobility, input, received, sent, .. } = *conn;
         let (session, unread) = (session.into(), input.unread);
         let received = received.saturating_sub(unread.len() as u64);
         let tls = cx.driver.take_tls(key);
         let client = MovedClient { session, tls, mobility, unread, received, sent, _guard: guard };
-        self.clients -= 1;
+        *self.clients -= 1;
         cx.send_client(key, destination, client);
+    }
+}
+
+impl RespServer {
+    #[inline]
+    pub(super) fn departures(&mut self) -> Departures<'_> {
+        let Self {
+            migrations,
+            clients,
+            pending_output,
+            conns,
+            pool,
+            dirty,
+            waiting,
+            cross,
+            slots,
+            ..
+        } = self;
+        let replies = Replies { conns, pool, dirty, waiting, cross, slots };
+        Departures { migrations, clients, pending_output, replies }
     }
 
     /// Serves a connection that another shard has passed on.
@@ -279,23 +328,12 @@ impl RespServer {
         let mut conn = Box::new(Conn { mobility, received, sent, ..Conn::new(key, session) });
         conn.input.unread = unread;
         conn.reply.protocol = conn.session.protocol;
-        self.parse_later(&mut conn);
+        conn.parse_later(&mut self.waiting);
         let is_cut_off = !cx.serves_clients(conn.session.is_direct) || is_dead_relay(cx, &conn);
         self.conns.put(conn);
         self.clients += 1;
         if is_cut_off {
             self.close(cx, key, Reason::Failover);
-        }
-    }
-
-    /// Starts the operations that were waiting for connections to finish moving between shards.
-    #[inline]
-    pub(super) fn start_held_operations<D>(&mut self, cx: &Context<'_, D>) {
-        let (migrations, Some(cross)) = (&mut self.migrations, &mut self.cross) else { return };
-        if migrations.has_held_operations() && !cx.node[0].placement.has_moves() {
-            let take =
-                |search: &mut ClientSearch| Some((search.operation, search.held_step.take()?));
-            cross.steps.extend(migrations.searches.iter_mut().filter_map(take));
         }
     }
 }

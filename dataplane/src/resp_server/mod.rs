@@ -34,7 +34,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use shards::blocking::AwaitedKeys;
-use shards::command::{CommandSpec, NodeInfo, lookup};
+use shards::command::NodeInfo;
 use shards::effects::{Notice, Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
 
@@ -66,10 +66,13 @@ use cross_shard::in_flight::CrossShard;
 use execute::batch::Batch;
 use execute::eviction::EvictionProgress;
 use execute::node_view::Node;
+use execute::prefetch::Prefetcher;
 use execute::scripts::RunningScript;
 use lock_timer::LockTimer;
 use migration::Migrations;
 pub(crate) use migration::MovedClient;
+use output::export::ExportQueue;
+use output::replies::Replies;
 use rebalance::{Moved, Rebalance};
 use timers::Timer;
 
@@ -113,9 +116,7 @@ pub(crate) struct RespServer {
     /// A second request batch that takes the place of `batch` while that one executes. Swapping
     /// boxes is cheaper than moving their contents.
     spare_batch: Option<Box<Batch>>,
-    /// The command spec of CL.THROTTLE, used to recognize requests whose prefetch targets the rate
-    /// limiter instead of the key-value store.
-    throttle: Option<&'static CommandSpec>,
+    prefetcher: Prefetcher,
     pending_throttles: execute::throttle::PendingThrottles,
     /// Connections with something to send.
     dirty: SendList,
@@ -126,8 +127,7 @@ pub(crate) struct RespServer {
     awaiting_journal: Vec<ConnKey>,
     /// Connections with a long command that runs in steps over several event loop iterations.
     long: VecDeque<ConnKey>,
-    /// Connections whose RDB export (SYNC or CL.EXPORT) needs its next chunk.
-    exports: Vec<ConnKey>,
+    export_queue: ExportQueue,
     pool: Pool,
     pending_output: usize,
     paused: usize,
@@ -150,15 +150,12 @@ pub(crate) struct RespServer {
     observers_version: u64,
     /// Cross-shard state. A single-shard node has it only while needed, as for a long script.
     cross: Option<CrossShard>,
-    /// On a replica, the connection over which this shard forwards the reads that only the primary
-    /// can serve.
-    primary_link: Option<Box<replica::link::PrimaryLink>>,
-    next_primary_dial: Nanos,
+    primary: replica::link::Primary,
     migrations: Migrations,
     rebalance: Rebalance,
     lock_timer: LockTimer,
     descriptors: u64,
-    rng: u64,
+    rng: Rng,
     stages: StageTimes,
     /// The times at which the parsing stage and the execution stage of this event loop iteration
     /// ended.
@@ -224,6 +221,16 @@ pub enum Message {
     Moved(Box<Moved>),
 }
 
+/// A generator of non-cryptographic random numbers.
+struct Rng(u64);
+
+impl Rng {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        self.0 ^ self.0 >> 32
+    }
+}
+
 impl Message {
     /// Size of the requests or replies that the message carries as the part of a group.
     pub(crate) fn part_bytes(&self) -> usize {
@@ -237,6 +244,12 @@ impl Message {
 }
 
 impl RespServer {
+    #[inline]
+    fn replies(&mut self) -> Replies<'_> {
+        let Self { conns, pool, dirty, waiting, cross, slots, .. } = self;
+        Replies { conns, pool, dirty, waiting, cross, slots }
+    }
+
     /// Creates a server without clients. Must be called on the shard's thread.
     pub(crate) fn new(setup: Setup, now: Now) -> Self {
         Self {
@@ -252,13 +265,13 @@ impl RespServer {
             clients: 0,
             batch: Box::default(),
             spare_batch: None,
-            throttle: lookup(b"cl.throttle"),
+            prefetcher: Prefetcher::new(),
             pending_throttles: execute::throttle::PendingThrottles::default(),
             dirty: SendList::default(),
             waiting: Vec::new(),
             awaiting_journal: Vec::new(),
             long: VecDeque::new(),
-            exports: Vec::new(),
+            export_queue: ExportQueue::default(),
             pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),
             pending_output: 0,
             paused: 0,
@@ -272,13 +285,12 @@ impl RespServer {
             slots: execute::slots::SlotChange::default(),
             observers_version: 0,
             cross: setup.shard.map(|me| CrossShard::new(me, now)),
-            primary_link: None,
-            next_primary_dial: Nanos(0),
+            primary: replica::link::Primary::default(),
             migrations: Migrations::default(),
             rebalance: Rebalance::default(),
             lock_timer: LockTimer::default(),
             descriptors: setup.descriptors,
-            rng: setup.seed | 1,
+            rng: Rng(setup.seed | 1),
             stages: StageTimes::default(),
             stage_ends: [now.mono; 2],
             requests: 0,

@@ -18,13 +18,12 @@ use shards::ids::{ClientId, ShardId};
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
 
+use super::RespServer;
 use super::blocking::moved::MovedWaiter;
 use super::conn::Conn;
-use super::cross_shard::lock_queue::RemoteConn;
 use super::cross_shard::route::{Request, Routed};
-use super::{Message, RespServer};
 use crate::driver::{ConnKey, Driver, Wait};
-use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts, message};
+use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts};
 
 /// State that moves to another shard together with its keys during a rebalance.
 #[derive(Debug)]
@@ -223,42 +222,11 @@ impl RespServer {
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
         // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
-            self.send_moved(cx, home, Moved::Keys(handover));
+            self.blocking().send_moved(cx, home, Moved::Keys(handover));
         }
-        self.move_waiters(cx);
+        self.blocking().move_waiters(cx);
+        self.settle_moved_waiters(cx);
         cx.shard.stats.key_shard_changes.add(1);
-    }
-
-    pub(super) fn send_moved<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        to: ShardId,
-        moved: Moved,
-    ) {
-        match &mut cx.mesh {
-            Some(mesh) if to != cx.shard.id => {
-                mesh.post(to, message::Message::Resp(Message::Moved(Box::new(moved))));
-            }
-            _ => self.take_moved(cx, to, moved),
-        }
-    }
-
-    /// Takes over keys or blocked commands from the shard `from` during a rebalance. This shard
-    /// must already use the new assignment of keys to shards.
-    pub(super) fn take_moved<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        from: ShardId,
-        moved: Moved,
-    ) {
-        match moved {
-            Moved::Keys(handover) => cx.shard.take_over(handover),
-            Moved::Recalled(waiter) => self.place_waiter(cx, waiter),
-            Moved::Waiter(waiter) => self.adopt_waiter(cx, from, waiter),
-            Moved::Await(conn, awaited, number) => {
-                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited, Some(number));
-            }
-        }
     }
 
     /// Reports this shard's amount of unfinished work to the key rebalance, which waits for it to

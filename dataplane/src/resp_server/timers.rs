@@ -62,9 +62,11 @@ impl RespServer {
                 Timer::LuaStates => {}
                 Timer::Pause => self.follow_pause(cx),
                 Timer::Blocked(client) => {
-                    self.end_wait(cx, client, WaitEnd::TimedOut);
+                    self.blocking().end_wait(cx, client, WaitEnd::TimedOut);
                 }
-                Timer::BlockedAcross(key) => self.unblock_across(cx, key, WaitEnd::TimedOut),
+                Timer::BlockedAcross(key) => {
+                    self.blocking().unblock_across(cx, key, WaitEnd::TimedOut)
+                }
             }
         }
     }

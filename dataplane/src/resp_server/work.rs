@@ -43,7 +43,9 @@ impl<D: Driver> Protocol<D> for RespServer {
     #[inline]
     fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
         match event {
-            event if self.is_primary_link(event.conn()) => self.primary_link_event(cx, event),
+            event if self.primary.is_link(event.conn()) => {
+                self.replica_reads().primary_link_event(cx, event)
+            }
             Event::Received(key, recv_buffer) => self.received(cx, key, recv_buffer)?,
             Event::PeerClosed(key) => {
                 // Requests that precede the EOF are executed first.
@@ -69,9 +71,9 @@ impl<D: Driver> Protocol<D> for RespServer {
             cross.forwarded -= usize::from(!matches!(reply, RemoteReply::Late(_)));
         }
         match reply {
-            RemoteReply::Ready(part) => self.fill(to, part),
-            RemoteReply::Deferred => self.reply_deferred(to.conn),
-            RemoteReply::Late(part) => self.fill_late(to, part),
+            RemoteReply::Ready(part) => self.replies().fill(to, part),
+            RemoteReply::Deferred => self.replies().reply_deferred(to.conn),
+            RemoteReply::Late(part) => self.replies().fill_late(to, part),
         }
     }
 
@@ -93,26 +95,28 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         self.step_long(cx);
         self.step_scripts(cx);
-        self.step_exports(cx);
-        self.start_held_operations(cx);
+        self.exports().step_exports(cx);
+        if let Some(cross) = &mut self.cross {
+            self.migrations.start_held_operations(&cx.node[0].placement, cross);
+        }
         self.advance_cross_shard(cx);
-        self.serve_reads(cx);
+        self.replica_reads().serve_reads(cx);
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         if !self.is_rebalancing() {
             self.evict(cx);
         }
         // Must precede the flush: closing a connection may post messages to other shards.
         self.fire_timers(cx);
-        self.end_waits(cx);
+        self.blocking().end_waits(cx);
         cx.shard.store.watches.start_due_retries(cx.now.mono);
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
         self.advance(cx);
         self.check_pause(cx); // a transaction over several shards may have ended it
-        self.send_broadcasts(cx);
+        self.pushes().send_broadcasts(cx);
         debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
-        self.move_connections(cx);
+        self.departures().move_connections(cx);
         self.post_messages(cx);
         if let Some(cross) = &mut self.cross {
             cross.announce_scripts(cx, !self.scripts.is_empty());
@@ -131,7 +135,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             || !self.dirty.is_empty()
             || self.blocked.has_ended()
             || !self.scripts.is_empty()
-            || self.can_export()
+            || self.export_queue.has_work(&self.conns)
             || self.migrations.has_held_operations();
         let wait = match self.wheel.next_deadline() {
             _ if busy => Wait::Poll,

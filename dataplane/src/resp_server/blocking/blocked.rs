@@ -11,27 +11,27 @@
 use std::collections::HashMap;
 
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
-use shards::command::{ConnStats, Group, awaited_keys, awaited_kind, resume_blocked};
+use shards::command::{ConnStats, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::lock_table::SlotSet;
 use shards::multi_shard::{Participant, ReservationId};
 use shards::replication::SLOT_HAS_NO_PRIMARY;
 use shards::reply::{Protocol, Reply};
-use shards::reply_queue::{EncodedReply, Seq};
+use shards::reply_queue::Seq;
 use shards::session::Session;
 use shards::slot::slot_of;
 use shards::store::{KeyHash, Kind, PinnedSlots};
 use shards::time::Now;
 use shards::timer_wheel::TimerId;
 
+use super::Blocking;
 use super::reservations::Holder;
 use crate::driver::{ConnKey, Driver};
-use crate::resp_server::conn::{Conn, Gate, Place};
-use crate::resp_server::cross_shard::in_flight::reply_to;
+use crate::resp_server::Message;
+use crate::resp_server::conn::Place;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::timers::Timer;
-use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{self, ReplyTo};
 
@@ -125,6 +125,8 @@ pub(in crate::resp_server) struct BlockedClients {
     pub(in crate::resp_server) session: Session,
     /// Queued requests to unblock a client. They are applied after all earlier commands have run.
     ends: Vec<(RemoteConn, Seq, WaitEnd)>,
+    /// Local clients whose commands have just moved to their keys' new shards.
+    pub(super) placed: Vec<ConnKey>,
 }
 
 impl BlockedClients {
@@ -134,6 +136,7 @@ impl BlockedClients {
             numbers: HashMap::new(),
             session: Session::remote(now),
             ends: Vec::new(),
+            placed: Vec::new(),
         }
     }
 
@@ -160,41 +163,7 @@ impl BlockedClients {
     }
 }
 
-impl RespServer {
-    /// Blocks a local client whose command has found no data.
-    pub(in crate::resp_server) fn block<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        conn: &mut Conn,
-    ) {
-        let Some(command) = cx.shard.effects.blocked.take() else { return };
-        let me = cx.shard.id;
-        let seq = conn.order.reserve();
-        let reply_to = reply_to(conn.key, seq, command.spec, command.silent);
-        conn.in_flight.sent(me, reply_to.write);
-        conn.in_flight.deferred();
-        conn.gate = Gate::Blocked(Place::Home(me, seq));
-        self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command);
-    }
-
-    /// Queues a blocked command whose keys all belong to this shard.
-    pub(in crate::resp_server) fn wait_here<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: RemoteConn,
-        reply_to: ReplyTo,
-        command: Box<BlockedCommand>,
-    ) {
-        if command.script.is_some() {
-            return self.keep_script(cx, client, reply_to, command);
-        }
-        if command.spec.group == Group::Limits {
-            return self.submit_throttle(cx, client, reply_to, &command);
-        }
-        let number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
-        self.enqueue_command(cx, client, reply_to, command, number);
-    }
-
+impl Blocking<'_> {
     pub(super) fn enqueue_command<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -282,7 +251,8 @@ impl RespServer {
                 self.wheel.cancel(timer);
             }
             Waiter::Elsewhere { offered: true, reservation, .. } => {
-                self.cross
+                self.replies
+                    .cross
                     .iter_mut()
                     .for_each(|cross| cross.ended_reservations.extend(reservation));
                 keys.into_iter().for_each(|key| watches.make_ready(key));
@@ -324,7 +294,8 @@ impl RespServer {
         for number in self.blocked.queue.of(key) {
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
             let (client, pins) = (*client, &cx.shard.store.pins);
-            let home = self.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
+            let home =
+                self.replies.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
             match waiter {
                 Waiter::Elsewhere { awaited: AwaitedKeys { group: Some(group), .. }, .. }
                     if offered_groups.contains(group) => {}
@@ -387,7 +358,7 @@ impl RespServer {
     }
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
-        let BlockedClients { queue, session, .. } = &mut self.blocked;
+        let BlockedClients { queue, session, .. } = &mut *self.blocked;
         let Some((_, Waiter::Command { reply_to, command, .. })) = queue.get(number) else {
             return;
         };
@@ -395,26 +366,10 @@ impl RespServer {
         session.mode = command.mode;
         session.stands_for = Some((client.shard, number_of(client.conn)));
         let (to, mut reply) = (*reply_to, Reply::new(command.protocol));
-        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let mut node = self.node.view(self.replies.conns, &*cx.driver, ConnStats::default());
         if resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply) {
             self.dequeue(cx, client);
-            self.answer_blocked(cx, client, to, reply);
-        }
-    }
-
-    /// Delivers the reply of a blocked command to its client, local or remote.
-    pub(in crate::resp_server) fn answer_blocked<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: RemoteConn,
-        to: ReplyTo,
-        reply: Reply,
-    ) {
-        if client.shard == cx.shard.id {
-            self.fill_late(to, EncodedReply { bytes: &reply.bytes, blobs: reply.blobs });
-        } else if let Some(mesh) = &mut cx.mesh {
-            let reply = mesh.packer().reply(reply);
-            mesh.post(client.shard, message::Message::DeferredReply(to, reply));
+            self.replies.answer_blocked(cx, client, to, reply);
         }
     }
 
@@ -429,7 +384,7 @@ impl RespServer {
             // A stream keeps its entries, so later commands need not wait for the reader.
             if *has_locked
                 && awaited.kind != Kind::Stream
-                && let Some(cross) = &mut self.cross
+                && let Some(cross) = &mut self.replies.cross
             {
                 let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
@@ -442,7 +397,7 @@ impl RespServer {
     /// Makes the shard of `client` run its blocked command again.
     fn send_offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn) {
         if client.shard == cx.shard.id {
-            if let Some(cross) = &mut self.cross {
+            if let Some(cross) = &mut self.replies.cross {
                 cross.offers.push_back(client.conn);
             }
         } else if let Some(mesh) = &mut cx.mesh {
@@ -464,7 +419,10 @@ impl RespServer {
         else {
             return;
         };
-        self.cross.iter_mut().for_each(|cross| cross.ended_reservations.extend(reservation.take()));
+        self.replies
+            .cross
+            .iter_mut()
+            .for_each(|cross| cross.ended_reservations.extend(reservation.take()));
         if std::mem::take(offered) {
             for key in self.blocked.queue.keys_of(*number) {
                 cx.shard.store.watches.make_ready(*key);
@@ -497,7 +455,7 @@ impl RespServer {
         let (to, reply) = (*reply_to, end.reply(command.protocol));
         self.dequeue(cx, client);
         if end != WaitEnd::Gone {
-            self.answer_blocked(cx, client, to, reply);
+            self.replies.answer_blocked(cx, client, to, reply);
         }
         true
     }
@@ -518,7 +476,7 @@ impl RespServer {
             {
                 let to = *reply_to;
                 self.dequeue(cx, client);
-                self.answer_blocked(cx, client, to, reply);
+                self.replies.answer_blocked(cx, client, to, reply);
             }
         }
     }
@@ -533,7 +491,8 @@ impl RespServer {
                 waiter,
                 Some((_, Waiter::Command { reply_to, .. })) if reply_to.seq == seq
             );
-            let parked = self.cross.as_ref().is_some_and(|cross| cross.lock_queue.has(client));
+            let parked =
+                self.replies.cross.as_ref().is_some_and(|cross| cross.lock_queue.has(client));
             if waits {
                 self.end_wait(cx, client, end);
             } else if parked {

@@ -24,14 +24,15 @@ use shards::slot::slot_of;
 use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
 
+use super::Blocking;
 use super::blocked::WaitEnd;
 use crate::driver::{ConnKey, Driver};
+use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::resp_server::rebalance::Moved;
 use crate::resp_server::timers::Timer;
-use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message;
 
@@ -121,7 +122,7 @@ fn is_null(reply: &Reply) -> bool {
     matches!(&reply.bytes[..], b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
 }
 
-impl RespServer {
+impl Blocking<'_> {
     /// Adds a blocking command to the wait queue of each shard that owns one of its keys. Must
     /// precede the first attempt.
     pub(in crate::resp_server) fn join_wait_queues<D: Driver>(
@@ -130,7 +131,8 @@ impl RespServer {
         conn: &Conn,
     ) {
         let key = conn.key;
-        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
+        let Some(wait) = self.replies.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key))
+        else {
             return;
         };
         let places = wait.find_homes(cx.shard.partition);
@@ -149,7 +151,8 @@ impl RespServer {
 
     /// Adds a blocked command to the wait queues of its keys' new shards after a rebalance.
     pub(super) fn rejoin_wait_queues<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key)) else {
+        let Some(wait) = self.replies.cross.as_mut().and_then(|cross| cross.waits.get_mut(&key))
+        else {
             return;
         };
         let arm = |at: Nanos| self.wheel.insert(at.0, Timer::BlockedAcross(key));
@@ -167,8 +170,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) {
-        let random = self.random();
-        let Some(cross) = &mut self.cross else { return };
+        let Some(cross) = &mut self.replies.cross else { return };
         let Some(wait) = cross.waits.get_mut(&key) else { return }; // the wait has ended
         wait.offered = true;
         if wait.running {
@@ -176,7 +178,7 @@ impl RespServer {
             return;
         }
         let alive = |conn: &Conn| conn.closing.is_none();
-        let Some(mut conn) = self.conns.take_if(key, alive) else { return };
+        let Some(mut conn) = self.replies.conns.take_if(key, alive) else { return };
         (wait.running, wait.again) = (true, false);
         let (spec, args, silent) = (wait.spec, wait.args.as_args(), wait.silent);
         let id = OpId { shard: cx.shard.id, number: cross.next_operation };
@@ -185,7 +187,7 @@ impl RespServer {
             id,
             partition: cx.shard.partition,
             databases: command::databases(cx.shard, &conn.session),
-            random,
+            random: 0,
             port: None,
             journaled: cx.shard.store.recorder.is_some(),
             scripts: None,
@@ -209,7 +211,7 @@ impl RespServer {
         cross.operations.insert(id.number, Box::new(started));
         cross.steps.push_back((id.number, step));
         conn.gate = Gate::MultiShard;
-        self.conns.put(conn);
+        self.replies.conns.put(conn);
     }
 
     /// Handles the reply from one attempt to execute a multi-shard blocking command. Returns
@@ -221,7 +223,7 @@ impl RespServer {
         reply: &mut Reply,
     ) -> bool {
         let key = conn.key;
-        let Some(cross) = &mut self.cross else { return true };
+        let Some(cross) = &mut self.replies.cross else { return true };
         let Some(wait) = cross.waits.get_mut(&key) else { return true };
         wait.running = false;
         command::resolve_first_attempt(wait.spec, &mut wait.args, reply);
@@ -263,7 +265,8 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         key: ConnKey,
     ) {
-        let Some(wait) = self.cross.as_mut().and_then(|cross| cross.waits.remove(&key)) else {
+        let Some(wait) = self.replies.cross.as_mut().and_then(|cross| cross.waits.remove(&key))
+        else {
             return;
         };
         if let Some(timer) = wait.timer {
@@ -305,7 +308,7 @@ impl RespServer {
         key: ConnKey,
         end: WaitEnd,
     ) {
-        let Some(cross) = &mut self.cross else { return };
+        let Some(cross) = &mut self.replies.cross else { return };
         let Some(wait) = cross.waits.get_mut(&key) else { return };
         if end == WaitEnd::Gone {
             return self.leave_wait_queues(cx, key);
@@ -316,9 +319,9 @@ impl RespServer {
         }
         let silent = wait.silent;
         self.leave_wait_queues(cx, key);
-        let Some(mut conn) = self.conns.take(key) else { return };
+        let Some(mut conn) = self.replies.conns.take(key) else { return };
         if conn.reply.bytes.capacity() == 0 {
-            conn.reply.bytes = self.pool.take();
+            conn.reply.bytes = self.replies.pool.take();
         }
         if !silent {
             conn.reply.append(end.reply(conn.session.protocol));
@@ -326,9 +329,9 @@ impl RespServer {
         if end == WaitEnd::PeerEnded {
             conn.close_while_blocked();
         } else {
-            self.reopen(&mut conn);
+            self.replies.reopen(&mut conn);
         }
-        conn.send.enlist(key, &mut self.dirty);
-        self.conns.put(conn);
+        conn.send.enlist(key, self.replies.dirty);
+        self.replies.conns.put(conn);
     }
 }

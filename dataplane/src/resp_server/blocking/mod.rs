@@ -4,3 +4,93 @@ pub(super) mod blocked;
 pub(super) mod blocked_across;
 pub(super) mod moved;
 pub(super) mod reservations;
+
+use shards::blocking::BlockedCommand;
+use shards::command::Group;
+use shards::multi_shard::ReservationId;
+use shards::store::BlobSource;
+use shards::timer_wheel::TimerWheel;
+
+use super::RespServer;
+use super::conn::{Conn, Gate, Place};
+use super::cross_shard::in_flight::reply_to;
+use super::cross_shard::lock_queue::RemoteConn;
+use super::execute::node_view::Node;
+use super::output::replies::Replies;
+use super::timers::Timer;
+use crate::driver::Driver;
+use crate::shard::Context;
+use crate::shard::message::ReplyTo;
+use blocked::BlockedClients;
+
+/// The blocked clients, with all that serving them needs. It cannot run other commands.
+pub(super) struct Blocking<'a> {
+    blocked: &'a mut BlockedClients,
+    wheel: &'a mut TimerWheel<Timer>,
+    node: &'a Node,
+    blobs: &'a BlobSource,
+    replies: Replies<'a>,
+}
+
+impl RespServer {
+    #[inline]
+    pub(super) fn blocking(&mut self) -> Blocking<'_> {
+        let Self { blocked, wheel, node, blobs, conns, pool, dirty, waiting, cross, slots, .. } =
+            self;
+        let replies = Replies { conns, pool, dirty, waiting, cross, slots };
+        Blocking { blocked, wheel, node, blobs, replies }
+    }
+
+    /// Blocks a local client whose command has found no data.
+    pub(super) fn block<D: Driver>(&mut self, cx: &mut Context<'_, D>, conn: &mut Conn) {
+        let Some(command) = cx.shard.effects.blocked.take() else { return };
+        let me = cx.shard.id;
+        let seq = conn.order.reserve();
+        let reply_to = reply_to(conn.key, seq, command.spec, command.silent);
+        conn.in_flight.sent(me, reply_to.write);
+        conn.in_flight.deferred();
+        conn.gate = Gate::Blocked(Place::Home(me, seq));
+        self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command);
+    }
+
+    /// Queues a blocked command whose keys all belong to this shard.
+    pub(super) fn wait_here<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        reply_to: ReplyTo,
+        command: Box<BlockedCommand>,
+    ) {
+        if command.script.is_some() {
+            return self.keep_script(cx, client, reply_to, command);
+        }
+        if command.spec.group == Group::Limits {
+            return self.submit_throttle(cx, client, reply_to, &command);
+        }
+        let number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
+        self.blocking().enqueue_command(cx, client, reply_to, command, number);
+    }
+
+    /// Releases the hash slots that were reserved so that a blocked client could fetch new data.
+    /// The next blocked client gets to reserve them first.
+    pub(super) fn end_reservation<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ReservationId,
+    ) {
+        self.apply_effects(cx);
+        let Some(cross) = &mut self.cross else { return };
+        let granted = cross.home.end_reservation(id);
+        cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
+        self.run_granted(cx, granted.into_iter().rev().collect(), None);
+    }
+
+    /// Repeats the end of each wait that has just moved, if its client's EOF has missed the command
+    /// at its old home.
+    pub(super) fn settle_moved_waiters<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for key in std::mem::take(&mut self.blocked.placed) {
+            let Some(conn) = self.conns.take(key) else { continue };
+            self.put_back(cx, conn);
+        }
+    }
+}

@@ -22,15 +22,16 @@ use shards::slot::slot_of;
 use shards::store::BlobSource;
 use shards::time::Nanos;
 
+use super::Blocking;
 use super::blocked::Waiter;
 use super::blocked_across::WaitAcross;
 use crate::driver::Driver;
-use crate::resp_server::RespServer;
+use crate::resp_server::Message;
 use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::resp_server::rebalance::Moved;
 use crate::shard::Context;
-use crate::shard::message::ReplyTo;
+use crate::shard::message::{self, ReplyTo};
 
 /// A [`BlockedCommand`] in transit between two shards.
 #[derive(Debug)]
@@ -74,7 +75,39 @@ fn only_home(partition: Partition, spec: &CommandSpec, args: &Args<'_>) -> Optio
     homes.next().filter(|first| homes.all(|home| home == *first))
 }
 
-impl RespServer {
+impl Blocking<'_> {
+    pub(in crate::resp_server) fn send_moved<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        to: ShardId,
+        moved: Moved,
+    ) {
+        match &mut cx.mesh {
+            Some(mesh) if to != cx.shard.id => {
+                mesh.post(to, message::Message::Resp(Message::Moved(Box::new(moved))));
+            }
+            _ => self.take_moved(cx, to, moved),
+        }
+    }
+
+    /// Takes over keys or blocked commands from the shard `from` during a rebalance. This shard
+    /// must already use the new assignment of keys to shards.
+    pub(in crate::resp_server) fn take_moved<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        from: ShardId,
+        moved: Moved,
+    ) {
+        match moved {
+            Moved::Keys(handover) => cx.shard.take_over(handover),
+            Moved::Recalled(waiter) => self.place_waiter(cx, waiter),
+            Moved::Waiter(waiter) => self.adopt_waiter(cx, from, waiter),
+            Moved::Await(conn, awaited, number) => {
+                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited, Some(number));
+            }
+        }
+    }
+
     /// Hands off the blocked commands whose keys now belong to other shards. Multi-shard commands
     /// rejoin their wait queues.
     pub(in crate::resp_server) fn move_waiters<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -92,7 +125,7 @@ impl RespServer {
         let leaving: Vec<_> = leaving.collect();
 
         let mut across: Vec<_> =
-            self.cross.iter().flat_map(|cross| cross.waits.keys().copied()).collect();
+            self.replies.cross.iter().flat_map(|cross| cross.waits.keys().copied()).collect();
         across.sort_unstable_by_key(|key| key.index);
         across.into_iter().for_each(|key| self.rejoin_wait_queues(cx, key));
 
@@ -128,22 +161,22 @@ impl RespServer {
         waiter: MovedWaiter,
     ) {
         let (reply_to, number, key) = (waiter.reply_to, waiter.number, waiter.reply_to.conn);
-        let Some(mut conn) = self.conns.take(key) else { return };
+        let Some(mut conn) = self.replies.conns.take(key) else { return };
         if let Some(home) = waiter.home {
             conn.gate = Gate::Blocked(Place::Home(home, reply_to.seq));
             self.send_moved(cx, home, Moved::Waiter(waiter));
-        } else if let Some(cross) = &mut self.cross {
+        } else if let Some(cross) = &mut self.replies.cross {
             // An operation appends its reply, so the place that was kept for it stays empty.
             conn.in_flight.deferred_done();
             conn.in_flight.completed(reply_to.write);
             conn.order.complete(reply_to.seq, EncodedReply::default(), &mut conn.reply);
-            conn.send.enlist(key, &mut self.dirty);
+            conn.send.enlist(key, self.replies.dirty);
             conn.gate = Gate::Blocked(Place::Across);
-            cross.waits.insert(key, WaitAcross::resumed(waiter.into_command(&self.blobs), number));
+            cross.waits.insert(key, WaitAcross::resumed(waiter.into_command(self.blobs), number));
             self.rejoin_wait_queues(cx, key);
         }
-        // This repeats the end of the wait, if the client's EOF has missed the command at its old home.
-        self.put_back(cx, conn);
+        self.replies.conns.put(conn);
+        self.blocked.placed.push(key);
     }
 
     /// Adds a blocked command to this shard's wait queue after a rebalance has moved its keys here.
@@ -156,7 +189,7 @@ impl RespServer {
     ) {
         let (reply_to, number) = (waiter.reply_to, waiter.number);
         let client = RemoteConn { shard: from, conn: reply_to.conn };
-        let command = Box::new(waiter.into_command(&self.blobs));
+        let command = Box::new(waiter.into_command(self.blobs));
         self.enqueue_command(cx, client, reply_to, command, number);
     }
 }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use shards::command::{CommandSpec, Flags, Group};
 use shards::lock_table::OpId;
-use shards::multi_shard::{Participant, ReservationId};
+use shards::multi_shard::Participant;
 use shards::stats::Counter;
 use shards::store::Kind;
 
+use super::Blocking;
 use crate::driver::Driver;
-use crate::resp_server::RespServer;
 use crate::shard::{Context, ShardHandle};
 
 /// Counts of the clients blocked on one shard's keys. Written only by that shard.
@@ -85,7 +85,7 @@ pub(in crate::resp_server) fn may_overtake_waiter(
     !only_adds && node.iter().any(|shard| waiters(&shard.waiters) > 0)
 }
 
-impl RespServer {
+impl Blocking<'_> {
     /// Serves blocked clients while the multi-shard operation `holder` still has its hash slot
     /// locks but is not using them, so that the next lock holder cannot take their elements.
     pub(in crate::resp_server) fn serve_under_lock<D: Driver>(
@@ -96,19 +96,5 @@ impl RespServer {
         if cx.shard.collect_effects() {
             self.serve_blocked(cx, holder);
         }
-    }
-
-    /// Releases the hash slots that were reserved so that a blocked client could fetch new data.
-    /// The next blocked client gets to reserve them first.
-    pub(in crate::resp_server) fn end_reservation<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        id: ReservationId,
-    ) {
-        self.apply_effects(cx);
-        let Some(cross) = &mut self.cross else { return };
-        let granted = cross.home.end_reservation(id);
-        cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
-        self.run_granted(cx, granted.into_iter().rev().collect(), None);
     }
 }

@@ -153,7 +153,7 @@ impl RespServer {
             if fault::is_active("parts_journaled_separately") {
                 part.journal(cx.shard.store.recorder.as_deref_mut());
             }
-            self.serve_under_lock(cx, Holder::Journaling(op));
+            self.blocking().serve_under_lock(cx, Holder::Journaling(op));
         }
         // Invalidations and messages precede the reply.
         if !releases {
@@ -198,7 +198,7 @@ impl RespServer {
     fn reply_to_group<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut group: Box<Group>) {
         let times = (cx.now, cx.driver.monotonic());
         while let Some(key) = group.next_connection().map(key_of) {
-            let conn = self.take_client(key);
+            let conn = self.replies().take_client(key);
             let (Some(cross), Some(mesh)) = (&self.cross, &cx.mesh) else { return };
             let Some(mut conn) = conn else {
                 let (gone, discarded) = (&cross.remote_session, &mut Reply::default());
@@ -206,7 +206,7 @@ impl RespServer {
                 continue;
             };
             group.write_replies((cx.shard, &conn.session), mesh.unpacker(), times, &mut conn.reply);
-            self.reopen(&mut conn);
+            self.replies().reopen(&mut conn);
             conn.send.enlist(key, &mut self.dirty);
             self.conns.put(conn);
         }

@@ -15,7 +15,7 @@ use shards::multi_shard::{
 };
 use shards::reply::Reply;
 
-use super::in_flight::StartedOperation;
+use super::in_flight::{CrossShard, StartedOperation};
 use super::lock_queue::RemoteConn;
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server;
@@ -54,9 +54,9 @@ impl RespServer {
                 self.task_arrived(cx, task);
             } else if let Some((number, reply)) = cross.local_replies.pop_front() {
                 let me = cx.shard.id;
-                self.answered(me, number, reply);
+                cross.answered(me, number, reply);
             } else if let Some(key) = cross.offers.pop_front() {
-                self.keys_offered(cx, key);
+                self.blocking().keys_offered(cx, key);
             } else if let Some(reservation) = cross.ended_reservations.pop() {
                 self.end_reservation(cx, reservation);
             } else {
@@ -102,20 +102,6 @@ impl RespServer {
         }
     }
 
-    /// Passes the result of one shard's part of a multi-shard operation to that operation,
-    /// `number`, which this shard coordinates.
-    pub(in crate::resp_server) fn answered(
-        &mut self,
-        from: ShardId,
-        number: u64,
-        reply: TaskReply,
-    ) {
-        let Some(cross) = &mut self.cross else { return };
-        let Some(started) = cross.operations.get_mut(&number) else { return };
-        let step = started.operation.task_reply(from, reply);
-        cross.steps.push_back((number, step));
-    }
-
     /// Runs this shard's part of a multi-shard operation, or queues it until its hash slot locks
     /// are granted.
     pub(in crate::resp_server) fn task_arrived<D: Driver>(
@@ -155,7 +141,7 @@ impl RespServer {
     ) {
         loop {
             if let Some(op) = ended {
-                self.serve_under_lock(cx, Holder::Ending(op));
+                self.blocking().serve_under_lock(cx, Holder::Ending(op));
             }
             if let (Some(op), Some(cross)) = (ended, &mut self.cross) {
                 // The first waiter in the queue is popped first.
@@ -206,38 +192,12 @@ impl RespServer {
         }
         let (op, release) = (running.op, running.release);
         if running.is_last && !release {
-            self.serve_under_lock(cx, Holder::Journaling(op));
+            self.blocking().serve_under_lock(cx, Holder::Journaling(op));
         }
-        if running.wants_reply {
-            self.answer_task(cx, op, running.into_answer());
+        if let Some(cross) = self.cross.as_mut().filter(|_| running.wants_reply) {
+            cross.answer_task(cx, op, running.into_answer());
         }
         release.then_some(op)
-    }
-
-    /// Sends the result of this shard's part of the multi-shard operation `op` to the shard that
-    /// coordinates it.
-    pub(in crate::resp_server) fn answer_task<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        op: OpId,
-        mut sub_reply: TaskReply,
-    ) {
-        if fault::is_active("parts_journaled_separately")
-            && let Some(recorder) = &mut cx.shard.store.recorder
-        {
-            recorder.join(&mut sub_reply.changes);
-        }
-        let Some(cross) = &mut self.cross else { return };
-        if op.shard == cx.shard.id {
-            cross.local_replies.push_back((op.number, sub_reply));
-        } else if let Some(mesh) = &mut cx.mesh {
-            let mut packer = mesh.packer();
-            let sub_reply = resp_server::Message::TaskReply(
-                op,
-                sub_reply.map(|reply| packer.task_reply(reply)),
-            );
-            mesh.post(op.shard, Message::Resp(sub_reply));
-        }
     }
 
     /// Requests the lock of a slot for a snapshot. The snapshot queues like a command, since
@@ -278,10 +238,10 @@ impl RespServer {
         let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none());
         let mut outcome = self.outcome(cx, operation, key, conn.as_deref_mut());
         if is_dump {
-            return self.dump_started(cx, client, conn, outcome.reply);
+            return self.exports().dump_started(cx, client, conn, outcome.reply);
         }
         if let Some(mut waits) =
-            conn.take_if(|conn| !self.settle_wait(cx, conn, &mut outcome.reply))
+            conn.take_if(|conn| !self.blocking().settle_wait(cx, conn, &mut outcome.reply))
         {
             count_operation(cx.shard, &specs, &Reply::default());
             let ended = std::mem::take(&mut waits.ended);
@@ -320,7 +280,7 @@ impl RespServer {
         if outcome.closes {
             conn.closing = Some(Reason::Killed);
         }
-        self.reopen(&mut conn);
+        self.replies().reopen(&mut conn);
         conn.send.enlist(key, &mut self.dirty);
         self.conns.put(conn);
     }
@@ -382,16 +342,55 @@ impl RespServer {
         if !cx.shard.effects.slow.is_empty() {
             self.forward_slow_log(cx);
         }
-        if cx.mesh.is_some() {
-            self.post_all(cx);
+        if let Some(cross) = &mut self.cross {
+            cross.post_all(cx);
+        }
+    }
+}
+
+impl CrossShard {
+    /// Passes the result of one shard's part of a multi-shard operation to that operation,
+    /// `number`, which this shard coordinates.
+    pub(in crate::resp_server) fn answered(
+        &mut self,
+        from: ShardId,
+        number: u64,
+        reply: TaskReply,
+    ) {
+        let Some(started) = self.operations.get_mut(&number) else { return };
+        let step = started.operation.task_reply(from, reply);
+        self.steps.push_back((number, step));
+    }
+
+    /// Sends the result of this shard's part of the multi-shard operation `op` to the shard that
+    /// coordinates it.
+    pub(in crate::resp_server) fn answer_task<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        op: OpId,
+        mut sub_reply: TaskReply,
+    ) {
+        if fault::is_active("parts_journaled_separately")
+            && let Some(recorder) = &mut cx.shard.store.recorder
+        {
+            recorder.join(&mut sub_reply.changes);
+        }
+        if op.shard == cx.shard.id {
+            self.local_replies.push_back((op.number, sub_reply));
+        } else if let Some(mesh) = &mut cx.mesh {
+            let mut packer = mesh.packer();
+            let sub_reply = resp_server::Message::TaskReply(
+                op,
+                sub_reply.map(|reply| packer.task_reply(reply)),
+            );
+            mesh.post(op.shard, Message::Resp(sub_reply));
         }
     }
 
     fn post_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let Some(cross) = &mut self.cross else { return };
-        cross.append(cx);
+        self.append(cx);
         let Some(mesh) = &mut cx.mesh else { return };
-        cross.return_batches(mesh);
+        self.return_batches(mesh);
         let mut post = |shard, message| mesh.post(shard, Message::Resp(message));
         // Unwatch messages must precede the tasks: a client may UNWATCH and WATCH again in one
         // turn. The reverse order cannot occur, since WATCH blocks the client until it is answered.
@@ -424,7 +423,7 @@ impl RespServer {
         for shard in evict.drain(..) {
             post(shard, resp_server::Message::Evict);
         }
-        for (shard, task) in cross.departing.drain(..) {
+        for (shard, task) in self.departing.drain(..) {
             let task = mesh.packer().task(task);
             mesh.post(shard, Message::Resp(resp_server::Message::Task(task)));
         }

@@ -1,4 +1,4 @@
-//! Executes commands from other shards, and delivers remote replies to local clients.
+//! Executes commands and handles messages from other shards.
 //!
 //! Remote commands join the same batches as local ones, so that both are prefetched together. Their
 //! replies are encoded into the `CommandBatch` that they arrived in, which returns to its sender at
@@ -15,22 +15,19 @@ use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::lock_table::OpId;
 use shards::reply::Reply;
-use shards::reply_queue::EncodedReply;
 use shards::store::{Blob, EntryHint};
 
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server::blocking::reservations::Holder;
-use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
+use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
-use crate::shard::message::{
-    self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd, ReplyTo,
-};
+use crate::shard::message::{self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
 
 /// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
@@ -190,56 +187,6 @@ impl RespServer {
         }
     }
 
-    /// Delivers a pending reply to its connection, unless the connection has closed.
-    pub(in crate::resp_server) fn fill(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
-        let Some(conn) = self.conns.get(reply_to.conn) else { return };
-        conn.in_flight.completed(reply_to.write);
-        if conn.reply.bytes.capacity() == 0 {
-            conn.reply.bytes = self.pool.take();
-        }
-        let readdressed = match part.bytes.first() {
-            Some(b'-' | b'!') => self.slots.redirect_for(part.bytes, &conn.session),
-            _ => None,
-        };
-        let part =
-            readdressed.as_ref().map_or(part, |bytes| EncodedReply { bytes, blobs: Vec::new() });
-        let is_none =
-            part.bytes.is_empty() && !reply_to.silent && !conn.session.protocol.is_memcached();
-        let part = if reply_to.silent { EncodedReply::default() } else { part };
-        conn.order.complete(reply_to.seq, part, &mut conn.reply);
-        conn.send.enlist(reply_to.conn, &mut self.dirty);
-        let replies = |place: Place| matches!(place, Place::Home(_, seq) if seq == reply_to.seq);
-        if is_none && conn.ended {
-            return conn.close_while_blocked();
-        }
-        if conn.waits_at().is_some_and(replies) {
-            conn.gate = if conn.queued.is_empty() { Gate::Open } else { Gate::AfterRemote };
-            conn.parse_later(&mut self.waiting);
-        }
-        if !conn.queued.is_empty()
-            && let Some(cross) = &mut self.cross
-        {
-            conn.make_runnable(&mut cross.runnable);
-        }
-    }
-
-    /// Records that a command forwarded to another shard has to wait there, so that its reply will
-    /// arrive in a separate message.
-    pub(in crate::resp_server) fn reply_deferred(&mut self, conn: ConnKey) {
-        if let Some(conn) = self.conns.get(conn) {
-            conn.in_flight.deferred();
-        }
-    }
-
-    /// Delivers the reply of a forwarded command that had to wait on its shard, and so arrived in a
-    /// separate message.
-    pub(in crate::resp_server) fn fill_late(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
-        if let Some(conn) = self.conns.get(reply_to.conn) {
-            conn.in_flight.deferred_done();
-        }
-        self.fill(reply_to, part);
-    }
-
     /// Handles a message from another shard's Redis server.
     pub(in crate::resp_server) fn on_message<D: Driver>(
         &mut self,
@@ -249,7 +196,7 @@ impl RespServer {
     ) {
         if let Message::Publish(publication) = message {
             self.advance(cx); // completes pending subscriptions first
-            return self.deliver(cx, &publication);
+            return self.pushes().deliver(cx, &publication);
         }
         // These must not overtake the entry of their operation, or one that their client has seen.
         if matches!(message, Message::Task(_) | Message::TaskReply(..) | Message::Group(_)) {
@@ -259,11 +206,12 @@ impl RespServer {
         match message {
             Message::Group(message) => self.on_group_message(cx, message),
             Message::Publish(_) => {}
-            Message::Notice(notice) => self.handle_notice(cx, notice),
+            Message::Notice(notice) => self.pushes().handle_notice(cx, notice),
             Message::Client(socket, client) => self.adopt_moved(cx, socket, *client),
             Message::Moved(moved) => {
                 self.follow_rebalance(cx); // the sender may have switched first
-                self.take_moved(cx, from, *moved);
+                self.blocking().take_moved(cx, from, *moved);
+                self.settle_moved_waiters(cx);
             }
             Message::Learn(script) => cx.shard.scripts.add(script, false),
             Message::Slow(slow) => cx.shard.log_slow(slow),
@@ -279,24 +227,26 @@ impl RespServer {
             }
             Message::TaskReply(op, sub_reply) => {
                 let unpacker = mesh.unpacker();
-                self.answered(from, op.number, sub_reply.map(|reply| unpacker.task_reply(reply)));
+                cross.answered(from, op.number, sub_reply.map(|reply| unpacker.task_reply(reply)));
             }
             Message::ForgetClient(client) => cx.shard.store.watches.unwatch(client),
-            Message::ReadDump(conn, client) => self.send_dump_chunk(cx, from, conn, client),
-            Message::DumpChunk(conn, chunk) => self.dump_chunk_arrived(cx, conn, chunk),
+            Message::ReadDump(conn, client) => send_dump_chunk(cx, from, conn, client),
+            Message::DumpChunk(conn, chunk) => self.exports().dump_chunk_arrived(cx, conn, chunk),
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }
             Message::AwaitKeys(conn, awaited) => {
-                self.await_keys(cx, RemoteConn { shard: from, conn }, awaited, None);
+                self.blocking().await_keys(cx, RemoteConn { shard: from, conn }, awaited, None);
             }
             Message::OfferKeys(conn) => cross.offers.push_back(conn),
             Message::DeclineKeys(conn) => {
-                self.offer_declined(cx, RemoteConn { shard: from, conn });
+                self.blocking().offer_declined(cx, RemoteConn { shard: from, conn });
             }
-            Message::CancelAwait(conn) => self.cancel_await(cx, RemoteConn { shard: from, conn }),
+            Message::CancelAwait(conn) => {
+                self.blocking().cancel_await(cx, RemoteConn { shard: from, conn })
+            }
         }
     }
 
@@ -327,9 +277,9 @@ impl RespServer {
         {
             cx.now.wall_us = wall_us.unwrap_or(now.wall_us);
             if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
-                self.answer_blocked(cx, client, waiting.reply_to, reply);
+                self.replies().answer_blocked(cx, client, waiting.reply_to, reply);
             }
-            self.serve_under_lock(cx, grant.holder.map_or(Holder::None, Holder::Ending));
+            self.blocking().serve_under_lock(cx, grant.holder.map_or(Holder::None, Holder::Ending));
         }
         cx.now = now;
         if let Some(cross) = &mut self.cross

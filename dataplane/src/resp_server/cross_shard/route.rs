@@ -127,7 +127,7 @@ impl RespServer {
         request: &Request<'_>,
         own: ConnStats,
     ) -> Routed {
-        let random = self.random();
+        let random = self.rng.next();
         if let Some(routed) = self.rebalance.intercept(&cx, conn, request) {
             return routed;
         }
@@ -173,7 +173,7 @@ impl RespServer {
             Routed::Operation => {
                 conn.gate = Gate::MultiShard;
                 if spec.is_some_and(|spec| spec.flags.has(Flags::BLOCKING)) {
-                    self.join_wait_queues(cx, conn);
+                    self.blocking().join_wait_queues(cx, conn);
                 }
             }
             Routed::Queued => {
@@ -214,7 +214,7 @@ impl RespServer {
             let Some(next) = conn.queued.pop_front() else {
                 if matches!(conn.gate, Gate::AfterRemote) {
                     conn.gate = Gate::Open;
-                    self.parse_later(&mut conn);
+                    conn.parse_later(&mut self.waiting);
                 }
                 break;
             };
@@ -222,9 +222,7 @@ impl RespServer {
                 conn.reply.bytes = self.pool.take();
             }
             match next {
-                QueuedRequest::Fault(fault) if conn.in_flight.is_empty() => {
-                    self.fault(&mut conn, &fault)
-                }
+                QueuedRequest::Fault(fault) if conn.in_flight.is_empty() => conn.fail(&fault),
                 QueuedRequest::Fault(fault) => {
                     conn.queued.push_front(QueuedRequest::Fault(fault));
                     break;
@@ -248,28 +246,6 @@ impl RespServer {
         conn.send.enlist(key, &mut self.dirty);
         self.put_back(cx, conn);
         self.apply_effects(cx);
-    }
-
-    /// Lets a connection parse requests again after the command that suspended it has completed.
-    pub(in crate::resp_server) fn reopen(&mut self, conn: &mut Conn) {
-        if let Some(held) = conn.held_pushes.take() {
-            conn.order.buffer(&mut conn.reply).bytes.extend_from_slice(&held.bytes);
-        }
-        if conn.queued.is_empty() {
-            conn.gate = Gate::Open;
-            self.parse_later(conn);
-        } else {
-            conn.gate = Gate::AfterRemote;
-            if let Some(cross) = &mut self.cross {
-                conn.make_runnable(&mut cross.runnable);
-            }
-        }
-    }
-
-    /// Returns a non-cryptographic random number.
-    pub(in crate::resp_server) fn random(&mut self) -> u64 {
-        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        self.rng ^ self.rng >> 32
     }
 }
 

@@ -243,6 +243,11 @@ impl Batch {
         args.with_key(entry.key.into(), entry.at, entry.hint)
     }
 
+    /// The error of an entry that is no request.
+    pub(in crate::resp_server) fn fault_of(&self, entry: &BatchEntry) -> &Fault {
+        &self.faults[entry.fault as usize - 1]
+    }
+
     /// Queues a fatal input error behind the connection's earlier requests.
     pub(in crate::resp_server) fn put_fault(&mut self, conn: &mut Conn, fault: Fault, origin: u32) {
         conn.gate = Gate::Closed;

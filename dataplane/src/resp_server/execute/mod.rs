@@ -6,6 +6,7 @@ pub(super) mod batch;
 pub(super) mod eviction;
 pub(super) mod node_view;
 pub(super) mod pause;
+pub(super) mod prefetch;
 pub(super) mod scripts;
 pub(super) mod slots;
 pub(super) mod throttle;
@@ -17,21 +18,14 @@ use super::RespServer;
 use super::blocking::blocked::WaitEnd;
 use super::blocking::reservations::Holder;
 use super::conn::{Conn, Gate, Reason};
-use super::cross_shard::in_flight::QueuedRequest;
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
-use batch::{Batch, BatchEntry, CHUNK, Fault};
+use batch::{Batch, BatchEntry, CHUNK};
 use node_view::traffic;
 
 fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
     let end = queue.len().min((n + 1) * CHUNK);
     &mut queue[n * CHUNK..end]
-}
-
-/// Whether a request's first key belongs to this shard, and so is worth prefetching.
-#[inline]
-fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
-    entry.home(shard.partition) == shard.id
 }
 
 /// Maximum number of steps of incremental operations per event loop iteration: about 200 us.
@@ -85,10 +79,10 @@ impl RespServer {
         let mut at = 0;
         for n in 0..chunks + 2 {
             if n < chunks {
-                self.prefetch_index(cx, chunk_of(queue, n));
+                self.prefetcher.prefetch_index(cx.shard, chunk_of(queue, n));
             }
             if (1..=chunks).contains(&n) {
-                self.prefetch_entries(cx, chunk_of(queue, n - 1));
+                self.prefetcher.prefetch_entries(cx.shard, chunk_of(queue, n - 1));
             }
             if n >= 2 {
                 let end = queue.len().min((n - 1) * CHUNK);
@@ -155,37 +149,6 @@ impl RespServer {
         entries.iter().take_while(is_direct).count()
     }
 
-    fn prefetch_index<D: Driver>(&self, cx: &Context<'_, D>, chunk: &[BatchEntry]) {
-        let alone = cx.shard.partition.owns_all_keys(cx.shard.id);
-        for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
-            if self.is_limit(entry) {
-                cx.shard.limiter.prefetch_entry(entry.at);
-            } else {
-                cx.shard.store.prefetch_line(entry.db, entry.at);
-            }
-        }
-    }
-
-    fn prefetch_entries<D: Driver>(&self, cx: &Context<'_, D>, chunk: &mut [BatchEntry]) {
-        let alone = cx.shard.partition.owns_all_keys(cx.shard.id);
-        for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(cx.shard, q))) {
-            if self.is_limit(entry) {
-                cx.shard.limiter.prefetch_bucket(entry.at);
-            } else {
-                entry.hint = cx.shard.store.prefetch_entry(entry.db, entry.at);
-            }
-        }
-    }
-
-    /// Whether a request addresses a rate-limit bucket instead of a key.
-    #[inline]
-    fn is_limit(&self, entry: &BatchEntry) -> bool {
-        match (entry.spec, self.throttle) {
-            (Some(spec), Some(throttle)) => std::ptr::eq(spec, throttle),
-            _ => false,
-        }
-    }
-
     /// Drops the part of a connection's buffered input whose requests have been executed.
     fn forget_executed(&mut self, key: ConnKey) {
         let Some(conn) = self.conns.get(key) else { return };
@@ -195,16 +158,6 @@ impl RespServer {
             let buffer = std::mem::take(&mut conn.input.unread);
             self.pool.put(buffer);
         }
-    }
-
-    /// Takes a connection out of the table, unless it is closing, and gives it a reply buffer.
-    #[inline]
-    pub(super) fn take_client(&mut self, key: ConnKey) -> Option<Box<Conn>> {
-        let mut conn = self.conns.take_if(key, |conn| conn.closing.is_none())?;
-        if conn.reply.bytes.capacity() == 0 {
-            conn.reply.bytes = self.pool.take();
-        }
-        Some(conn)
     }
 
     /// Executes one client's leading requests without routing them, stopping after any that affects
@@ -217,13 +170,13 @@ impl RespServer {
     ) -> usize {
         let number = entries[0].origin;
         let origin = &batch.origins[number as usize];
-        let Some(mut conn) = self.take_client(origin.conn) else { return 1 };
+        let Some(mut conn) = self.replies().take_client(origin.conn) else { return 1 };
         let bytes = batch.bytes(origin.source, cx.driver, &conn.input.unread);
         let mut done = 0;
         for entry in entries.iter().take_while(|entry| entry.origin == number) {
             done += 1;
             if entry.fault != 0 {
-                self.handle_fault(&mut conn, batch, entry);
+                conn.fail_in_order(batch.fault_of(entry));
                 break;
             }
             let spec = entry.spec;
@@ -262,7 +215,7 @@ impl RespServer {
         }
         let number = entries[0].origin;
         let key = batch.origins[number as usize].conn;
-        let Some(mut conn) = self.take_client(key) else { return 1 };
+        let Some(mut conn) = self.replies().take_client(key) else { return 1 };
         // Moved out of the connection, since the requests may borrow from this buffer.
         let unread = std::mem::take(&mut conn.input.unread);
         let (mut done, mut last) = (0, None);
@@ -284,28 +237,12 @@ impl RespServer {
         if let Some((spec, routed)) = last {
             self.after_route(cx, &mut conn, spec, routed);
         } else if done == 0 {
-            self.handle_fault(&mut conn, batch, &entries[0]);
+            conn.fail_in_order(batch.fault_of(&entries[0]));
             done = 1;
         }
         conn.send.enlist(key, &mut self.dirty);
         self.put_back(cx, conn);
         done
-    }
-
-    /// Handles a fatal input error, after the connection's earlier requests have completed.
-    fn handle_fault(&mut self, conn: &mut Conn, batch: &Batch, entry: &BatchEntry) {
-        let fault = &batch.faults[entry.fault as usize - 1];
-        if conn.is_blocked() || !conn.in_flight.is_empty() {
-            conn.queued.push_back(QueuedRequest::Fault(fault.clone()));
-        } else {
-            self.fault(conn, fault);
-        }
-    }
-
-    /// Replies with a fatal input error and starts closing the connection.
-    pub(super) fn fault(&mut self, conn: &mut Conn, fault: &Fault) {
-        fault.write(&mut conn.reply);
-        conn.closing = Some(fault.reason());
     }
 
     /// Applies a command's effect on its connection ([`Flow`]), such as blocking or closing it.
@@ -320,7 +257,7 @@ impl RespServer {
         match flow {
             Flow::Done if was_barrier => {
                 conn.gate = Gate::Open;
-                self.parse_later(conn);
+                conn.parse_later(&mut self.waiting);
             }
             Flow::Done => {}
             Flow::Close => {
@@ -334,17 +271,12 @@ impl RespServer {
                 self.long.push_back(conn.key);
             }
             Flow::Blocked => self.block(cx, conn),
-            Flow::Export(framing) => self.export(cx, conn, spec, framing),
+            Flow::Export(framing) => self.exports().export(cx, conn, spec, framing),
             Flow::Paused => {
                 self.follow_pause(cx);
                 self.apply_flow(cx, conn, spec, Flow::Done);
             }
         }
-    }
-
-    /// Schedules a connection with unread input for parsing.
-    pub(super) fn parse_later(&mut self, conn: &mut Conn) {
-        conn.parse_later(&mut self.waiting);
     }
 
     /// Runs one step each of up to `LONG_STEPS` long commands that span several event loop
@@ -371,7 +303,7 @@ impl RespServer {
                     {
                         cx.shard.end_call(spec, slow.took, (out, mark), cx.now, || *slow);
                     }
-                    self.reopen(&mut conn);
+                    self.replies().reopen(&mut conn);
                     conn.send.enlist(key, &mut self.dirty);
                 } else {
                     self.long.push_back(key);
@@ -393,9 +325,9 @@ impl RespServer {
     fn apply_collected_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.close_killed(cx);
         self.unblock_some(cx);
-        self.send_publications(cx);
-        self.serve_blocked(cx, Holder::None);
-        self.send_notices(cx);
+        self.pushes().send_publications(cx);
+        self.blocking().serve_blocked(cx, Holder::None);
+        self.pushes().send_notices(cx);
     }
 
     fn unblock_some<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -403,7 +335,7 @@ impl RespServer {
             let conn = self.conns.iter().find(|conn| conn.session.id == client);
             let Some((key, place)) = conn.map(|conn| (conn.key, conn.waits_at())) else { continue };
             let end = if error { WaitEnd::Unblocked } else { WaitEnd::TimedOut };
-            self.unblock(cx, key, place, end);
+            self.blocking().unblock(cx, key, place, end);
         }
     }
 

@@ -113,24 +113,13 @@ impl RespServer {
             if done {
                 self.end_script(cx, script);
             } else {
-                self.note_busy(cx, &mut script);
+                self.cross.iter_mut().for_each(|cross| cross.note_busy(cx, &mut script));
                 self.scripts.push_back(script);
             }
             self.apply_effects(cx);
         }
-        self.note_busy_operations(cx);
+        self.cross.iter_mut().for_each(|cross| cross.note_busy_operations(cx));
         self.refuse_waiting(cx);
-    }
-
-    fn note_busy<D: Driver>(&mut self, cx: &Context<'_, D>, script: &mut RunningScript) {
-        let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
-        let late = threshold > 0 && cx.now.mono.since(script.since.mono).0 > threshold;
-        if late && !std::mem::replace(&mut script.busy, true) {
-            let (op, is_function) = (script.op, is_function_call(script.command.spec));
-            if let (Some(cross), Some(slots)) = (&mut self.cross, script.slots.clone()) {
-                cross.busy.push(BusyScript { op, slots, is_function });
-            }
-        }
     }
 
     /// Replies BUSY to the commands that wait for hash slots locked by a script that has exceeded
@@ -146,7 +135,7 @@ impl RespServer {
             cx.shard.stats.refused_busy.add(1);
             let command = (waiting.spec, &waiting.args.as_args());
             cx.shard.tap_rejected(command, None, busy_error(busy).as_bytes(), cx.now);
-            self.answer_blocked(cx, client, waiting.reply_to, reply);
+            self.replies().answer_blocked(cx, client, waiting.reply_to, reply);
             self.run_lock_queue(cx, client, Grant::default());
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
@@ -156,7 +145,7 @@ impl RespServer {
                 cross.home.refuse(|slot| is_busy_with(&cross.busy, slot), error)
         {
             match refused {
-                Refused::Task(op) => self.answer_task(cx, op, TaskReply::busy(error)),
+                Refused::Task(op) => cross.answer_task(cx, op, TaskReply::busy(error)),
                 Refused::Part(part) => {
                     cross.notify(cx, part.op.shard, GroupMessage::Returned(part))
                 }
@@ -165,10 +154,42 @@ impl RespServer {
         }
     }
 
+    fn end_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, script: RunningScript) {
+        let RunningScript { client, reply_to, command, run, op, slots, .. } = script;
+        self.cross.iter_mut().for_each(|cross| cross.busy.retain(|script| script.op != op));
+        let mut reply = Reply::new(command.protocol);
+        run.finish(&mut reply);
+        self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));
+        let session = &self.blocked.session;
+        cx.shard.end_call(command.spec, command.spent, (&reply, Mark::START), cx.now, || {
+            let args = TruncatedArgs::of(command.spec, &command.args.as_args());
+            SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
+        });
+        cx.shard.count_errors_of_scripts();
+        if reply.bytes.starts_with(b"-") {
+            cx.shard.stats.failed_calls.of(command.spec).add(1);
+        }
+        if let Some(recorder) = &mut cx.shard.store.recorder {
+            recorder.release(op);
+        }
+        cx.shard.store.pins.unpin(op);
+        self.replies().answer_blocked(cx, client, reply_to, reply);
+        self.release_lock(cx, op);
+        // Only a script with locks has suspended its client.
+        if slots.is_some()
+            && let Some(cross) = &mut self.cross
+        {
+            cross.lock_queue.resume(client);
+            self.run_lock_queue(cx, client, Grant::default());
+        }
+    }
+}
+
+impl CrossShard {
     /// When a multi-shard script that this shard coordinates exceeds `busy-reply-threshold`,
     /// notifies the shards on which it holds locks.
     fn note_busy_operations<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let Some(CrossShard { scripts, operations, busy, .. }) = &mut self.cross else { return };
+        let Self { scripts, operations, busy, .. } = self;
         let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
         let is_late = |since: Nanos| threshold > 0 && cx.now.mono.since(since).0 > threshold;
         if !scripts.first().is_some_and(|(_, since)| is_late(*since)) {
@@ -197,33 +218,16 @@ impl RespServer {
         }
     }
 
-    fn end_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, script: RunningScript) {
-        let RunningScript { client, reply_to, command, run, op, slots, .. } = script;
-        self.cross.iter_mut().for_each(|cross| cross.busy.retain(|script| script.op != op));
-        let mut reply = Reply::new(command.protocol);
-        run.finish(&mut reply);
-        self.blocked.session.stands_for = Some((client.shard, number_of(client.conn)));
-        let session = &self.blocked.session;
-        cx.shard.end_call(command.spec, command.spent, (&reply, Mark::START), cx.now, || {
-            let args = TruncatedArgs::of(command.spec, &command.args.as_args());
-            SlowCommand::new(session, args, command.spent, cx.now.unix_seconds())
-        });
-        cx.shard.count_errors_of_scripts();
-        if reply.bytes.starts_with(b"-") {
-            cx.shard.stats.failed_calls.of(command.spec).add(1);
-        }
-        if let Some(recorder) = &mut cx.shard.store.recorder {
-            recorder.release(op);
-        }
-        cx.shard.store.pins.unpin(op);
-        self.answer_blocked(cx, client, reply_to, reply);
-        self.release_lock(cx, op);
-        // Only a script with locks has suspended its client.
-        if slots.is_some()
-            && let Some(cross) = &mut self.cross
-        {
-            cross.lock_queue.resume(client);
-            self.run_lock_queue(cx, client, Grant::default());
+    fn note_busy<D: Driver>(&mut self, cx: &Context<'_, D>, script: &mut RunningScript) {
+        let threshold = cx.shard.settings.busy_reply_threshold.saturating_mul(1_000_000);
+        let late = threshold > 0 && cx.now.mono.since(script.since.mono).0 > threshold;
+        if late && !std::mem::replace(&mut script.busy, true) {
+            let (op, is_function) = (script.op, is_function_call(script.command.spec));
+            self.busy.extend(script.slots.clone().map(|slots| BusyScript {
+                op,
+                slots,
+                is_function,
+            }));
         }
     }
 }

@@ -160,7 +160,7 @@ impl RespServer {
         let lost = std::mem::replace(&mut routing.executed, executed) - executed;
         cx.shard.store.hide(StripeSet::ALL - executed);
         if !lost.is_empty() {
-            self.redirect_blocked(cx);
+            self.blocking().redirect_blocked(cx);
         }
     }
 }

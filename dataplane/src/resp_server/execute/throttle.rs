@@ -61,7 +61,7 @@ impl RespServer {
             cx.shard.limiter.count_throttle(bucket, cost, cx.shard.id, result);
             let mut reply = Reply::new(protocol);
             throttle_reply(outcome, &mut reply);
-            self.answer_blocked(cx, client, reply_to, reply);
+            self.replies().answer_blocked(cx, client, reply_to, reply);
         }
     }
 }

@@ -21,13 +21,17 @@ impl RespServer {
         key: ConnKey,
         recv_buffer: RecvBuffer,
     ) -> io::Result<()> {
-        if self.is_primary_link(Some(key)) {
-            self.primary_link_event(cx, Event::Received(key, recv_buffer));
+        if self.primary.is_link(Some(key)) {
+            self.replica_reads().primary_link_event(cx, Event::Received(key, recv_buffer));
             return Ok(());
         }
         self.stats.receives.add(1);
-        if cx.shard.moves_connections() && !self.is_rebalancing() {
-            self.check_placement(cx, key, recv_buffer);
+        if cx.shard.moves_connections()
+            && !self.is_rebalancing()
+            && self.migrations.wants_move(cx, &mut self.conns, key, recv_buffer)
+        {
+            self.run_batch(cx);
+            self.migrations.mark(cx.shard, self.conns.get(key));
         }
         if recv_buffer.is_notification() {
             return self.read_large_value(cx, key);

@@ -13,10 +13,13 @@ use shards::multi_shard::{MultiShardOp, OpStart};
 use shards::reply::Reply;
 use shards::store::{DumpChunk, DumpError};
 
+use crate::conn::Table;
 use crate::driver::{ConnKey, Driver};
+use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::cross_shard::in_flight::{CrossShard, StartedOperation};
-use crate::resp_server::{Message, RespServer};
+use crate::resp_server::output::replies::Replies;
+use crate::resp_server::{RespServer, Rng};
 use crate::shard::{Context, message};
 use shards::rdb::Envelope;
 
@@ -61,7 +64,45 @@ fn post<D: Driver>(cx: &mut Context<'_, D>, to: ShardId, message: Message) {
     }
 }
 
+/// Reads the next chunk of this shard's keys for a client of the shard `to`.
+pub(in crate::resp_server) fn send_dump_chunk<D: Driver>(
+    cx: &mut Context<'_, D>,
+    to: ShardId,
+    key: ConnKey,
+    client: ClientId,
+) {
+    let chunk = cx.shard.store.read_dump(client);
+    post(cx, to, Message::DumpChunk(key, chunk));
+}
+
+/// The connections whose export needs its next chunk.
+#[derive(Default)]
+pub(in crate::resp_server) struct ExportQueue(Vec<ConnKey>);
+
+impl ExportQueue {
+    /// Whether some export can read its next chunk without waiting for its client.
+    pub(in crate::resp_server) fn has_work(&self, conns: &Table<Conn>) -> bool {
+        let mut conns = self.0.iter().filter_map(|key| conns.peek(*key));
+        conns.any(|conn| conn.pending_output() <= MAX_PENDING_BYTES)
+    }
+}
+
+/// The running exports, with their connections.
+pub(in crate::resp_server) struct Exports<'a> {
+    queue: &'a mut ExportQueue,
+    rng: &'a mut Rng,
+    replies: Replies<'a>,
+}
+
 impl RespServer {
+    #[inline]
+    pub(in crate::resp_server) fn exports(&mut self) -> Exports<'_> {
+        let Self { export_queue: queue, rng, conns, pool, dirty, waiting, cross, slots, .. } = self;
+        Exports { queue, rng, replies: Replies { conns, pool, dirty, waiting, cross, slots } }
+    }
+}
+
+impl Exports<'_> {
     /// Handles SYNC or CL.EXPORT: begins an RDB export, or schedules the next part of the one that
     /// is running on this connection.
     pub(in crate::resp_server) fn export<D: Driver>(
@@ -75,7 +116,7 @@ impl RespServer {
             (None, Some(spec)) => return self.begin_dumps(cx, conn, spec, framing),
             (Some(export), _) if export.framing == framing && export.envelope.is_some() => {
                 conn.gate = Gate::MultiShard;
-                return self.exports.push(conn.key);
+                return self.queue.0.push(conn.key);
             }
             (Some(export), _) if export.framing == framing => {
                 conn.export = None;
@@ -83,7 +124,7 @@ impl RespServer {
             }
             _ => conn.reply.error(b"ERR this connection has an export running"),
         }
-        self.reopen(conn);
+        self.replies.reopen(conn);
     }
 
     fn begin_dumps<D: Driver>(
@@ -99,7 +140,7 @@ impl RespServer {
             cx.shard.cluster_port(&conn.session).filter(|_| framing == ExportFraming::Stream);
         let shards = (0..partition.key_shards()).map(ShardId);
         let shards = shards.filter(|shard| port.is_none_or(|port| port.home == *shard)).collect();
-        let eof_mark = (0..5).map(|_| format!("{:08x}", self.random() as u32)).collect();
+        let eof_mark = (0..5).map(|_| format!("{:08x}", self.rng.next() as u32)).collect();
         conn.export = Some(Box::new(Export {
             framing,
             shards,
@@ -109,7 +150,7 @@ impl RespServer {
         }));
         conn.gate = Gate::MultiShard;
 
-        let cross = self.cross.get_or_insert_with(|| CrossShard::new(me, now));
+        let cross = self.replies.cross.get_or_insert_with(|| CrossShard::new(me, now));
         let (id, databases) = (cross.next_op(), cx.shard.store.databases());
         let start =
             OpStart { id, partition, databases, random: 0, port, journaled: false, scripts: None };
@@ -145,33 +186,27 @@ impl RespServer {
                 }
                 let fields_expire = reply.bytes != b":0\r\n";
                 export.envelope = Some(Envelope::begin(fields_expire, &mut export.unsent));
-                self.exports.push(conn.key);
+                self.queue.0.push(conn.key);
             }
             _ => {
                 end_dumps(cx, client);
                 conn.export = None;
                 conn.reply.append(reply);
-                conn.send.enlist(conn.key, &mut self.dirty);
-                self.reopen(&mut conn);
+                conn.send.enlist(conn.key, self.replies.dirty);
+                self.replies.reopen(&mut conn);
             }
         }
-        self.conns.put(conn);
-    }
-
-    /// Whether some RDB export can read its next chunk without waiting for its client.
-    pub(in crate::resp_server) fn can_export(&self) -> bool {
-        let mut conns = self.exports.iter().filter_map(|key| self.conns.peek(*key));
-        conns.any(|conn| conn.pending_output() <= MAX_PENDING_BYTES)
+        self.replies.conns.put(conn);
     }
 
     /// Reads or requests one chunk of keys for each RDB export in progress.
     pub(in crate::resp_server) fn step_exports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        for key in std::mem::take(&mut self.exports) {
-            let Some(conn) = self.conns.peek(key) else { continue };
+        for key in std::mem::take(&mut self.queue.0) {
+            let Some(conn) = self.replies.conns.peek(key) else { continue };
             let client = conn.session.id;
             match conn.export.as_ref().and_then(|export| export.shards.front().copied()) {
                 None => {}
-                Some(_) if conn.pending_output() > MAX_PENDING_BYTES => self.exports.push(key),
+                Some(_) if conn.pending_output() > MAX_PENDING_BYTES => self.queue.0.push(key),
                 Some(shard) if shard != cx.shard.id => {
                     post(cx, shard, Message::ReadDump(key, client))
                 }
@@ -183,24 +218,13 @@ impl RespServer {
         }
     }
 
-    pub(in crate::resp_server) fn send_dump_chunk<D: Driver>(
-        &self,
-        cx: &mut Context<'_, D>,
-        to: ShardId,
-        key: ConnKey,
-        client: ClientId,
-    ) {
-        let chunk = cx.shard.store.read_dump(client);
-        post(cx, to, Message::DumpChunk(key, chunk));
-    }
-
     pub(in crate::resp_server) fn dump_chunk_arrived<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
         chunk: Result<DumpChunk, DumpError>,
     ) {
-        let Some(mut conn) = self.conns.take(key) else { return };
+        let Some(mut conn) = self.replies.conns.take(key) else { return };
         match (conn.export.take(), chunk) {
             (None, _) => {}
             (Some(mut export), Ok(chunk)) => {
@@ -215,24 +239,24 @@ impl RespServer {
                     conn.closing = Some(Reason::Memory);
                 } else {
                     conn.reply.error(format!("ERR {error}").as_bytes());
-                    self.reopen(&mut conn);
+                    self.replies.reopen(&mut conn);
                 }
             }
         }
-        conn.send.enlist(key, &mut self.dirty);
-        self.conns.put(conn);
+        conn.send.enlist(key, self.replies.dirty);
+        self.replies.conns.put(conn);
     }
 
     fn send_collected(&mut self, conn: &mut Conn, export: &mut Export) {
         let is_complete = export.envelope.is_none();
         if !is_complete && export.unsent.len() < REPLY_BYTES {
-            return self.exports.push(conn.key);
+            return self.queue.0.push(conn.key);
         }
         let bytes = std::mem::take(&mut export.unsent);
         match export.framing {
             ExportFraming::Chunks => {
                 conn.reply.bulk(&bytes);
-                self.reopen(conn);
+                self.replies.reopen(conn);
             }
             ExportFraming::Stream if is_complete => {
                 conn.reply.bytes.extend_from_slice(&bytes);
@@ -241,7 +265,7 @@ impl RespServer {
             }
             ExportFraming::Stream => {
                 conn.reply.bytes.extend_from_slice(&bytes);
-                self.exports.push(conn.key);
+                self.queue.0.push(conn.key);
             }
         }
     }

@@ -5,6 +5,7 @@
 pub(super) mod export;
 pub(super) mod notices;
 pub(super) mod pubsub;
+pub(super) mod replies;
 
 use shards::settings::OutputLimit;
 use shards::time::Nanos;

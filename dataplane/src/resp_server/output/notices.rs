@@ -11,7 +11,7 @@ use shards::reply::{Protocol, Reply};
 use shards::stats::ShardStats;
 use shards::tracking::Invalidation;
 
-use super::pubsub::key_of;
+use super::pubsub::{Pushes, key_of};
 use crate::driver::Driver;
 use crate::resp_server::conn::{Conn, Gate, Place, Reason};
 use crate::resp_server::{Message, RespServer};
@@ -50,7 +50,9 @@ impl RespServer {
             keys.into_iter().for_each(|key| self.close(cx, key, Reason::Killed));
         }
     }
+}
 
+impl Pushes<'_> {
     /// Delivers the MONITOR lines and invalidations that the last commands produced.
     pub(in crate::resp_server) fn send_notices<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for notice in std::mem::take(&mut cx.shard.effects.notices) {
@@ -180,7 +182,7 @@ impl RespServer {
                 conn.order.buffer(&mut conn.reply).append_copy(message);
             }
         }
-        conn.send.enlist(conn.key, &mut self.dirty);
+        conn.send.enlist(conn.key, self.dirty);
     }
 }
 

@@ -8,9 +8,11 @@
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::ServerMode;
-use shards::store::Blob;
+use shards::store::{Blob, BlobSource};
 
+use crate::conn::{Pool, SendList, Table};
 use crate::driver::{ConnKey, Driver};
+use crate::resp_server::conn::Conn;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 
@@ -26,7 +28,23 @@ pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
     ConnKey { index: (number >> 32) as u32, generation: number as u32 }
 }
 
+/// The connections that get messages without a request: subscribers, monitors and tracking clients.
+pub(in crate::resp_server) struct Pushes<'a> {
+    pub(super) conns: &'a mut Table<Conn>,
+    pub(super) dirty: &'a mut SendList,
+    pool: &'a mut Pool,
+    blobs: &'a BlobSource,
+}
+
 impl RespServer {
+    #[inline]
+    pub(in crate::resp_server) fn pushes(&mut self) -> Pushes<'_> {
+        let Self { conns, dirty, pool, blobs, .. } = self;
+        Pushes { conns, dirty, pool, blobs }
+    }
+}
+
+impl Pushes<'_> {
     /// Sends the last command's publications to the shards that have subscribers.
     pub(in crate::resp_server) fn send_publications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for (publication, shards) in std::mem::take(&mut cx.shard.effects.publish) {

@@ -19,11 +19,11 @@ use shards::replication::millis;
 use shards::reply::{Protocol, Reply};
 use shards::time::Nanos;
 
+use super::ReplicaReads;
 use super::queue::QueuedRead;
 use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::relay::{ACCEPTED, ClientKind, PREFACE};
 use crate::resp::ReplyScanner;
-use crate::resp_server::RespServer;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::{Context, Owner};
 
@@ -51,8 +51,23 @@ enum ReplyReceiver {
     Nobody,
 }
 
-pub(in crate::resp_server) struct PrimaryLink {
-    pub(in crate::resp_server) key: ConnKey,
+/// A replica's link to the primary, over which it forwards the reads that it cannot serve.
+#[derive(Default)]
+pub(in crate::resp_server) struct Primary {
+    pub(super) link: Option<Box<PrimaryLink>>,
+    next_dial: Nanos,
+}
+
+impl Primary {
+    /// Whether `key` is the link, rather than a client's connection.
+    #[inline]
+    pub(in crate::resp_server) fn is_link(&self, key: Option<ConnKey>) -> bool {
+        self.link.as_ref().is_some_and(|link| Some(link.key) == key)
+    }
+}
+
+pub(super) struct PrimaryLink {
+    key: ConnKey,
     target: LinkTarget,
     is_accepted: bool,
     /// The time by which the primary must send more data, while the connection is opening or
@@ -131,13 +146,13 @@ impl PrimaryLink {
     }
 }
 
-impl RespServer {
+impl ReplicaReads<'_> {
     pub(super) fn dial_primary<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let is_due = self.primary_link.is_none() && cx.now.mono >= self.next_primary_dial;
+        let is_due = self.primary.link.is_none() && cx.now.mono >= self.primary.next_dial;
         let Some(target) = target(cx.shard).filter(|_| is_due) else { return };
-        self.next_primary_dial = cx.now.mono.after(REDIAL_INTERVAL);
+        self.primary.next_dial = cx.now.mono.after(REDIAL_INTERVAL);
         let Ok(key) = cx.dial_link(target.0, PREFACE, Owner::Resp) else { return };
-        self.primary_link = Some(Box::new(PrimaryLink {
+        self.primary.link = Some(Box::new(PrimaryLink {
             key,
             target,
             is_accepted: false,
@@ -159,29 +174,22 @@ impl RespServer {
             let is_idle = link.is_accepted && link.receivers.is_empty();
             target(cx.shard) == Some(link.target) && (is_idle || cx.now.mono < link.deadline)
         };
-        if !self.primary_link.as_deref().is_some_and(is_usable) {
+        if !self.primary.link.as_deref().is_some_and(is_usable) {
             self.close_primary_link(cx);
         }
     }
 
     fn close_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.primary_link.take().into_iter().for_each(|link| cx.driver.close(link.key));
-        self.cross.iter_mut().for_each(|cross| cross.reads.link_closed());
+        self.primary.link.take().into_iter().for_each(|link| cx.driver.close(link.key));
+        self.replies.cross.iter_mut().for_each(|cross| cross.reads.link_closed());
     }
 
     pub(super) fn flush_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let Some(link) = &mut self.primary_link else { return };
+        let Some(link) = &mut self.primary.link else { return };
         if !link.is_sending && !link.output.is_empty() {
             let payload = Payload::new(std::mem::take(&mut link.output.bytes), Vec::new());
             link.is_sending = cx.driver.send(link.key, payload).is_none();
         }
-    }
-
-    /// Whether `key` is the connection over which this replica forwards reads to the primary,
-    /// rather than a client connection.
-    #[inline]
-    pub(in crate::resp_server) fn is_primary_link(&self, key: Option<ConnKey>) -> bool {
-        self.primary_link.as_ref().is_some_and(|link| Some(link.key) == key)
     }
 
     /// Handles an I/O event of the connection over which this replica forwards reads to the
@@ -192,7 +200,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         event: Event,
     ) {
-        let Some(link) = &mut self.primary_link else { return };
+        let Some(link) = &mut self.primary.link else { return };
         match event {
             Event::Connected(key) if cx.authenticate_link(key).is_some() => {
                 let (_, _, is_in_sync) = link.target;
@@ -208,11 +216,12 @@ impl RespServer {
                 };
                 for (client, reply) in replies {
                     let read = self
+                        .replies
                         .cross
                         .as_mut()
                         .and_then(|it| it.reads.pop_relayed(client, cx.now.mono));
                     if let Some(reply_to) = read {
-                        self.answer_blocked(cx, client, reply_to, reply);
+                        self.replies.answer_blocked(cx, client, reply_to, reply);
                     }
                 }
             }

@@ -17,10 +17,29 @@ use shards::command::{ConnStats, execute_read, reads_from_replica};
 use super::RespServer;
 use super::conn::Conn;
 use super::execute::batch::{Batch, BatchEntry};
+use super::execute::node_view::Node;
+use super::output::replies::Replies;
 use crate::driver::Driver;
 use crate::shard::Context;
 
+/// The queued reads of a replica, with the link to its primary.
+pub(super) struct ReplicaReads<'a> {
+    primary: &'a mut link::Primary,
+    node: &'a Node,
+    replies: Replies<'a>,
+}
+
 impl RespServer {
+    #[inline]
+    pub(super) fn replica_reads(&mut self) -> ReplicaReads<'_> {
+        let Self { primary, node, conns, pool, dirty, waiting, cross, slots, .. } = self;
+        ReplicaReads {
+            primary,
+            node,
+            replies: Replies { conns, pool, dirty, waiting, cross, slots },
+        }
+    }
+
     /// Fast path on a replica: executes one local client's leading reads, as long as this shard
     /// owns their keys and can serve them without waiting for replication. Returns how many it
     /// executed.
@@ -48,7 +67,7 @@ impl RespServer {
         {
             return 0;
         }
-        let Some(mut conn) = self.take_client(origin.conn) else { return 0 };
+        let Some(mut conn) = self.replies().take_client(origin.conn) else { return 0 };
         let bytes = batch.bytes(origin.source, cx.driver, &conn.input.unread);
         let owns_all_keys = cx.shard.partition.owns_all_keys(cx.shard.id);
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());

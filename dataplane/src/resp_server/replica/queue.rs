@@ -15,8 +15,8 @@ use shards::reply::{Protocol, Reply};
 use shards::session::{Session, Transaction};
 use shards::time::{Nanos, Now};
 
+use super::ReplicaReads;
 use crate::driver::Driver;
-use crate::resp_server::RespServer;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::Context;
@@ -149,18 +149,18 @@ impl ReadQueues {
     }
 }
 
-impl RespServer {
+impl ReplicaReads<'_> {
     /// Serves the replica's queued reads that have become ready, and forwards those that only the
     /// primary can serve.
     #[inline]
     pub(in crate::resp_server) fn serve_reads<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if self.primary_link.is_some() {
+        if self.primary.link.is_some() {
             self.check_primary_link(cx);
         }
-        if self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty()) {
+        if self.replies.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty()) {
             cx.await_read_gate();
             for (client, reply_to, reply) in self.poll_reads(cx) {
-                self.answer_blocked(cx, client, reply_to, reply);
+                self.replies.answer_blocked(cx, client, reply_to, reply);
             }
             self.flush_primary_link(cx);
         }
@@ -171,16 +171,16 @@ impl RespServer {
         cx: &mut Context<'_, D>,
     ) -> Vec<(RemoteConn, ReplyTo, Reply)> {
         let mut replies = Vec::new();
-        let Some(CrossShard { reads, remote_session, .. }) = &mut self.cross else {
+        let Some(CrossShard { reads, remote_session, .. }) = &mut self.replies.cross else {
             return replies;
         };
-        let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
+        let mut node = self.node.view(self.replies.conns, &*cx.driver, ConnStats::default());
         let (mut needs_link, is_promoted) = (false, cx.takes_writes());
         for (&client, queue) in &mut reads.0 {
             let mut index = queue.iter().take_while(|read| read.is_relayed).count();
             while let Some(read) = queue.get_mut(index) {
                 let outcome = read.poll(cx.shard, (remote_session, &mut node), index == 0, cx.now);
-                let link = self.primary_link.as_mut().filter(|link| link.is_open());
+                let link = self.primary.link.as_mut().filter(|link| link.is_open());
                 let reply = match (outcome, link) {
                     (ReadOutcome::Ready(reply), _) => reply,
                     _ if is_promoted => read.error(PROMOTED),
