@@ -84,7 +84,10 @@ fn a_client_blocked_on_two_shards_precedes_later_operations() {
         let mut world = World::quiet(2, seed, &mut trace);
         let popped = ask(&mut world, 0, &["BLPOP b a 0"]);
         while !report(&mut world, 1, &["INFO clients"])[0].contains("blocked_clients:1") {}
-        report(&mut world, 1, &["MULTI", "RPUSH a x", "SET c 1", "EXEC", later]);
+        match seed % 3 {
+            0 => report(&mut world, 1, &["RPUSH c x", "RENAME c a", later]),
+            _ => report(&mut world, 1, &["MULTI", "RPUSH a x", "SET c 1", "EXEC", later]),
+        };
         world.run(|_| popped.borrow().len() == 1, false).unwrap();
         assert_eq!(popped.borrow()[0].items()[1].text(), "x", "seed {seed}");
     }

@@ -1,8 +1,8 @@
 //! Makes a multi-shard operation appear instantaneous on all its shards: it sees one clock time and
 //! one `maxmemory` decision, and its slots are exempt from expiry and eviction.
 //!
-//! An operation in the log has the time of its entry. One with a single lock has the time of the
-//! grant. The clock is then frozen, so no key expires between two commands of the operation.
+//! An operation in the log has the time of its entry. With a single lock or one key shard, it has
+//! that of its last grant. The clock is then frozen, so no key expires between two commands of the operation.
 
 #![forbid(unsafe_code)]
 

@@ -82,8 +82,6 @@ pub struct ShardTask {
     /// Whether the task's lock request first lets blocked clients (as in BLPOP) be served from its
     /// hash slots. A request for the log does so before it is appended.
     pub yields_to_waiters: bool,
-    /// Whether no commands of the operation follow.
-    is_last: bool,
     /// The hash slots that the task has asked to lock; set when the task is submitted on its shard.
     held: Option<LockRequest>,
     isolation: Isolation,
@@ -522,7 +520,7 @@ impl MultiShardOp {
                 items.push(item << 32 | nth);
                 task.commands.push(part);
             }
-            (task.is_last, task.release) = (true, !self.grouped);
+            task.release = !self.grouped;
             self.released.extend(task.release.then_some(shard));
         }
         self.pending.push(PendingAnswer { shard, items });
@@ -592,8 +590,8 @@ impl MultiShardOp {
 
     /// Sends one round of sub-commands to their shards. If it is the `last` round, the shards are
     /// also told to release their locks where possible.
-    fn send(&mut self, stage: Stage, is_last: bool) -> Step {
-        let last = is_last && !self.grouped;
+    fn send(&mut self, stage: Stage, last: bool) -> Step {
+        let last = last && !self.grouped;
         let mut tasks: Tasks = Vec::new();
         for (shard, list) in stage {
             let items = list.iter().map(|(item, nth, _)| item << 32 | nth).collect();
@@ -603,7 +601,7 @@ impl MultiShardOp {
             if release {
                 self.released.push(shard);
             }
-            tasks.push((shard, ShardTask { is_last, ..self.task(None, parts, release) }));
+            tasks.push((shard, self.task(None, parts, release)));
         }
         if last {
             tasks.extend(self.release_all());
@@ -641,7 +639,6 @@ impl MultiShardOp {
             wants_reply,
             grouped: self.grouped,
             yields_to_waiters: self.phase == Phase::Locking,
-            is_last: false,
             held: None,
             isolation: self.isolation,
         }

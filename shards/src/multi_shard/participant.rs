@@ -3,7 +3,9 @@
 //! This module does no I/O. The caller delivers tasks and parts, and sends their replies.
 //!
 //! A request from the log may already have run on another shard. So while one waits here, nothing
-//! overtakes a waiting request, and nothing ahead of it sees a later time.
+//! overtakes a waiting request, and nothing ahead of it sees a later time. That also holds for a lock
+//! task, since a part may wait behind it elsewhere. With one key shard no part runs without all locks,
+//! so these rules are not needed.
 
 #![forbid(unsafe_code)]
 
@@ -14,6 +16,7 @@ use crate::fault;
 use crate::ids::{DbId, SlotId};
 use crate::journal::Records;
 use crate::lock_table::{LockRequest, LockTable, OpId, SlotSet};
+use crate::partition::Partition;
 use crate::reply::Reply;
 use crate::session::Session;
 use crate::store::EntryCopy;
@@ -176,10 +179,15 @@ impl Participant {
 
     /// Requests the lock of the next task of the log, whose entry has the time `wall_us`. Returns
     /// the task if it has got the lock, and otherwise queues it.
-    pub fn admit_task(&mut self, mut task: ShardTask, wall_us: u64) -> Option<Granted> {
-        (task.isolation.wall_us, task.isolation.is_frozen) = (wall_us, true);
+    pub fn admit_task(
+        &mut self,
+        mut task: ShardTask,
+        partition: Partition,
+        wall_us: u64,
+    ) -> Option<Granted> {
+        (task.isolation.wall_us, task.isolation.is_frozen) = (wall_us, partition.key_shards() > 1);
         task.held = task.lock.take();
-        self.admit((task.op, wall_us), task.held.clone(), Granted::Task(task))
+        self.admit((task.op, wall_us), partition, task.held.clone(), Granted::Task(task))
     }
 
     /// Admits the next part of the log. Returns it if it may take its step, and otherwise queues it.
@@ -187,6 +195,7 @@ impl Participant {
     pub fn admit_part(
         &mut self,
         mut part: Box<Part>,
+        partition: Partition,
         wall_us: u64,
         has_scripts: bool,
     ) -> Option<Granted> {
@@ -199,12 +208,13 @@ impl Participant {
             && !fault::is_active("parts_pass_locks");
         let lock = if is_behind || part.needs_lock() { part.lock_request() } else { None };
         part.has_lock = lock.is_some();
-        self.admit((part.op, wall_us), lock, Granted::Part(part))
+        self.admit((part.op, wall_us), partition, lock, Granted::Part(part))
     }
 
     fn admit(
         &mut self,
         (op, wall_us): (OpId, u64),
+        partition: Partition,
         lock: Option<LockRequest>,
         work: Granted,
     ) -> Option<Granted> {
@@ -212,7 +222,9 @@ impl Participant {
             return Some(work);
         }
         self.waiting.insert(op, work);
-        self.logged.push_back((op, wall_us));
+        if partition.key_shards() > 1 {
+            self.logged.push_back((op, wall_us));
+        }
         None
     }
 
@@ -307,8 +319,6 @@ pub struct RunningTask {
     pub release: bool,
     /// Whether the coordinator expects a reply.
     pub wants_reply: bool,
-    /// Whether no commands of the operation follow.
-    pub is_last: bool,
     /// The replies so far.
     replies: Vec<SubReply>,
     /// The finished task's journal records, if they are to be journaled in one batch with those of
@@ -372,7 +382,6 @@ impl From<ShardTask> for RunningTask {
             op: task.op,
             release: task.release,
             wants_reply: task.wants_reply,
-            is_last: task.is_last,
             replies,
             changes: Records::default(),
             grouped: task.grouped,
@@ -390,6 +399,17 @@ impl RunningTask {
     /// The connection of the operation's client.
     pub fn connection(&self) -> u64 {
         self.client.connection
+    }
+
+    /// The time that the task's commands see.
+    pub fn clock(&self, now: Now) -> Now {
+        self.isolation.clock(now)
+    }
+
+    /// Whether the task is a WATCH, which takes no lock but removes expired keys.
+    pub fn is_watch(&self) -> bool {
+        let first = self.left.as_slice().first().map(|part| &part.work);
+        matches!(first, Some(Work::Command(spec, _)) if spec.request_policy == RequestPolicy::Watch)
     }
 
     /// Number of commands that the task has not started yet.

@@ -35,7 +35,6 @@ pub struct SendTask {
     wants_reply: bool,
     grouped: bool,
     yields_to_waiters: bool,
-    is_last: bool,
     isolation: Isolation,
 }
 
@@ -157,7 +156,6 @@ impl ToThread<'_> {
             wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
-            is_last: task.is_last,
             isolation: task.isolation,
         }
     }
@@ -243,7 +241,6 @@ impl FromThread<'_> {
             wants_reply: task.wants_reply,
             grouped: task.grouped,
             yields_to_waiters: task.yields_to_waiters,
-            is_last: task.is_last,
             isolation: task.isolation,
             held: None,
         }

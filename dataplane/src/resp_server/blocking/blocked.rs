@@ -336,7 +336,7 @@ impl Blocking<'_> {
                     let (spec, args) = (command.spec, command.args.as_args());
                     let slots = || spec.keys.of(&args).map(|n| slot_of(args.at(n)));
                     let holder =
-                        if let Holder::Journaling(_) = holder { Holder::None } else { holder };
+                        if let Holder::Keeping(_) = holder { Holder::None } else { holder };
                     if home.is_some_and(|home| !may_use(home, pins, slots, holder)) {
                         return false;
                     }
@@ -537,7 +537,7 @@ fn may_use<I: Iterator<Item = SlotId>>(
     let (op, has_pinned) = match holder {
         Holder::None => (None, false),
         Holder::Ending(op) => (Some(op), false),
-        Holder::Journaling(op) => (Some(op), true),
+        Holder::Keeping(op) => (Some(op), true),
     };
     let is_own = |slot| op.is_some_and(|op| home.holds(op, slot));
     // A script that has begun under the lock of `holder` has pinned its slots.

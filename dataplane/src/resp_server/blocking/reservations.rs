@@ -35,13 +35,18 @@ pub(in crate::resp_server) enum Holder {
     None,
     /// It is about to release its lock.
     Ending(OpId),
-    /// It has run, but its changes are not journaled, so that nothing may change them. Clients that
+    /// It has run commands, and keeps its lock for further ones or for the journal. Clients that
     /// are blocked on several shards already get their offers: its own client's next command could
     /// otherwise enter the log before the reservation is made.
-    Journaling(OpId),
+    Keeping(OpId),
 }
 
 impl WaiterCounts {
+    /// Whether any client is blocked on the shard's keys.
+    pub(in crate::resp_server) fn any(&self) -> bool {
+        self.lists.get() + self.sorted_sets.get() + self.streams.get() > 0
+    }
+
     /// Publishes the reservations of `home`, for operations that must not overtake them in the log.
     pub(in crate::resp_server) fn publish_reservations(&self, home: &Participant) {
         let (last, ended) = home.reservation_progress();

@@ -112,19 +112,27 @@ impl RespServer {
     #[inline]
     pub(crate) fn catch_up<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(mesh) = &mut cx.mesh else { return };
-        mesh.log.catch_up(cx.now);
+        let partition = cx.shard.partition;
+        let has_entry_times = partition.key_shards() > 1;
+        if has_entry_times {
+            mesh.log.publish_time(cx.now);
+        }
+        mesh.log.catch_up();
         while let Some((stamp, mut part)) = cx.mesh.as_mut().and_then(|mesh| mesh.log.pop()) {
             // The clients that a part wakes must not see a later time than the next part.
             let now = cx.now;
-            cx.now.wall_us = now.wall_us.min(stamp.time);
+            if has_entry_times {
+                cx.now.wall_us = now.wall_us.min(stamp.time);
+            }
             for task in std::mem::take(&mut part.lock_tasks) {
                 let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { break };
-                let granted = cross.home.admit_task(mesh.unpacker().task(task), stamp.time);
+                let granted =
+                    cross.home.admit_task(mesh.unpacker().task(task), partition, stamp.time);
                 self.run_granted(cx, granted.into_iter().collect(), None);
             }
             if let Some(cross) = self.cross.as_mut().filter(|_| !part.is_empty())
                 && let Some(Granted::Part(part)) =
-                    cross.home.admit_part(part, stamp.time, stamp.is_claimed)
+                    cross.home.admit_part(part, partition, stamp.time, stamp.is_claimed)
             {
                 let ended = self.step_part(cx, part);
                 self.run_granted(cx, Vec::new(), ended);
@@ -153,7 +161,7 @@ impl RespServer {
             if fault::is_active("parts_journaled_separately") {
                 part.journal(cx.shard.store.recorder.as_deref_mut());
             }
-            self.blocking().serve_under_lock(cx, Holder::Journaling(op));
+            self.blocking().serve_under_lock(cx, Holder::Keeping(op));
         }
         // Invalidations and messages precede the reply.
         if !releases {

@@ -240,11 +240,64 @@ impl LockQueue {
         }
         let wall_us = home.time_of_grant(grant.requested_us).filter(|_| passes_waiter);
         let waiting = line.pop_front()?;
-        grant.commands = grant.commands.saturating_sub(1);
+        // A command on other slots may see what follows the waiters, so its successors follow them, too.
+        grant.commands = if is_ahead { grant.commands - 1 } else { 0 };
         self.count -= 1;
         if line.is_empty() {
             self.lines.remove(&client);
         }
         Some((waiting, wall_us))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shards::command::lookup;
+    use shards::multi_shard::{Destination, Group};
+    use shards::partition::Partition;
+    use shards::reply_queue::Seq;
+    use shards::settings::Settings;
+    use shards::slot::slot_of;
+
+    use super::super::in_flight::reply_to;
+    use super::*;
+
+    /// Queues GETs of `keys` behind a lock of `s`, and an MGET of `s` from the log behind them.
+    /// Returns how many of the GETs run before the MGET.
+    fn reads_ahead_of_a_part(keys: &[&[u8]]) -> usize {
+        let (me, now) = (ShardId(0), Now::default());
+        let op = |number| OpId { shard: me, number };
+        let client = RemoteConn { shard: me, conn: ConnKey { index: 0, generation: 0 } };
+        let (mut home, mut queue) = (Participant::default(), LockQueue::default());
+        let (session, get) = (Session::remote(now), lookup(b"get").unwrap());
+        assert!(home.lock(op(1), SlotSet::new(vec![slot_of(b"s")]).unwrap()));
+        queue.suspend(client);
+        for key in keys {
+            let (to, args) = (reply_to(client.conn, Seq::numbered(0), get, false), [b"get", *key]);
+            let command = WaitingCommand::new(to, &session, get, &OwnedArgs::of(&args).as_args());
+            queue.wait(&mut home, (op(2), now), client, command);
+        }
+        queue.resume(client);
+        queue.ask(&mut home, (op(2), now), client);
+
+        let shard = shards::command::Shard::new(Settings::default(), 1, Default::default());
+        let (mut group, args) = (Group::default(), OwnedArgs::of(&[b"mget", b"s"]));
+        group.open(op(3), false, shard.partition);
+        group.begin(&session, now.mono);
+        let mget = (lookup(b"mget").unwrap(), &args.as_args());
+        group.push((&shard, &session), Destination::EachKey, mget, None, false);
+        group.depart(&shard, &shard.store.blobs());
+        let part = group.take_parts().next().unwrap();
+        assert!(home.admit_part(part, Partition::new(2).unwrap(), 0, false).is_none());
+
+        home.release(op(1));
+        let ((_, mut grant), pins) = (queue.granted(op(2)).unwrap(), PinnedSlots::default());
+        std::iter::from_fn(|| queue.next(&home, client, &mut grant, &pins)).count()
+    }
+
+    #[test]
+    fn a_command_on_other_slots_ends_the_lead_over_the_log() {
+        assert_eq!(reads_ahead_of_a_part(&[b"s", b"s", b"t"]), 3);
+        assert_eq!(reads_ahead_of_a_part(&[b"s", b"t", b"s"]), 2);
     }
 }

@@ -182,8 +182,10 @@ impl RespServer {
             let conn = key_of(running.connection());
             self.blocked.note_lock(RemoteConn { shard: running.op.shard, conn });
         }
-        let now = cx.now;
-        let cross = self.cross.as_mut()?;
+        let (cross, mut now) = (self.cross.as_mut()?, cx.now);
+        if let Some(limit) = cross.home.oldest_waiting_time().filter(|_| running.is_watch()) {
+            now.wall_us = now.wall_us.min(limit);
+        }
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         self.requests += running.commands();
         if !running.step(cx.shard, &mut cross.remote_session, &mut view, now) {
@@ -191,8 +193,12 @@ impl RespServer {
             return None;
         }
         let (op, release) = (running.op, running.release);
-        if running.is_last && !release {
-            self.blocking().serve_under_lock(cx, Holder::Journaling(op));
+        if running.wants_reply && !release {
+            // The search for elements must not expire a key within the operation.
+            let turn = cx.now;
+            cx.now = running.clock(turn);
+            self.blocking().serve_under_lock(cx, Holder::Keeping(op));
+            cx.now = turn;
         }
         if let Some(cross) = self.cross.as_mut().filter(|_| running.wants_reply) {
             cross.answer_task(cx, op, running.into_answer());

@@ -63,7 +63,9 @@ fn yields_to_waiters(
     let reservations = reservations.get_or_insert_with(|| {
         homes.filter_map(|home| Some((home, waiters(home).last_reservation()?))).collect()
     });
+    // The blocked client may wait for a long script, which must not stop work on other keys.
     reservations.iter().any(|(home, last)| !waiters(*home).have_reservations_ended(*last))
+        && !node[0].long_scripts.any()
 }
 
 /// What a shard has to append to the log, and its groups that have not returned.
@@ -87,8 +89,13 @@ impl Outgoing {
         new_id: impl FnOnce() -> OpId,
     ) -> &mut Group {
         let lane = &mut self.lanes[usize::from(writes)];
-        // A group waits as a whole, which must not tie other clients to a long script.
-        let is_closed = |group: &mut Box<Group>| group.is_full() || node[0].long_scripts.any();
+        // A group waits as a whole, which must not tie other clients to a long script. And it serves
+        // blocked clients only when it ends.
+        let is_closed = |group: &mut Box<Group>| {
+            group.is_full()
+                || node[0].long_scripts.any()
+                || group.may_wake_clients() && node.iter().any(|shard| shard.waiters.any())
+        };
         self.groups.extend(lane.open.take_if(is_closed).map(Queued::new));
         lane.open.get_or_insert_with(|| {
             let mut group = self.spare.pop().unwrap_or_default();

@@ -73,13 +73,18 @@ impl OperationLog {
         std::mem::take(&mut self.named[shard])
     }
 
-    /// Reads the log to its end, for [`Self::pop`]. Later entries do not have a time before `now`,
-    /// so this shard may then expire keys.
+    /// Ensures that entries after the next catch-up have no time before `now`, so that this shard
+    /// may then expire keys.
     #[inline]
-    pub(crate) fn catch_up(&mut self, now: Now) {
+    pub(crate) fn publish_time(&mut self, now: Now) {
         if std::mem::replace(&mut self.published_ms, now.unix_ms().0) != self.published_ms {
             self.reader.advance_clock(now.wall_us);
         }
+    }
+
+    /// Reads the log to its end, for [`Self::pop`].
+    #[inline]
+    pub(crate) fn catch_up(&mut self) {
         self.reader.catch_up();
         if self.claim == ScriptClaim::Made {
             self.claim = ScriptClaim::Effective;

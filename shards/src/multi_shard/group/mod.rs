@@ -128,6 +128,7 @@ pub enum Progress {
 pub struct Group {
     id: OpId,
     writes: bool,
+    may_wake_clients: bool,
     /// The part of each shard, unless it is away or has never been needed.
     parts: Vec<Option<Box<Part>>>,
     /// The shards with requests.
@@ -151,7 +152,7 @@ pub struct Group {
 impl Group {
     /// Prepares an empty group for the operations that write, or for those that only read.
     pub fn open(&mut self, id: OpId, writes: bool, partition: Partition) {
-        (self.id, self.writes) = (id, writes);
+        (self.id, self.writes, self.may_wake_clients) = (id, writes, false);
         self.parts.resize_with(partition.shards().into(), || None);
     }
 
@@ -163,6 +164,11 @@ impl Group {
     /// Whether the group is for operations that write.
     pub fn writes(&self) -> bool {
         self.writes
+    }
+
+    /// Whether a request may add an element that a blocked client waits for.
+    pub fn may_wake_clients(&self) -> bool {
+        self.may_wake_clients
     }
 
     /// The shards that have a part.
@@ -246,6 +252,9 @@ impl Group {
         first: Option<KeyHash>,
         is_piece: bool,
     ) {
+        use CommandGroup::{List, SortedSet, Stream};
+        self.may_wake_clients |=
+            self.writes && matches!(command.0.group, List | SortedSet | Stream);
         let part = self.part_for_request(home);
         let (request, before) = (part.len() as u32, part.transferred_bytes());
         part.push(requester_of(session), command, first, is_piece);

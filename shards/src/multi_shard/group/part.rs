@@ -243,7 +243,8 @@ impl Part {
         packer: &mut ToThread<'_>,
         now: Now,
     ) -> bool {
-        let now = Now { wall_us: self.wall_us, ..now };
+        let has_entry_time = shard.partition.key_shards() > 1;
+        let now = if has_entry_time { Now { wall_us: self.wall_us, ..now } } else { now };
         let lock = self.locked_slots.clone().filter(|_| self.has_lock).map(LockRequest::Slots);
         if self.state == PartState::Unread && self.atomicity == Atomicity::Locked {
             lock.into_iter().for_each(|slots| shard.store.pins.pin(self.op, slots, now.unix_ms()));

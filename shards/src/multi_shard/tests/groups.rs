@@ -66,8 +66,10 @@ impl Shards {
     fn admit(&mut self, parts: Vec<Box<Part>>, wall_us: u64, has_scripts: bool) -> Progress {
         let mut progress = Progress::Waits;
         for part in parts {
-            let home = &mut self.seats[usize::from(part.home().0)].home;
-            if let Some(Granted::Part(part)) = home.admit_part(part, wall_us, has_scripts) {
+            let SimulatedShard { home, shard, .. } = &mut self.seats[usize::from(part.home().0)];
+            if let Some(Granted::Part(part)) =
+                home.admit_part(part, shard.partition, wall_us, has_scripts)
+            {
                 progress = self.step(part);
             }
         }

@@ -239,7 +239,9 @@ impl Node {
             let seat = &mut self.seats[usize::from(at.0)];
             let mut task = seat.unpacker().task(task);
             task.lock.take_if(|_| !self.holds);
-            if let Some(Granted::Task(task)) = seat.home.admit_task(task, NOW.wall_us) {
+            if let Some(Granted::Task(task)) =
+                seat.home.admit_task(task, self.partition, NOW.wall_us)
+            {
                 self.run(at, RunningTask::from(task));
             }
         }
