@@ -1,5 +1,5 @@
-//! A seeded simulation of locking on several shards. Operations lock shards in ascending order, run
-//! and release each part, and sometimes abort.
+//! A seeded simulation of locking on several shards. Operations request all their locks in one
+//! order, as through the log, run and release each part, and sometimes abort.
 
 use super::tests::{Requested, op, requested, slot};
 use super::*;
@@ -52,7 +52,7 @@ impl Operation {
         self.shards.iter().all(|(.., part)| *part == Part::Released)
     }
 
-    /// Picks one of the operation's shards on which it can proceed. Shards are locked one by one,
+    /// Picks one of the operation's shards on which it can proceed. All shards are locked together,
     /// and then run and release independently.
     fn next(&self, random: usize) -> Option<usize> {
         let parts = || self.shards.iter().map(|(.., part)| *part).enumerate();
@@ -123,7 +123,9 @@ impl Node {
             return false;
         }
         let (number, part) = able[self.random() % able.len()];
-        self.advance(number, part);
+        let parts = &self.operations[number].shards;
+        let parts = if parts[part].2 == Part::NotAsked { 0..parts.len() } else { part..part + 1 };
+        parts.for_each(|part| self.advance(number, part));
         true
     }
 
@@ -177,11 +179,7 @@ impl Node {
     /// Aborts a waiting operation and releases its locks on all shards.
     fn give_up(&mut self, number: usize) {
         for part in 0..self.operations[number].shards.len() {
-            if self.operations[number].shards[part].2 == Part::NotAsked {
-                self.operations[number].shards[part].2 = Part::Released;
-            } else {
-                self.release(number, part);
-            }
+            self.release(number, part);
         }
     }
 
