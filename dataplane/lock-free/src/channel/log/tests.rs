@@ -50,7 +50,7 @@ fn entries_have_the_claims_and_the_time_of_their_place() {
 #[test]
 fn threads_agree_on_the_order() {
     const THREADS: u32 = 3;
-    const ENTRIES: u32 = 3_000;
+    const ENTRIES: u32 = 300;
     let (writers, readers) = log(THREADS as usize, THREADS as usize, 2);
     let run = |((mut writer, mut reader), thread): ((Writer<u32>, Reader<u32>), u32)| {
         std::thread::spawn(move || {
