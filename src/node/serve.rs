@@ -11,8 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use dataplane::limits::{LimitService, LimitServiceSetup};
 use dataplane::peer::PeerLinks;
-use dataplane::proxy::{ActiveConfig, TraceSetup};
-use dataplane::publish::Publisher;
+use dataplane::proxy::TraceSetup;
 use dataplane::replication::{Replication, ThreadPorts};
 use dataplane::storage::loading::LoadRouter;
 use shards::link::LinkKind;
@@ -108,7 +107,7 @@ fn serve(
     .max(options.bootstrap.awaited_revision());
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
-    let limits = start_limits(options, &mut shards, &control.cluster.links, &served, &storage)?;
+    let limits = start_limits(options, &mut shards, &control.cluster.links, &storage)?;
     let certificates = shards.certificates.clone();
     let shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.cluster.links.directory().clone();
@@ -254,13 +253,11 @@ fn start_limits(
     options: &ServeOptions,
     shards: &mut ShardSetup,
     links: &PeerLinks,
-    served: &Publisher<ActiveConfig>,
     storage: &NodeStorage,
 ) -> Result<Arc<LimitService>, String> {
     let (service, ports) = LimitService::start(LimitServiceSetup {
         shards: shards.cores.len(),
         max_buckets: shards.settings.limit_buckets,
-        config: Box::new(served.clone()),
         directory: links.directory().clone(),
         data_dir: storage.path.clone(),
         is_rejoining: replication::follows_cluster(options)

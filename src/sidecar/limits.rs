@@ -13,15 +13,18 @@ const MAX_BATCH: usize = 64;
 /// requests do not keep waiting for that node.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// Forwards batches of rate limit operations to a node, until the process ends.
+/// Forwards batches of rate limit operations to a node, until the limit service ends.
 pub(super) fn forward(delegate: &Delegate, mut link: LimitLink) {
     let mut paused_until = Instant::now();
     loop {
         let mut batch = delegate.next_batch(MAX_BATCH);
+        if batch.is_empty() {
+            return;
+        }
         if paused_until <= Instant::now() {
             let calls = batch.iter().map(|operation| {
                 let mut frame = Vec::new();
-                Message::Request(1, [].into(), operation.caller.operation).encode(&mut frame);
+                Message::Request(1, &[], operation.operation).encode(&mut frame);
                 LimitCall { bucket: operation.bucket.to_vec(), frame }
             });
             match link.decide(&calls.collect::<Vec<_>>()) {

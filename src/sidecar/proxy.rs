@@ -137,7 +137,6 @@ impl MeshProxy {
         let (limits, mut limit_ports) = LimitService::start(LimitServiceSetup {
             shards: 1,
             max_buckets: settings.limit_buckets,
-            config: Box::new(served.clone()),
             directory: PeerLinks::new(1).0.directory().clone(),
             data_dir: None,
             is_rejoining: false,

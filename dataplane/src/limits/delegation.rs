@@ -1,12 +1,11 @@
 //! Delegation of `scope: cluster` limits from a sidecar to a node. Operations that get no response
 //! are decided locally.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::sync::mpsc;
 
-use shards::limit::Scope;
-use shards::limit::managed::{Caller, Outcome};
+use shards::limit::managed::{Message, Operation, Outcome, Peer, Router, frames};
+use shards::time::Nanos;
 
-use super::PolicySource;
 use crate::driver::Waker;
 
 /// Maximum number of a sidecar's rate limit operations that may wait for a cluster node's decision.
@@ -18,68 +17,73 @@ const MAX_WAITING: usize = 4_096;
 pub struct Delegated {
     /// The bucket's name.
     pub bucket: Box<[u8]>,
-    /// The rate limit operation, and the requester that waits for its outcome.
-    pub caller: Caller,
+    /// The operation on the bucket.
+    pub operation: Operation,
     /// The node's decision, if there is one.
     pub outcome: Option<Outcome>,
-    pub(super) shard: usize,
+    request_id: u64,
 }
 
-/// The queues that a sidecar's rate limit thread shares with the [`Delegate`] that forwards its
-/// cluster-wide operations to a node.
-#[derive(Default)]
+/// The limit service's end of the queues to and from a [`Delegate`].
 pub(super) struct Delegation {
-    sender: OnceLock<mpsc::SyncSender<Delegated>>,
-    returned: Mutex<Vec<Delegated>>,
+    waiting: mpsc::SyncSender<Delegated>,
+    completed: mpsc::Receiver<Vec<Delegated>>,
+    /// Response frames for the shard.
+    responses: Vec<u8>,
 }
 
-/// The handle through which a sidecar takes `scope: cluster` rate limit operations from its rate
-/// limit thread, to send them to a node, and passes the node's decisions back.
+/// The handle through which a sidecar takes `scope: cluster` rate limit operations from its limit
+/// service, to send them to a node, and passes the node's decisions back.
 pub struct Delegate {
     waiting: mpsc::Receiver<Delegated>,
-    delegation: Arc<Delegation>,
+    completed: mpsc::Sender<Vec<Delegated>>,
     service: Waker,
 }
 
 impl Delegation {
-    pub(super) fn begin(self: &Arc<Self>, service: Waker) -> Delegate {
-        let (sender, waiting) = mpsc::sync_channel(MAX_WAITING);
-        let _ = self.sender.set(sender); // a second delegate gets nothing
-        Delegate { waiting, delegation: self.clone(), service }
+    pub(super) fn new(service: Waker) -> (Self, Delegate) {
+        let (waiting, completed) = (mpsc::sync_channel(MAX_WAITING), mpsc::channel());
+        let delegate = Delegate { waiting: waiting.1, completed: completed.0, service };
+        (Self { waiting: waiting.0, completed: completed.1, responses: Vec::new() }, delegate)
     }
 
-    /// Queues a rate limit operation to be decided by a cluster node. Returns `false` if it must be
-    /// decided locally instead.
-    pub(super) fn offer(
-        &self,
-        config: &dyn PolicySource,
-        (shard, caller): (usize, Caller),
-        bucket: &[u8],
-    ) -> bool {
-        let Some(sender) = self.sender.get() else { return false };
-        let policies = config.policies();
-        policies.managed(bucket).is_some_and(|rule| rule.scope != Scope::Node)
-            && sender
-                .try_send(Delegated { bucket: bucket.into(), caller, outcome: None, shard })
-                .is_ok()
+    /// Queues the requests in a shard's frames to be decided by a cluster node.
+    pub(super) fn offer(&mut self, requests: &[u8]) {
+        for frame in frames(requests) {
+            if let Some(Message::Request(request_id, name, operation)) =
+                Message::decode(&frame[4..])
+            {
+                let request =
+                    Delegated { bucket: name.into(), operation, outcome: None, request_id };
+                if self.waiting.try_send(request).is_err() {
+                    Message::Response(request_id, None).encode(&mut self.responses);
+                }
+            }
+        }
     }
 
-    pub(super) fn take_returned(&self) -> Vec<Delegated> {
-        std::mem::take(&mut self.returned.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Passes the responses to the shard, which decides those without an outcome itself.
+    pub(super) fn return_outcomes(&mut self, router: &mut Router, now: Nanos) {
+        for Delegated { request_id, outcome, .. } in self.completed.try_iter().flatten() {
+            Message::Response(request_id, outcome).encode(&mut self.responses);
+        }
+        let _ = router.receive(Peer::Delegate, &self.responses, now); // they were encoded here
+        self.responses.clear();
     }
 }
 
 impl Delegate {
     /// Waits until there are rate limit operations to send to a cluster node, and returns up to
-    /// `max` of them.
+    /// `max` of them; none once the limit service has ended.
     pub fn next_batch(&self, max: usize) -> Vec<Delegated> {
         self.waiting.recv().into_iter().chain(self.waiting.try_iter()).take(max).collect()
     }
 
-    /// Passes delegated rate limit operations back to the sidecar's rate limit thread, each with
-    /// the node's decision. Operations without a decision are then decided locally.
+    /// Passes delegated rate limit operations back to the sidecar's limit service, each with the
+    /// node's decision. Operations without a decision are then decided locally.
     pub fn complete(&self, batch: Vec<Delegated>) {
-        self.delegation.returned.lock().unwrap_or_else(PoisonError::into_inner).extend(batch);
-        self.service.wake();
+        if self.completed.send(batch).is_ok() {
+            self.service.wake();
+        }
     }
 }

@@ -18,12 +18,11 @@ use shards::time::Nanos;
 
 const FILE_NAME: &str = "quotas";
 const MAGIC: &[u8] = b"CLQUOTA1";
-const CHECKSUM: crc::Crc<u32> = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI);
 /// The quota file (the saved rate limit buckets) is compacted once it exceeds twice its last
 /// compacted size by this many bytes.
 const COMPACTION_SLACK: usize = 1 << 20;
-/// Maximum number of writes to the quota file that may be queued for the disk. There is about one
-/// per second.
+/// Maximum number of writes to the quota file that may be queued for the disk. There are a few per
+/// second.
 const MAX_WAITING_SAVES: usize = 64;
 
 /// Maximum bytes of rate limit bucket records that are buffered for a retry while writes to the
@@ -47,12 +46,16 @@ impl<'a> Record<'a> {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (saved, expires) = (self.saved_us.to_le_bytes(), self.expires_us.to_le_bytes());
-        let name_len = (self.name.len() as u16).to_le_bytes();
-        let body = [&saved[..], &expires[..], &name_len[..], self.name, self.state].concat();
-        out.extend_from_slice(&(body.len() as u32).to_le_bytes());
-        out.extend_from_slice(&CHECKSUM.checksum(&body).to_le_bytes());
-        out.extend_from_slice(&body);
+        let start = out.len();
+        out.extend_from_slice(&[0; 8]);
+        out.extend_from_slice(&self.saved_us.to_le_bytes());
+        out.extend_from_slice(&self.expires_us.to_le_bytes());
+        out.extend_from_slice(&(self.name.len() as u16).to_le_bytes());
+        out.extend_from_slice(self.name);
+        out.extend_from_slice(self.state);
+        let (header, body) = out[start..].split_at_mut(8);
+        header[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        header[4..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
     }
 
     /// Decodes the first record and returns it with the remaining bytes; `None` if it is incomplete
@@ -66,7 +69,7 @@ impl<'a> Record<'a> {
         let (name_len, rest) = rest.split_first_chunk()?;
         let (name, state) = rest.split_at_checked(u16::from_le_bytes(*name_len).into())?;
         let (saved_us, expires_us) = (u64::from_le_bytes(*saved), u64::from_le_bytes(*expires));
-        let is_intact = CHECKSUM.checksum(body) == u32::from_le_bytes(*checksum);
+        let is_intact = crc32c::crc32c(body) == u32::from_le_bytes(*checksum);
         is_intact.then_some((Self { saved_us, expires_us, name, state }, after))
     }
 }
@@ -102,13 +105,10 @@ pub(super) fn visit_latest(mut rest: &[u8], now_us: u64, visit: impl FnMut(Recor
     rest.len()
 }
 
-pub(super) fn encode_all(buckets: &[SavedBucket], saved_us: u64) -> Vec<u8> {
-    let mut records = Vec::new();
-    for SavedBucket { name, lifetime, state } in buckets {
-        let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
-        Record { saved_us, expires_us, name, state }.encode(&mut records);
-    }
-    records
+pub(super) fn encode_bucket(bucket: SavedBucket<'_>, saved_us: u64, out: &mut Vec<u8>) {
+    let SavedBucket { name, lifetime, state } = bucket;
+    let expires_us = saved_us.saturating_add(lifetime.0 / 1_000);
+    Record { saved_us, expires_us, name, state }.encode(out);
 }
 
 pub(super) struct QuotaFile {
@@ -131,8 +131,7 @@ impl QuotaFile {
         Ok(Self { path, writer: None })
     }
 
-    pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) {
-        let records = encode_all(buckets, saved_us);
+    pub(super) fn save(&mut self, records: Vec<u8>, saved_us: u64) {
         if self.writer.is_none() {
             let (path, (sender, saves)) =
                 (self.path.clone(), mpsc::sync_channel(MAX_WAITING_SAVES));

@@ -12,23 +12,25 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use rustix::process::{Pid, getppid};
-use shards::limit::managed::SavedBucket;
 use shards::time::Nanos;
 
-use super::file::{MAX_UNWRITTEN_BYTES, Record, encode_all, visit_latest};
+use super::file::{MAX_UNWRITTEN_BYTES, Record, visit_latest};
 
 /// The name prefix that marks a record in the hot upgrade handover file as the tokens taken by one
 /// request. Without it, the record would overwrite the state of the rate limit bucket with the same
 /// name.
 const CHARGE_PREFIX: &[u8] = b"\0";
 
+/// Appends the record of the tokens that one request has taken.
+pub(super) fn encode_charge(bucket: &[u8], tokens: u32, out: &mut Vec<u8>) {
+    let (name, state) = (&[CHARGE_PREFIX, bucket].concat(), &tokens.to_le_bytes());
+    Record { saved_us: 0, expires_us: 0, name, state }.encode(out);
+}
+
 /// The writing end of the in-memory file through which the old process of a hot upgrade passes its
 /// rate limit usage to the new one.
 pub(super) struct Handover {
     file: Arc<File>,
-    /// Encoded records of the tokens that single requests have taken. They are written together
-    /// with the next bucket records, whose state already includes those tokens.
-    charges: Vec<u8>,
     /// The size limit of the handover file, not counting the first write, which may contain all
     /// buckets.
     max_len: u64,
@@ -36,25 +38,18 @@ pub(super) struct Handover {
 
 impl Handover {
     pub(super) fn new(file: Arc<File>) -> Self {
-        Self { file, charges: Vec::new(), max_len: MAX_UNWRITTEN_BYTES as u64 }
+        Self { file, max_len: MAX_UNWRITTEN_BYTES as u64 }
     }
 
-    pub(super) fn charge(&mut self, bucket: &[u8], tokens: u32) {
-        let (name, state) = (&[CHARGE_PREFIX, bucket].concat(), &tokens.to_le_bytes());
-        Record { saved_us: 0, expires_us: 0, name, state }.encode(&mut self.charges);
-    }
-
-    pub(super) fn save(&mut self, buckets: &[SavedBucket], saved_us: u64) -> io::Result<()> {
+    pub(super) fn append(&mut self, records: &[u8]) -> io::Result<()> {
         let len = self.file.metadata()?.len();
         if len > self.max_len {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        let mut records = encode_all(buckets, saved_us);
-        records.append(&mut self.charges);
         if len == 0 {
             self.max_len += records.len() as u64;
         }
-        self.file.write_all_at(&records, len)
+        self.file.write_all_at(records, len)
     }
 }
 
@@ -115,17 +110,24 @@ impl Predecessor {
 #[cfg(test)]
 mod tests {
     use rustix::fs::{MemfdFlags, memfd_create};
+    use shards::limit::managed::SavedBucket;
 
     use super::*;
+    use crate::limits::file::encode_bucket;
 
     #[test]
     fn only_charges_after_the_loaded_buckets_count_and_each_once() {
         let file = Arc::new(File::from(memfd_create("quotas", MemfdFlags::CLOEXEC).unwrap()));
         let mut old = Handover::new(file.clone());
         let mut take = |tokens: u32| {
-            old.charge(b"q", tokens);
-            let (name, state) = (b"q"[..].into(), tokens.to_le_bytes()[..].into());
-            old.save(&[SavedBucket { name, lifetime: Nanos::SECOND, state }], 0).unwrap();
+            let (mut records, state) = (Vec::new(), &tokens.to_le_bytes());
+            encode_bucket(
+                SavedBucket { name: b"q", lifetime: Nanos::SECOND, state },
+                0,
+                &mut records,
+            );
+            encode_charge(b"q", tokens, &mut records);
+            old.append(&records).unwrap();
         };
         take(1);
         let mut loaded = Vec::new();

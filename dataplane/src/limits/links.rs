@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 
-use shards::limit::managed::{MAX_FRAME_BYTES, Message};
+use shards::limit::managed::{MalformedFrame, Message, Peer, Router, frames};
 use shards::link::{LinkKind, MemberId, Preface};
 use shards::time::{Nanos, Now};
 
@@ -26,17 +26,11 @@ const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// Maximum unsent bytes on the rate limit connection to one node. Beyond it, further messages to
 /// that node are dropped.
 const MAX_UNSENT_BYTES: usize = 16 << 20;
+/// Capacity above which a send buffer is freed after its send.
+const MAX_KEPT_BYTES: usize = 256 << 10;
 /// Maximum number of incoming rate limit connections from other nodes, in addition to one per
 /// cluster member.
 const MAX_EXTRA_LINKS: usize = 64;
-
-pub(super) enum LinkEvent {
-    Message(MemberId, Message),
-    /// A rate limit message from the old process of another node's hot upgrade, which no longer
-    /// accepts connections. Respond on the same connection with [`Links::reply`].
-    FromGuest(ConnKey, Message),
-    Failed(MemberId),
-}
 
 /// The buffers of one connection to another node's rate limit service.
 #[derive(Default)]
@@ -48,35 +42,50 @@ struct Stream {
 }
 
 impl Stream {
-    fn push(&mut self, message: &Message) {
-        // Copies leave room for heartbeats and responses, whose loss would look like a dead node.
-        let is_copy = matches!(message, Message::Copy(..));
-        if self.unsent.len() < if is_copy { MAX_UNSENT_BYTES / 2 } else { MAX_UNSENT_BYTES } {
-            message.encode(&mut self.unsent);
+    fn push(&mut self, bytes: &[u8]) {
+        if self.unsent.len() + bytes.len() <= MAX_UNSENT_BYTES / 2 {
+            return self.unsent.extend_from_slice(bytes);
+        }
+        for frame in frames(bytes) {
+            // Copies leave room for heartbeats and responses, whose loss would look like a dead node.
+            let is_copy = matches!(Message::decode(&frame[4..]), Some(Message::Copy(..)));
+            if self.unsent.len() < if is_copy { MAX_UNSENT_BYTES / 2 } else { MAX_UNSENT_BYTES } {
+                self.unsent.extend_from_slice(frame);
+            }
         }
     }
 
     fn flush(&mut self, driver: &mut impl Driver, key: ConnKey) {
         if self.is_writable && !self.unsent.is_empty() {
+            self.is_writable = false;
             let payload = Payload::new(std::mem::take(&mut self.unsent), Vec::new());
-            self.is_writable = driver.send(key, payload).is_some();
+            driver.send(key, payload).into_iter().for_each(|payload| self.sent(payload));
         }
     }
 
-    /// Decodes the complete frames. Returns `None` if one is malformed.
-    fn receive(&mut self, bytes: &[u8], mut deliver: impl FnMut(Message)) -> Option<()> {
-        self.unread.extend_from_slice(bytes);
-        let mut rest = &self.unread[..];
-        while let Some((len, body)) = rest.split_first_chunk() {
-            let len = Some(u32::from_le_bytes(*len) as usize);
-            let len = len.filter(|len| *len <= MAX_FRAME_BYTES)?;
-            let Some((frame, after)) = body.split_at_checked(len) else { break };
-            deliver(Message::decode(frame)?);
-            rest = after;
+    fn sent(&mut self, payload: Payload) {
+        self.is_writable = true;
+        let buffer = payload.into_buffer();
+        if self.unsent.is_empty() && buffer.capacity() <= MAX_KEPT_BYTES {
+            self.unsent = buffer;
         }
-        let consumed = self.unread.len() - rest.len();
-        self.unread.drain(..consumed);
-        Some(())
+    }
+
+    /// Passes the complete frames to the router, and keeps the rest.
+    fn receive(
+        &mut self,
+        (from, bytes): (Peer, &[u8]),
+        router: &mut Router,
+        now: Nanos,
+    ) -> Result<(), MalformedFrame> {
+        if self.unread.is_empty() {
+            self.unread.extend_from_slice(&bytes[router.receive(from, bytes, now)?..]);
+        } else {
+            self.unread.extend_from_slice(bytes);
+            let consumed = router.receive(from, &self.unread, now)?;
+            self.unread.drain(..consumed);
+        }
+        Ok(())
     }
 }
 
@@ -93,7 +102,8 @@ struct Outgoing {
 struct Incoming {
     /// The member ID of the node at the other end of the link; `None` during the handshake.
     member: Option<MemberId>,
-    is_guest: bool,
+    /// The number of the link, if a guest has dialed it.
+    guest: Option<u64>,
     stream: Stream,
     last_contact: Nanos,
 }
@@ -102,7 +112,8 @@ pub(super) struct Links {
     driver: Tls<Epoll>,
     outgoing: BTreeMap<MemberId, Outgoing>,
     incoming: HashMap<ConnKey, Incoming>,
-    pub(super) events: Vec<LinkEvent>,
+    events: Vec<Event>,
+    guests: u64,
     /// The protocol preface that this process sends on the connections that it opens to other
     /// nodes.
     preface: Preface,
@@ -116,6 +127,7 @@ impl Links {
             outgoing: BTreeMap::new(),
             incoming: HashMap::new(),
             events: Vec::new(),
+            guests: 0,
             preface: PREFACE,
         })
     }
@@ -134,10 +146,9 @@ impl Links {
             && self.incoming.len() < directory.members.len() + MAX_EXTRA_LINKS
             && let Ok(key) = directory.accept(&mut self.driver, link.socket)
         {
-            self.incoming.insert(
-                key,
-                Incoming { member: None, is_guest, stream: Stream::default(), last_contact: now },
-            );
+            self.guests += u64::from(is_guest);
+            let (guest, stream) = (is_guest.then_some(self.guests), Stream::default());
+            self.incoming.insert(key, Incoming { member: None, guest, stream, last_contact: now });
         }
     }
 
@@ -151,27 +162,28 @@ impl Links {
         outgoing.chain(incoming).for_each(|key| self.driver.close(key));
     }
 
-    pub(super) fn send(&mut self, to: MemberId, message: &Message) {
-        self.outgoing.entry(to).or_default().stream.push(message);
-    }
-
-    pub(super) fn reply(&mut self, guest: ConnKey, message: &Message) {
-        if let Some(link) = self.incoming.get_mut(&guest) {
-            link.stream.push(message);
+    /// Queues frames for a member, or for a guest on the link that it has dialed.
+    pub(super) fn send(&mut self, to: Peer, frames: &[u8]) {
+        match to {
+            Peer::Member(member) => self.outgoing.entry(member).or_default().stream.push(frames),
+            Peer::Guest(guest) => {
+                let link = self.incoming.values_mut().find(|link| link.guest == Some(guest));
+                link.into_iter().for_each(|link| link.stream.push(frames));
+            }
+            Peer::Shard(_) | Peer::Delegate => {}
         }
     }
 
     /// When [`Self::flush`] has to be called again.
     pub(super) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
         let has_links = !self.incoming.is_empty() || !self.outgoing.is_empty();
-        let has_events = !self.events.is_empty();
-        has_events.then_some(now).or(has_links.then_some(now.after(REDIAL_INTERVAL)))
+        has_links.then_some(now.after(REDIAL_INTERVAL))
     }
 
     /// Closes dead connections to other nodes, opens missing ones, and sends the queued rate limit
     /// messages.
-    pub(super) fn flush(&mut self, directory: &PeerDirectory, now: Nanos) {
-        let Self { driver, outgoing, incoming, events, preface } = self;
+    pub(super) fn flush(&mut self, directory: &PeerDirectory, router: &mut Router, now: Nanos) {
+        let Self { driver, outgoing, incoming, preface, .. } = self;
         incoming.retain(|key, link| {
             let is_member = link.member.is_none_or(|it| directory.members.contains_key(&it));
             let is_kept = is_member && now.since(link.last_contact) < IDLE_TIMEOUT;
@@ -196,7 +208,7 @@ impl Links {
                 (link.alive, link.next_dial) = (now, now.after(REDIAL_INTERVAL));
                 if link.conn.is_none() {
                     link.stream.unsent.clear();
-                    events.push(LinkEvent::Failed(*member));
+                    router.link_failed(*member, now);
                 }
             }
             if let Some(key) = link.conn {
@@ -206,20 +218,26 @@ impl Links {
         });
     }
 
-    /// Waits for the network or a wake-up, and adds to [`Self::events`].
-    pub(super) fn poll(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
-        let mut events = Vec::new();
+    /// Waits for the network or a wake-up, and passes frames and failures to the router.
+    pub(super) fn poll(
+        &mut self,
+        wait: Wait,
+        directory: &PeerDirectory,
+        router: &mut Router,
+    ) -> io::Result<()> {
+        let mut events = std::mem::take(&mut self.events);
         self.driver.turn(wait, &mut events)?;
         let now = self.driver.monotonic();
-        for event in events {
+        for event in events.drain(..) {
             let Some(key) = event.conn() else { continue };
             if !self.incoming.contains_key(&key) {
-                self.outgoing_event(key, event, directory, now);
-            } else if self.incoming_event(key, event, directory, now).is_none() {
+                self.outgoing_event(key, event, directory, router, now);
+            } else if self.incoming_event(key, event, directory, router, now).is_none() {
                 self.incoming.remove(&key);
                 self.driver.close(key);
             }
         }
+        self.events = events;
         Ok(())
     }
 
@@ -228,6 +246,7 @@ impl Links {
         key: ConnKey,
         event: Event,
         directory: &PeerDirectory,
+        router: &mut Router,
         now: Nanos,
     ) {
         let found = self.outgoing.iter_mut().find(|(_, link)| link.conn == Some(key));
@@ -236,21 +255,25 @@ impl Links {
             Event::Connected(_) if directory.authenticate(&self.driver, key) != Some(member) => {
                 false
             }
-            Event::Connected(_) | Event::Sent(..) => {
+            Event::Sent(_, payload) => {
+                link.stream.sent(payload);
+                true
+            }
+            Event::Connected(_) => {
                 link.stream.is_writable = true;
                 true
             }
             Event::Received(_, buffer) if self.preface == GUEST_PREFACE => {
                 link.alive = now;
-                let deliver = |message| self.events.push(LinkEvent::Message(member, message));
-                link.stream.receive(self.driver.bytes(buffer), deliver).is_some()
+                let received = (Peer::Member(member), self.driver.bytes(buffer));
+                link.stream.receive(received, router, now).is_ok()
             }
             _ => false,
         };
         if !is_open {
             self.driver.close(key);
             *link = Outgoing { next_dial: link.next_dial, ..Outgoing::default() };
-            self.events.push(LinkEvent::Failed(member));
+            router.link_failed(member, now);
         }
     }
 
@@ -260,6 +283,7 @@ impl Links {
         key: ConnKey,
         event: Event,
         directory: &PeerDirectory,
+        router: &mut Router,
         now: Nanos,
     ) -> Option<()> {
         let link = self.incoming.get_mut(&key)?;
@@ -269,17 +293,14 @@ impl Links {
                 link.member = Some(directory.authenticate(&self.driver, key)?);
                 link.stream.is_writable = true;
             }
-            Event::Sent(..) => link.stream.is_writable = true,
-            Event::Received(_, buffer) if link.is_guest => {
-                let deliver = |message| self.events.push(LinkEvent::FromGuest(key, message));
-                link.member
-                    .and_then(|_| link.stream.receive(self.driver.bytes(buffer), deliver))?;
-            }
+            Event::Sent(_, payload) => link.stream.sent(payload),
             Event::Received(_, buffer) => {
                 let member = link.member?;
-                self.outgoing.entry(member).and_modify(|outgoing| outgoing.alive = now);
-                let deliver = |message| self.events.push(LinkEvent::Message(member, message));
-                link.stream.receive(self.driver.bytes(buffer), deliver)?;
+                if link.guest.is_none() {
+                    self.outgoing.entry(member).and_modify(|outgoing| outgoing.alive = now);
+                }
+                let from = link.guest.map_or(Peer::Member(member), Peer::Guest);
+                link.stream.receive((from, self.driver.bytes(buffer)), router, now).ok()?;
             }
             _ => return None,
         }

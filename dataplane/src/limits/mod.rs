@@ -1,22 +1,29 @@
-//! The limit service: one thread per node that runs `shards::limit::managed::Coordinator`.
+//! The I/O of managed rate limits (`shards::limit::managed`).
 //!
-//! Shards decide hot buckets from leases, and send everything else here in one batch per turn.
-//! The thread sleeps while no managed limit is in use.
+//! Each shard keeps the buckets of its slots. The limit service, one thread per node, only has the
+//! links to other nodes and the quota file. It sleeps while neither is needed.
 //!
 //! ```text
-//! admin API --Command--> shard (LimitPort) <--rings--> service <--data links--> other nodes
-//!                                                         \--> quota file
+//! admin API --Command--> shard (LimitPort) <--mail--> service <--data links--> other nodes
+//!                          ^                             \--> quota file
+//!                          +--mail--> other shards
 //! ```
 
 #![forbid(unsafe_code)]
 
 mod delegation;
+mod engine;
 mod file;
 mod handover;
 mod links;
+mod mailbox;
 mod port;
+mod saves;
 mod service;
+mod worker;
 
 pub use delegation::{Delegate, Delegated};
 pub use port::{Command, LimitPort};
-pub use service::{LimitService, LimitServiceSetup, PolicySource};
+pub use service::{LimitService, LimitServiceSetup};
+
+const LOG_TARGET: &str = "dataplane::limits::service";

@@ -1,30 +1,17 @@
-//! A shard's channels to the node's rate limit thread (the limit service) and to the admin API.
+//! Connects a shard's requests and the admin API to the shard's [`Engine`].
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::mpsc::SyncSender;
+use std::collections::HashMap;
+use std::sync::mpsc::{Sender, SyncSender};
 
 use shards::command::Shard;
 use shards::limit::LimitResult;
-use shards::limit::managed::{Batch, Caller, Operation, Outcome, Waiter};
+use shards::limit::managed::{Caller, Operation, Outcome, Waiter};
+use shards::time::Nanos;
 
-use crate::channel::ring::{Receiver, Sender};
-use crate::driver::{Driver, Waker};
+use super::engine::Engine;
+use crate::channel::ring::Receiver;
+use crate::driver::{Driver, Wait, Waker};
 use crate::shard::Context;
-
-/// Maximum number of batches of rate limit decisions that a shard takes from the rate limit thread
-/// in one event loop iteration.
-const BATCHES_PER_TURN: usize = 8;
-
-/// The batch of rate limit operations that a shard sends to the rate limit thread at the end of an
-/// event loop iteration.
-pub(super) struct Requests {
-    pub(super) batch: Batch<Caller>,
-    /// Whether the limit service must reload the configuration before it processes this batch.
-    pub(super) is_config_new: bool,
-    pub(super) shard: Waker,
-}
-
-pub(super) type Responses = Batch<(Caller, Outcome)>;
 
 /// A request of the admin API to a shard.
 #[derive(Debug)]
@@ -40,20 +27,15 @@ pub enum Command {
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
 }
 
-/// One shard's end of the message rings to and from the [`LimitService`](super::LimitService).
+/// One shard's buckets of managed limits, and its channels to the other shards and the
+/// [`LimitService`](super::LimitService).
 pub struct LimitPort {
-    pub(super) requests: Sender<Requests>,
-    pub(super) responses: Receiver<Responses>,
-    pub(super) commands: Receiver<Command>,
-    pub(super) service: Waker,
-    pub(super) state: PortState,
-}
-
-#[derive(Default)]
-pub(super) struct PortState {
-    /// Batches that wait because the ring was full.
-    backlog: VecDeque<Box<Requests>>,
-    is_config_new: bool,
+    /// `None` only while the port is dropped.
+    engine: Option<Box<Engine>>,
+    commands: Receiver<Command>,
+    /// The channel that passes the engine to the limit service when the shard stops, and the
+    /// service's waker.
+    successor: (Sender<Box<Engine>>, Waker),
     api_callers: HashMap<u64, ApiCaller>,
     last_api_call: u64,
 }
@@ -75,11 +57,31 @@ impl ApiCaller {
 }
 
 impl LimitPort {
-    pub(crate) fn config_changed(&mut self) {
-        self.state.is_config_new = true;
+    pub(super) fn new(
+        engine: Engine,
+        commands: Receiver<Command>,
+        successor: (Sender<Box<Engine>>, Waker),
+    ) -> Self {
+        let engine = Some(Box::new(engine));
+        Self { engine, commands, successor, api_callers: HashMap::new(), last_api_call: 0 }
     }
 
-    /// Executes admin API commands, and passes the limit service's outcomes to `deliver`.
+    /// Takes the mail for this event loop iteration. Call this before the configuration is
+    /// refreshed: the shard then knows every limit that the senders knew.
+    #[inline]
+    pub(crate) fn collect(&mut self) {
+        self.engine.iter_mut().for_each(|engine| engine.mailbox.collect());
+    }
+
+    /// Wakes the limit service, which would otherwise notice new members only at its next timer.
+    pub(crate) fn members_changed(&mut self) {
+        if let Some(engine) = self.engine.as_mut().filter(|it| it.coordinator.is_sharing()) {
+            engine.coordinator.output.outbox.for_service();
+        }
+    }
+
+    /// Executes admin API commands and the mail, and passes the outcomes of complete operations to
+    /// `deliver`.
     #[inline]
     pub(crate) fn receive<D: Driver>(
         &mut self,
@@ -89,22 +91,24 @@ impl LimitPort {
         while let Some(command) = self.commands.pop() {
             self.execute(cx, *command);
         }
-        for _ in 0..BATCHES_PER_TURN {
-            let Some(responses) = self.responses.pop() else { return };
-            for (name, (caller, outcome)) in responses.iter() {
-                let outcome = cx.shard.limiter.complete(name, caller, outcome, cx.now.mono);
-                match caller.waiter {
-                    Waiter::Nobody => {}
-                    Waiter::Api(id) => {
-                        if let Some(api_caller) = self.state.api_callers.remove(&id) {
-                            api_caller.respond(cx.shard, name, outcome);
-                        }
+        let Some(engine) = &mut self.engine else { return };
+        engine.coordinator.set_policies(cx.shard.limiter.policies(), cx.now.mono);
+        engine.read_mail(cx.now);
+        submit(engine, cx);
+        let done = &mut engine.coordinator.output.done;
+        for (name, (caller, outcome)) in done.iter() {
+            let outcome = cx.shard.limiter.complete(name, caller, outcome, cx.now.mono);
+            match caller.waiter {
+                Waiter::Nobody => {}
+                Waiter::Api(id) => {
+                    if let Some(api_caller) = self.api_callers.remove(&id) {
+                        api_caller.respond(cx.shard, name, outcome);
                     }
-                    Waiter::Http(_) | Waiter::Resp(_) => deliver(cx, name, caller, outcome),
                 }
+                Waiter::Http(_) | Waiter::Resp(_) => deliver(cx, name, caller, outcome),
             }
         }
-        cx.driver.waker().wake(); // more may be waiting
+        done.clear();
     }
 
     #[cold]
@@ -140,13 +144,13 @@ impl LimitPort {
         {
             caller.respond(cx.shard, name, outcome);
         } else {
-            self.state.last_api_call += 1;
-            self.state.api_callers.insert(self.state.last_api_call, caller);
-            limiter.submit(name, operation, Waiter::Api(self.state.last_api_call));
+            self.last_api_call += 1;
+            self.api_callers.insert(self.last_api_call, caller);
+            limiter.submit(name, operation, Waiter::Api(self.last_api_call));
         }
     }
 
-    /// Sends the rate limit operations of this event loop iteration to the limit service.
+    /// Submits the remaining operations of this event loop iteration, and sends the mail.
     #[inline]
     pub(crate) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if let Some(bucket) = cx.shard.limiter.take_dry_run_sample() {
@@ -154,21 +158,38 @@ impl LimitPort {
             let limit = bucket.split(|byte| *byte == b':').next().unwrap_or_default();
             tracing::info!(limit = %limit.escape_ascii(), "would be rate limited, but for dryRun");
         }
-        let (batch, state) = (cx.shard.limiter.take_unsent(), &mut self.state);
-        if batch.is_some() || state.is_config_new {
-            let (batch, shard) = (batch.unwrap_or_default(), cx.driver.waker());
-            let is_config_new = std::mem::take(&mut state.is_config_new);
-            state.backlog.push_back(Box::new(Requests { batch, is_config_new, shard }));
+        let Some(engine) = &mut self.engine else { return };
+        submit(engine, cx);
+        engine.flush(cx.now);
+        engine.mailbox.park(|| cx.driver.waker());
+    }
+
+    /// Shortens `wait` to the time for which the shard may sleep.
+    #[inline]
+    pub(crate) fn wait(&self, wait: Wait, now: Nanos) -> Wait {
+        match self.engine.as_ref().and_then(|engine| engine.deadline(now)) {
+            Some(deadline) if deadline <= now => Wait::Poll,
+            Some(deadline) => wait.at_most(deadline.since(now).0),
+            None => wait,
         }
-        if state.backlog.is_empty() {
-            return;
+    }
+}
+
+#[inline]
+fn submit<D: Driver>(engine: &mut Engine, cx: &mut Context<'_, D>) {
+    if let Some(batch) = cx.shard.limiter.take_unsent() {
+        for (name, caller) in batch.iter() {
+            engine.coordinator.submit(caller, name, caller.operation, cx.now);
         }
-        while let Some(requests) = state.backlog.pop_front() {
-            if let Err(requests) = self.requests.push(requests) {
-                state.backlog.push_front(requests); // the service's responses start the next turn
-                break;
-            }
+        cx.shard.limiter.recycle(batch);
+    }
+}
+
+impl Drop for LimitPort {
+    fn drop(&mut self) {
+        let (engines, service) = &self.successor;
+        if self.engine.take().is_some_and(|engine| engines.send(engine).is_ok()) {
+            service.wake();
         }
-        self.service.wake();
     }
 }

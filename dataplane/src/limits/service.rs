@@ -1,51 +1,46 @@
-//! The limit service's thread, and the handle through which the rest of the node uses the service.
+//! Starts the limit service, and holds the handle through which the rest of the node uses it.
 
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use shards::limit::Policies;
-use shards::limit::managed::{Caller, Coordinator, Output};
-use shards::link::MemberId;
+use shards::ids::ShardId;
+use shards::limit::managed::{Caller, Coordinator, CoordinatorSetup, Router, owner};
+use shards::partition::Partition;
 use shards::time::{Nanos, Now};
 
-use super::delegation::{Delegate, Delegated, Delegation};
+use super::delegation::{Delegate, Delegation};
+use super::engine::Engine;
 use super::file::QuotaFile;
-use super::handover::{Handover, Predecessor};
-use super::links::{LinkEvent, Links};
-use super::port::{Command, LimitPort, PortState, Requests, Responses};
-use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::{Wait, Waker};
+use super::handover::Handover;
+use super::links::Links;
+use super::mailbox::Mailbox;
+use super::port::{Command, LimitPort};
+use super::saves::Saves;
+use super::worker::{Inputs, Step, Worker};
+use crate::channel::ring::{Sender, ring};
+use crate::driver::{Waker, clock};
 use crate::peer::{IncomingLink, PeerDirectory};
-use crate::publish::{Publisher, Subscriber};
+use crate::publish::Publisher;
 
-/// Capacity of each ring between a shard and the limit service, in batches or commands.
-const RING_CAPACITY: usize = 1_024;
+/// Capacity of each shard's queue of admin API commands.
+const WAITING_COMMANDS: usize = 1_024;
 /// Maximum number of incoming connections from other nodes that may be queued for the limit
 /// service's thread.
 const WAITING_LINKS: usize = 256;
-const UPGRADE_STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
-/// How long the rate limit thread waits for its operations on other nodes to complete before it
-/// closes its connections to them.
-const QUIESCE_TIMEOUT: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Provides the limit service with the rate limits of the active configuration.
-pub trait PolicySource: Send {
-    /// The limits that apply now.
-    fn policies(&self) -> Arc<Policies>;
-}
-
-/// The settings of the limit service, the thread that decides cluster-wide and durable rate limits.
+/// The settings of a [`LimitService`].
 pub struct LimitServiceSetup {
     /// The number of shards.
     pub shards: usize,
     /// Maximum number of buckets (`--limit-buckets`).
     pub max_buckets: u32,
-    /// The source of the active configuration's limits.
-    pub config: Box<dyn PolicySource>,
     /// The members of the cluster.
     pub directory: Publisher<PeerDirectory>,
     /// Where quotas are saved; `None` without a data directory.
@@ -54,30 +49,36 @@ pub struct LimitServiceSetup {
     pub is_rejoining: bool,
 }
 
-/// A step of a hot upgrade that the rate limit thread carries out: handing its quota usage to the
-/// new process, or inheriting it from the old one.
-enum UpgradeStep {
-    Detach(Handover),
-    Inherit(Arc<File>),
-}
-
-#[derive(Default)]
-struct Shared {
-    is_closing: AtomicBool,
-    /// The next upgrade step for the service's thread, and the channel that reports its completion.
-    upgrade_step: Mutex<Option<(UpgradeStep, mpsc::Sender<()>)>>,
-    round_trip_ns: AtomicU64,
-    delegation: Arc<Delegation>,
-}
-
-/// The handle to a node's limit service, the thread that decides cluster-wide and durable rate
-/// limits. Shards never take its locks.
+/// The handle to a node's limit service, the thread that connects the shards' rate limits to other
+/// nodes and to the quota file. Shards never take its locks.
 pub struct LimitService {
-    shared: Arc<Shared>,
     waker: Waker,
+    steps: mpsc::Sender<(Step, mpsc::Sender<()>)>,
     incoming: mpsc::SyncSender<IncomingLink>,
     commands: Mutex<Vec<Sender<Command>>>,
+    round_trip_ns: Arc<AtomicU64>,
     thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// Creates the coordinator of each shard, with its buckets from the quota file.
+fn load(
+    setup: &LimitServiceSetup,
+    partition: Partition,
+    now: Now,
+) -> io::Result<(Vec<Coordinator<Caller>>, Option<QuotaFile>)> {
+    // A shard sends far fewer than eight requests per microsecond.
+    let (process, seed) = (now.wall_us << 3, RandomState::new().hash_one(()));
+    let common = CoordinatorSetup { partition, max_buckets: setup.max_buckets, process, seed };
+    let create = |shard| Coordinator::new(ShardId(shard), common);
+    let mut coordinators: Vec<_> = (0..partition.shards()).map(create).collect();
+    if setup.is_rejoining {
+        coordinators.iter_mut().for_each(|coordinator| coordinator.await_members(now));
+    }
+    let restore = |name: &[u8], state: &[u8], age| {
+        coordinators[usize::from(owner(partition, name).0)].restore(name, state, age, now);
+    };
+    let file = setup.data_dir.as_ref().map(|dir| QuotaFile::open(dir, now.wall_us, restore));
+    Ok((coordinators, file.transpose()?))
 }
 
 impl LimitService {
@@ -86,39 +87,41 @@ impl LimitService {
     /// # Errors
     /// If the quota file cannot be read, or the thread cannot start.
     pub fn start(setup: LimitServiceSetup) -> io::Result<(Self, Vec<LimitPort>)> {
-        let (mut lanes, mut ends, mut commands) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..setup.shards {
-            let (requests, responses) = (ring(RING_CAPACITY), ring(RING_CAPACITY));
-            let (command_sender, command_receiver) = ring(RING_CAPACITY);
-            lanes.push(Lane {
-                requests: requests.1,
-                responses: responses.0,
-                unsent: None,
-                waker: None,
-            });
-            ends.push((requests.0, responses.1, command_receiver));
-            commands.push(command_sender);
-        }
-        let shared = Arc::<Shared>::default();
+        let partition = u16::try_from(setup.shards).ok().and_then(Partition::new);
+        let partition = partition.ok_or(io::ErrorKind::InvalidInput)?;
+        let (coordinators, file) = load(&setup, partition, clock::now())?;
+        let mut mailboxes = Mailbox::connect(setup.shards + 1);
+        let mailbox = mailboxes.remove(setup.shards);
+        let (steps, engines) = (mpsc::channel(), mpsc::channel());
         let (incoming, links) = mpsc::sync_channel(WAITING_LINKS);
-        let (started, outcome) = mpsc::channel();
-        let own = shared.clone();
-        let run = move || match Worker::new(setup, lanes, links, own) {
-            Ok(worker) => {
-                let _ = started.send(Ok(worker.links.waker()));
-                worker.run();
+        let directory = setup.directory;
+        let round_trip_ns = Arc::<AtomicU64>::default();
+        let ((started, outcome), round_trip) = (mpsc::channel(), round_trip_ns.clone());
+        let run = move || {
+            let inputs = Inputs {
+                steps: steps.1,
+                links,
+                engines: engines.1,
+                directory: directory.subscribe(),
+            };
+            match Links::new() {
+                Ok(links) => {
+                    let _ = started.send(Ok(links.waker()));
+                    let routing = (Router::new(partition), mailbox);
+                    Worker::new(routing, links, Saves::new(file), inputs, round_trip).run();
+                }
+                Err(error) => drop(started.send(Err(error))),
             }
-            Err(error) => drop(started.send(Err(error))),
         };
         let thread = std::thread::Builder::new().name("limits".into()).spawn(run)?;
         let waker: Waker = outcome.recv().map_err(io::Error::other)??;
-        let port = |(requests, responses, commands)| {
-            let (service, state) = (waker.clone(), PortState::default());
-            LimitPort { requests, responses, commands, service, state }
+        let connect = |(coordinator, mailbox)| {
+            let (commands, engine) = (ring(WAITING_COMMANDS), Engine { coordinator, mailbox });
+            (commands.0, LimitPort::new(engine, commands.1, (engines.0.clone(), waker.clone())))
         };
-        let ports = ends.into_iter().map(port).collect();
+        let (commands, ports) = coordinators.into_iter().zip(mailboxes).map(connect).unzip();
         let (commands, thread) = (Mutex::new(commands), Mutex::new(Some(thread)));
-        Ok((Self { shared, waker, incoming, commands, thread }, ports))
+        Ok((Self { waker, steps: steps.0, incoming, commands, round_trip_ns, thread }, ports))
     }
 
     /// Accepts a connection from another node's limit service, or closes it if too many are already
@@ -132,7 +135,9 @@ impl LimitService {
     /// Returns the [`Delegate`] through which a sidecar forwards rate limits with `scope: cluster`
     /// to a node. From now on, their operations go to it.
     pub fn delegate(&self) -> Delegate {
-        self.shared.delegation.begin(self.waker.clone())
+        let (delegation, delegate) = Delegation::new(self.waker.clone());
+        self.perform(Step::Delegate(delegation));
+        delegate
     }
 
     /// Queues an admin API command for `shard`, or drops it if the queue is full. The caller must
@@ -147,7 +152,7 @@ impl LimitService {
     /// The longest measured round-trip time to another node. It is measured only while rate limits
     /// with `scope: cluster` are configured.
     pub fn round_trip(&self) -> Nanos {
-        Nanos(self.shared.round_trip_ns.load(Ordering::Relaxed))
+        Nanos(self.round_trip_ns.load(Ordering::Relaxed))
     }
 
     /// Saves the quotas, and hands the quota file and the node's cluster role over to the new
@@ -157,278 +162,27 @@ impl LimitService {
     /// of all other quotas is written to the memory file `handover`, which the new process passes
     /// to [`Self::inherit`].
     pub fn detach(&self, handover: Arc<File>) {
-        self.perform(UpgradeStep::Detach(Handover::new(handover)));
+        self.perform(Step::Detach(Handover::new(handover)));
     }
 
     /// Adds the rate limit usage that the old process of an upgrade has counted since its
     /// [`Self::detach`], and keeps adding new usage until that process exits.
     pub fn inherit(&self, handover: Arc<File>) {
-        self.perform(UpgradeStep::Inherit(handover));
+        self.perform(Step::Inherit(handover));
     }
 
-    fn perform(&self, step: UpgradeStep) {
+    fn perform(&self, step: Step) {
         let (done, performed) = mpsc::channel();
-        *self.shared.upgrade_step.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((step, done));
-        self.waker.wake();
-        let _ = performed.recv_timeout(UPGRADE_STEP_TIMEOUT);
+        if self.steps.send((step, done)).is_ok() {
+            self.waker.wake();
+            let _ = performed.recv_timeout(STEP_TIMEOUT);
+        }
     }
 
     /// Saves the quotas and ends the thread.
     pub fn close(&self) {
-        self.shared.is_closing.store(true, Ordering::Release);
-        self.waker.wake();
+        self.perform(Step::Close);
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         let _ = thread.map(JoinHandle::join); // a panic has been reported already
-    }
-}
-
-fn warn_of_loss(error: &io::Error) {
-    tracing::warn!(%error, "the usage of quotas during the upgrade is lost");
-}
-
-/// The limit service's end of the message rings to and from one shard.
-struct Lane {
-    requests: Receiver<Requests>,
-    responses: Sender<Responses>,
-    unsent: Option<Box<Responses>>,
-    waker: Option<Waker>,
-}
-
-struct Worker {
-    /// The coordinator of cluster-wide limits. Each operation is tagged with its shard's index and
-    /// its caller.
-    coordinator: Coordinator<(usize, Caller)>,
-    lanes: Vec<Lane>,
-    links: Links,
-    incoming: mpsc::Receiver<IncomingLink>,
-    config: Box<dyn PolicySource>,
-    directory: Subscriber<PeerDirectory>,
-    members: Vec<MemberId>,
-    file: Option<QuotaFile>,
-    /// The in-memory file that passes quota usage to the new process of an upgrade. It replaces the
-    /// quota file after [`LimitService::detach`].
-    handover: Option<Handover>,
-    /// The reader of the quota usage that the old process of an upgrade reports while it drains.
-    predecessor: Option<Predecessor>,
-    shared: Arc<Shared>,
-}
-
-impl Worker {
-    fn new(
-        setup: LimitServiceSetup,
-        lanes: Vec<Lane>,
-        incoming: mpsc::Receiver<IncomingLink>,
-        shared: Arc<Shared>,
-    ) -> io::Result<Self> {
-        let links = Links::new()?;
-        let now = links.now();
-        let mut coordinator = Coordinator::new(setup.max_buckets, now.wall_us << 10);
-        if setup.is_rejoining {
-            coordinator.await_members(now);
-        }
-        let restore = |name: &[u8], state: &[u8], age| coordinator.restore(name, state, age, now);
-        let file =
-            setup.data_dir.map(|dir| QuotaFile::open(&dir, now.wall_us, restore)).transpose()?;
-        let (config, directory) = (setup.config, setup.directory.subscribe());
-        let members = directory.get().members.keys().copied().collect();
-        Ok(Self {
-            coordinator,
-            lanes,
-            links,
-            incoming,
-            config,
-            directory,
-            members,
-            file,
-            handover: None,
-            predecessor: None,
-            shared,
-        })
-    }
-
-    fn run(mut self) {
-        while !self.shared.is_closing.load(Ordering::Acquire) {
-            let step =
-                self.shared.upgrade_step.lock().unwrap_or_else(PoisonError::into_inner).take();
-            if let Some((step, done)) = step {
-                self.perform(step);
-                let _ = done.send(());
-            }
-            let wait = self.turn(self.links.now());
-            self.poll(wait);
-        }
-        self.turn(self.links.now()); // the last requests have released their slots
-        self.quiesce();
-        self.close_file();
-    }
-
-    fn poll(&mut self, wait: Wait) {
-        if let Err(error) = self.links.poll(wait, self.directory.get()) {
-            fatal::exit(format_args!("the limit service cannot poll its links: {error}"));
-        }
-    }
-
-    fn perform(&mut self, step: UpgradeStep) {
-        match step {
-            UpgradeStep::Detach(handover) => {
-                self.quiesce();
-                let has_file = self.file.is_some();
-                self.close_file();
-                self.handover = Some(handover);
-                if !has_file {
-                    let now = self.links.now();
-                    self.coordinator.save_all(now);
-                    self.handle_output(now);
-                }
-                self.links.become_guest();
-                self.coordinator.become_guest(self.links.now());
-            }
-            UpgradeStep::Inherit(handover) => {
-                // Otherwise the first request would bring the limits, and earlier charges would be lost.
-                self.coordinator.set_policies(self.config.policies());
-                let now = self.links.now();
-                let inherit = |name: &[u8], state: &[u8], age| {
-                    self.coordinator.inherit(name, state, age, now)
-                };
-                self.predecessor = Predecessor::load(handover, now.wall_us, inherit)
-                    .inspect_err(warn_of_loss)
-                    .ok();
-            }
-        }
-    }
-
-    /// Charges the rate limits for the requests that the old process of an upgrade has admitted
-    /// since the last call.
-    fn follow_predecessor(&mut self, now: Now) {
-        let charge = |bucket: &[u8], tokens| self.coordinator.inherit_charge(bucket, tokens, now);
-        self.predecessor.take_if(|it| !it.poll(charge).inspect_err(warn_of_loss).unwrap_or(false));
-    }
-
-    /// Waits, up to a timeout, for the responses to rate limit operations already sent to other
-    /// nodes, without starting new ones. A lost response could leave a slot of a concurrency limit
-    /// taken.
-    fn quiesce(&mut self) {
-        let deadline = self.links.now().mono.after(QUIESCE_TIMEOUT);
-        while !self.coordinator.is_quiet() && self.links.now().mono < deadline {
-            self.poll(Wait::AtMost(Nanos::MILLISECOND.0));
-            let now = self.links.now();
-            self.handle_link_events(now);
-            self.handle_output(now);
-        }
-    }
-
-    fn handle_link_events(&mut self, now: Now) {
-        for event in std::mem::take(&mut self.links.events) {
-            match event {
-                LinkEvent::Message(from, message) => self.coordinator.receive(from, message, now),
-                LinkEvent::FromGuest(guest, message) => {
-                    if let Some(response) = self.coordinator.respond(message, now) {
-                        self.links.reply(guest, &response);
-                    }
-                }
-                LinkEvent::Failed(member) => self.coordinator.link_failed(member, now),
-            }
-        }
-    }
-
-    fn close_file(&mut self) {
-        let now = self.links.now();
-        self.coordinator.save(now);
-        self.handle_output(now);
-        self.file.take().into_iter().for_each(QuotaFile::close);
-    }
-
-    fn turn(&mut self, now: Now) -> Wait {
-        if self.directory.refresh() {
-            self.members = self.directory.get().members.keys().copied().collect();
-        }
-        let me = self.directory.get().me;
-        self.coordinator.set_members(me, &self.members, now);
-        self.coordinator.set_leaving(&self.directory.get().leaving, now);
-        while let Ok(link) = self.incoming.try_recv() {
-            self.links.accept(self.directory.get(), link, now.mono);
-        }
-        self.handle_link_events(now);
-        self.follow_predecessor(now);
-        for shard in 0..self.lanes.len() {
-            for _ in 0..RING_CAPACITY {
-                let Some(requests) = self.lanes[shard].requests.pop() else { break };
-                if requests.is_config_new {
-                    self.coordinator.set_policies(self.config.policies());
-                    self.coordinator.set_members(me, &self.members, now);
-                }
-                for (name, caller) in requests.batch.iter() {
-                    if !self.shared.delegation.offer(&*self.config, (shard, caller), name) {
-                        self.coordinator.submit(
-                            (shard, caller),
-                            name.into(),
-                            caller.operation,
-                            now,
-                        );
-                    }
-                }
-                self.lanes[shard].waker = Some(requests.shard);
-            }
-        }
-        for Delegated { bucket, caller, outcome, shard } in self.shared.delegation.take_returned() {
-            match outcome {
-                Some(outcome) => self.lanes[shard]
-                    .unsent
-                    .get_or_insert_default()
-                    .push(&bucket, (caller, outcome)),
-                None => self.coordinator.submit((shard, caller), bucket, caller.operation, now),
-            }
-        }
-        self.coordinator.tick(now);
-        self.handle_output(now);
-        self.shared.round_trip_ns.store(self.coordinator.max_round_trip().0, Ordering::Relaxed);
-        let is_behind = self.lanes.iter().any(|lane| lane.unsent.is_some());
-        let retry = is_behind.then_some(now.mono.after(Nanos::MILLISECOND));
-        let poll = self.predecessor.as_ref().map(|_| now.mono.after(Predecessor::POLL_INTERVAL));
-        let deadlines =
-            [self.coordinator.next_tick(), self.links.next_deadline(now.mono), retry, poll];
-        let next = deadlines.into_iter().flatten().min();
-        next.map_or(Wait::Forever, |at| Wait::AtMost(at.since(now.mono).0))
-    }
-
-    fn handle_output(&mut self, now: Now) {
-        for output in self.coordinator.output.drain(..) {
-            match output {
-                Output::Send(to, message) => self.links.send(to, &message),
-                Output::Done((shard, caller), name, outcome) => {
-                    self.lanes[shard].unsent.get_or_insert_default().push(&name, (caller, outcome));
-                }
-                Output::Admitted(bucket, tokens) => {
-                    self.handover.iter_mut().for_each(|handover| handover.charge(&bucket, tokens));
-                }
-                Output::Save(buckets) => {
-                    if let Some(file) = &mut self.file {
-                        file.save(&buckets, now.wall_us);
-                    } else if let Some(Err(error)) =
-                        self.handover.as_mut().map(|it| it.save(&buckets, now.wall_us))
-                    {
-                        tracing::warn!(%error, "further usage of quotas is not passed to the new process");
-                        self.handover = None;
-                    }
-                }
-                Output::Reachable(node, true) => {
-                    tracing::info!(node, "a node takes part in cluster limits again");
-                }
-                Output::Reachable(node, false) => {
-                    tracing::warn!(
-                        node,
-                        "a node does not respond; cluster limits go on without it"
-                    );
-                }
-            }
-        }
-        for lane in &mut self.lanes {
-            if let Some(responses) = lane.unsent.take() {
-                lane.unsent = lane.responses.push(responses).err();
-                lane.waker.iter().for_each(Waker::wake);
-            }
-        }
-        self.links.flush(self.directory.get(), now.mono);
     }
 }

@@ -203,7 +203,7 @@ pub(super) struct Protocols {
     resp_proxy: Option<Box<RespProxy>>,
     /// When the shard last executed or forwarded a cache command.
     last_command: Nanos,
-    /// The channel to the node's limit service. `None` in a simulation.
+    /// The shard's buckets of managed limits. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
 }
 
@@ -252,11 +252,11 @@ impl Protocols {
         &mut self,
         cx: &mut Context<'_, D>,
     ) -> Option<ConfiguredListeners> {
+        self.limits.iter_mut().for_each(LimitPort::collect);
         let http = self.http.as_mut()?;
         if !http.get_mut().begin_turn(&mut cx.shard.limiter, cx.now) {
             return None;
         }
-        self.limits.iter_mut().for_each(LimitPort::config_changed);
         if let Some(tcp) = &mut self.tcp {
             tcp.wake().refresh_config(cx);
         }
@@ -363,6 +363,7 @@ impl Protocols {
     /// Notifies the protocols that the cluster's members may have changed.
     pub(super) fn members_changed<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.resp.close_dead_relays(cx);
+        self.limits.iter_mut().for_each(LimitPort::members_changed);
     }
 
     fn relay(&mut self, now: Now) -> &mut Relay {
@@ -562,6 +563,7 @@ impl Protocols {
         let resp = Protocol::<D>::wait(&self.resp, now);
         let resp = self.relay.as_ref().map_or(resp, |relay| relay.wait(resp, now));
         let resp = self.resp_proxy.as_ref().map_or(resp, |proxy| proxy.wait(resp, now));
+        let resp = self.limits.as_ref().map_or(resp, |limits| limits.wait(resp, now.mono));
         http.into_iter().chain(tcp).fold(resp, |all, one| match one {
             Wait::Poll => Wait::Poll,
             Wait::AtMost(ns) => all.at_most(ns),

@@ -69,8 +69,8 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Runs CL.THROTTLE for a bucket that the node-wide rate limit service keeps: replies from tokens
-/// that this shard has leased, or blocks until the service has decided.
+/// Runs CL.THROTTLE for a bucket of a managed limit: replies from tokens
+/// that this shard has leased, or blocks until the bucket's home has decided.
 #[inline(never)]
 fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
     if c.in_exec || !c.counted {
@@ -110,7 +110,7 @@ pub fn throttle_cost(args: &Args<'_>) -> u32 {
     quantity.and_then(|quantity| u32::try_from(quantity).ok()).unwrap_or(u32::MAX)
 }
 
-/// Writes CL.THROTTLE's reply for a decision of the node's limit service.
+/// Writes CL.THROTTLE's reply for the outcome of a managed limit.
 pub fn throttle_reply(outcome: &Outcome, reply: &mut Reply) {
     let (limited, retry_after) = match outcome.verdict {
         Verdict::Admit => (0, -1),

@@ -1,6 +1,6 @@
 //! The rate limits of one shard.
 //!
-//! A token bucket that needs no node-wide limit service is decided only by the shard that owns the
+//! A plain token bucket is decided only by the shard that owns the
 //! hash slot of its name, so the limit is exact for any number of shards. The caller supplies the
 //! time, and decides what to do if the bucket table is full.
 
@@ -51,8 +51,7 @@ const SWEEP_PAUSE: Nanos = Nanos::MILLISECOND;
 /// finds it by its cached handle, which is eight times faster than a lookup by name.
 const FULL_KEPT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
-/// The token buckets of one shard, and its cache for the limits that the node's limit service
-/// keeps.
+/// The plain token buckets of one shard, and its cache for managed limits.
 #[derive(Debug)]
 pub struct Limiter {
     table: Table,
@@ -79,6 +78,12 @@ impl Limiter {
     pub fn set_policies(&mut self, policies: Arc<Policies>) {
         self.table.shares.set_limits(policies.plain_limits());
         self.policies = policies;
+    }
+
+    /// The configured limits.
+    #[inline]
+    pub fn policies(&self) -> &Arc<Policies> {
+        &self.policies
     }
 
     /// The rate of the configured limit that a bucket name belongs to, if any.

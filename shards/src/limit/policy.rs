@@ -18,7 +18,7 @@ pub struct Policies {
     rates: Box<[(Box<[u8]>, Rate)]>,
     /// The limits, in the order of the configuration.
     rules: Vec<LimitRule>,
-    /// Index in `rules` of each limit whose buckets the node's limit service keeps, by limit name.
+    /// Index in `rules` of each managed limit, by limit name.
     managed: BTreeMap<Box<[u8]>, usize>,
     /// The decision counters of each limit that has any, by limit name.
     counts: BTreeMap<Box<[u8]>, Arc<[LimitCounts]>>,
@@ -92,7 +92,7 @@ impl Policies {
         self.rules.iter().find(|rule| rule.name.as_bytes() == limit)
     }
 
-    /// The rule of a bucket, if the node's limit service keeps the bucket rather than a shard.
+    /// The rule of a bucket, if its limit is managed.
     #[inline]
     pub fn managed(&self, bucket: &[u8]) -> Option<&LimitRule> {
         if self.managed.is_empty() {
@@ -101,18 +101,18 @@ impl Policies {
         self.rules.get(*self.managed.get(limit_name(bucket))?)
     }
 
-    /// The rule at `index` in the configuration, if the node's limit service keeps its buckets.
+    /// The rule at `index` in the configuration, if it is managed.
     #[inline]
     pub fn managed_at(&self, index: usize) -> Option<&LimitRule> {
         self.rules.get(index).filter(|rule| !self.managed.is_empty() && rule.is_managed())
     }
 
-    /// The rules of all limits whose buckets the node's limit service keeps.
+    /// The rules of all managed limits.
     pub(super) fn managed_rules(&self) -> impl Iterator<Item = &LimitRule> {
         self.managed.values().map(|index| &self.rules[*index])
     }
 
-    /// The names of the limits whose buckets the shards keep.
+    /// The names of the limits that are plain token buckets.
     pub(super) fn plain_limits(&self) -> impl Iterator<Item = &[u8]> {
         self.rates.iter().map(|(name, _)| &**name).filter(|name| !self.managed.contains_key(*name))
     }

@@ -111,8 +111,7 @@ pub struct LimitRule {
 }
 
 impl LimitRule {
-    /// Whether this limit's buckets are kept by the node-wide limit service, rather than in the
-    /// shards.
+    /// Whether this limit's buckets are more than plain token buckets; see [`super::managed`].
     pub fn is_managed(&self) -> bool {
         self.algorithm != Algorithm::TokenBucket
             || self.scope != Scope::Node

@@ -66,6 +66,14 @@ impl Parker {
         fence(Ordering::SeqCst);
     }
 
+    /// Whether a sender has ended the park. A receiver that stays parked while it does other work
+    /// need not check its rings before that. The sender's wake-up makes the change visible.
+    #[must_use]
+    #[inline]
+    pub fn is_notified(&self) -> bool {
+        !self.0.parked.load(Ordering::Relaxed)
+    }
+
     /// Announces that the receiver is awake. Returns `true` if, since
     /// [`prepare_to_park`](Self::prepare_to_park), a sender has taken on the duty of waking it.
     #[inline]

@@ -1,4 +1,4 @@
-//! Translates the compiled limits into the rules that shards and the limit service apply.
+//! Translates the compiled limits into the rules that the shards apply.
 
 use std::sync::Arc;
 
@@ -7,16 +7,7 @@ use routing::config::{KeyPart, LimitView};
 use shards::limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
 
 use super::ActiveConfig;
-use crate::limits::PolicySource;
 use crate::proxy::policy::limit_keys::bucket_name;
-use crate::publish::Publisher;
-
-impl PolicySource for Publisher<ActiveConfig> {
-    fn policies(&self) -> Arc<Policies> {
-        // A lasting subscription would keep the sockets of an old configuration open.
-        self.subscribe().get().limit_policies()
-    }
-}
 
 impl ActiveConfig {
     /// The policies of all configured limits.

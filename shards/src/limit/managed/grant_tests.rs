@@ -27,7 +27,7 @@ struct Node {
 impl Node {
     fn new(quota: u32) -> Self {
         let limiter = |_| Limiter::new(16, Hasher::new(1), Arc::default());
-        let (shards, store) = ((0..SHARDS).map(limiter).collect(), Store::new(1 << 16));
+        let (shards, store) = ((0..SHARDS).map(limiter).collect(), Store::new(1 << 16, 0));
         let mut node = Self { shards, store, rule: LimitRule::default(), now: DAY, operations: 0 };
         node.set_quota(quota);
         node

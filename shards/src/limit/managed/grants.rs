@@ -51,7 +51,7 @@ const BUSY_SWEEP: (usize, Nanos) = (64, Nanos(16 * Nanos::MILLISECOND.0));
 /// the table sets visited per step, and the pause between steps.
 const CALM_SWEEP: (usize, Nanos) = (1_024, Nanos::MILLISECOND);
 /// Maximum number of buckets whose unused tokens a shard returns in one step, so that the returns
-/// do not delay requests at the node's limit service.
+/// do not delay requests at the buckets' homes.
 const RETURNS_PER_SWEEP: usize = 32;
 
 impl LimitRule {
@@ -245,7 +245,7 @@ impl Grants {
     }
 
     /// Returns how many tokens to take in advance along with a request that is being sent to the
-    /// limit service. The rule's `has_grants` must be true.
+    /// bucket's home. The rule's `has_grants` must be true.
     pub(super) fn begin(&mut self, rule: &LimitRule, name: &[u8], cost: u32) -> u32 {
         let now = self.load.latest;
         let quota = rule.quota_of(name).filter(|quota| is_worthwhile(*quota, cost));
@@ -256,7 +256,7 @@ impl Grants {
         self.insert(name, now).map_or(0, |grant| grant.ask(quota, cost, now))
     }
 
-    /// Stores the tokens that the limit service has granted in advance. Returns the number of
+    /// Stores the tokens that the home has granted in advance. Returns the number of
     /// tokens that the shard now holds, or `None` if it has not asked for a grant of this bucket.
     pub(super) fn complete(
         &mut self,

@@ -61,7 +61,7 @@ impl Demand {
 }
 
 /// A cached rate limit rejection: the shard rejects requests of at least the same cost locally,
-/// without asking the node's limit service.
+/// without asking the bucket's home.
 #[derive(Clone, Copy, Debug)]
 struct Rejection {
     cost: u32,
@@ -80,7 +80,7 @@ struct Slot {
     low_water: u32,
     is_lease_pending: bool,
     rejection: Option<Rejection>,
-    /// The limit service's latest outcome for this bucket, and when it arrived.
+    /// The home's latest outcome for this bucket, and when it arrived.
     latest: Option<(Outcome, Nanos)>,
 }
 
@@ -103,7 +103,7 @@ impl Slot {
 /// ([`LeaseCache::decide`]).
 #[derive(Debug, Default)]
 pub(super) struct LocalDecision {
-    /// The local decision; `None` if the request has to be submitted to the limit service.
+    /// The local decision; `None` if the request has to be submitted.
     pub(super) outcome: Option<Outcome>,
     /// Tokens to lease in the background.
     pub(super) prefetch: u32,
@@ -178,8 +178,8 @@ impl LeaseCache {
         decision
     }
 
-    /// Returns how many extra tokens to lease along with a request that is being sent to the limit
-    /// service.
+    /// Returns how many extra tokens to lease along with a request that is being sent to the
+    /// bucket's home.
     pub(super) fn begin_lease(&mut self, rule: &LimitRule, name: &[u8]) -> u32 {
         let (Some(slot), Some(quota)) = (self.find(name), rule.quota_of(name)) else { return 0 };
         let size = if slot.is_lease_pending { 0 } else { slot.demand.lease_size(rule, quota) };
@@ -187,7 +187,7 @@ impl LeaseCache {
         size
     }
 
-    /// Caches the limit service's response to a request for tokens: the extra tokens that it leased
+    /// Caches the home's response to a request for tokens: the extra tokens that it leased
     /// to this shard, or its rejection.
     pub(super) fn complete(
         &mut self,

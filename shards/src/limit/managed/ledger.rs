@@ -183,9 +183,9 @@ impl Ledger {
         })
     }
 
-    pub(super) fn encode(&self) -> Vec<u64> {
+    pub(super) fn encode(&self) -> impl Iterator<Item = u64> {
         let tallies = self.tallies.iter().flat_map(|tally| tally.encode());
-        [MAGIC, self.generation, self.horizon].into_iter().chain(tallies).collect()
+        [MAGIC, self.generation, self.horizon].into_iter().chain(tallies)
     }
 
     pub(super) fn decode(numbers: &[u64]) -> Option<Self> {

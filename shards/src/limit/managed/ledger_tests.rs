@@ -2,9 +2,9 @@
 
 use super::ledger::{Ledger, MAX_TALLIES, Origin, View};
 use super::store::Store;
-use super::{Coordinator, Message, Operation, Outcome, Output};
+use super::{Operation, Outcome};
 use crate::limit::Algorithm::{FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
-use crate::limit::{Algorithm, LimitRule, Policies, Quota, Scope};
+use crate::limit::{Algorithm, LimitRule, Quota, Scope};
 use crate::time::{Nanos, Now};
 
 const DAY: u64 = 86_400 * Nanos::SECOND.0;
@@ -28,7 +28,7 @@ struct Process {
 
 impl Process {
     fn new(id: u64, algorithm: Algorithm) -> Self {
-        let mut store = Store::new(16);
+        let mut store = Store::new(16, 0);
         store.origin = Some(Origin::new(id));
         Self { store, rule: rule(algorithm) }
     }
@@ -42,7 +42,7 @@ impl Process {
     }
 
     fn copy(&self, now: Now) -> Vec<u8> {
-        self.store.encode(b"l", now.mono).state
+        self.store.state_of(b"l", now.mono)
     }
 
     fn merge(&mut self, copy: &[u8], now: Now) {
@@ -132,29 +132,6 @@ fn states_of_earlier_releases_open_and_new_ones_extend_them() {
 }
 
 #[test]
-fn a_rerouted_request_is_refunded_at_the_home_that_responds_late() {
-    let mut node = Coordinator::<()>::new(16, 1);
-    node.set_policies(Policies::default().with_rules(vec![rule(FixedWindow)]).into());
-    node.set_members(1, &[1, 2], at(0));
-    let forward = |key: u32| {
-        let name = format!("l:{key}").into_bytes().into();
-        node.submit((), name, Operation::Take { cost: 3, lease: 0 }, at(1));
-        match node.output.pop() {
-            Some(Output::Send(2, Message::Request(id, ..))) => Some(id),
-            _ => None,
-        }
-    };
-    let id = (0..100).find_map(forward).unwrap();
-    node.link_failed(2, at(1));
-    let late = Outcome { ticket: 7, leased: 2, ..Outcome::unlimited(Quota::default()) };
-    node.receive(2, Message::Response(id, Some(late)), at(1));
-    let Some(Output::Send(2, Message::Request(0, _, refund))) = node.output.pop() else {
-        panic!("no refund");
-    };
-    assert_eq!(refund, Operation::Release { cost: 5, ticket: 7 });
-}
-
-#[test]
 fn dropped_tallies_are_not_doubled_after_a_reset() {
     // Each node dates a reset by its own clock.
     let [mut first, mut second] = [1, 2].map(|seconds| {
@@ -176,14 +153,14 @@ fn dropped_tallies_are_not_doubled_after_a_reset() {
 #[test]
 fn tallies_of_many_keys_stay_within_their_budget_and_lose_no_usage() {
     const KEYS: usize = 1_000;
-    let (rule, mut store) = (rule(FixedWindow), Store::new(KEYS as u32));
+    let (rule, mut store) = (rule(FixedWindow), Store::new(KEYS as u32, 0));
     let names = Vec::from_iter((0..KEYS).map(|key| format!("l:{key}").into_bytes()));
     for round in 1..=30 {
         store.origin = Some(Origin::new(round));
         let now = at(round);
         for name in &names {
             // A restored ledger gets a new tally.
-            store.restore(name, &store.encode(name, now.mono).state, Nanos(0), now.mono);
+            store.restore(name, &store.state_of(name, now.mono), Nanos(0), now.mono);
             let outcome = store.apply(&rule, name, Operation::Take { cost: 1, lease: 0 }, now);
             assert_eq!(u64::from(QUOTA - outcome.remaining), round);
         }

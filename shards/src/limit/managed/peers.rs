@@ -1,10 +1,9 @@
-//! Tracks which members are reachable, and picks each bucket's home: the member that decides for
-//! it.
+//! Tracks which members are reachable, and which are leaving.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::protocol::FEATURE_LEVEL;
+use super::view::{GUEST, Member, View};
 use crate::link::MemberId;
 use crate::time::Nanos;
 
@@ -22,10 +21,9 @@ const HANDOVER_TIME: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// Maximum plausible round-trip time between cluster members. A longer measurement indicates an
 /// outage, not network latency.
 const MAX_ROUND_TRIP: Nanos = Nanos::SECOND;
-
-/// The placeholder member ID of the old process during an upgrade, whose real ID has passed to the
-/// new process.
-const GUEST: MemberId = MemberId::MAX;
+/// Change of a member's delay below which the shards keep the old value, so that heartbeats do not
+/// wake them.
+const DELAY_TOLERANCE: Nanos = Nanos(500_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
@@ -58,7 +56,7 @@ struct Peer {
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    pub(super) me: MemberId,
+    me: MemberId,
     others: BTreeMap<MemberId, Peer>,
     /// The members that are about to exit. This node may be one of them.
     leaving: BTreeMap<MemberId, Departure>,
@@ -104,6 +102,9 @@ impl Peers {
     /// Sets the members that are about to exit, and advances their handovers. Returns whether the
     /// owners or replicas of buckets have changed.
     pub(super) fn set_leaving(&mut self, members: &[MemberId], now: Nanos) -> bool {
+        if members.is_empty() && self.leaving.is_empty() {
+            return false;
+        }
         let advance = |member: &MemberId| match self.leaving.get(member) {
             None => (*member, Departure::HandingOver { until: now.after(HANDOVER_TIME) }),
             Some(Departure::HandingOver { until }) if now >= *until => {
@@ -117,11 +118,6 @@ impl Peers {
             (self.leaving, self.changed) = (leaving, Some(now));
         }
         has_changed
-    }
-
-    /// Whether this node is about to exit.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving.contains_key(&self.me)
     }
 
     /// Hands this node's rate limit buckets over to the new process of a hot upgrade. From then on
@@ -140,63 +136,47 @@ impl Peers {
         self.me == GUEST
     }
 
-    /// Whether a bucket may have been owned by another member at some time after `since`.
-    pub(super) fn have_homes_moved(&self, since: Nanos) -> bool {
-        self.changed.is_some_and(|changed| changed >= since)
-    }
-
-    /// This node's member ID as a candidate owner of buckets; `None` while this process is draining
-    /// after an upgrade.
-    fn own_candidacy(&self) -> Option<MemberId> {
-        (!self.is_guest()).then_some(self.me)
-    }
-
-    /// The number of members, including this node.
-    pub(super) fn count(&self) -> usize {
-        self.others.len() + 1
+    pub(super) fn is_alone(&self) -> bool {
+        self.others.is_empty()
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = MemberId> {
         self.others.keys().copied()
     }
 
-    pub(super) fn reachable(&self) -> impl Iterator<Item = MemberId> {
-        self.all().filter(|member| self.is_reachable(*member))
-    }
-
-    pub(super) fn is_reachable(&self, member: MemberId) -> bool {
-        self.others.get(&member).is_some_and(|peer| peer.health != Health::Down)
-    }
-
-    /// The estimated time that a message from `member` has travelled.
-    pub(super) fn delay(&self, member: MemberId) -> Nanos {
-        Nanos(self.others.get(&member).and_then(|peer| peer.round_trip).map_or(0, |it| it.0 / 2))
-    }
-
     pub(super) fn max_round_trip(&self) -> Nanos {
         self.others.values().filter_map(|peer| peer.round_trip).max().unwrap_or_default()
     }
 
-    /// The cluster member that owns `bucket` and decides its requests: the first usable one in
-    /// rendezvous hash order.
-    pub(super) fn home(&self, bucket: &[u8]) -> MemberId {
-        let hash = rapidhash::v3::rapidhash_v3(bucket);
-        let is_usable = |peer: &Peer| matches!(peer.health, Health::Connecting | Health::Up);
-        let usable = self.others.iter().filter(|(_, peer)| is_usable(peer)).map(|(id, _)| *id);
-        let is_retired = |member| self.leaving.get(&member) == Some(&Departure::Retired);
-        usable
-            .chain(self.own_candidacy())
-            .max_by_key(|member| (!is_retired(*member), rank(hash, *member)))
-            .unwrap_or(self.me)
-    }
-
-    /// The members that get copies of `bucket`: the first two reachable ones in its rendezvous hash
-    /// order, except this node. Leaving members come last.
-    pub(super) fn replicas(&self, bucket: &[u8]) -> Vec<MemberId> {
-        let hash = rapidhash::v3::rapidhash_v3(bucket);
-        let mut members: Vec<_> = self.reachable().chain(self.own_candidacy()).collect();
-        members.sort_by_key(|it| (self.leaving.contains_key(it), Reverse(rank(hash, *it))));
-        members.into_iter().take(2).filter(|member| *member != self.me).collect()
+    /// Completes `draft` with the members, as the successor of the view `previous`.
+    pub(super) fn view(&self, draft: &View, previous: &View) -> View {
+        let member = |id, is_reachable, is_usable| Member {
+            id,
+            is_reachable,
+            is_usable,
+            is_leaving: self.leaving.contains_key(&id),
+            is_retired: self.leaving.get(&id) == Some(&Departure::Retired),
+            ..Member::default()
+        };
+        let other = |(&id, peer): (&MemberId, &Peer)| {
+            let measured = Nanos(peer.round_trip.map_or(0, |trip| trip.0 / 2));
+            let known = previous.member(id).map_or(Nanos(0), |member| member.delay);
+            let is_close = known.0.abs_diff(measured.0) < DELAY_TOLERANCE.0;
+            let is_usable = matches!(peer.health, Health::Connecting | Health::Up);
+            Member {
+                is_up_to_date: peer.level >= Some(FEATURE_LEVEL),
+                delay: if is_close { known } else { measured },
+                ..member(id, peer.health != Health::Down, is_usable)
+            }
+        };
+        let is_old = |peer: &Peer| peer.level.is_some_and(|level| level < FEATURE_LEVEL);
+        View {
+            own: member(self.me, !self.is_guest(), !self.is_guest()),
+            others: self.others.iter().map(other).collect(),
+            has_old_member: self.others.values().any(is_old),
+            homes_moved: self.changed,
+            ..*draft
+        }
     }
 
     /// Records a response from `member`. Its pings do not count, since they do not show that this
@@ -211,16 +191,6 @@ impl Peers {
         if let Some(peer) = self.others.get_mut(&member) {
             peer.level = Some(level);
         }
-    }
-
-    /// The reachable members that are known to decode all messages of this release.
-    pub(super) fn up_to_date(&self) -> impl Iterator<Item = MemberId> {
-        self.reachable().filter(|member| self.others[member].level >= Some(FEATURE_LEVEL))
-    }
-
-    /// Whether a member is known to run a release before [`FEATURE_LEVEL`].
-    pub(super) fn has_old_member(&self) -> bool {
-        self.others.values().any(|peer| peer.level.is_some_and(|level| level < FEATURE_LEVEL))
     }
 
     /// Returns whether this is the member's first ping since it joined or was down.
@@ -285,10 +255,4 @@ impl Peers {
         }
         silent
     }
-}
-
-/// A member's rendezvous hash weight for a bucket. All releases must agree on it.
-fn rank(bucket_hash: u64, member: MemberId) -> u64 {
-    let pair = u128::from(bucket_hash) << 64 | u128::from(member);
-    rapidhash::v3::rapidhash_v3(&pair.to_le_bytes())
 }

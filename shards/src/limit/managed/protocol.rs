@@ -8,7 +8,7 @@ use crate::time::Nanos;
 
 /// Maximum size of a frame in the rate limit protocol between nodes. The largest message is the
 /// copy of a bucket that holds a full sliding log.
-pub const MAX_FRAME_BYTES: usize = 1 << 20;
+pub(super) const MAX_FRAME_BYTES: usize = 1 << 20;
 
 /// The feature level of the last release that has changed this protocol. Heartbeats carry it, since
 /// the replicas of a gateway on Kubernetes share no control plane. Earlier releases send none, and
@@ -86,25 +86,25 @@ impl Outcome {
     }
 }
 
-/// A message between the limit services of two nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Message {
+/// A message between two nodes, or two shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Message<'a> {
     /// A heartbeat with the sender's clock and feature level.
     Ping(Nanos, u32),
     /// The response to a ping, with the same time and the responder's feature level.
     Pong(Nanos, u32),
     /// A request ID, a bucket name, and an operation to apply to that bucket. With the ID 0, no
     /// response is sent.
-    Request(u64, Box<[u8]>, Operation),
+    Request(u64, &'a [u8], Operation),
     /// The response to a request. The outcome is `None` if the node does not know the limit yet.
     Response(u64, Option<Outcome>),
     /// The name and the encoded state of a bucket.
-    Copy(Box<[u8]>, Vec<u8>),
+    Copy(&'a [u8], &'a [u8]),
     /// The name of a durable bucket, the sender's tally for it, and the tokens that the tally has
     /// gained since the previous report. It needs feature level 5.
-    Report(Box<[u8]>, Tally, u32),
+    Report(&'a [u8], Tally, u32),
     /// Requests a copy of the named bucket, after a missed report. It needs feature level 5.
-    Fetch(Box<[u8]>),
+    Fetch(&'a [u8]),
 }
 
 /// Reads fields from the front of a frame.
@@ -173,7 +173,21 @@ fn put_outcome(out: &mut Vec<u8>, outcome: &Outcome) {
     put(out, &[outcome.more_after.0, outcome.reset_after.0, outcome.ticket]);
 }
 
-impl Message {
+/// Splits the first frame, with its length, from `bytes`; `None` if it is incomplete.
+pub(super) fn split_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    bytes.split_at_checked(4 + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
+}
+
+/// Iterates over the complete frames of `bytes`, each with its length.
+pub fn frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (frame, rest) = split_frame(bytes)?;
+        bytes = rest;
+        Some(frame)
+    })
+}
+
+impl<'a> Message<'a> {
     /// Appends the message as a frame.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
@@ -223,7 +237,7 @@ impl Message {
     }
 
     /// Reads a frame without its length; `None` if it is malformed.
-    pub fn decode(frame: &[u8]) -> Option<Self> {
+    pub fn decode(frame: &'a [u8]) -> Option<Self> {
         let (kind, fields) = frame.split_first()?;
         let mut reader = FieldReader(fields);
         let first = reader.number()?;
@@ -232,20 +246,20 @@ impl Message {
             1 => Self::Pong(Nanos(first), reader.tokens().unwrap_or(0)),
             2 => {
                 let operation = reader.operation()?;
-                Self::Request(first, reader.0.into(), operation)
+                Self::Request(first, reader.0, operation)
             }
             3 if reader.0.is_empty() => Self::Response(first, None),
             3 => Self::Response(first, Some(reader.outcome()?)),
             4 => {
                 let (name, state) = reader.0.split_at_checked(usize::try_from(first).ok()?)?;
-                Self::Copy(name.into(), state.to_vec())
+                Self::Copy(name, state)
             }
             5 => {
                 let tally =
                     [reader.number()?, reader.number()?, reader.number()?, reader.number()?];
-                Self::Report(reader.0.into(), Tally::decode(tally), first.try_into().ok()?)
+                Self::Report(reader.0, Tally::decode(tally), first.try_into().ok()?)
             }
-            6 => Self::Fetch(reader.0.into()),
+            6 => Self::Fetch(reader.0),
             _ => return None,
         })
     }

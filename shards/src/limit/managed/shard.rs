@@ -1,6 +1,7 @@
-//! A shard's side of the limits whose buckets the node's limit service keeps: local decisions, and
-//! batches of operations for that service.
+//! The entrance to managed limits: decides requests from leases, grants and cached rejections, and
+//! queues the other operations for the shard's [`super::Coordinator`].
 
+use super::batch::Batch;
 use super::grants::Grants;
 use super::leases::LeaseCache;
 use super::protocol::{Operation, Outcome};
@@ -20,48 +21,13 @@ pub enum Waiter {
     Api(u64),
 }
 
-/// A rate limit operation that a shard submits to the node's limit service, and who waits for its
-/// outcome. The service returns this value along with the outcome.
+/// A submitted rate limit operation, and who waits for its outcome.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     /// The request, command or API call that waits for the operation's outcome.
     pub waiter: Waiter,
     /// The operation to apply.
     pub operation: Operation,
-}
-
-/// A list of (bucket name, `T`) pairs, stored without an allocation per pair.
-#[derive(Debug)]
-pub struct Batch<T> {
-    names: Vec<u8>,
-    items: Vec<(usize, T)>,
-}
-
-impl<T> Default for Batch<T> {
-    fn default() -> Self {
-        Self { names: Vec::new(), items: Vec::new() }
-    }
-}
-
-impl<T: Copy> Batch<T> {
-    /// Appends an item for the bucket `name`.
-    pub fn push(&mut self, name: &[u8], item: T) {
-        self.names.extend_from_slice(name);
-        self.items.push((name.len(), item));
-    }
-
-    /// Whether the batch has no items.
-    pub fn is_empty(&self) -> bool {
-        self.items.is_empty()
-    }
-
-    /// Iterates over the bucket names and items in insertion order.
-    pub fn iter(&self) -> impl Iterator<Item = (&[u8], T)> {
-        self.items.iter().scan(0, |end, &(len, item)| {
-            *end += len;
-            Some((&self.names[*end - len..*end], item))
-        })
-    }
 }
 
 #[derive(Debug, Default)]
@@ -76,15 +42,14 @@ pub(in crate::limit) struct ManagedLimits {
 }
 
 impl Limiter {
-    /// Whether the named bucket belongs to a limit that the node's limit service keeps, rather than
-    /// a shard.
+    /// Whether the named bucket belongs to a limit that is more than a plain token bucket.
     #[inline]
     pub fn is_managed(&self, name: &[u8]) -> bool {
         self.policies.managed(name).is_some()
     }
 
-    /// Decides a request from the shard's cached tokens or rejections, without asking the limit
-    /// service. `None` means that [`Self::submit`] is needed.
+    /// Decides a request from the shard's cached tokens or rejections, without asking the bucket's
+    /// home. `None` means that [`Self::submit`] is needed.
     pub fn decide_locally(&mut self, name: &[u8], cost: u32, now: Nanos) -> Option<Outcome> {
         let rule = self.policies.managed(name)?;
         let Some(quota) = rule.quota_of(name) else { return Some(Outcome::unlimited(rule.quota)) };
@@ -115,7 +80,7 @@ impl Limiter {
         Some(self.conclude(name, cost, decision.outcome?, is_dry_run, now))
     }
 
-    /// Queues an operation for the limit service. Its outcome is passed to [`Self::complete`].
+    /// Queues an operation for the bucket's home. Its outcome is passed to [`Self::complete`].
     pub fn submit(&mut self, name: &[u8], mut operation: Operation, waiter: Waiter) {
         if let (Operation::Take { cost: cost @ 1.., lease }, Some(rule)) =
             (&mut operation, self.policies.managed(name))
@@ -139,7 +104,15 @@ impl Limiter {
         (!self.managed.unsent.is_empty()).then(|| std::mem::take(&mut self.managed.unsent))
     }
 
-    /// Records the limit service's outcome of a submitted operation, and returns the outcome to
+    /// Keeps the memory of a batch from [`Self::take_unsent`] for later operations.
+    pub fn recycle(&mut self, mut batch: Batch<Caller>) {
+        if self.managed.unsent.is_empty() {
+            batch.clear();
+            self.managed.unsent = batch;
+        }
+    }
+
+    /// Records the outcome of a submitted operation, and returns the outcome to
     /// report to its waiter.
     pub fn complete(
         &mut self,

@@ -1,7 +1,7 @@
 //! Seeded simulation of rate limiting across a cluster, which checks that the admitted requests
 //! stay within the documented bounds.
 //!
-//! Each node has its own clocks. Messages are encoded, delayed and delivered in order.
+//! Each node has its own clocks and number of shards. Messages are encoded, delayed and delivered in order.
 
 mod overload;
 mod partitions;
@@ -10,7 +10,9 @@ mod transitions;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::{Caller, Coordinator, LEASE_TIME, Message, Operation, Output, REPORT_INTERVAL, Waiter};
+use super::test_node::TestNode;
+use super::view::View;
+use super::{Barrier, Caller, LEASE_TIME, Message, Operation, Peer, REPORT_INTERVAL, Waiter};
 use crate::limit::{Algorithm, LimitRule, Limiter, Policies, Quota, Scope, Verdict};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
@@ -19,8 +21,10 @@ const MS: u64 = Nanos::MILLISECOND.0;
 const BUCKET: &[u8] = b"api:key";
 
 struct Node {
-    limiter: Limiter,
-    coordinator: Coordinator<Caller>,
+    limiters: Vec<Limiter>,
+    process: TestNode<Caller>,
+    /// The shard that gets the node's requests, unless they are spread.
+    entrance: usize,
     /// The node's clocks at the start of the simulation.
     epoch: Now,
     /// The node's side of a network partition. Nodes reach each other only on the same side.
@@ -36,15 +40,27 @@ struct Node {
     disk: BTreeMap<Box<[u8]>, (Vec<u8>, u64)>,
 }
 
+impl Node {
+    fn set_policies(&mut self, policies: &Arc<Policies>, now: Nanos) {
+        self.limiters.iter_mut().for_each(|limiter| limiter.set_policies(policies.clone()));
+        self.process.set_policies(policies, now);
+    }
+}
+
 struct World {
     rng: Rng,
     policies: Arc<Policies>,
     bucket: Vec<u8>,
     nodes: Vec<Node>,
-    /// Messages in flight: arrival time, sender, receiver and frame.
+    /// Messages in flight: arrival time, sender, receiver and frame. An empty frame closes
+    /// the link.
     network: VecDeque<(u64, usize, usize, Vec<u8>)>,
     /// The members that are about to exit.
     leaving: Vec<u64>,
+    /// Whether each request goes to a random shard.
+    is_spread: bool,
+    /// The chance that one shard of a node does not run in a millisecond.
+    stall_percent: usize,
     delay_ms: u64,
     time_ms: u64,
     /// Number of requests admitted in each millisecond of the simulation.
@@ -69,6 +85,8 @@ impl World {
             nodes: Vec::new(),
             network: VecDeque::new(),
             leaving: Vec::new(),
+            is_spread: false,
+            stall_percent: 0,
             delay_ms,
             time_ms: 0,
             admitted: Vec::new(),
@@ -81,14 +99,14 @@ impl World {
     }
 
     fn boot(&mut self) -> Node {
-        let mut limiter = Limiter::new(16, crate::store::Hasher::new(1), Arc::default());
-        let mut coordinator = Coordinator::new(16, self.rng.draw() >> 2);
-        limiter.set_policies(self.policies.clone());
-        coordinator.set_policies(self.policies.clone());
+        let shards = *self.rng.pick(&[1, 2, 3, 5]);
+        let limiter = |_| Limiter::new(16, crate::store::Hasher::new(1), Arc::default());
+        let process = TestNode::new(shards, 16 * u32::from(shards), self.rng.draw() >> 2);
         let epoch = Now { mono: Nanos(self.rng.draw() >> 16), wall_us: 1_000_000 };
-        Node {
-            limiter,
-            coordinator,
+        let mut node = Node {
+            limiters: (0..shards).map(limiter).collect(),
+            process,
+            entrance: self.rng.below(shards.into()),
             epoch,
             side: 0,
             is_running: true,
@@ -97,7 +115,9 @@ impl World {
             is_guest: false,
             is_old: false,
             disk: BTreeMap::new(),
-        }
+        };
+        node.set_policies(&self.policies, epoch.mono);
+        node
     }
 
     fn now(&self, node: usize) -> Now {
@@ -111,23 +131,9 @@ impl World {
             self.time_ms += 1;
             self.admitted.push(0);
             while self.network.front().is_some_and(|packet| packet.0 <= self.time_ms) {
-                let (_, from, to, mut frame) = self.network.pop_front().unwrap();
-                if frame[4] < 2 && (self.nodes[from].is_old || self.nodes[to].is_old) {
-                    frame.truncate(frame.len() - 8);
-                }
+                let (_, from, to, frame) = self.network.pop_front().unwrap();
                 if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
-                    let (message, now) = (Message::decode(&frame[4..]).unwrap(), self.now(to));
-                    assert!(frame[4] <= 4 || !self.nodes[to].is_old, "unknown: {message:?}");
-                    if let Some(delivered) = self.delivered.as_mut().filter(|_| frame[4] >= 4) {
-                        delivered.push((from, to, frame));
-                    }
-                    if !self.nodes[from].is_guest {
-                        self.nodes[to].coordinator.receive(from as u64, message, now);
-                    } else if let Some(reply) = self.nodes[to].coordinator.respond(message, now) {
-                        let mut frame = Vec::new();
-                        reply.encode(&mut frame);
-                        self.network.push_back((self.time_ms + self.delay_ms, to, from, frame));
-                    }
+                    self.deliver(from, to, frame);
                 }
             }
             for index in 0..self.nodes.len() {
@@ -140,54 +146,65 @@ impl World {
         }
     }
 
+    fn deliver(&mut self, from: usize, to: usize, mut frame: Vec<u8>) {
+        let now = self.now(to).mono;
+        let Some(&kind) = frame.get(4) else {
+            return self.nodes[to].process.router.link_failed(from as u64, now);
+        };
+        if kind < 2 && (self.nodes[from].is_old || self.nodes[to].is_old) {
+            frame.truncate(frame.len() - 8);
+            frame[0] -= 8;
+        }
+        assert!(kind <= 4 || !self.nodes[to].is_old, "unknown: {frame:?}");
+        let peer = if self.nodes[from].is_guest { Peer::Guest } else { Peer::Member }(from as u64);
+        assert_eq!(self.nodes[to].process.router.receive(peer, &frame, now), Ok(frame.len()));
+        if let Some(delivered) = self.delivered.as_mut().filter(|_| kind >= 4) {
+            delivered.push((from, to, frame));
+        }
+    }
+
     fn step(&mut self, index: usize, requests: usize) {
         let members = (0..).zip(&self.nodes).filter(|(_, node)| !node.is_guest);
         let (now, members) = (self.now(index), Vec::from_iter(members.map(|(id, _)| id)));
         let (node, mut verdicts) = (&mut self.nodes[index], Vec::new());
-        node.coordinator.set_members(index as u64, &members, now);
-        node.coordinator.set_leaving(&self.leaving, now);
+        let (process, shards) = (&mut node.process, node.limiters.len());
+        (process.me, process.members, process.leaving) =
+            (index as u64, members, self.leaving.clone());
+        process.stalled = self.rng.chance(self.stall_percent).then(|| self.rng.below(shards));
         for _ in 0..requests {
-            if let Some(outcome) = node.limiter.decide_locally(&self.bucket, 1, now.mono) {
+            let shard = if self.is_spread { self.rng.below(shards) } else { node.entrance };
+            let limiter = &mut node.limiters[shard];
+            if let Some(outcome) = limiter.decide_locally(&self.bucket, 1, now.mono) {
                 verdicts.push(outcome.verdict);
             } else {
                 node.waiting += 1;
-                node.limiter.submit(
-                    &self.bucket,
-                    Operation::Take { cost: 1, lease: 0 },
-                    Waiter::Api(0),
-                );
+                limiter.submit(&self.bucket, Operation::Take { cost: 1, lease: 0 }, Waiter::Api(0));
             }
         }
-        for (name, caller) in node.limiter.take_unsent().unwrap_or_default().iter() {
-            node.coordinator.submit(caller, name.into(), caller.operation, now);
-        }
-        node.coordinator.tick(now);
-        for output in std::mem::take(&mut node.coordinator.output) {
-            match output {
-                Output::Send(to, message) => {
-                    let mut frame = Vec::new();
-                    message.encode(&mut frame);
-                    self.messages += u64::from(matches!(message, Message::Request(..)));
-                    self.network.push_back((
-                        self.time_ms + self.delay_ms,
-                        index,
-                        to as usize,
-                        frame,
-                    ));
-                }
-                Output::Done(caller, name, outcome) => {
-                    let outcome = node.limiter.complete(&name, caller, outcome, now.mono);
-                    if caller.waiter != Waiter::Nobody {
-                        node.waiting -= 1;
-                        verdicts.push(outcome.verdict);
-                    }
-                }
-                Output::Save(buckets) => {
-                    node.disk
-                        .extend(buckets.into_iter().map(|it| (it.name, (it.state, self.time_ms))));
-                }
-                Output::Reachable(..) | Output::Admitted(..) => {}
+        for (limiter, shard) in node.limiters.iter_mut().zip(&mut process.shards) {
+            for (name, caller) in limiter.take_unsent().unwrap_or_default().iter() {
+                shard.submit(caller, name, caller.operation, now);
             }
+        }
+        process.settle(now);
+        for (limiter, shard) in node.limiters.iter_mut().zip(&mut process.shards) {
+            for (name, (caller, outcome)) in shard.output.done.iter() {
+                let outcome = limiter.complete(name, caller, outcome, now.mono);
+                if caller.waiter != Waiter::Nobody {
+                    node.waiting -= 1;
+                    verdicts.push(outcome.verdict);
+                }
+            }
+            let saved = shard.output.saved.iter();
+            node.disk.extend(saved.map(|it| (it.name.into(), (it.state.into(), self.time_ms))));
+            shard.output.done.clear();
+            shard.output.saved.clear();
+        }
+        for (to, frame) in process.sent.drain(..) {
+            let (Peer::Member(to) | Peer::Guest(to)) = to else { panic!("a frame for {to:?}") };
+            self.messages +=
+                u64::from(matches!(Message::decode(&frame[4..]), Some(Message::Request(..))));
+            self.network.push_back((self.time_ms + self.delay_ms, index, to as usize, frame));
         }
         self.decisions += verdicts.len() as u64;
         let admitted = verdicts.iter().filter(|verdict| **verdict == Verdict::Admit).count();
@@ -222,7 +239,7 @@ impl World {
     fn home(&self) -> usize {
         let mut peers = super::peers::Peers::default();
         peers.set_members(0, &Vec::from_iter(0..self.nodes.len() as u64), false, Nanos(0));
-        peers.home(BUCKET) as usize
+        peers.view(&View::default(), &View::default()).home(BUCKET) as usize
     }
 }
 
@@ -279,6 +296,7 @@ fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
         let (rate, burst) = (rng.between(5, 2_000) as u64, rng.between(1, 1_000) as u64);
         let mut world =
             World::new(seed, nodes, delay_ms, token_bucket(scope, rate as u32, burst as u32));
+        world.is_spread = seed % 4 < 2;
         for _ in 0..10 {
             let load: Vec<usize> = (0..nodes).map(|_| *rng.pick(&[0, 30, 300, 4_000])).collect();
             world.nodes[rng.below(nodes)].epoch.wall_us = rng.draw() >> 14;
@@ -300,6 +318,7 @@ fn losing_the_home_adds_one_burst_and_fails_no_request() {
     for seed in 0..10 {
         let mut world =
             World::new(seed, 4, [1, 50][seed as usize % 2], token_bucket(Scope::Strict, 500, 200));
+        world.is_spread = true;
         world.run(1_000 + seed * 37, &[1_000; 4]);
         let home = world.home();
         world.nodes[home].is_running = false;
@@ -315,6 +334,7 @@ fn losing_the_home_adds_one_burst_and_fails_no_request() {
 fn each_side_of_a_partition_keeps_the_bound_and_healing_restores_it() {
     for seed in 0..10 {
         let mut world = World::new(seed, 5, 1, token_bucket(Scope::Strict, 500, 200));
+        world.is_spread = true;
         world.run(500, &[1_000; 5]);
         (0..2).for_each(|n| world.nodes[(seed as usize + n) % 5].side = 1);
         world.run(2_000, &[1_000; 5]);
@@ -351,10 +371,11 @@ fn a_new_member_that_gets_its_configuration_late_learns_the_usage() {
     let mut world = World::new(5, 2, 1, rule);
     world.run(500, &[1_000]);
     let mut joining = world.boot();
-    joining.coordinator.set_policies(Arc::default());
+    joining.process = TestNode::new(joining.limiters.len() as u16, 100, 7);
     world.nodes.push(joining);
     world.run(500, &[]);
-    world.nodes[2].coordinator.set_policies(world.policies.clone());
+    let now = world.now(2).mono;
+    world.nodes[2].set_policies(&world.policies, now);
     world.run(500, &[]);
     world.run(500, &[0, 0, 1_000]);
     assert_eq!(world.total(), 10);

@@ -1,14 +1,20 @@
-//! The rate limit buckets that the node's limit service keeps.
+//! The buckets of managed limits that one shard keeps.
 //!
 //! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
-//! limit. A B-tree never pauses to rehash, and can be swept and copied in steps.
+//! limit.
 
+mod changes;
 mod merge;
+mod table;
 mod tallies;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::collections::BTreeMap;
 
+pub(super) use self::changes::Recipients;
+use self::changes::{Marks, Queues};
+pub use self::changes::{SavedBucket, SavedBuckets};
+pub(super) use self::table::Place;
+use self::table::Table;
 use super::grants::REMAINDER_DIVISOR;
 use super::ledger::{Ledger, Origin};
 use super::protocol::{FieldReader, Operation, Outcome, put};
@@ -17,26 +23,14 @@ use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Quota, Verdict};
 use crate::time::{Nanos, Now};
 
-/// Bytes of memory that a bucket takes, including B-tree overhead but excluding its name and any
+/// Bytes of memory that a bucket takes, including its index entry but excluding its name and any
 /// sliding log entries.
 const BUCKET_BYTES: usize = 160;
-/// Memory budget of each rate limit: this many bytes times the node's configured maximum number of
-/// buckets.
+/// Memory budget of each rate limit: this many bytes times the shard's maximum number of buckets.
 const BUDGET_PER_BUCKET: usize = 256;
 /// Number of buckets examined in one step of the scan that removes completely refilled buckets.
-const SWEEP_STEP: usize = 256;
-const INSERTS_PER_SWEEP: usize = SWEEP_STEP / 4;
-
-/// A changed bucket of a durable limit, for the disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SavedBucket {
-    /// The bucket's name.
-    pub name: Box<[u8]>,
-    /// Time until the bucket is full and the record is obsolete.
-    pub lifetime: Nanos,
-    /// The encoded bucket state; empty if the bucket has refilled completely.
-    pub state: Vec<u8>,
-}
+const SWEEP_STEP: u32 = 256;
+const INSERTS_PER_SWEEP: u32 = SWEEP_STEP / 4;
 
 #[derive(Clone, Debug)]
 struct Entry {
@@ -56,6 +50,18 @@ impl Entry {
 
     fn bytes(&self, name: &[u8]) -> usize {
         BUCKET_BYTES + name.len() + self.state.heap_bytes()
+    }
+}
+
+#[derive(Debug)]
+struct Stored {
+    entry: Entry,
+    marks: Marks,
+}
+
+impl Table<Stored> {
+    fn entry_mut(&mut self, name: &[u8]) -> Option<&mut Entry> {
+        self.get_mut(self.find(name)?).map(|(_, bucket)| &mut bucket.entry)
     }
 }
 
@@ -82,16 +88,16 @@ impl MemoryUse {
 
 #[derive(Debug)]
 pub(super) struct Store {
-    buckets: BTreeMap<Box<[u8]>, Entry>,
+    buckets: Table<Stored>,
     memory: MemoryUse,
     /// Tallies have a budget of their own, so that the number of keys that fit does not depend on
     /// the number of nodes. The sweep trims the ledgers of a limit that exceeds it.
     tally_memory: MemoryUse,
     budget: usize,
-    /// Durable buckets that have changed since [`Store::take_unsaved`].
-    unsaved: BTreeSet<Box<[u8]>>,
-    swept_to: Box<[u8]>,
-    inserts: usize,
+    queues: Queues,
+    /// The place at which the next sweep starts.
+    next_swept: Place,
+    inserts: u32,
     /// Whether a member of the cluster runs a release before [`super::protocol::FEATURE_LEVEL`].
     is_mixed: bool,
     /// The source of this process's tallies; `None` if it keeps none.
@@ -99,14 +105,14 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn new(max_buckets: u32) -> Self {
+    pub(super) fn new(max_buckets: u32, seed: u64) -> Self {
         Self {
-            buckets: BTreeMap::new(),
+            buckets: Table::new(seed),
             memory: MemoryUse::default(),
             tally_memory: MemoryUse::default(),
             budget: max_buckets as usize * BUDGET_PER_BUCKET,
-            unsaved: BTreeSet::new(),
-            swept_to: Box::default(),
+            queues: Queues::default(),
+            next_swept: 0,
             inserts: 0,
             is_mixed: false,
             origin: None,
@@ -126,8 +132,30 @@ impl Store {
         Terms { rule, quota, now, carries_debt: !self.is_mixed && rule.carries_debt() }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.buckets.is_empty() && self.unsaved.is_empty()
+    pub(super) fn is_empty(&self) -> bool {
+        self.buckets.is_empty()
+    }
+
+    pub(super) fn find(&self, name: &[u8]) -> Option<Place> {
+        self.buckets.find(name)
+    }
+
+    /// The name of the bucket at `place`; `None` if the place is free.
+    pub(super) fn name(&self, place: Place) -> Option<&[u8]> {
+        self.buckets.get(place).map(|(name, _)| name)
+    }
+
+    /// The next place of a walk over all buckets, which starts at 0.
+    pub(super) fn place_after(&self, place: Place) -> Option<Place> {
+        Some(place + 1).filter(|next| *next < self.buckets.places())
+    }
+
+    fn entry(&self, name: &[u8]) -> Option<&Entry> {
+        self.buckets.get(self.find(name)?).map(|(_, bucket)| &bucket.entry)
+    }
+
+    fn has_room(&self, name: &[u8]) -> bool {
+        self.memory.of(name) < self.budget && !self.buckets.is_full()
     }
 
     pub(super) fn apply(
@@ -139,9 +167,11 @@ impl Store {
     ) -> Outcome {
         let Some(quota) = rule.quota_of(name) else { return Outcome::unlimited(rule.quota) };
         let terms = self.terms(rule, quota, now);
-        let has_room = self.memory.of(name) < self.budget;
+        let place = self.find(name);
+        let is_log = matches!(rule.algorithm, Algorithm::SlidingLog | Algorithm::Concurrency);
+        let has_room = (place.is_none() || is_log) && self.has_room(name);
         let (mut fresh, is_summed) = (Entry::new(rule.algorithm), self.sums(rule));
-        let stored = self.buckets.get_mut(name);
+        let stored = place.and_then(|it| self.buckets.get_mut(it)).map(|it| &mut it.1.entry);
         let bytes_before = stored.as_ref().map_or(0, |entry| entry.bytes(name));
         let entry = stored.unwrap_or(&mut fresh);
         let tally_bytes_before = entry.tally_bytes();
@@ -163,15 +193,16 @@ impl Store {
         // A ledger outlasts a reset or a refund, so that an older copy cannot undo it.
         let kept_until = if entry.ledger.is_some() { entry.expires } else { Nanos(0) };
         entry.expires = now.mono.after(outcome.reset_after).max(kept_until);
-        if rule.is_durable() && used != used_before {
-            insert_name(&mut self.unsaved, name);
-        }
-        if bytes_before > 0 {
+        let is_unsaved = used != used_before && rule.is_durable();
+        if let Some(place) = place {
             self.memory.adjust(name, bytes_before, entry.bytes(name));
             let tally_bytes = entry.tally_bytes();
+            if is_unsaved {
+                self.queue_save(place);
+            }
             self.resize_tallies(name, tally_bytes_before, tally_bytes, now.mono);
         } else if outcome.reset_after > Nanos(0) {
-            self.insert(name, fresh, now.mono);
+            self.insert(name, fresh, is_unsaved, now.mono);
         }
         if outcome.verdict == Verdict::TableFull {
             self.count_insert(now.mono);
@@ -179,15 +210,20 @@ impl Store {
         outcome
     }
 
-    fn insert(&mut self, name: &[u8], entry: Entry, now: Nanos) {
-        let (bytes, tally_bytes) = (entry.bytes(name), entry.tally_bytes());
-        let replaced = self.buckets.insert(name.into(), entry);
-        self.tally_memory.adjust(
-            name,
-            replaced.as_ref().map_or(0, Entry::tally_bytes),
-            tally_bytes,
-        );
+    /// Adds a bucket, or replaces its entry.
+    fn insert(&mut self, name: &[u8], entry: Entry, is_unsaved: bool, now: Nanos) {
+        let (bytes, tally_bytes, found) = (entry.bytes(name), entry.tally_bytes(), self.find(name));
+        let (place, replaced) = match found.and_then(|place| self.buckets.get_mut(place)) {
+            Some((_, stored)) => (found, Some(std::mem::replace(&mut stored.entry, entry))),
+            None => (self.buckets.insert(name, Stored { entry, marks: Marks::default() }), None),
+        };
+        let Some(place) = place else { return };
+        let tally_bytes_before = replaced.as_ref().map_or(0, Entry::tally_bytes);
+        self.tally_memory.adjust(name, tally_bytes_before, tally_bytes);
         self.memory.adjust(name, replaced.map_or(0, |old| old.bytes(name)), bytes);
+        if is_unsaved {
+            self.queue_save(place);
+        }
         self.count_insert(now);
     }
 
@@ -200,60 +236,44 @@ impl Store {
         }
     }
 
-    /// Visits the next [`SWEEP_STEP`] buckets, and removes those that have refilled completely.
+    /// Visits the next [`SWEEP_STEP`] places, and removes the buckets that have refilled completely.
     pub(super) fn sweep(&mut self, now: Nanos) {
-        let names = self.names_after(&self.swept_to, SWEEP_STEP);
-        for name in &names {
-            if self.buckets.get(name).is_some_and(|entry| entry.expires <= now)
-                && let Some(entry) = self.buckets.remove(name)
-            {
+        let end = (self.next_swept + SWEEP_STEP).min(self.buckets.places());
+        for place in self.next_swept..end {
+            let Some((name, Stored { entry, marks })) = self.buckets.get_mut(place) else {
+                continue;
+            };
+            if entry.expires <= now && *marks == Marks::default() {
                 self.memory.adjust(name, entry.bytes(name), 0);
                 self.tally_memory.adjust(name, entry.tally_bytes(), 0);
-            } else if self.tally_memory.of(name) > self.budget {
-                self.trim_ledger(name);
+                self.buckets.remove(place);
+            } else if let Some(ledger) = &mut entry.ledger
+                && self.tally_memory.of(name) > self.budget
+            {
+                let before = ledger.tally_bytes();
+                ledger.trim();
+                self.tally_memory.adjust(name, before, ledger.tally_bytes());
             }
         }
-        self.swept_to = names.into_iter().nth(SWEEP_STEP - 1).unwrap_or_default();
+        self.next_swept = if end == self.buckets.places() { 0 } else { end };
         self.inserts = 0;
     }
 
-    pub(super) fn names_after(&self, name: &[u8], count: usize) -> Vec<Box<[u8]>> {
-        let following = self.buckets.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded));
-        following.take(count).map(|(name, _)| name.clone()).collect()
-    }
-
-    pub(super) fn encode(&self, name: &[u8], now: Nanos) -> SavedBucket {
-        let mut saved = SavedBucket { name: name.into(), lifetime: Nanos(0), state: Vec::new() };
-        if let Some(entry) = self.buckets.get(name).filter(|entry| entry.expires > now) {
-            saved.lifetime = entry.expires.since(now);
-            put(&mut saved.state, &[saved.lifetime.0]);
-            let ledger = entry.ledger.as_deref().map(Ledger::encode).unwrap_or_default();
-            entry.state.encode(now.0 as i64, &ledger, &mut saved.state);
-        }
-        saved
-    }
-
-    /// Marks every bucket whose name matches `is_durable` as changed, so that the next
-    /// [`Store::take_unsaved`] returns it.
-    pub(super) fn mark_unsaved(&mut self, is_durable: impl Fn(&[u8]) -> bool) {
-        self.unsaved.extend(self.buckets.keys().filter(|name| is_durable(name)).cloned());
-    }
-
-    pub(super) fn take_unsaved(&mut self, now: Nanos) -> Vec<SavedBucket> {
-        std::mem::take(&mut self.unsaved).iter().map(|name| self.encode(name, now)).collect()
+    /// Appends the state of a bucket to `out`, and returns its lifetime. A full bucket has neither.
+    pub(super) fn encode(&self, place: Place, now: Nanos, out: &mut Vec<u8>) -> Nanos {
+        let entry = self.buckets.get(place).map(|(_, bucket)| &bucket.entry);
+        let Some(entry) = entry.filter(|entry| entry.expires > now) else { return Nanos(0) };
+        let lifetime = entry.expires.since(now);
+        put(out, &[lifetime.0]);
+        entry.state.encode(now.0 as i64, entry.ledger.iter().flat_map(|it| it.encode()), out);
+        lifetime
     }
 
     /// Adds a bucket that was saved `age` ago. The policies need not be known yet.
     pub(super) fn restore(&mut self, name: &[u8], state: &[u8], age: Nanos, now: Nanos) {
         if let Some(entry) = decode(state, age, now) {
-            self.insert(name, entry, now);
+            self.insert(name, entry, false, now);
         }
-    }
-}
-
-pub(super) fn insert_name(names: &mut BTreeSet<Box<[u8]>>, name: &[u8]) {
-    if !names.contains(name) {
-        names.insert(name.into());
     }
 }
 

@@ -2,7 +2,7 @@
 //! the bucket store's memory budget.
 
 use super::store::Store;
-use super::{Coordinator, Message, Operation, Outcome, Output};
+use super::{Operation, Outcome, SavedBuckets};
 use crate::limit::Algorithm::{Concurrency, FixedWindow, SlidingLog, SlidingWindow, TokenBucket};
 use crate::limit::{Algorithm, Calendar, LimitRule, Quota, Scope, Verdict};
 use crate::rng::Rng;
@@ -59,7 +59,7 @@ fn algorithms_agree_with_their_models() {
             let mut rng = Rng::new(seed);
             let rate = rng.between(3, 12) as u32;
             let burst = if algorithm == TokenBucket { rng.between(3, 20) as u32 } else { rate };
-            let (rule, mut store) = (rule(algorithm, rate, burst), Store::new(16));
+            let (rule, mut store) = (rule(algorithm, rate, burst), Store::new(16, 0));
             let (mut now, mut admitted, mut tickets) = (10 * PERIOD, Vec::new(), Vec::new());
             for _ in 0..200 {
                 let steps = if rng.chance(3) { rng.between(50, 300) } else { rng.between(1, 15) };
@@ -91,7 +91,7 @@ fn algorithms_agree_with_their_models() {
 #[test]
 fn a_shorter_period_ends_the_old_deadlines() {
     for algorithm in [Algorithm::SlidingLog, Algorithm::SlidingWindow, Algorithm::FixedWindow] {
-        let (short, mut store) = (rule(algorithm, 5, 5), Store::new(16));
+        let (short, mut store) = (rule(algorithm, 5, 5), Store::new(16, 0));
         take(&mut store, &LimitRule { period: Nanos(HOUR), ..short.clone() }, 5, at(HOUR));
         assert_eq!(take(&mut store, &short, 5, at(HOUR + 3 * PERIOD)).verdict, Verdict::Admit);
     }
@@ -99,7 +99,7 @@ fn a_shorter_period_ends_the_old_deadlines() {
 
 #[test]
 fn a_longer_period_keeps_the_slots_of_a_concurrency_limit() {
-    let (short, mut store) = (rule(Concurrency, 3, 3), Store::new(16));
+    let (short, mut store) = (rule(Concurrency, 3, 3), Store::new(16, 0));
     take(&mut store, &short, 3, at(HOUR));
     let long = LimitRule { period: Nanos(HOUR), ..short };
     assert_ne!(take(&mut store, &long, 1, at(HOUR + 1)).verdict, Verdict::Admit);
@@ -123,11 +123,13 @@ fn calendar_windows_follow_the_time_zone() {
 fn saved_buckets_are_restored_under_another_clock() {
     for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow] {
         let rule = LimitRule { period: Nanos(24 * HOUR), ..rule(algorithm, 10, 10) };
-        let (mut old, mut new) = (Store::new(16), Store::new(16));
+        let (mut old, mut new) = (Store::new(16, 0), Store::new(16, 0));
         take(&mut old, &rule, 7, at(240 * HOUR));
-        let saved = old.take_unsaved(Nanos(240 * HOUR)).remove(0);
+        let (mut buckets, place) = (SavedBuckets::default(), old.next_save().unwrap());
+        old.save(place, Nanos(240 * HOUR), &mut buckets);
+        let saved = buckets.iter().next().unwrap();
         let after_reboot = Now { mono: Nanos(MS), ..at(241 * HOUR) };
-        new.restore(&saved.name, &saved.state, Nanos(HOUR), after_reboot.mono);
+        new.restore(saved.name, saved.state, Nanos(HOUR), after_reboot.mono);
         let (expected, found) =
             (take(&mut old, &rule, 0, at(241 * HOUR)), take(&mut new, &rule, 0, after_reboot));
         assert_eq!((found, found.remaining), (expected, 3), "{algorithm:?}");
@@ -136,7 +138,7 @@ fn saved_buckets_are_restored_under_another_clock() {
 
 #[test]
 fn a_flood_of_keys_locks_out_only_its_own_limit() {
-    let (rule, mut store) = (rule(Algorithm::SlidingWindow, 5, 5), Store::new(100));
+    let (rule, mut store) = (rule(Algorithm::SlidingWindow, 5, 5), Store::new(100, 0));
     let mut verdict = |name: &str, time| {
         store.apply(&rule, name.as_bytes(), Operation::Take { cost: 1, lease: 0 }, at(time)).verdict
     };
@@ -146,81 +148,15 @@ fn a_flood_of_keys_locks_out_only_its_own_limit() {
     assert_eq!(verdict("l:0", PERIOD), Verdict::Admit);
     assert_eq!(verdict("other:new", PERIOD), Verdict::Admit);
     (0..2).for_each(|_| store.sweep(Nanos(4 * PERIOD)));
-    assert!(store.is_idle());
+    assert!(store.is_empty());
     assert_eq!(take(&mut store, &rule, 1, at(4 * PERIOD)).verdict, Verdict::Admit);
-}
-
-#[test]
-fn a_home_that_has_paused_keeps_no_slot() {
-    let policies =
-        crate::limit::Policies::default().with_rules(vec![rule(Algorithm::Concurrency, 2, 2)]);
-    let [mut caller, mut home] = [1, 2].map(|me| {
-        let mut node = Coordinator::<()>::new(16, 1_000);
-        node.set_policies(policies.clone().into());
-        node.set_members(me, &[1, 2], at(0));
-        node
-    });
-    // Delivers the messages of one node to the other, and returns the outcomes of its operations.
-    let deliver = |from: &mut Coordinator<()>, sender, to: &mut Coordinator<()>| {
-        let handle = |output| match output {
-            Output::Send(_, message) => {
-                to.receive(sender, message, at(0));
-                None
-            }
-            Output::Done((), _, outcome) => Some(outcome),
-            _ => None,
-        };
-        std::mem::take(&mut from.output).into_iter().filter_map(handle).collect::<Vec<Outcome>>()
-    };
-    let take = Operation::Take { cost: 1, lease: 0 };
-    let is_remote = |name: &String| {
-        caller.submit((), name.as_bytes().into(), Operation::Take { cost: 0, lease: 0 }, at(0));
-        matches!(caller.output.pop(), Some(Output::Send(2, Message::Request(..))))
-    };
-    let name: Box<[u8]> =
-        (0..).map(|n| format!("l:{n}")).find(is_remote).unwrap().into_bytes().into();
-    caller.submit((), name.clone(), take, at(0));
-    deliver(&mut caller, 1, &mut home);
-    deliver(&mut home, 2, &mut caller);
-    let ticket = deliver(&mut caller, 1, &mut home)[0].ticket;
-
-    // The home gets the second request and the release only after the caller has given up on it.
-    caller.submit((), name.clone(), take, at(0));
-    caller.link_failed(2, at(0));
-    let release = Operation::Release { cost: 1, ticket };
-    caller.submit((), name.clone(), release, at(1));
-    deliver(&mut caller, 1, &mut home);
-    deliver(&mut home, 2, &mut caller);
-    deliver(&mut caller, 1, &mut home);
-    home.submit((), name, Operation::Take { cost: 0, lease: 0 }, at(0));
-    assert_eq!(deliver(&mut home, 2, &mut caller)[0].remaining, 2);
-}
-
-#[test]
-fn a_restarted_node_holds_quotas_until_it_has_caught_up_or_times_out() {
-    let quota = LimitRule { period: Nanos(HOUR), ..rule(Algorithm::FixedWindow, 5, 5) };
-    let policies = crate::limit::Policies::default().with_rules(vec![quota]);
-    for (members, released_at) in [(&[][..], 4_000), (&[1], 1_000), (&[1, 2], 1_500)] {
-        let mut node = Coordinator::<()>::new(16, 1);
-        node.await_members(at(0));
-        node.set_policies(policies.clone().into());
-        node.submit((), b"l".as_slice().into(), Operation::Take { cost: 1, lease: 0 }, at(0));
-        let is_released = |millis: &u64| {
-            node.set_members(1, if *millis < 1_000 { &[] } else { members }, at(millis * MS));
-            node.tick(at(millis * MS));
-            let is_decision =
-                |it| matches!(it, Output::Done(..) | Output::Send(_, Message::Request(..)));
-            node.output.drain(..).any(is_decision)
-        };
-        assert_eq!((0..10_000).step_by(100).find(is_released), Some(released_at));
-    }
 }
 
 #[test]
 fn an_overdraft_admits_any_cost_while_a_token_is_left() {
     for algorithm in [TokenBucket, SlidingWindow, FixedWindow] {
         let rule = LimitRule { has_overdraft: true, ..rule(algorithm, 1_000, 1_000) };
-        let mut store = Store::new(16);
+        let mut store = Store::new(16, 0);
         let admitted = [999, 5_000, 1]
             .map(|cost| take(&mut store, &rule, cost, at(PERIOD)).verdict == Verdict::Admit);
         assert_eq!(admitted, [true, true, false], "{algorithm:?}");
@@ -232,10 +168,10 @@ fn an_overdraft_admits_any_cost_while_a_token_is_left() {
 #[test]
 fn a_token_bucket_gains_a_raised_burst_and_keeps_its_fill_level_under_a_lowered_one() {
     for (old, taken, new, left) in [(5, 5, 50, 45), (10, 5, 100, 95), (100, 50, 10, 5)] {
-        let mut store = Store::new(16);
+        let mut store = Store::new(16, 0);
         take(&mut store, &rule(TokenBucket, old, old), taken, at(PERIOD));
-        let saved = store.encode(b"l", Nanos(PERIOD));
-        store.restore(&saved.name, &saved.state, Nanos(0), Nanos(PERIOD));
+        let saved = store.state_of(b"l", Nanos(PERIOD));
+        store.restore(b"l", &saved, Nanos(0), Nanos(PERIOD));
         assert_eq!(take(&mut store, &rule(TokenBucket, new, new), 0, at(PERIOD)).remaining, left);
     }
 }
@@ -243,7 +179,7 @@ fn a_token_bucket_gains_a_raised_burst_and_keeps_its_fill_level_under_a_lowered_
 #[test]
 fn a_raised_rate_of_a_window_or_log_adds_the_difference() {
     for algorithm in [SlidingWindow, SlidingLog, FixedWindow, Concurrency] {
-        let mut store = Store::new(16);
+        let mut store = Store::new(16, 0);
         take(&mut store, &rule(algorithm, 10, 10), 10, at(PERIOD));
         let left = take(&mut store, &rule(algorithm, 1_000, 1_000), 0, at(PERIOD)).remaining;
         assert_eq!(left, 990, "{algorithm:?}");
@@ -254,10 +190,10 @@ fn a_raised_rate_of_a_window_or_log_adds_the_difference() {
 fn a_node_that_gets_a_raised_burst_late_does_not_add_it_again() {
     let (old, new, now) = (rule(TokenBucket, 10, 10), rule(TokenBucket, 10, 1_000), at(PERIOD));
     let copy = |from: &Store, to: &mut Store, rule: &LimitRule| {
-        to.merge(rule, b"l", &from.encode(b"l", now.mono).state, Nanos(0), now);
+        to.merge(rule, b"l", &from.state_of(b"l", now.mono), Nanos(0), now);
     };
     for has_earlier_copy in [false, true] {
-        let (mut early, mut late) = (Store::new(16), Store::new(16));
+        let (mut early, mut late) = (Store::new(16, 0), Store::new(16, 0));
         take(&mut early, &old, 10, now);
         if has_earlier_copy {
             copy(&early, &mut late, &old);
@@ -273,72 +209,11 @@ fn a_node_that_gets_a_raised_burst_late_does_not_add_it_again() {
 }
 
 #[test]
-fn a_release_is_repeated_until_the_home_has_it() {
-    let slots = LimitRule { period: Nanos(HOUR), ..rule(Concurrency, 1, 1) };
-    let mut node = Coordinator::<()>::new(16, 1);
-    node.set_policies(crate::limit::Policies::default().with_rules(vec![slots]).into());
-    node.set_members(1, &[1, 2], at(0));
-    node.link_failed(2, at(0));
-    node.submit((), b"l".as_slice().into(), Operation::Release { cost: 1, ticket: 7 }, at(0));
-    let request_after = |node: &mut Coordinator<()>, seconds| {
-        node.output.clear(); // lost
-        node.receive(2, Message::Pong(Nanos(seconds * PERIOD), 0), at(seconds * PERIOD));
-        node.tick(at(seconds * PERIOD));
-        node.output.drain(..).find_map(|output| match output {
-            Output::Send(2, Message::Request(id, _, Operation::Release { ticket: 7, .. })) => {
-                Some(id)
-            }
-            _ => None,
-        })
-    };
-    let id = request_after(&mut node, 1).expect("the release");
-    assert_eq!(request_after(&mut node, 2), Some(id));
-    node.receive(2, Message::Response(id, None), at(2 * PERIOD));
-    assert_eq!((request_after(&mut node, 3), node.is_quiet()), (None, true));
-}
-
-#[test]
-fn the_old_process_of_an_upgrade_releases_its_slots_at_the_members() {
-    let slots = LimitRule { period: Nanos(HOUR), ..rule(Concurrency, 1, 1) };
-    let mut node = Coordinator::<()>::new(16, 1);
-    node.set_policies(crate::limit::Policies::default().with_rules(vec![slots]).into());
-    node.set_members(1, &[1, 2], at(0));
-    node.become_guest(at(0));
-    node.receive(2, Message::Pong(Nanos(0), 0), at(0));
-    // About half of these buckets had their home on the node itself.
-    for ticket in 0..10 {
-        let bucket = format!("l:{ticket}");
-        node.submit((), bucket.as_bytes().into(), Operation::Release { cost: 1, ticket }, at(0));
-    }
-    let released = node.output.drain(..).filter_map(|output| match output {
-        Output::Send(2, Message::Request(_, _, Operation::Release { ticket, .. })) => Some(ticket),
-        _ => None,
-    });
-    // A release may be sent more than once.
-    assert_eq!(released.collect::<std::collections::BTreeSet<_>>(), (0..10).collect());
-}
-
-#[test]
-fn a_slow_start_does_not_use_up_the_wait_for_the_members() {
-    let quota = LimitRule { period: Nanos(HOUR), ..rule(FixedWindow, 5, 5) };
-    let mut node = Coordinator::<()>::new(16, 1);
-    node.await_members(at(0));
-    node.set_policies(crate::limit::Policies::default().with_rules(vec![quota]).into());
-    node.tick(at(HOUR));
-    node.submit((), b"l".as_slice().into(), Operation::Take { cost: 1, lease: 0 }, at(HOUR));
-    let is_decided = [3, 4].map(|seconds| {
-        node.tick(at(HOUR + seconds * PERIOD));
-        node.output.iter().any(|output| matches!(output, Output::Done(..)))
-    });
-    assert_eq!(is_decided, [false, true]);
-}
-
-#[test]
 fn later_periods_pay_for_the_excess_of_an_eventual_limit() {
     for algorithm in [FixedWindow, SlidingLog] {
         let eventual = LimitRule { scope: Scope::Eventual, ..rule(algorithm, 10, 10) };
         let left_after = |charged: &LimitRule, read: &LimitRule, tokens, periods| {
-            let mut store = Store::new(16);
+            let mut store = Store::new(16, 0);
             take(&mut store, charged, 10, at(HOUR));
             store.apply(charged, b"l", Operation::Charge(tokens), at(HOUR));
             take(&mut store, read, 0, at(HOUR + periods * PERIOD + MS)).remaining

@@ -122,6 +122,44 @@ fn check(ringers: usize, boxes: usize, switches: Option<usize>, without: Without
     });
 }
 
+/// The receiver stays parked through turns that other events cause, and skips its ring in them.
+#[test]
+fn a_receiver_that_waits_to_be_notified_misses_no_item() {
+    const ITEMS: usize = 2;
+    loom::model(|| {
+        let ((mut parker, notifier), (mut sender, mut receiver)) = (doorbell(), ring(ITEMS));
+        let eventfd = Arc::new(Eventfd::new(1));
+        let ringer = eventfd.clone();
+        let ringing = thread::spawn(move || {
+            for number in 0..ITEMS {
+                assert!(sender.push(Box::new(number)).is_ok());
+                if notifier.needs_wakeup() {
+                    ringer.ring();
+                }
+            }
+            ringer.leave();
+        });
+        let (mut missing, mut is_parked, mut other_turns) = (ITEMS, false, 0..2);
+        loop {
+            if !is_parked || parker.is_notified() {
+                missing -= std::iter::from_fn(|| receiver.pop()).count();
+                if missing == 0 {
+                    break;
+                }
+                parker.prepare_to_park();
+                is_parked = receiver.is_empty();
+                if !is_parked {
+                    parker.unpark();
+                }
+            }
+            if is_parked && other_turns.next().is_none() {
+                eventfd.sleep();
+            }
+        }
+        ringing.join().unwrap();
+    });
+}
+
 #[test]
 fn no_wake_up_is_lost_with_one_waker() {
     check(1, 2, None, Without::Nothing);

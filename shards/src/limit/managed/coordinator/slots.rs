@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Coordinator, Output};
+use super::Coordinator;
+use crate::limit::managed::mail::Peer;
 use crate::limit::managed::protocol::{Message, Operation, Outcome};
 use crate::limit::{Algorithm, LimitRule, Scope, Verdict};
 use crate::link::MemberId;
@@ -15,7 +16,7 @@ use crate::time::{Nanos, Now};
 /// Maximum number of rerouted concurrency slot requests for which a late response from the original
 /// member is still handled. The oldest ones are forgotten.
 const MAX_ABANDONED: usize = 4_096;
-/// Maximum number of unacknowledged concurrency slot releases per member. Beyond it, the oldest are
+/// Maximum number of unacknowledged concurrency slot releases of a shard. Beyond it, the oldest are
 /// dropped, and their slots expire by timeout.
 const MAX_PENDING: usize = 65_536;
 const REPEAT_INTERVAL: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
@@ -33,11 +34,15 @@ struct PendingRelease {
 pub(super) struct PendingReleases {
     by_id: BTreeMap<(u64, MemberId), PendingRelease>,
     next_repeat: Nanos,
+    /// Requests for a concurrency slot or a summed quota that were resent elsewhere because their
+    /// member stopped responding: bucket name and cost by request ID. Kept so that a late grant can
+    /// be released.
+    abandoned: BTreeMap<u64, (Box<[u8]>, u32)>,
 }
 
 impl PendingReleases {
-    pub(super) fn acknowledge(&mut self, id: u64, member: MemberId) {
-        self.by_id.remove(&(id, member));
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
     }
 
     /// Whether any member that matches `is_selected` has yet to acknowledge the release of a
@@ -47,7 +52,7 @@ impl PendingReleases {
     }
 }
 
-impl<T> Coordinator<T> {
+impl<T: Copy> Coordinator<T> {
     fn strict_concurrency(&self, name: &[u8]) -> Option<&LimitRule> {
         let rule = self.policies.managed(name);
         rule.filter(|it| it.scope == Scope::Strict && it.algorithm == Algorithm::Concurrency)
@@ -57,19 +62,19 @@ impl<T> Coordinator<T> {
     /// slot's lifetime.
     pub(super) fn release_at_former_homes(&mut self, name: &[u8], operation: Operation, now: Now) {
         let Some(period) = self.strict_concurrency(name).map(|rule| rule.period) else { return };
-        if !self.peers.have_homes_moved(now.mono.since(period)) {
+        if !self.view.have_homes_moved(now.mono.since(period)) {
             return;
         }
-        self.execute(name, operation, now);
-        self.last_id += 1;
-        let (id, pending) = (self.last_id, &mut self.releases.by_id);
-        for member in self.peers.all() {
+        self.execute_on_node(name, operation, now);
+        let (id, pending) = (self.forwarded.reserve_id(), &mut self.releases.by_id);
+        for member in self.view.others.iter().map(|member| member.id) {
             if pending.len() == MAX_PENDING {
                 pending.pop_first();
             }
             let expires = now.mono.after(period);
             pending.insert((id, member), PendingRelease { name: name.into(), operation, expires });
-            self.output.push(Output::Send(member, Message::Request(id, name.into(), operation)));
+            let request = Message::Request(id, name, operation);
+            self.output.outbox.send(self.shard, Peer::Member(member), request);
         }
     }
 
@@ -80,9 +85,9 @@ impl<T> Coordinator<T> {
         self.releases.next_repeat = now.after(REPEAT_INTERVAL);
         self.releases.by_id.retain(|_, release| now < release.expires);
         for (&(id, member), PendingRelease { name, operation, .. }) in &self.releases.by_id {
-            if self.peers.is_reachable(member) {
-                let request = Message::Request(id, name.clone(), *operation);
-                self.output.push(Output::Send(member, request));
+            if self.view.is_reachable(member) {
+                let request = Message::Request(id, name, *operation);
+                self.output.outbox.send(self.shard, Peer::Member(member), request);
             }
         }
     }
@@ -93,22 +98,23 @@ impl<T> Coordinator<T> {
         if let Operation::Take { cost, .. } | Operation::Charge(cost) = operation
             && (self.strict_concurrency(name).is_some() || self.is_summed(name, Scope::Strict))
         {
-            if self.abandoned.len() == MAX_ABANDONED {
-                self.abandoned.pop_first();
+            if self.releases.abandoned.len() == MAX_ABANDONED {
+                self.releases.abandoned.pop_first();
             }
-            self.abandoned.insert(id, (name.into(), cost));
+            self.releases.abandoned.insert(id, (name.into(), cost));
         }
     }
 
-    /// Releases the tokens that an unresponsive member granted late, after the request had been
-    /// rerouted.
-    pub(super) fn release_abandoned(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
-        if let Some((name, cost)) = self.abandoned.remove(&id)
+    /// Handles a response for which no operation waits: the acknowledgement of a release, or tokens
+    /// that an unresponsive member granted after the request had been rerouted.
+    pub(super) fn settle_release(&mut self, home: MemberId, id: u64, outcome: Option<Outcome>) {
+        self.releases.by_id.remove(&(id, home));
+        if let Some((name, cost)) = self.releases.abandoned.remove(&id)
             && let Some(Outcome { verdict: Verdict::Admit, ticket, leased, .. }) = outcome
         {
             let cost = cost.saturating_add(leased);
-            let release = Message::Request(0, name, Operation::Release { cost, ticket });
-            self.output.push(Output::Send(home, release));
+            let release = Message::Request(0, &name, Operation::Release { cost, ticket });
+            self.send(Peer::Member(home), release);
         }
     }
 }

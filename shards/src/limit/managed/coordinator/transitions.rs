@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Coordinator;
+use crate::limit::managed::mail::Notice;
+use crate::limit::managed::view::View;
 use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Policies, Scope};
-use crate::link::MemberId;
 use crate::time::{Nanos, Now};
 
 /// How long a restarted node waits to discover the other cluster members before it decides
@@ -38,23 +39,32 @@ pub(super) struct Transitions {
     is_member: bool,
     /// The names of the durable rate limits whose `scope` setting has changed recently.
     rescoped: BTreeSet<String>,
-    /// When a limit's scope last changed. A change resets it to `None`, and the next call that
-    /// knows the time fills it in.
-    rescoped_at: Option<Nanos>,
+    /// When a limit's scope last changed.
+    rescoped_at: Nanos,
+    /// Whether the limit service has been notified that this shard needs the other members.
+    is_sharing: bool,
+    /// Whether new operations wait, because the process is leaving the cluster.
+    pub(super) is_paused: bool,
 }
 
 impl Transitions {
-    /// Whether operations on this limit must wait until other members have sent their bucket
-    /// copies.
-    pub(super) fn holds(&mut self, rule: &LimitRule, now: Nanos) -> bool {
+    /// Whether operations on this limit must wait until the other members are known, or have
+    /// sent their bucket copies.
+    pub(super) fn holds(&mut self, rule: &LimitRule, view: &View, now: Nanos) -> bool {
         if std::mem::take(&mut self.is_starting) {
             self.startup_until = now.after(STARTUP_TIMEOUT);
         }
-        let is_recent = || self.rescoped_at.is_some_and(|at| now < at.after(CATCH_UP_TIME));
+        if rule.scope != Scope::Node && !view.is_active {
+            return true;
+        }
         rule.is_durable()
             && (rule.scope == Scope::Strict && now < self.startup_until
                 || rule.scope != Scope::Node && now < self.join_until
-                || self.is_rescoped(rule) && is_recent())
+                || self.is_rescoped(rule) && now < self.rescoped_at.after(CATCH_UP_TIME))
+    }
+
+    pub(super) fn is_rescoping(&self) -> bool {
+        !self.rescoped.is_empty()
     }
 
     pub(super) fn is_rescoped(&self, rule: &LimitRule) -> bool {
@@ -62,57 +72,57 @@ impl Transitions {
     }
 }
 
-impl<T> Coordinator<T> {
-    /// Applies a new configuration. Call [`Self::set_members`] afterwards.
-    pub fn set_policies(&mut self, policies: Arc<Policies>) {
+impl<T: Copy> Coordinator<T> {
+    /// Applies the shard's configuration, if it is a new one.
+    #[inline]
+    pub fn set_policies(&mut self, policies: &Arc<Policies>, now: Nanos) {
+        if !Arc::ptr_eq(&self.policies, policies) {
+            self.replace_policies(policies.clone(), now);
+        }
+    }
+
+    #[cold]
+    fn replace_policies(&mut self, policies: Arc<Policies>, now: Nanos) {
         let old = std::mem::replace(&mut self.policies, policies);
         for rule in self.policies.managed_rules().filter(|rule| rule.is_durable()) {
             if old.managed(rule.name.as_bytes()).is_some_and(|old| old.scope != rule.scope) {
                 self.transitions.rescoped.insert(rule.name.clone());
-                self.transitions.rescoped_at = None;
-                self.resync = Some(Box::default());
+                self.transitions.rescoped_at = now;
+                self.passes.restart_resync();
                 if rule.scope == Scope::Node {
                     self.store.drop_ledgers(|name| limit_name(name) == rule.name.as_bytes());
                 }
             }
         }
+        self.follow_transitions(now);
     }
 
-    /// Sets the members of the cluster, which must be sorted. They are ignored while no limit has
-    /// `scope: cluster`.
-    pub fn set_members(&mut self, me: MemberId, members: &[MemberId], now: Now) {
-        if self.peers.is_guest() {
-            return;
-        }
-        let (state, is_alone) = (&mut self.transitions, members.len() < 2);
-        let caught_up = now.mono.after(if is_alone { Nanos(0) } else { CATCH_UP_TIME });
-        if !members.is_empty() {
+    /// Updates the waits after a change of the view, the limits or the time, and notifies the limit
+    /// service whether this shard needs the other members.
+    pub(super) fn follow_transitions(&mut self, now: Nanos) {
+        let (state, view) = (&mut self.transitions, &self.view);
+        let is_alone = view.directory_len < 2;
+        let caught_up = now.after(if is_alone { Nanos(0) } else { CATCH_UP_TIME });
+        if view.directory_len > 0 {
             (state.startup_until, state.is_starting) = (state.startup_until.min(caught_up), false);
         }
-        let is_rescope_over = now.mono.since(*state.rescoped_at.get_or_insert(now.mono))
-            > RESCOPE_TIME
-            && self.resync.is_none();
-        if is_alone || is_rescope_over {
+        if view.is_active && is_alone
+            || now.since(state.rescoped_at) > RESCOPE_TIME && !self.passes.is_resyncing()
+        {
             state.rescoped.clear();
         }
-        let is_sharing = self.policies.has_cluster_limits() || !state.rescoped.is_empty();
-        let members = if is_sharing { members } else { &[] };
-        let was_member = std::mem::replace(&mut state.is_member, members.contains(&me));
-        if state.is_member && !was_member {
+        if !std::mem::replace(&mut state.is_member, view.is_member) && view.is_member {
             state.join_until = caught_up;
         }
-        if self.peers.set_members(me, members, was_member, now.mono) {
-            self.store.set_mixed(self.peers.has_old_member());
-            self.reroute(now);
+        let is_sharing = self.policies.has_cluster_limits() || state.is_rescoping();
+        if std::mem::replace(&mut state.is_sharing, is_sharing) != is_sharing {
+            self.output.outbox.for_service().notices.push(Notice::Sharing(is_sharing));
         }
     }
 
-    /// Sets the members that are about to exit. They copy their buckets to the staying members, and
-    /// then forward all operations to those. Call this before each [`Self::tick`].
-    pub fn set_leaving(&mut self, members: &[MemberId], now: Now) {
-        if self.peers.set_leaving(members, now.mono) {
-            self.reroute(now);
-        }
+    /// Whether this shard needs the other members of the cluster.
+    pub fn is_sharing(&self) -> bool {
+        self.transitions.is_sharing
     }
 
     /// Whether a limit's buckets are replicated to other members. A leaving member also hands over
@@ -121,7 +131,7 @@ impl<T> Coordinator<T> {
     pub(super) fn is_copied(&self, rule: &LimitRule) -> bool {
         rule.is_durable()
             || rule.scope == Scope::Eventual
-            || self.peers.is_leaving() && rule.algorithm != Algorithm::Concurrency
+            || self.view.own.is_leaving && rule.algorithm != Algorithm::Concurrency
     }
 
     /// Delays operations on cluster-wide quotas until the other members are known and have sent
@@ -130,24 +140,5 @@ impl<T> Coordinator<T> {
     pub fn await_members(&mut self, now: Now) {
         self.transitions.startup_until = now.mono.after(STARTUP_TIMEOUT);
         self.transitions.is_starting = true;
-    }
-
-    /// Hands this node's cluster membership over to the new process of a hot upgrade.
-    ///
-    /// From now on this coordinator owns no bucket. It forwards operations on cluster-wide limits
-    /// to the members, which handle them in [`Self::respond`].
-    pub fn become_guest(&mut self, now: Now) {
-        // A guest sends plain charges, since members do not know who it is.
-        self.store.origin = None;
-        self.peers.become_guest(now.mono);
-        self.reroute(now);
-    }
-
-    /// Saves all durable buckets, not only the changed ones, for the new process of an upgrade that
-    /// has no file to load them from.
-    pub fn save_all(&mut self, now: Now) {
-        let policies = &self.policies;
-        self.store.mark_unsaved(|name| policies.managed(name).is_some_and(LimitRule::is_durable));
-        self.save(now);
     }
 }

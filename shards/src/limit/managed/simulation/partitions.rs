@@ -22,6 +22,7 @@ fn for_all_quotas(test: impl Fn(&mut World, LimitRule) -> u32) {
         let rule = monthly(algorithms[seed / 2], [Scope::Strict, Scope::Eventual][seed % 2], QUOTA);
         let mut world = World::new(seed as u64, 3, [1, 20, 5][seed % 3], rule.clone());
         world.bucket = format!("api:{seed}").into();
+        (world.is_spread, world.stall_percent) = (true, 20);
         world.run(600, &[]);
         let expected = test(&mut world, rule.clone());
         let last = world.rng.below(3);
@@ -43,7 +44,7 @@ impl World {
     }
 
     fn operate(&mut self, node: usize, operation: Operation) {
-        self.nodes[node].limiter.submit(&self.bucket, operation, Waiter::Nobody);
+        self.nodes[node].limiters[0].submit(&self.bucket, operation, Waiter::Nobody);
         self.run(100, &[]);
     }
 

@@ -20,8 +20,8 @@ impl World {
         self.policies = Arc::new(Policies::default().with_rules(vec![rule]));
         let first = self.rng.below(self.nodes.len());
         for index in (first..self.nodes.len()).chain(0..first) {
-            self.nodes[index].limiter.set_policies(self.policies.clone());
-            self.nodes[index].coordinator.set_policies(self.policies.clone());
+            let now = self.now(index).mono;
+            self.nodes[index].set_policies(&self.policies, now);
             let delay_ms = self.rng.between(1, 40) as u64;
             self.run(delay_ms, load);
         }
@@ -31,12 +31,22 @@ impl World {
     /// the node's saved buckets. Returns the old process.
     pub(super) fn replace(&mut self, index: usize) -> Node {
         let now = self.now(index);
-        self.nodes[index].coordinator.save(now);
-        self.step(index, 0);
+        self.nodes[index].process.router.begin(Barrier::Save);
+        while !self.nodes[index].process.router.is_reached() {
+            self.step(index, 0);
+        }
+        let close = |to| (self.time_ms + self.delay_ms, index, to, Vec::new());
+        self.network.extend((0..self.nodes.len()).map(close));
         let (epoch, disk) = (self.nodes[index].epoch, self.nodes[index].disk.clone());
         let mut new = Node { epoch, disk, is_running: false, ..self.boot() };
         for (name, (state, saved_ms)) in &new.disk {
-            new.coordinator.restore(name, state, Nanos((self.time_ms - saved_ms) * MS), now);
+            let owner = new.process.owner(name);
+            new.process.shards[owner].restore(
+                name,
+                state,
+                Nanos((self.time_ms - saved_ms) * MS),
+                now,
+            );
         }
         std::mem::replace(&mut self.nodes[index], new)
     }
@@ -45,14 +55,15 @@ impl World {
         let delay_ms = self.rng.between(10, 1_200) as u64;
         self.run(delay_ms, &LOAD);
         let now = self.now(index);
-        self.nodes[index].coordinator.await_members(now);
+        self.nodes[index].process.await_members(now);
         self.nodes[index].is_running = true;
     }
 
     fn upgrade(&mut self, index: usize) {
         let now = self.now(index);
+        self.nodes[index].process.router.begin(Barrier::Pause);
         let mut old = Node { is_guest: true, ..self.replace(index) };
-        old.coordinator.become_guest(now);
+        old.process.router.become_guest(now.mono);
         self.nodes.push(old);
         self.start_after_a_while(index);
         self.run(1_000, &LOAD);
@@ -72,6 +83,7 @@ fn no_transition_refills_a_quota() {
         let mut world =
             World::new(seed, rng.between(2, 4), *rng.pick(&[1, 20]), quota(algorithm, scope));
         world.bucket = format!("api:{seed}").into();
+        (world.is_spread, world.stall_percent) = (true, 20);
         world.run(2_500, &[200]);
         if scope == Scope::Node {
             scope = *rng.pick(&scopes[..2]);
@@ -119,6 +131,7 @@ fn members_that_leave_together_hand_all_buckets_over() {
         let rule = LimitRule { period, ..quota(Algorithm::SlidingLog, scope) };
         let mut world = World::new(seed, 4, 1, rule);
         world.bucket = format!("api:{seed}").into();
+        (world.is_spread, world.stall_percent) = (true, 20);
         world.run(2_000, &[200]);
         world.leaving = vec![0, 1, 2];
         world.run(2_500, &LOAD);

@@ -14,21 +14,26 @@ const PAST: u64 = 1 << 63;
 
 impl State {
     /// Appends the state and an `extension` of numbers below 2^63.
-    pub(in crate::limit::managed) fn encode(&self, now: i64, extension: &[u64], out: &mut Vec<u8>) {
+    pub(in crate::limit::managed) fn encode(
+        &self,
+        now: i64,
+        extension: impl Iterator<Item = u64>,
+        out: &mut Vec<u8>,
+    ) {
         let relative = |time: i64| time.saturating_sub(now) as u64;
         match self {
             Self::Bucket { debt, period, updated, burst, .. } => {
                 put(out, &[0, *debt as u64, (debt >> 64) as u64, *period, relative(*updated)]);
                 put(out, &[(*burst).into()]);
-                put(out, extension);
+                extension.for_each(|number| put(out, &[number]));
             }
             Self::Window { ends, current, previous } => {
                 put(out, &[1, relative(*ends), *current, *previous]);
-                put(out, extension);
+                extension.for_each(|number| put(out, &[number]));
             }
             Self::Log { entries, .. } => {
                 put(out, &[2]);
-                extension.iter().for_each(|number| put(out, &[number | PAST, 0]));
+                extension.for_each(|number| put(out, &[number | PAST, 0]));
                 for &(expires, cost) in entries.iter().filter(|entry| entry.1 > 0) {
                     put(out, &[relative(expires), cost.into()]);
                 }

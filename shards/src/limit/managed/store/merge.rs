@@ -1,6 +1,6 @@
 //! Merges another node's copy of a bucket into this node's.
 
-use super::{Entry, Store, decode, insert_name};
+use super::{Entry, Store, decode};
 use crate::limit::LimitRule;
 use crate::limit::managed::ledger::View;
 use crate::limit::managed::state::{Alignment, Terms};
@@ -21,8 +21,8 @@ impl Store {
         else {
             return;
         };
-        let stored = self.buckets.get(name);
-        if stored.is_none() && self.memory.of(name) >= self.budget {
+        let stored = self.entry(name);
+        if stored.is_none() && !self.has_room(name) {
             return;
         }
         let (terms, is_summed) = (self.terms(rule, quota, now), self.sums(rule));
@@ -42,12 +42,11 @@ impl Store {
         };
         if let Some(mut merged) = merged {
             merged.expires = merged.expires.max(now.mono.after(merged.state.time_until(0, terms)));
-            self.insert(name, merged, now.mono);
-            if rule.is_durable() {
-                insert_name(&mut self.unsaved, name);
-            }
+            self.insert(name, merged, rule.is_durable(), now.mono);
         }
-        if let Some((entry, usage)) = self.buckets.get_mut(name).zip(usage_beyond) {
+        if let Some(usage) = usage_beyond
+            && let Some(entry) = self.buckets.entry_mut(name)
+        {
             entry.state.expect_growth(usage);
             entry.expires = entry.expires.max(expires);
         }

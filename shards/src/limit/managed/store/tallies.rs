@@ -1,6 +1,6 @@
 //! Keeps the ledgers of the store's buckets in step with their states.
 
-use super::{Entry, Store, insert_name};
+use super::{Entry, Store};
 use crate::limit::managed::ledger::{Ledger, Origin, Tally};
 use crate::limit::managed::protocol::Operation;
 use crate::limit::managed::state::Terms;
@@ -60,12 +60,12 @@ impl Store {
     }
 
     pub(in crate::limit::managed) fn ledger(&self, name: &[u8], now: Nanos) -> Option<&Ledger> {
-        self.buckets.get(name).filter(|entry| entry.expires > now)?.ledger.as_deref()
+        self.entry(name).filter(|entry| entry.expires > now)?.ledger.as_deref()
     }
 
     /// Records that the charge just applied to an eventual bucket came from this node.
     pub(in crate::limit::managed) fn count_charge(&mut self, name: &[u8], tokens: u32, now: Now) {
-        if let Some((entry, origin)) = self.buckets.get_mut(name).zip(self.origin.as_mut()) {
+        if let Some((entry, origin)) = self.buckets.entry_mut(name).zip(self.origin.as_mut()) {
             let before = entry.tally_bytes();
             entry.ledger_mut(now.mono).count(origin, (tokens.into(), 0), now);
             let after = entry.tally_bytes();
@@ -75,7 +75,7 @@ impl Store {
 
     /// Records that a bucket has been charged all tokens of another node's `tally`.
     pub(in crate::limit::managed) fn record(&mut self, name: &[u8], tally: Tally, now: Nanos) {
-        if let Some(entry) = self.buckets.get_mut(name) {
+        if let Some(entry) = self.buckets.entry_mut(name) {
             let before = entry.tally_bytes();
             entry.ledger_mut(now).record(tally);
             let after = entry.tally_bytes();
@@ -91,20 +91,14 @@ impl Store {
         }
     }
 
-    pub(super) fn trim_ledger(&mut self, name: &[u8]) {
-        if let Some(ledger) = self.buckets.get_mut(name).and_then(|entry| entry.ledger.as_mut()) {
-            let before = ledger.tally_bytes();
-            ledger.trim();
-            self.tally_memory.adjust(name, before, ledger.tally_bytes());
-        }
-    }
-
     /// Drops the ledgers of the buckets whose names match `is_selected`.
     pub(in crate::limit::managed) fn drop_ledgers(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
-        for (name, entry) in &mut self.buckets {
-            if let Some(ledger) = entry.ledger.take_if(|_| is_selected(name)) {
+        for place in 0..self.buckets.places() {
+            if let Some((name, bucket)) = self.buckets.get_mut(place)
+                && let Some(ledger) = bucket.entry.ledger.take_if(|_| is_selected(name))
+            {
                 self.tally_memory.adjust(name, ledger.tally_bytes(), 0);
-                insert_name(&mut self.unsaved, name);
+                self.queue_save(place);
             }
         }
     }
