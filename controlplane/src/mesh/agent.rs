@@ -142,7 +142,7 @@ impl Agent {
 
     /// Creates a separate connection to the cluster nodes for rate limit calls.
     pub fn limit_link(&self) -> super::LimitLink {
-        super::LimitLink { runtime: self.runtime.clone(), client: self.client.another() }
+        super::LimitLink::new(self.runtime.clone(), self.client.another())
     }
 
     /// Serves `/healthz`, `/readyz`, `/metrics` and the probes of the pod.

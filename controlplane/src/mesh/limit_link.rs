@@ -1,12 +1,15 @@
 //! The connection over which a sidecar asks a node to evaluate rate limits with `scope: cluster`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use net::light::{LightClient, LightError, calls};
+use net::light::{LightClient, LightError, NEAR, calls};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which slow calls to the same node start another search for a nearer one.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
 
 /// One operation on a rate limit bucket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,19 +20,55 @@ pub struct LimitCall {
     pub frame: Vec<u8>,
 }
 
-/// A sidecar's connection for cluster-scoped rate limits. It connects at the first call.
+/// A sidecar's connection for cluster-scoped rate limits. It connects at the first call, and moves
+/// to the nearest node if calls are slow.
 #[derive(Debug)]
 pub struct LimitLink {
-    pub(super) runtime: Handle,
-    pub(super) client: LightClient,
+    runtime: Handle,
+    client: LightClient,
+    /// The search for the nearest node, which runs beside the calls.
+    search: Option<JoinHandle<Option<LightClient>>>,
+    /// The node that was in use after the last search, and when that search ended.
+    chosen: Option<(String, Instant)>,
 }
 
 impl LimitLink {
+    pub(super) fn new(runtime: Handle, client: LightClient) -> Self {
+        Self { runtime, client, search: None, chosen: None }
+    }
+
     /// Blocks until the node has returned a response frame for each call.
     ///
     /// # Errors
     /// See [`LightError`].
     pub fn decide(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
+        self.finish_search();
+        let started = Instant::now();
+        let response = self.call(batch)?;
+        if started.elapsed() > NEAR {
+            self.start_search();
+        }
+        Ok(response)
+    }
+
+    fn start_search(&mut self) {
+        let is_recent = |(address, time): &(String, Instant)| {
+            time.elapsed() < SEARCH_INTERVAL && *address == self.client.address()
+        };
+        if self.search.is_none() && !self.chosen.as_ref().is_some_and(is_recent) {
+            self.search = Some(self.runtime.spawn(self.client.find_nearest(calls::LIMITS, b"[]")));
+        }
+    }
+
+    fn finish_search(&mut self) {
+        let Some(search) = self.search.take_if(|search| search.is_finished()) else { return };
+        if let Ok(Some(nearest)) = self.runtime.block_on(search) {
+            self.client = nearest;
+        }
+        self.chosen = Some((self.client.address(), Instant::now()));
+    }
+
+    fn call(&mut self, batch: &[LimitCall]) -> Result<Vec<Vec<u8>>, LightError> {
         self.runtime.block_on(async {
             match self.client.call_json(calls::LIMITS, &batch, TIMEOUT).await {
                 // The node closes an idle connection, and another node may answer.

@@ -76,6 +76,8 @@ pub struct LightClient {
     state: Arc<Mutex<State>>,
     instance: u64,
     connection: Option<(String, LightStream)>,
+    /// The node that this connection goes to for as long as it responds.
+    preferred: Option<String>,
 }
 
 impl LightClient {
@@ -89,7 +91,12 @@ impl LightClient {
             anchor_mismatches: 0,
             token_file: None,
         };
-        Self { state: Arc::new(Mutex::new(state)), instance: random().max(1), connection: None }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            instance: random().max(1),
+            connection: None,
+            preferred: None,
+        }
     }
 
     /// Continues with the token and node list that an earlier process received and saved.
@@ -106,7 +113,12 @@ impl LightClient {
     /// Creates a client with a separate connection for the same worker or sidecar.
     #[must_use]
     pub fn another(&self) -> Self {
-        Self { state: self.state.clone(), instance: self.instance, connection: None }
+        Self {
+            state: self.state.clone(),
+            instance: self.instance,
+            connection: None,
+            preferred: None,
+        }
     }
 
     /// The random instance ID by which nodes identify this process.
@@ -122,6 +134,19 @@ impl LightClient {
     /// Replaces the known node addresses. Each new connection also updates them.
     pub fn set_nodes(&self, nodes: Vec<String>) {
         self.state().enrolment.nodes = nodes;
+    }
+
+    /// The node of the open connection, or else of the next one.
+    pub fn address(&self) -> String {
+        let open = self.connection.as_ref().map(|(address, _)| address);
+        open.or(self.preferred.as_ref()).cloned().unwrap_or_else(|| self.state().current.clone())
+    }
+
+    /// Connects to the node at `address`, and returns to it whenever the connection has closed.
+    pub(super) async fn prefer(&mut self, address: String) -> Result<(), LightError> {
+        self.connection = Some(self.connect_to(address.clone()).await?);
+        self.preferred = Some(address);
+        Ok(())
     }
 
     /// Connects, and retries until a node has accepted or rejected the token.
@@ -158,6 +183,10 @@ impl LightClient {
             None => self.connect().await?,
         };
         let response = timeout(limit, exchange(&mut stream, call, body)).await;
+        // A node also closes idle connections, but then it does not hang or decline.
+        if matches!(response, Err(_) | Ok(Ok(Err(LightError::Unavailable(_))))) {
+            self.preferred = None;
+        }
         match flatten(response).unwrap_or_else(|error| Err(unavailable(&address, &error))) {
             Err(error @ LightError::Unavailable(_)) => {
                 self.state().skip(&address);
@@ -184,11 +213,19 @@ impl LightClient {
         Ok(serde_json::from_slice(&response)?)
     }
 
-    async fn connect(&self) -> Result<(String, LightStream), LightError> {
-        let (address, token) = {
-            let state = self.state();
-            (state.current.clone(), state.enrolment.token.clone())
-        };
+    async fn connect(&mut self) -> Result<(String, LightStream), LightError> {
+        if let Some(address) = self.preferred.take()
+            && let Ok(connection) = self.connect_to(address.clone()).await
+        {
+            self.preferred = Some(address);
+            return Ok(connection);
+        }
+        let current = self.state().current.clone();
+        self.connect_to(current).await
+    }
+
+    async fn connect_to(&self, address: String) -> Result<(String, LightStream), LightError> {
+        let token = self.state().enrolment.token.clone();
         let anchor = token.anchor();
         let service_account_token = self.state().service_account_token()?;
         let hello =

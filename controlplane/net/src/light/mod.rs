@@ -6,7 +6,9 @@
 
 pub mod calls;
 pub mod client;
+mod nearest;
 mod token;
 
 pub use client::{Backoff, Enrolment, LightClient, LightError};
+pub use nearest::NEAR;
 pub use token::{InvalidJoin, JOIN_VARIABLE, LightJoin, RoleToken, TokenError};
