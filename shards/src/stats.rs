@@ -126,7 +126,7 @@ shard_stats! {
     counter limit_never: "Requests refused by rate limits that can never succeed, because they need more than a full bucket.";
     counter limit_full: "Requests refused because there was no free rate limit bucket.";
     counter limit_would_refuse: "Requests that a RateLimitPolicy with dryRun would have refused.";
-    counter limit_service_requests: "Operations that shards could not decide from a lease, and sent to the limit service.";
+    counter limit_service_requests: "Operations on rate limits that no lease could decide, and that went to the bucket itself.";
     counter limit_looks: "Queries of rate limits that take no token.";
     counter limit_reclaimed: "Rate limit buckets removed because they were full again.";
     gauge limit_buckets: "Rate limit buckets in memory.";
