@@ -113,6 +113,10 @@ impl<'s> Policies<'s> {
     /// Adds a policy's rate limits. Limit names are unique per node, so a name that another
     /// namespace already uses gets a prefix.
     fn add_limits(&mut self, policy: &'s Id, limits: &[Limit]) -> Result<(), Problem> {
+        if limits.iter().any(|limit| limit.options.sharing.is_some()) {
+            let message = "sharedWith needs RemoteClusters, which a gateway in Kubernetes lacks";
+            return Err(Problem::new("Invalid", message.to_owned()));
+        }
         let mut limits = limits.to_vec();
         for Limit { name, keys, .. } in &mut limits {
             let qualified = format!("{}/{name}", policy.namespace);

@@ -15,7 +15,8 @@ pub use crate::cluster::RedisPort;
 pub use crate::cluster::stats::{HostWarning, ShardPlacement};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{
-    ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest,
+    CallCompletion, ExportRequest, InstanceList, InstanceStatus, RemoteLimits, RevokeRequest,
+    RoleTokenRequest,
 };
 pub use crate::cluster::{Management, NodeStatus, POLL_INTERVAL};
 

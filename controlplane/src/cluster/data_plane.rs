@@ -50,6 +50,10 @@ pub trait DataPlane: LinkHandler {
     /// Evaluates a sidecar's rate limit operations and returns the encoded responses. This method
     /// may block.
     fn decide_limits(&self, calls: Vec<crate::mesh::LimitCall>) -> Vec<Vec<u8>>;
+    /// Sets the client with which the node calls other clusters about shared limits.
+    fn link_clusters(&self, remotes: super::RemoteLimits);
+    /// Serves another cluster's call about shared limits, without blocking.
+    fn share_limits(&self, request: Vec<u8>, respond: super::CallCompletion);
     /// The source of this node's statistics.
     fn stats(&self) -> Arc<dyn super::StatsSource>;
     /// Removes responses from this node's HTTP cache, and returns their number. This method may block.

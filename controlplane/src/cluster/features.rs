@@ -179,6 +179,22 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     gateway_feature("RateLimitPolicy", |policy| {
         items(&policy["spec"]["limits"]).any(|limit| has_any(limit, &["beforeAuthentication"]))
     }),
+    DocumentFeature {
+        feature: Feature { name: "sharedWith of a limit", level: 5 },
+        kind: "RateLimitPolicy",
+        is_used: |policy| items(&policy["spec"]["limits"]).any(|it| has_any(it, &["sharedWith"])),
+    },
+    // Earlier releases would show the token to every reader.
+    DocumentFeature {
+        feature: Feature { name: "a token from `cluster export --share`", level: 5 },
+        kind: "RemoteCluster",
+        is_used: |remote| {
+            let token = remote["spec"]["token"]
+                .as_str()
+                .and_then(documents::light_member::TokenParts::decode);
+            token.is_some_and(|token| !token.claims.rights.is_empty())
+        },
+    },
     gateway_feature("HTTPRoute", |route| route_filters(route).any(has_cache_options)),
     gateway_feature("HTTPFilter", |filter| has_cache_options(&filter["spec"])),
     identity_feature("AuthPolicy"),

@@ -67,6 +67,7 @@ pub use join::Join;
 pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
+pub use light::{CallCompletion, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 use machine::{Command, ConfigMachine, Response};
 pub(crate) use member::ClusterError;

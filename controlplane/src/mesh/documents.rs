@@ -178,7 +178,7 @@ impl DocumentIndex {
             "AccessPolicy" | "AuthPolicy" | "RateLimitPolicy" => {
                 for target in services(&spec["targetRefs"], "HTTPRoute") {
                     let service = self.service(target);
-                    service.policies.push(document.clone());
+                    service.policies.push(without_sharing(document, json));
                     service.limits.extend(
                         items(&spec["limits"])
                             .filter_map(|it| it["name"].as_str())
@@ -209,6 +209,20 @@ impl DocumentIndex {
             service.backends.extend(backends.filter_map(|it| reference(namespace, it)));
         }
     }
+}
+
+/// Removes the other clusters from a policy's limits. A sidecar does not know them, and has a node
+/// decide those limits.
+fn without_sharing(policy: &ViewDocument, json: &Value) -> ViewDocument {
+    if items(&json["spec"]["limits"]).all(|limit| limit.get("sharedWith").is_none()) {
+        return policy.clone();
+    }
+    let mut json = json.clone();
+    let limits = json["spec"]["limits"].as_array_mut().into_iter().flatten();
+    for limit in limits.filter_map(Value::as_object_mut) {
+        limit.retain(|field, _| field != "sharedWith" && field != "giveUpAfter");
+    }
+    ViewDocument { text: json.to_string().into(), ..policy.clone() }
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use documents::configuration::Writer;
+use documents::light_member::Right;
 
 use super::{ControlPlane, WriteError};
 use crate::api::Invitation;
@@ -17,6 +18,10 @@ impl From<RoleError> for WriteError {
             error => Self::Refused(error.to_string()),
         }
     }
+}
+
+fn flags(rights: &[Right]) -> String {
+    rights.iter().map(|right| format!(" --share {right}")).collect()
 }
 
 impl ControlPlane {
@@ -41,8 +46,15 @@ impl ControlPlane {
         request: &RevokeRequest,
     ) -> Result<(), WriteError> {
         let cluster = self.cluster()?.ok_or(RoleError::UnknownName(request.name.clone()))?;
-        cluster.revoke(&request.name)?;
-        self.record(cluster, writer, &format!("cluster revoke {}", request.name))
+        if request.share.is_empty() {
+            cluster.revoke(&request.name)?;
+        }
+        request.share.iter().try_for_each(|right| cluster.revoke_right(&request.name, *right))?;
+        self.record(
+            cluster,
+            writer,
+            &format!("cluster revoke {}{}", request.name, flags(&request.share)),
+        )
     }
 
     /// Returns the RemoteCluster document that other clusters apply to connect to this one. The
@@ -53,8 +65,13 @@ impl ControlPlane {
         request: &ExportRequest,
     ) -> Result<serde_json::Value, WriteError> {
         let cluster = self.cluster_or_bootstrap()?;
-        let document = cluster.export(&request.name, self.peer.trust_domain.clone())?;
-        self.record(cluster, writer, &format!("cluster export {}", request.name))?;
+        let document =
+            cluster.export(&request.name, &request.share, self.peer.trust_domain.clone())?;
+        self.record(
+            cluster,
+            writer,
+            &format!("cluster export {}{}", request.name, flags(&request.share)),
+        )?;
         Ok(document)
     }
 

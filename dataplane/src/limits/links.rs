@@ -170,7 +170,7 @@ impl Links {
                 let link = self.incoming.values_mut().find(|link| link.guest == Some(guest));
                 link.into_iter().for_each(|link| link.stream.push(frames));
             }
-            Peer::Shard(_) | Peer::Delegate => {}
+            Peer::Shard(_) | Peer::Delegate | Peer::Cluster(_) | Peer::Caller => {}
         }
     }
 

@@ -18,12 +18,14 @@ mod handover;
 mod links;
 mod mailbox;
 mod port;
+mod remote_clusters;
 mod saves;
 mod service;
 mod worker;
 
 pub use delegation::{Delegate, Delegated};
 pub use port::{Command, LimitPort};
+pub use remote_clusters::{ClusterDialer, ClusterLinks, ClusterStatus, Completion};
 pub use service::{LimitService, LimitServiceSetup};
 
 const LOG_TARGET: &str = "dataplane::limits::service";

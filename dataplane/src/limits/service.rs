@@ -21,6 +21,7 @@ use super::handover::Handover;
 use super::links::Links;
 use super::mailbox::Mailbox;
 use super::port::{Command, LimitPort};
+use super::remote_clusters::{ClusterLinks, RemoteClusters};
 use super::saves::Saves;
 use super::worker::{Inputs, Step, Worker};
 use crate::channel::ring::{Sender, ring};
@@ -57,6 +58,7 @@ pub struct LimitService {
     incoming: mpsc::SyncSender<IncomingLink>,
     commands: Mutex<Vec<Sender<Command>>>,
     round_trip_ns: Arc<AtomicU64>,
+    clusters: ClusterLinks,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -93,35 +95,33 @@ impl LimitService {
         let mut mailboxes = Mailbox::connect(setup.shards + 1);
         let mailbox = mailboxes.remove(setup.shards);
         let (steps, engines) = (mpsc::channel(), mpsc::channel());
-        let (incoming, links) = mpsc::sync_channel(WAITING_LINKS);
+        let (incoming, accepted) = mpsc::sync_channel(WAITING_LINKS);
         let directory = setup.directory;
         let round_trip_ns = Arc::<AtomicU64>::default();
         let ((started, outcome), round_trip) = (mpsc::channel(), round_trip_ns.clone());
-        let run = move || {
-            let inputs = Inputs {
-                steps: steps.1,
-                links,
-                engines: engines.1,
-                directory: directory.subscribe(),
-            };
-            match Links::new() {
-                Ok(links) => {
-                    let _ = started.send(Ok(links.waker()));
-                    let routing = (Router::new(partition), mailbox);
-                    Worker::new(routing, links, Saves::new(file), inputs, round_trip).run();
-                }
-                Err(error) => drop(started.send(Err(error))),
+        let run = move || match Links::new() {
+            Ok(links) => {
+                let clusters = RemoteClusters::new(links.waker());
+                let _ = started.send(Ok((links.waker(), clusters.links.clone())));
+                let (steps, engines, directory) = (steps.1, engines.1, directory.subscribe());
+                let inputs = Inputs { steps, links: accepted, engines, directory, clusters };
+                let routing = (Router::new(partition), mailbox);
+                Worker::new(routing, links, Saves::new(file), inputs, round_trip).run();
             }
+            Err(error) => drop(started.send(Err(error))),
         };
         let thread = std::thread::Builder::new().name("limits".into()).spawn(run)?;
-        let waker: Waker = outcome.recv().map_err(io::Error::other)??;
+        let (waker, clusters): (Waker, _) = outcome.recv().map_err(io::Error::other)??;
         let connect = |(coordinator, mailbox)| {
             let (commands, engine) = (ring(WAITING_COMMANDS), Engine { coordinator, mailbox });
             (commands.0, LimitPort::new(engine, commands.1, (engines.0.clone(), waker.clone())))
         };
         let (commands, ports) = coordinators.into_iter().zip(mailboxes).map(connect).unzip();
         let (commands, thread) = (Mutex::new(commands), Mutex::new(Some(thread)));
-        Ok((Self { waker, steps: steps.0, incoming, commands, round_trip_ns, thread }, ports))
+        Ok((
+            Self { waker, steps: steps.0, incoming, commands, round_trip_ns, clusters, thread },
+            ports,
+        ))
     }
 
     /// Accepts a connection from another node's limit service, or closes it if too many are already
@@ -138,6 +138,11 @@ impl LimitService {
         let (delegation, delegate) = Delegation::new(self.waker.clone());
         self.perform(Step::Delegate(delegation));
         delegate
+    }
+
+    /// The handle for the calls to and from other clusters that share limits.
+    pub fn clusters(&self) -> &ClusterLinks {
+        &self.clusters
     }
 
     /// Queues an admin API command for `shard`, or drops it if the queue is full. The caller must

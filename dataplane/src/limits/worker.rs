@@ -16,6 +16,7 @@ use super::engine::{Engine, RETRY_INTERVAL};
 use super::handover::{Handover, Predecessor};
 use super::links::Links;
 use super::mailbox::Mailbox;
+use super::remote_clusters::RemoteClusters;
 use super::saves::Saves;
 use crate::driver::Wait;
 use crate::peer::{IncomingLink, PeerDirectory};
@@ -43,6 +44,7 @@ pub(super) struct Inputs {
     /// The engines of shards that have stopped.
     pub(super) engines: mpsc::Receiver<Box<Engine>>,
     pub(super) directory: Subscriber<PeerDirectory>,
+    pub(super) clusters: RemoteClusters,
 }
 
 pub(super) struct Worker {
@@ -170,9 +172,11 @@ impl Worker {
         self.follow_members(now.mono);
         self.follow_predecessor();
         self.delegation.iter_mut().for_each(|it| it.return_outcomes(&mut self.router, now.mono));
+        self.inputs.clusters.receive(&mut self.router, now.mono);
         self.router.tick(now.mono);
-        self.router.heartbeats.streams().for_each(|(to, frames)| self.links.send(to, frames));
-        self.router.heartbeats.clear();
+        self.inputs.clusters.send(&mut self.router);
+        self.router.for_nodes.streams().for_each(|(to, frames)| self.links.send(to, frames));
+        self.router.for_nodes.clear();
         self.links.flush(self.inputs.directory.get(), &mut self.router, now.mono);
         self.mailbox.send(&mut self.router.outbox);
         self.saves.write_if_due(now);
@@ -190,7 +194,7 @@ impl Worker {
                 }
             }
             self.saves.add(&mail.records, now);
-            self.router.read_notices(shard, mail);
+            self.router.read_mail(shard, mail);
             true
         });
     }

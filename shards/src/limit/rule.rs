@@ -10,7 +10,7 @@ use crate::time::Nanos;
 /// Limits with at least this period are saved to disk and copied to a second node.
 const DURABLE_PERIOD: Nanos = Nanos(60 * Nanos::SECOND.0);
 
-/// The algorithm of a rate limit.
+/// The algorithm of a rate limit. Clusters compare these discriminants, so add new ones at the end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Algorithm {
     /// A token bucket, which admits `burst` tokens at once and refills continuously.
@@ -106,6 +106,10 @@ pub struct LimitRule {
     /// Whether a request's cost is read from its response and charged afterwards (`chargeAfter`). A
     /// request with zero upfront cost then still needs at least one token in the bucket.
     pub has_late_charge: bool,
+    /// The RemoteClusters that enforce the limit together with this cluster (`sharedWith`).
+    pub shared_with: Vec<String>,
+    /// How long tokens stay reserved for a silent cluster (`giveUpAfter`).
+    pub give_up_after: Nanos,
     /// Quotas by bucket name. `None` exempts the bucket.
     pub overrides: BTreeMap<Box<[u8]>, Option<Quota>>,
 }

@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args};
 use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
-use documents::light_member::{MemberName, Role, WorkerScope};
+use documents::light_member::{MemberName, Right, Role, TokenParts, WorkerScope};
 
 use super::{Server, error_message, show};
 use crate::node::options::label;
@@ -48,6 +48,9 @@ pub(super) struct RevokeOptions {
     /// Name of the service or of the workers.
     #[arg(value_name = "[NAMESPACE/]NAME")]
     name: MemberName,
+    /// End only this right of the tokens of cluster/NAME: `limits`.
+    #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
+    share: Vec<Right>,
     #[command(flatten)]
     server: Server,
 }
@@ -55,17 +58,24 @@ pub(super) struct RevokeOptions {
 /// Flags of `corelane cluster export`.
 #[derive(Debug, Args)]
 pub(super) struct ExportOptions {
-    /// Name of this cluster in the others, for `failover`. `cluster revoke cluster/NAME` ends the document's
+    /// Name of this cluster in the others, for `failover` and `sharedWith`. `cluster revoke cluster/NAME` ends the document's
     /// token.
     name: String,
+    /// Give the token this right: `limits`. The document is then a secret.
+    #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
+    share: Vec<Right>,
     #[command(flatten)]
     server: Server,
 }
 
-pub(super) fn export(ExportOptions { name, server }: &ExportOptions) -> Result<(), String> {
-    let request = ExportRequest { name: name.clone() };
+pub(super) fn export(ExportOptions { name, share, server }: &ExportOptions) -> Result<(), String> {
+    let request = ExportRequest { name: name.clone(), share: share.clone() };
     let document: serde_json::Value =
         server.client()?.post("/api/v1/cluster/export", &request).map_err(error_message)?;
+    let token = document["spec"]["token"].as_str().and_then(TokenParts::decode);
+    if !share.is_empty() && token.is_none_or(|token| token.claims.rights.is_empty()) {
+        return Err("--share: the node runs an earlier release; upgrade it first".into());
+    }
     print_text(&show::yaml_of(&document)?)
 }
 
@@ -102,9 +112,13 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
     })
 }
 
-pub(super) fn revoke(RevokeOptions { name, server }: &RevokeOptions) -> Result<(), String> {
-    let request = RevokeRequest { name: name.clone() };
+pub(super) fn revoke(RevokeOptions { name, share, server }: &RevokeOptions) -> Result<(), String> {
+    let request = RevokeRequest { name: name.clone(), share: share.clone() };
     server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
+    if !share.is_empty() {
+        let line = |right| format!("the tokens of {name} no longer share {right}\n");
+        return print_text(&share.iter().map(line).collect::<String>());
+    }
     print_text(&format!(
         "the tokens of {name} are revoked, and its members stop; their certificates stay valid for up to 72 \
          hours, or until `corelane cluster rotate` is done\n"

@@ -92,6 +92,15 @@ impl DataPlane for ClusterBridge {
         self.limits.decide_for_sidecar(calls)
     }
 
+    fn link_clusters(&self, remotes: controlplane::api::RemoteLimits) {
+        let dial = move |name: &str, request, complete| remotes.call(name, request, complete);
+        self.limits.service.clusters().set_dialer(Box::new(dial));
+    }
+
+    fn share_limits(&self, request: Vec<u8>, respond: controlplane::api::CallCompletion) {
+        self.limits.service.clusters().serve(request, respond);
+    }
+
     fn redis_port(&self) -> Option<controlplane::api::RedisPort> {
         self.redis_port.clone()
     }

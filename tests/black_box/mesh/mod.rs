@@ -4,6 +4,7 @@ mod clusters;
 mod lifecycle;
 mod machines;
 mod policies;
+mod shared_limits;
 mod traffic;
 
 use std::io;

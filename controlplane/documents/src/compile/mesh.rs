@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 
-use crate::resources::model::{Id, Model, Service, ServiceRef};
+use crate::light_member::Right;
+use crate::resources::model::{ClusterRef, Id, Model, Service, ServiceRef};
 use crate::resources::{Diagnostic, DocumentIndex};
 
 pub(super) fn check(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagnostic>) {
@@ -20,6 +21,32 @@ pub(super) fn check(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagn
         faults.extend(check_reference(reference, service, known));
     }
     check_remotes(model, known, faults);
+    let shared = model.policies.iter().flat_map(|policy| &policy.clusters);
+    faults.extend(shared.filter_map(|reference| check_sharing(reference, model, known)));
+}
+
+fn check_sharing(
+    reference: &ClusterRef,
+    model: &Model,
+    known: &DocumentIndex,
+) -> Option<Diagnostic> {
+    let ClusterRef { path, name } = reference;
+    let id = Id { namespace: "default".into(), name: name.value.clone() };
+    let remedy =
+        format!("apply the output of `corelane cluster export {} --share limits`", id.name);
+    let text = match model.remote_clusters.iter().find(|remote| remote.id == id) {
+        Some(remote) if remote.rights.contains(&Right::Limits) => return None,
+        Some(_) => {
+            format!("{path}: RemoteCluster {} lacks the right to share limits; {remedy}", id.name)
+        }
+        None if known.has("RemoteCluster", &id) => return None,
+        None => {
+            let hint = known.hint("RemoteCluster", &id);
+            let hint = if hint.is_empty() { format!("; {remedy}") } else { hint };
+            format!("{path}: there is no RemoteCluster {}{hint}", id.name)
+        }
+    };
+    Some(Diagnostic::new(&name.location, text))
 }
 
 fn check_reference(

@@ -57,6 +57,12 @@ impl MemberName {
         Self { namespace: "corelane".into(), name: "gateway".into() }
     }
 
+    /// The name under which the revocations of one right of this cluster's tokens are counted.
+    #[must_use]
+    pub fn of_right(&self, right: super::Right) -> Self {
+        Self { namespace: format!("cluster-share-{right}"), name: self.name.clone() }
+    }
+
     /// The namespace of the service or worker group.
     pub fn namespace(&self) -> &str {
         &self.namespace

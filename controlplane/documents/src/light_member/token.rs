@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::MemberName;
+use super::{MemberName, Right};
 
 /// The text before the hexadecimal digits of a role token.
 pub const TOKEN_PREFIX: &str = "role-";
@@ -21,7 +21,7 @@ pub enum Role {
     Service,
     /// A worker for jobs.
     Worker(WorkerScope),
-    /// Another cluster, which may only ask for the exported services.
+    /// Another cluster, which may ask for the exported services, and use the rights of its token.
     Cluster,
 }
 
@@ -63,6 +63,10 @@ pub struct Claims {
     /// down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
+    /// The rights of another cluster, each with its generation, which `cluster revoke --share`
+    /// raises.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rights: BTreeMap<Right, u64>,
 }
 
 /// The decoded parts of a role token. Nothing in them is verified.

@@ -11,6 +11,7 @@ use super::canonical::canonical;
 use super::secrets::{is_job_secret, is_secret, mask_url};
 use super::stored::node;
 use super::tree::{Node, Value};
+use crate::light_member::TokenParts;
 use crate::resources::Key;
 use crate::schedule::Variables;
 
@@ -97,6 +98,13 @@ pub fn mask_document(document: &mut Json) {
                 entries.values_mut().for_each(|value| *value = MASK.into());
             }
         }
+    }
+    if document["kind"] == "RemoteCluster"
+        && let Some(Json::String(token)) = document.pointer_mut("/spec/token")
+        // A damaged token may still have its signature.
+        && TokenParts::decode(token).is_none_or(|token| !token.claims.rights.is_empty())
+    {
+        *token = MASK.into();
     }
     // In these objects the names are keys, not `name` fields.
     for fields in ["/spec/command/env", "/spec/http/headers", "/spec/parameters"] {

@@ -24,6 +24,9 @@ pub const LIMITS: u8 = 4;
 /// The RPC code with which another cluster fetches this cluster's CAs, mesh gateways and exported
 /// services.
 pub const EXPORTS: u8 = 32;
+/// The RPC code with which another cluster exchanges the buckets of shared limits. It needs the
+/// right `limits`.
+pub const SHARE_LIMITS: u8 = 33;
 /// The RPC code of a worker's heartbeat, which renews its lease and delivers the results of job
 /// attempts.
 pub const WORKER_HEARTBEAT: u8 = 64;

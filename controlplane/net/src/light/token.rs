@@ -5,12 +5,13 @@
 //! ```
 //! Nodes store no tokens. A name has a generation, which `cluster revoke` raises.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::{constant_time, hmac};
 use documents::light_member::{
-    Claims, MemberName, Role, SIGNATURE_BYTES, TOKEN_PREFIX, TokenParts,
+    Claims, MemberName, Right, Role, SIGNATURE_BYTES, TOKEN_PREFIX, TokenParts,
 };
 use raft::peer::{Authority, Fingerprint, JoinToken, fingerprint};
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,12 @@ pub enum TokenError {
         "the token of {0} was revoked; run `corelane cluster export` in that cluster, and apply its output here"
     )]
     ExportRevoked(MemberName),
+    /// The token of a RemoteCluster lacks a right, or that right was revoked.
+    #[error(
+        "the token of {0} lacks the right to share {1}, or it was revoked; run `corelane cluster export {name} --share {1}` in that cluster, and apply its output here",
+        name = .0.name()
+    )]
+    MissingRight(MemberName, Right),
 }
 
 /// A token whose claims are not verified yet.
@@ -65,6 +72,7 @@ impl RoleToken {
             generation: 0,
             expires: Some(0),
             nodes: Vec::new(),
+            rights: BTreeMap::new(),
         };
         let signed = serde_json::to_vec(&claims).unwrap_or_default();
         Self { anchor: fingerprint(anchor), signature: [0; SIGNATURE_BYTES], signed, claims }
@@ -185,7 +193,14 @@ mod tests {
 
     fn claims(name: &str) -> Claims {
         let name = name.parse().unwrap();
-        Claims { role: Role::Service, name, generation: 0, expires: Some(100), nodes: Vec::new() }
+        Claims {
+            role: Role::Service,
+            name,
+            generation: 0,
+            expires: Some(100),
+            nodes: Vec::new(),
+            rights: BTreeMap::new(),
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use documents::light_member::{Claims, InvalidName, MemberName, Role};
+use documents::light_member::{Claims, InvalidName, MemberName, Right, Role};
 use documents::resources::is_server_name;
 use net::light::RoleToken;
 use net::runtime::random;
@@ -21,6 +21,7 @@ use crate::cluster::{Cluster, ClusterError};
 use crate::mesh::AppProtocol;
 
 const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 };
+const RIGHTS: Feature = Feature { name: "--share", level: 5 };
 /// How long this node may take to apply a command that the leader has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a trust domain. It leaves room for a port, a name and a namespace in a TLS
@@ -49,6 +50,9 @@ pub struct RoleTokenRequest {
 pub struct RevokeRequest {
     /// The name in the tokens.
     pub name: MemberName,
+    /// Revokes only these rights of the tokens of `cluster/NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub share: Vec<Right>,
 }
 
 /// Body of `POST /api/v1/cluster/export`.
@@ -56,6 +60,9 @@ pub struct RevokeRequest {
 pub struct ExportRequest {
     /// The name that this cluster is to have in other clusters.
     pub name: String,
+    /// The rights of the token.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub share: Vec<Right>,
 }
 
 /// Response of `GET /api/v1/instances`.
@@ -87,6 +94,10 @@ pub(crate) enum RoleError {
     Reserved(MemberName),
     #[error("there has never been a token for {0}")]
     UnknownName(MemberName),
+    #[error(
+        "no token of {0} has ever had --share {1}; those of `cluster export NAME` are named cluster/NAME"
+    )]
+    UnknownRight(MemberName, Right),
     #[error(
         "--trust-domain: expected a DNS name of at most 100 lowercase characters, as in example.org"
     )]
@@ -138,35 +149,47 @@ impl Member {
         Ok(anchor)
     }
 
+    /// The generation that new tokens of `name` must carry. It comes from the leader, since this
+    /// node may not have seen a revocation.
+    async fn generation(&self, name: MemberName) -> Result<u64, RoleError> {
+        match self.change_mesh(MeshCommand::Invite(name)).await? {
+            Response::Revision(generation) => Ok(generation),
+            _ => Err(failed("the leader does not know tokens with a role")),
+        }
+    }
+
     pub(super) async fn role_token(
         &self,
         request: &RoleTokenRequest,
+        share: &[Right],
     ) -> Result<(RoleToken, String), RoleError> {
         let RoleTokenRequest { role, name, valid_seconds, trust_domain } = request.clone();
         if name == MemberName::gateway() {
             return Err(RoleError::Reserved(name));
         }
         let anchor = self.anchor(trust_domain.as_deref()).await?;
-        // The leader's answer has the generation, since this node may not have seen a revocation.
-        let Response::Revision(generation) =
-            self.change_mesh(MeshCommand::Invite(name.clone())).await?
-        else {
-            return Err(failed("the leader does not know tokens with a role"));
-        };
+        let (generation, mut rights) = (self.generation(name.clone()).await?, BTreeMap::new());
+        for right in share {
+            self.require_feature(RIGHTS).await?;
+            rights.insert(*right, self.generation(name.of_right(*right)).await?);
+        }
         let expires = valid_seconds.map(|valid| now_ms().div_ceil(1_000).saturating_add(valid));
         let address = self.address_for_others().await.map_err(failed)?;
         // A RemoteCluster lists the addresses itself.
         let others = self.group.status().members.into_iter();
         let others = others.filter(|(node, _)| *node != self.id() && role != Role::Cluster);
         let nodes = others.map(|(_, address)| address).take(MAX_TOKEN_NODES).collect();
-        Ok((RoleToken::sign(&anchor, Claims { role, name, generation, expires, nodes }), address))
+        Ok((
+            RoleToken::sign(&anchor, Claims { role, name, generation, expires, nodes, rights }),
+            address,
+        ))
     }
 }
 
 impl Cluster {
     /// Creates `TOKEN@HOST:PORT` for a light member.
     pub(crate) fn role_token(&self, request: &RoleTokenRequest) -> Result<String, RoleError> {
-        let (token, address) = self.runtime.block_on(self.member.role_token(request))?;
+        let (token, address) = self.runtime.block_on(self.member.role_token(request, &[]))?;
         Ok(format!("{token}@{address}"))
     }
 
@@ -177,6 +200,18 @@ impl Cluster {
             Response::Done => Ok(()),
             _ => Err(RoleError::UnknownName(name.clone())),
         }
+    }
+
+    /// Revokes one right of all tokens that were exported under a name.
+    pub(crate) fn revoke_right(&self, name: &MemberName, right: Right) -> Result<(), RoleError> {
+        let unknown = RoleError::UnknownRight(name.clone(), right);
+        if name.namespace() != "cluster" {
+            return Err(unknown);
+        }
+        self.revoke(&name.of_right(right)).map_err(|error| match error {
+            RoleError::UnknownName(_) => unknown,
+            error => error,
+        })
     }
 
     /// The instances of all services, as this node knows them.

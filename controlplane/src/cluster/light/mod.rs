@@ -17,6 +17,7 @@ mod registrar;
 mod remotes;
 mod server;
 mod session;
+mod shared_limits;
 mod sidecars;
 mod state;
 
@@ -24,4 +25,5 @@ pub(crate) use admin::RoleError;
 pub use admin::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 pub(super) use leases::Leases;
 pub(super) use server::start;
+pub use shared_limits::{CallCompletion, RemoteLimits};
 pub(super) use state::{MeshCommand, MeshState};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use documents::configuration::DocumentChange;
-use documents::light_member::{MemberName, Role};
+use documents::light_member::{MemberName, Right, Role};
 use futures_util::future::join_all;
 use net::light::{LightClient, LightError, LightJoin, calls};
 use serde_json::{Value, json};
@@ -130,6 +130,7 @@ impl Cluster {
     pub(crate) fn export(
         &self,
         name: &str,
+        share: &[Right],
         trust_domain: Option<String>,
     ) -> Result<Value, RoleError> {
         let holder = MemberName::new("cluster", name)?;
@@ -139,7 +140,7 @@ impl Cluster {
             valid_seconds: None,
             trust_domain,
         };
-        let (token, own) = self.runtime.block_on(self.member.role_token(&request))?;
+        let (token, own) = self.runtime.block_on(self.member.role_token(&request, share))?;
         let others = self.member.group.status().members.into_values().filter(|it| *it != own);
         let addresses: Vec<_> = [own.clone()].into_iter().chain(others).collect();
         Ok(json!({

@@ -145,6 +145,7 @@ impl LightServer {
 
     async fn serve_data_plane(&self) {
         let Some(data_plane) = &self.member.own.data_plane else { return };
+        data_plane.link_clusters(super::RemoteLimits::new(self.catalog.subscribe()));
         let register = async {
             if let Some(address) = data_plane.mesh_gateway() {
                 self.register_gateway(address).await;

@@ -50,6 +50,7 @@ impl Session<'_> {
             (Role::Service, calls::LIMITS) => encode(&self.decide_limits(decode(body)?).await?),
             (Role::Service, calls::DEREGISTER) => encode(&self.deregister().await),
             (Role::Cluster, calls::EXPORTS) => encode(&self.exports()?),
+            (Role::Cluster, calls::SHARE_LIMITS) => self.share_limits(body).await,
             (Role::Worker(scope), calls::WORKER_HEARTBEAT | calls::WORKER_POLL) => {
                 self.worker_call(scope, call, body).await
             }
@@ -98,6 +99,9 @@ pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> 
     respond(&mut stream, encode(&enrolment)).await?;
     let max_bytes = match session.claims.role {
         Role::Worker(_) => MAX_WORKER_REQUEST_BYTES,
+        Role::Cluster if !session.claims.rights.is_empty() => {
+            super::shared_limits::MAX_REQUEST_BYTES
+        }
         Role::Service | Role::Cluster => MAX_REQUEST_BYTES,
     };
     loop {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use documents::light_member::{Claims, MemberName, Role};
+use documents::light_member::{Claims, MemberName, Right, Role};
 use net::light::TokenError;
 use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
@@ -147,6 +147,15 @@ impl MeshState {
         }
     }
 
+    /// Checks that a token has a right, and that it has not been revoked.
+    pub(super) fn check_right(&self, claims: &Claims, right: Right) -> Result<(), TokenError> {
+        let oldest = self.generations.get(&claims.name.of_right(right)).copied().unwrap_or(0);
+        match claims.rights.get(&right) {
+            Some(generation) if *generation >= oldest => Ok(()),
+            _ => Err(TokenError::MissingRight(claims.name.clone(), right)),
+        }
+    }
+
     pub(super) fn instance(&self, service: &MemberName, id: u64) -> Option<&Instance> {
         self.services.get(service)?.instances.get(&id)
     }
@@ -251,12 +260,34 @@ mod tests {
             generation,
             expires: None,
             nodes: Vec::new(),
+            rights: BTreeMap::new(),
         };
         assert_eq!(state.check_revocation(&claims(0)), Err(TokenError::Revoked(name("api"))));
         let error =
             state.check_revocation(&Claims { role: Role::Cluster, ..claims(0) }).unwrap_err();
         assert!(error.to_string().contains("`corelane cluster export`"));
         assert_eq!(state.check_revocation(&claims(1)), Ok(()));
+    }
+
+    #[test]
+    fn a_right_is_revoked_apart_from_its_token() {
+        let (mut state, east) = (MeshState::default(), name("cluster/east"));
+        let claims = |rights: &[(Right, u64)]| Claims {
+            role: Role::Cluster,
+            name: east.clone(),
+            generation: 0,
+            expires: None,
+            nodes: Vec::new(),
+            rights: rights.iter().copied().collect(),
+        };
+        let error = state.check_right(&claims(&[]), Right::Limits).unwrap_err();
+        assert!(error.to_string().contains("export east --share limits"), "{error}");
+        state.apply(MeshCommand::Invite(east.of_right(Right::Limits)));
+        state.apply(MeshCommand::Revoke(east.of_right(Right::Limits)));
+        let old = claims(&[(Right::Limits, 0)]);
+        assert!(state.check_right(&old, Right::Limits).is_err());
+        assert_eq!(state.check_revocation(&old), Ok(()));
+        assert_eq!(state.check_right(&claims(&[(Right::Limits, 1)]), Right::Limits), Ok(()));
     }
 
     #[test]

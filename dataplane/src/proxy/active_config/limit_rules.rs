@@ -5,6 +5,7 @@ use std::sync::Arc;
 use routing::config::limits::{self, Override};
 use routing::config::{KeyPart, LimitView};
 use shards::limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
+use shards::time::Nanos;
 
 use super::ActiveConfig;
 use crate::proxy::policy::limit_keys::bucket_name;
@@ -64,6 +65,8 @@ pub(super) fn rule_of(limit: LimitView<'_>) -> LimitRule {
         is_all_or_nothing: options.is_all_or_nothing,
         has_overdraft: options.has_overdraft,
         has_late_charge: options.plan.late_charge.is_some(),
+        shared_with: options.sharing.iter().flat_map(|it| it.clusters.clone()).collect(),
+        give_up_after: Nanos(options.sharing.as_ref().map_or(0, |it| it.give_up_after_ns)),
         overrides: options.overrides.iter().map(entry).collect(),
     }
 }

@@ -59,6 +59,15 @@ pub struct Override {
     pub quota: Option<(u32, u32)>,
 }
 
+/// The other clusters that enforce a rate limit together with this one.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Sharing {
+    /// The names of the RemoteClusters (`sharedWith`).
+    pub clusters: Vec<String>,
+    /// How long tokens stay reserved for a silent cluster (`giveUpAfter`).
+    pub give_up_after_ns: u64,
+}
+
 /// Options of a rate limit. The default is a plain token bucket on each node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitOptions {
@@ -76,6 +85,8 @@ pub struct LimitOptions {
     pub is_all_or_nothing: bool,
     /// Whether a request of any cost is admitted as long as the bucket has at least one token.
     pub has_overdraft: bool,
+    /// The other clusters that share the limit, if any.
+    pub sharing: Option<Sharing>,
     /// Which requests the limit counts, and what they cost.
     pub plan: Plan,
 }

@@ -25,6 +25,11 @@ impl<T: Copy> Batch<T> {
         self.items.is_empty()
     }
 
+    /// The number of items.
+    pub fn len(&self) -> usize {
+        self.items.len()
+    }
+
     /// Empties the batch, and keeps its memory.
     pub fn clear(&mut self) {
         self.names.clear();

@@ -4,7 +4,9 @@
 //! Every submitted operation gets an outcome. If a home fails, its operations go to the next member
 //! in the bucket's rendezvous hash order, and finally to this node.
 
+mod admission;
 mod decisions;
+mod exchange;
 mod inbox;
 mod passes;
 mod pending;
@@ -14,6 +16,8 @@ mod transitions;
 
 use std::sync::Arc;
 
+use self::admission::{Requester, Waiting};
+use self::exchange::Exchange;
 use self::passes::Passes;
 pub(super) use self::pending::shard_of_request;
 use self::pending::{Forwarded, Request};
@@ -22,6 +26,7 @@ use self::transitions::Transitions;
 use super::batch::Batch;
 use super::ledger::Origin;
 use super::mail::{Barrier, Outbox, Peer};
+use super::partners::SharedLimits;
 use super::peers::CONNECT_TIMEOUT;
 use super::protocol::{Message, Operation, Outcome};
 use super::store::{SavedBuckets, Store};
@@ -88,6 +93,10 @@ pub struct Coordinator<T> {
     /// end of a pause.
     held: Batch<(T, Operation)>,
     passes: Passes,
+    shared: SharedLimits,
+    exchange: Exchange,
+    /// Requests of shared limits that wait for the other clusters' confirmations.
+    waiting: Batch<Waiting<T>>,
     /// The step that the limit service awaits.
     barrier: Option<Barrier>,
     next_timers: Nanos,
@@ -118,6 +127,9 @@ impl<T: Copy> Coordinator<T> {
             transitions: Transitions::default(),
             held: Batch::default(),
             passes: Passes::default(),
+            shared: SharedLimits::default(),
+            exchange: Exchange::default(),
+            waiting: Batch::default(),
             barrier: None,
             next_timers: Nanos(0),
             output,
@@ -173,8 +185,7 @@ impl<T: Copy> Coordinator<T> {
         if owner != self.shard {
             return self.forward(Peer::Shard(owner), tag, name, operation, now);
         }
-        let outcome = self.decide(name, operation, now);
-        self.output.done.push(name, (tag, outcome));
+        self.serve(Requester::Local(tag), name, operation, now);
     }
 
     /// Applies an operation to this node's copy of a bucket, without an outcome.
@@ -224,7 +235,7 @@ impl<T: Copy> Coordinator<T> {
 
     /// When [`Self::tick`] has to be called next. It must also follow each other call.
     pub fn next_tick(&self) -> Option<Nanos> {
-        if self.passes.is_running() {
+        if self.passes.is_running() || self.exchange.is_running() {
             return Some(Nanos(0));
         }
         let has_timers = !self.held.is_empty()
@@ -232,6 +243,9 @@ impl<T: Copy> Coordinator<T> {
             || !self.releases.is_empty()
             || self.store.has_changes()
             || self.passes.is_resyncing()
+            || self.exchange.is_walking()
+            || !self.waiting.is_empty()
+            || self.shared.has_deadline()
             || self.transitions.is_rescoping();
         if has_timers {
             return Some(self.next_timers);
@@ -253,8 +267,15 @@ impl<T: Copy> Coordinator<T> {
             }
             self.start_passes(now.mono);
             self.store.sweep(now.mono);
+            self.retry_waiting(now);
+            self.start_exchange();
         }
-        self.step_passes(now.mono);
+        if std::mem::take(&mut self.exchange.has_news) {
+            self.retry_waiting(now);
+        }
+        let budget = self.passes.take_budget();
+        self.step_passes(budget, now.mono);
+        self.step_exchange(budget, now);
         self.confirm_barrier();
     }
 }

@@ -211,6 +211,11 @@ impl View<'_> {
     /// Tokens that one view has missed may have been refilled since. Adding them therefore gives an
     /// upper bound, and the lowest such bound counts.
     pub(super) fn sum(self, other: Self) -> u64 {
+        self.sum_within(other, 0)
+    }
+
+    /// Like [`Self::sum`], if `other` may count up to `excess` tokens too many.
+    pub(super) fn sum_within(self, other: Self, excess: u64) -> u64 {
         match self.ledger.generation.cmp(&other.ledger.generation) {
             Ordering::Greater => return self.sum_after_reset(other),
             Ordering::Less => return other.sum_after_reset(self),
@@ -223,7 +228,10 @@ impl View<'_> {
             Ordering::Less => theirs.1,
             Ordering::Equal => ours.1.min(theirs.1),
         };
-        upper.min(self.used.saturating_add(other.used)).max(ours.0).max(theirs.0)
+        upper
+            .min(self.used.saturating_add(other.used))
+            .max(ours.0)
+            .max(theirs.0.saturating_sub(excess))
     }
 
     /// The tokens in use after the refunds that only `other` knows, without and with the tokens

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::partners::SharedConfig;
 use super::protocol::Message;
 use super::view::View;
 use crate::ids::ShardId;
@@ -13,6 +14,9 @@ use crate::time::Nanos;
 
 /// Capacity above which a cleared buffer is freed.
 const MAX_KEPT_BYTES: usize = 64 << 10;
+
+/// The hash of a RemoteCluster's name.
+pub(super) type ClusterId = u64;
 
 /// The other end of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +29,16 @@ pub enum Peer {
     Shard(ShardId),
     /// The node that decides a sidecar's cluster limits.
     Delegate,
+    /// A cluster that this node calls about shared limits, by the hash of its name.
+    Cluster(ClusterId),
+    /// A cluster that has called this node.
+    Caller,
+}
+
+impl Peer {
+    pub(super) fn member(self) -> Option<MemberId> {
+        if let Self::Member(member) = self { Some(member) } else { None }
+    }
 }
 
 /// A step that the limit service awaits from every shard.
@@ -54,8 +68,10 @@ pub(super) enum Order {
 }
 
 /// A shard's notification to the limit service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) enum Notice {
+    /// The limits that are shared with other clusters have changed.
+    Shared(Arc<SharedConfig>),
     /// Whether the shard needs the other members of the cluster.
     Sharing(bool),
     /// The shard has carried out this step.

@@ -11,6 +11,7 @@
 //! A busy shard also holds `Grants`, which spare most requests of a large quota this trip.
 
 mod batch;
+mod clusters;
 mod coordinator;
 #[cfg(test)]
 mod grant_tests;
@@ -22,6 +23,7 @@ mod ledger_tests;
 mod mail;
 #[cfg(test)]
 mod node_tests;
+mod partners;
 mod peers;
 mod protocol;
 mod router;
@@ -37,11 +39,12 @@ mod tests;
 mod view;
 
 pub use batch::Batch;
+pub use clusters::{Call, MAX_CALL_BYTES};
 pub use coordinator::{Coordinator, CoordinatorSetup, Output, REPORT_INTERVAL, owner};
 pub use leases::LEASE_TIME;
 pub use ledger::Tally;
 pub use mail::{Barrier, Mail, Outbox, Peer};
-pub use protocol::{Message, Operation, Outcome, frames};
+pub use protocol::{Message, Operation, Outcome, SharedState, frames};
 pub use router::{MalformedFrame, Router};
 pub(super) use shard::ManagedLimits;
 pub use shard::{Caller, Waiter};

@@ -175,7 +175,7 @@ impl Peers {
             others: self.others.iter().map(other).collect(),
             has_old_member: self.others.values().any(is_old),
             homes_moved: self.changed,
-            ..*draft
+            ..draft.clone()
         }
     }
 

@@ -105,6 +105,26 @@ pub enum Message<'a> {
     Report(&'a [u8], Tally, u32),
     /// Requests a copy of the named bucket, after a missed report. It needs feature level 5.
     Fetch(&'a [u8]),
+    /// Another cluster's state of a bucket. It needs feature level 5.
+    Share(SharedState<'a>),
+    /// The response to [`Message::Share`], with the responder's state after the merge.
+    Confirm(SharedState<'a>),
+}
+
+/// A bucket of a shared limit on its way between two clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedState<'a> {
+    /// The number that the called node has given the call, to find it again.
+    pub(super) call: u64,
+    /// Identifies the latest token of the calling shard that the state includes.
+    pub(super) mark: u64,
+    /// The sender's Unix time when it encoded the state.
+    pub(super) wall_us: u64,
+    /// About the longest time that the state travels.
+    pub(super) max_transit: Nanos,
+    pub(super) name: &'a [u8],
+    /// The encoded state; empty if the bucket is full.
+    pub(super) state: &'a [u8],
 }
 
 /// Reads fields from the front of a frame.
@@ -230,6 +250,13 @@ impl<'a> Message<'a> {
                 out.extend_from_slice(name);
                 6
             }
+            Self::Share(shared) | Self::Confirm(shared) => {
+                put(out, &[shared.call, shared.mark, shared.wall_us, shared.max_transit.0]);
+                put(out, &[shared.name.len() as u64]);
+                out.extend_from_slice(shared.name);
+                out.extend_from_slice(shared.state);
+                7 + u8::from(matches!(self, Self::Confirm(_)))
+            }
         };
         let len = (out.len() - start - 4) as u32;
         out[start..start + 4].copy_from_slice(&len.to_le_bytes());
@@ -260,6 +287,13 @@ impl<'a> Message<'a> {
                 Self::Report(reader.0, Tally::decode(tally), first.try_into().ok()?)
             }
             6 => Self::Fetch(reader.0),
+            7 | 8 => {
+                let (mark, wall_us) = (reader.number()?, reader.number()?);
+                let (max_transit, len) = (Nanos(reader.number()?), reader.tokens()?);
+                let (name, state) = reader.0.split_at_checked(len as usize)?;
+                let shared = SharedState { call: first, mark, wall_us, max_transit, name, state };
+                if *kind == 7 { Self::Share(shared) } else { Self::Confirm(shared) }
+            }
             _ => return None,
         })
     }

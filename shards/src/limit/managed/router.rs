@@ -4,12 +4,15 @@
 //! It keeps no bucket and no request. A response names its shard in the request ID, and any other
 //! frame by the slot of its bucket.
 
+mod remote_clusters;
+
 use std::sync::Arc;
 
+use super::clusters::Clusters;
 use super::coordinator::{REPORT_INTERVAL, owner, shard_of_request};
 use super::mail::{Barrier, Mail, Notice, Order, Outbox, Peer};
 use super::peers::{PING_INTERVAL, Peers};
-use super::protocol::{FEATURE_LEVEL, MAX_FRAME_BYTES, Message};
+use super::protocol::{FEATURE_LEVEL, MAX_FRAME_BYTES, Message, SharedState};
 use super::view::View;
 use crate::ids::ShardId;
 use crate::link::MemberId;
@@ -43,6 +46,7 @@ pub struct Router {
     partition: Partition,
     shards: Vec<ShardStatus>,
     peers: Peers,
+    clusters: Clusters,
     /// The next view, apart from what `peers` knows.
     draft: View,
     published: Arc<View>,
@@ -51,8 +55,8 @@ pub struct Router {
     timers: Timers,
     /// Mail for the shards.
     pub outbox: Outbox,
-    /// Heartbeats for other nodes. The caller sends and clears them.
-    pub heartbeats: Mail,
+    /// The service's own frames for other nodes. The caller sends and clears them.
+    pub for_nodes: Mail,
     /// Members that have become reachable (`true`) or unreachable, for the log.
     pub changes: Vec<(MemberId, bool)>,
 }
@@ -64,18 +68,19 @@ impl Router {
             partition,
             shards: vec![ShardStatus::default(); partition.shards().into()],
             peers: Peers::default(),
+            clusters: Clusters::default(),
             draft: View::default(),
             published: Arc::default(),
             is_sealed: false,
             timers: Timers::default(),
             outbox: Outbox::new(partition.shards()),
-            heartbeats: Mail::default(),
+            for_nodes: Mail::default(),
             changes: Vec::new(),
         }
     }
 
     /// Sets the sorted members of the cluster, and those that are about to exit. They are ignored
-    /// while no shard needs them. Call this after [`Self::read_notices`], and before each
+    /// while no shard needs them. Call this after [`Self::read_mail`], and before each
     /// [`Self::tick`].
     pub fn set_members(
         &mut self,
@@ -152,11 +157,13 @@ impl Router {
         self.shards.iter().all(|shard| shard.awaited.is_none())
     }
 
-    /// Handles the notices in a mail of the shard with the number `shard`.
-    pub fn read_notices(&mut self, shard: usize, mail: &Mail) {
+    /// Handles a mail of the shard with the number `shard`, except its frames for nodes.
+    pub fn read_mail(&mut self, shard: usize, mail: &Mail) {
+        mail.streams().for_each(|(to, frames)| self.send_abroad(to, frames));
         let status = &mut self.shards[shard];
         for notice in &mail.notices {
             match *notice {
+                Notice::Shared(ref config) => self.clusters.configure(config.clone()),
                 Notice::Sharing(is_sharing) => status.is_sharing = is_sharing,
                 Notice::Reached(barrier) => {
                     status.awaited = status.awaited.filter(|it| *it != barrier)
@@ -191,23 +198,27 @@ impl Router {
                     }
                 }
                 Message::Pong(sent, level) => self.receive_pong(from, sent, level, now),
+                Message::Confirm(shared) => self.clusters.gather(shared.call, frame),
                 _ if self.is_sealed => {}
                 Message::Ping(sent, level) => self.receive_ping(from, sent, level, now),
                 Message::Request(_, name, _)
                 | Message::Copy(name, _)
                 | Message::Report(name, ..)
-                | Message::Fetch(name) => {
-                    let frames = self.outbox.for_shard(owner(self.partition, name)).frames_of(from);
-                    if frames.len() < MAX_WAITING_BYTES {
-                        frames.extend_from_slice(frame);
-                    }
-                }
+                | Message::Fetch(name)
+                | Message::Share(SharedState { name, .. }) => self.pass_to_owner(from, name, frame),
             }
         }
         if let (Peer::Member(member), true) = (from, has_responded) {
             self.peers.record_contact(member, now);
         }
         Ok(bytes.len() - rest.len())
+    }
+
+    fn pass_to_owner(&mut self, from: Peer, bucket: &[u8], frame: &[u8]) {
+        let frames = self.outbox.for_shard(owner(self.partition, bucket)).frames_of(from);
+        if frames.len() < MAX_WAITING_BYTES {
+            frames.extend_from_slice(frame);
+        }
     }
 
     fn receive_ping(&mut self, from: Peer, sent: Nanos, level: u32, now: Nanos) {
@@ -219,7 +230,7 @@ impl Router {
         } else if self.peers.is_alone() {
             return;
         }
-        Message::Pong(sent, FEATURE_LEVEL).encode(self.heartbeats.frames_of(from));
+        Message::Pong(sent, FEATURE_LEVEL).encode(self.for_nodes.frames_of(from));
     }
 
     fn receive_pong(&mut self, from: Peer, sent: Nanos, level: u32, now: Nanos) {
@@ -248,15 +259,22 @@ impl Router {
 
     /// When [`Self::tick`] has to be called next.
     pub fn next_tick(&self) -> Option<Nanos> {
-        if !self.peers.is_alone() {
+        if !self.peers.is_alone() || self.clusters.has_timers() {
             return Some(self.timers.tick);
         }
         // A single node with cluster limits has to notice new members.
         self.draft.is_active.then_some(self.timers.tick.after(Nanos(4 * REPORT_INTERVAL.0)))
     }
 
-    /// Sends the pings that are due, and gives up on silent members.
+    /// Starts the pings and calls that are due, and gives up on silent members. It must follow each
+    /// other call.
     pub fn tick(&mut self, now: Nanos) {
+        self.clusters.tick(!self.is_sealed && !self.peers.is_guest(), now);
+        if std::mem::take(&mut self.clusters.has_changed) {
+            self.draft.clusters = self.clusters.view(&self.published.clusters);
+            self.draft.losses = self.clusters.losses;
+            self.publish();
+        }
         if now < self.timers.tick {
             return;
         }
@@ -267,7 +285,7 @@ impl Router {
         if now >= self.timers.ping {
             self.timers.ping = now.after(PING_INTERVAL);
             for member in self.peers.all().map(Peer::Member) {
-                Message::Ping(now, FEATURE_LEVEL).encode(self.heartbeats.frames_of(member));
+                Message::Ping(now, FEATURE_LEVEL).encode(self.for_nodes.frames_of(member));
             }
         }
     }

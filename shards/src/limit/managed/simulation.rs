@@ -5,6 +5,7 @@
 
 mod overload;
 mod partitions;
+mod regions;
 mod transitions;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -121,6 +121,10 @@ impl State {
                 if *ends <= now || (*current, *previous) == (0, 0) {
                     (*previous, *ends) = (0, i64::MAX);
                 }
+                // The windows of a shared limit end at the same Unix time in all clusters.
+                if *ends == i64::MAX && terms.rule.is_shared() {
+                    *ends = now + terms.rule.window_left(terms.now.wall_us).0 as i64;
+                }
                 *ends = (*ends).min(now + length as i64);
             }
             Self::Log { entries, total } => {

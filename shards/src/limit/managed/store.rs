@@ -5,6 +5,7 @@
 
 mod changes;
 mod merge;
+mod shares;
 mod table;
 mod tallies;
 
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 pub(super) use self::changes::Recipients;
 use self::changes::{Marks, Queues};
 pub use self::changes::{SavedBucket, SavedBuckets};
+use self::shares::Share;
 pub(super) use self::table::Place;
 use self::table::Table;
 use super::grants::REMAINDER_DIVISOR;
@@ -57,6 +59,8 @@ impl Entry {
 struct Stored {
     entry: Entry,
     marks: Marks,
+    /// What other clusters have confirmed, if the bucket's limit is shared with them.
+    share: Option<Box<Share>>,
 }
 
 impl Table<Stored> {
@@ -98,6 +102,8 @@ pub(super) struct Store {
     /// The place at which the next sweep starts.
     next_swept: Place,
     inserts: u32,
+    /// The number of tokens that all buckets of shared limits have admitted.
+    last_mark: u64,
     /// Whether a member of the cluster runs a release before [`super::protocol::FEATURE_LEVEL`].
     is_mixed: bool,
     /// The source of this process's tallies; `None` if it keeps none.
@@ -114,6 +120,7 @@ impl Store {
             queues: Queues::default(),
             next_swept: 0,
             inserts: 0,
+            last_mark: 0,
             is_mixed: false,
             origin: None,
         }
@@ -215,7 +222,10 @@ impl Store {
         let (bytes, tally_bytes, found) = (entry.bytes(name), entry.tally_bytes(), self.find(name));
         let (place, replaced) = match found.and_then(|place| self.buckets.get_mut(place)) {
             Some((_, stored)) => (found, Some(std::mem::replace(&mut stored.entry, entry))),
-            None => (self.buckets.insert(name, Stored { entry, marks: Marks::default() }), None),
+            None => (
+                self.buckets.insert(name, Stored { entry, marks: Marks::default(), share: None }),
+                None,
+            ),
         };
         let Some(place) = place else { return };
         let tally_bytes_before = replaced.as_ref().map_or(0, Entry::tally_bytes);
@@ -240,10 +250,11 @@ impl Store {
     pub(super) fn sweep(&mut self, now: Nanos) {
         let end = (self.next_swept + SWEEP_STEP).min(self.buckets.places());
         for place in self.next_swept..end {
-            let Some((name, Stored { entry, marks })) = self.buckets.get_mut(place) else {
+            let Some((name, Stored { entry, marks, share })) = self.buckets.get_mut(place) else {
                 continue;
             };
-            if entry.expires <= now && *marks == Marks::default() {
+            let expires = share.as_ref().map_or(entry.expires, |it| it.expires.max(entry.expires));
+            if expires <= now && *marks == Marks::default() {
                 self.memory.adjust(name, entry.bytes(name), 0);
                 self.tally_memory.adjust(name, entry.tally_bytes(), 0);
                 self.buckets.remove(place);

@@ -42,7 +42,9 @@ fn post(from: usize, outbox: &mut Outbox, inboxes: &mut [Inbox]) {
 }
 
 fn send(mail: &Mail, sent: &mut Vec<(Peer, Vec<u8>)>) {
-    for (to, bytes) in mail.streams() {
+    for (to, bytes) in
+        mail.streams().filter(|(to, _)| !matches!(to, Peer::Cluster(_) | Peer::Caller))
+    {
         sent.extend(frames(bytes).map(|frame| (to, frame.to_vec())));
     }
 }
@@ -159,12 +161,12 @@ impl<T: Copy> TestNode<T> {
         let address = self.shards.len();
         for (shard, mail) in self.inboxes[address].drain(..) {
             send(&mail, &mut self.sent);
-            self.router.read_notices(shard, &mail);
+            self.router.read_mail(shard, &mail);
         }
         self.router.set_members(self.me, &self.members, &self.leaving, now);
         self.router.tick(now);
-        send(&self.router.heartbeats, &mut self.sent);
-        self.router.heartbeats.clear();
+        send(&self.router.for_nodes, &mut self.sent);
+        self.router.for_nodes.clear();
         post(address, &mut self.router.outbox, &mut self.inboxes);
     }
 }

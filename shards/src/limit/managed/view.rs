@@ -1,6 +1,7 @@
 //! The cluster as the limit service publishes it to the shards, and the choice of each bucket's
 //! home: the member that decides for it.
 
+use super::mail::ClusterId;
 use crate::link::MemberId;
 use crate::time::Nanos;
 
@@ -24,6 +25,15 @@ pub(super) struct Member {
     pub(super) delay: Nanos,
 }
 
+/// Another cluster that shares limits with this one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Cluster {
+    pub(super) id: ClusterId,
+    /// The fingerprints of the limits whose usage it confirms; none while it is silent.
+    pub(super) limits: Vec<u64>,
+    pub(super) round_trip: Nanos,
+}
+
 /// An immutable snapshot of the members that share this node's cluster limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
@@ -45,6 +55,9 @@ pub(super) struct View {
     pub(super) homes_moved: Option<Nanos>,
     /// Counts the events after which all durable buckets must be copied again.
     pub(super) resyncs: u64,
+    pub(super) clusters: Vec<Cluster>,
+    /// Counts the events after which unconfirmed buckets must be sent to the other clusters again.
+    pub(super) losses: u64,
 }
 
 impl View {
@@ -64,6 +77,10 @@ impl View {
 
     pub(super) fn member(&self, id: MemberId) -> Option<&Member> {
         self.others.iter().find(|member| member.id == id)
+    }
+
+    pub(super) fn cluster(&self, id: ClusterId) -> Option<&Cluster> {
+        self.clusters.iter().find(|cluster| cluster.id == id)
     }
 
     pub(super) fn is_reachable(&self, id: MemberId) -> bool {

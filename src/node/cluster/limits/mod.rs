@@ -3,6 +3,7 @@
 
 mod explain;
 mod guarantee;
+mod shared;
 mod sidecars;
 
 use std::collections::BTreeMap;
@@ -156,6 +157,10 @@ impl Limits for NodeLimits {
         let policies = self.config.subscribe().get().limit_policies();
         let rule = policies.rule(limit.as_bytes()).ok_or_else(|| unknown(limit))?;
         let nodes = self.directory.subscribe().get().members.len().max(1) as u64;
-        Ok(guarantee::of(rule, nodes, self.service.round_trip()))
+        let mut guarantee = guarantee::of(rule, nodes, self.service.round_trip());
+        if rule.is_shared() {
+            shared::extend(&mut guarantee, rule, |name| self.service.clusters().status(name));
+        }
+        Ok(guarantee)
     }
 }

@@ -68,7 +68,7 @@ pub(super) static REMOTE: Kind = Kind {
             optional(
                 "token",
                 FieldType::Text(&TOKEN),
-                "Identifies the other cluster, and allows only that request. Without it nothing is asked.",
+                "Identifies the other cluster, and allows that request and the rights of `--share`. Without it nothing is asked.",
             ),
             optional(
                 "gateways",

@@ -3,7 +3,7 @@
 use base::rate::MAX_TOKENS;
 
 use super::policy_target::TARGET;
-use crate::resources::formats::{ANY, HEADER, LIMIT, LIMIT_KEY, LIMIT_PERIOD};
+use crate::resources::formats::{ANY, DURATION, HEADER, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME};
 use crate::resources::schema::{
     Field, FieldType, Format, Kind, one_of, optional, required, required_without, with_default,
 };
@@ -118,6 +118,17 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         one_of(&["strict", "eventual"]),
         "With scope cluster: strict, the default, may wait for another node. With eventual no \
          request waits, but the limit can be exceeded briefly.",
+    ),
+    optional(
+        "sharedWith",
+        FieldType::List { of: &FieldType::Text(&NAME), least: 1 },
+        "With scope cluster: the RemoteClusters that enforce this limit together with this cluster. Each \
+         needs the same limit, and a token from `corelane cluster export --share limits`.",
+    ),
+    optional(
+        "giveUpAfter",
+        FieldType::Text(&DURATION),
+        "With sharedWith: how long a silent cluster keeps its share; by default 30s.",
     ),
     optional(
         "overrides",

@@ -35,7 +35,13 @@ pub(super) fn algorithm(node: &Node) -> Algorithm {
 }
 
 /// Reports a problem at a field, or at its object if the field is missing.
-fn reject(reader: &mut ModelReader<'_>, path: &str, node: &Node, field: &str, problem: &str) {
+pub(super) fn reject(
+    reader: &mut ModelReader<'_>,
+    path: &str,
+    node: &Node,
+    field: &str,
+    problem: &str,
+) {
     reader.error(node.get(field).unwrap_or(node).at, format!("{path}.{field}: {problem}"));
 }
 
@@ -76,6 +82,7 @@ pub(super) fn read(
         is_dry_run: is_true(spec, "dryRun"),
         is_all_or_nothing,
         has_overdraft,
+        sharing: None,
         plan: Plan::default(),
     }
 }

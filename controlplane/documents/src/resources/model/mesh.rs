@@ -1,6 +1,7 @@
 //! The documents and references of the service mesh.
 
 use super::{Id, ModelReader, Spanned};
+use crate::light_member::{Right, TokenParts};
 use crate::resources::tree::Node;
 
 /// Prefix that marks an entry of `AccessRule::identities` as coming from a policy's `workloads`
@@ -44,6 +45,8 @@ pub struct RemoteCluster {
     pub id: Id,
     /// The only trust domain for which the remote cluster's CAs are trusted.
     pub trust_domain: Spanned<String>,
+    /// The rights that its token claims.
+    pub rights: Vec<Right>,
 }
 
 pub(super) fn is_service(reference: &Node) -> bool {
@@ -85,5 +88,8 @@ pub(super) fn read_remote(
     document: &Node,
     reader: &ModelReader<'_>,
 ) -> Option<RemoteCluster> {
-    Some(RemoteCluster { id, trust_domain: reader.text(document.get("spec")?, "trustDomain")? })
+    let spec = document.get("spec")?;
+    let token = spec.get("token").and_then(Node::text).and_then(TokenParts::decode);
+    let rights = token.into_iter().flat_map(|token| token.claims.rights.into_keys()).collect();
+    Some(RemoteCluster { id, trust_domain: reader.text(spec, "trustDomain")?, rights })
 }

@@ -6,8 +6,8 @@ use routing::config::input::{Key, Limit};
 
 use routing::config::limits::{Algorithm, LimitOptions, refill_rate};
 
-use super::{Id, ModelReader, RouteKind, ServiceRef, Spanned, mesh, named};
-use super::{limit_options, limit_plan};
+use super::{ClusterRef, Id, ModelReader, RouteKind, ServiceRef, Spanned, mesh, named};
+use super::{limit_options, limit_plan, limit_sharing};
 use crate::resources::formats::duration;
 use crate::resources::tree::Node;
 
@@ -26,6 +26,8 @@ pub struct RateLimitPolicy {
     pub services: Vec<ServiceRef>,
     /// The limits, all of which a request must pass.
     pub limits: Vec<Limit>,
+    /// The RemoteClusters that the limits are shared with.
+    pub clusters: Vec<ClusterRef>,
     /// Index and name of every limit, including invalid ones.
     pub names: Vec<(usize, Spanned<String>)>,
 }
@@ -59,13 +61,14 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Rat
     let list = |field: &str| spec.and_then(|spec| spec.get(field)).map_or(&[][..], Node::items);
     reader.ensure_unique("spec.limits", "name", named(list("limits"), "name"));
     let targets = targets(list("targetRefs"), reader);
-    let mut limits = Vec::new();
+    let (mut limits, mut clusters) = (Vec::new(), Vec::new());
     for (n, node) in list("limits").iter().enumerate() {
         let path = format!("spec.limits[{n}]");
         if let Some((limit, spec)) = limit(&path, node, reader).zip(spec) {
             let options = limit_options::read(&path, (spec, node), &limit, reader);
             let plan = limit_plan::read(&path, node, &id.namespace, reader);
-            let limit = Limit { options: LimitOptions { plan, ..options }, ..limit };
+            let sharing = limit_sharing::read((&path, node), &options, &mut clusters, reader);
+            let limit = Limit { options: LimitOptions { sharing, plan, ..options }, ..limit };
             limit_plan::check_order(&path, node, &limit, reader);
             limits.push(limit);
         }
@@ -74,7 +77,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Rat
     let names = list("limits").iter().enumerate().filter_map(name).collect();
     let services = mesh::service_refs(&id, document, "targetRefs", reader);
     let gateways = gateways(list("targetRefs"), reader);
-    RateLimitPolicy { id, targets, gateways, services, limits, names }
+    RateLimitPolicy { id, targets, gateways, services, limits, clusters, names }
 }
 
 /// Reads the routes in `spec.targetRefs`.

@@ -63,6 +63,9 @@ impl<T: Copy> Coordinator<T> {
         // would take every new token, so it gets this node's level.
         let is_outrun = matches!(operation, Operation::Charge(cost) if outcome.remaining < cost);
         let is_refund = matches!(operation, Operation::Release { .. } | Operation::Reset);
+        if let Some(partners) = self.shared.of(rule).filter(|_| taken > 0 || is_refund) {
+            self.store.count_shared((rule, &partners.counted), name, taken, now);
+        }
         match rule.scope {
             _ if self.view.count() == 1 => {}
             Scope::Eventual if is_outrun => {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Coordinator;
+use super::admission::Requester;
 use crate::limit::Scope;
 use crate::limit::managed::mail::{Barrier, Mail, Notice, Order, Peer};
 use crate::limit::managed::protocol::{Message, Operation, Outcome, split_frame};
@@ -33,18 +34,16 @@ impl<T: Copy> Coordinator<T> {
     }
 
     fn receive_message(&mut self, from: Peer, message: Message<'_>, now: Now) {
-        let member = if let Peer::Member(member) = from { Some(member) } else { None };
+        let member = from.member();
         match message {
-            Message::Request(id @ 1.., name, operation) if matches!(from, Peer::Shard(_)) => {
-                let outcome = self.decide(name, operation, now);
-                self.send(from, Message::Response(id, Some(outcome)));
+            Message::Request(0, name, operation) => {
+                self.execute(name, operation, member, now);
             }
             Message::Request(id, name, operation) => {
-                let outcome = self.execute(name, operation, member, now);
-                if id != 0 {
-                    self.send(from, Message::Response(id, outcome));
-                }
+                self.serve(Requester::Peer(from, id), name, operation, now)
             }
+            Message::Share(shared) => self.receive_share(from, shared, now),
+            Message::Confirm(shared) => self.receive_confirmation(from, shared, now),
             Message::Response(id, outcome) => self.receive_response(from, id, outcome, now),
             Message::Copy(name, state) => {
                 let Some(rule) = self.policies.managed(name) else { return };
@@ -53,7 +52,12 @@ impl<T: Copy> Coordinator<T> {
                 let age =
                     sender.and_then(|it| self.view.member(it)).map_or(Nanos(0), |it| it.delay);
                 self.passes.count_change();
-                self.store.merge(rule, name, state, age, now);
+                if self.store.merge(rule, name, state, age, now) && rule.is_shared() {
+                    self.store.forget_confirmations(name);
+                    if self.view.home(name) == self.view.own.id {
+                        self.store.queue_share(name);
+                    }
+                }
             }
             Message::Report(name, tally, tokens) => member
                 .into_iter()
@@ -84,14 +88,16 @@ impl<T: Copy> Coordinator<T> {
                 self.barrier = Some(barrier);
                 match barrier {
                     Barrier::Sync => {}
-                    Barrier::Pause => self.transitions.is_paused = true,
+                    Barrier::Pause => {
+                        (self.transitions.is_paused, self.exchange.has_news) = (true, true)
+                    }
                     Barrier::Save | Barrier::SaveAll => {
                         self.start_final_save(barrier == Barrier::SaveAll)
                     }
                 }
             }
             Order::Inherit(name, state, age) => match self.policies.managed(&name) {
-                Some(rule) => self.store.merge(rule, &name, &state, age, now),
+                Some(rule) => drop(self.store.merge(rule, &name, &state, age, now)),
                 None => self.restore(&name, &state, age, now),
             },
             Order::Charge(name, tokens) => {
@@ -109,6 +115,9 @@ impl<T: Copy> Coordinator<T> {
         }
         if self.view.resyncs != old.resyncs {
             self.passes.restart_resync();
+        }
+        if (self.view.losses, self.view.homes_moved) != (old.losses, old.homes_moved) {
+            self.exchange.repeat();
         }
         self.follow_transitions(now.mono);
         if self.view.homes_moved != old.homes_moved || self.view.resyncs != old.resyncs {

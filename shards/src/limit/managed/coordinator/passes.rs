@@ -20,7 +20,7 @@ const STEP: usize = 64;
 const BYTES_PER_BUCKET: usize = 256;
 /// Number of buckets that a node copies per timer interval, after the set of reachable members has
 /// changed.
-const RESYNC_RATE: usize = 4_096;
+pub(super) const RESYNC_RATE: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(super) struct Passes {
@@ -44,6 +44,11 @@ pub(super) struct Passes {
 impl Passes {
     pub(super) fn count_change(&mut self) {
         self.changes += 1;
+    }
+
+    /// The number of buckets that each pass may handle in this step.
+    pub(super) fn take_budget(&mut self) -> usize {
+        STEP + std::mem::take(&mut self.changes)
     }
 
     /// Whether the next step is due at once.
@@ -94,8 +99,7 @@ impl<T: Copy> Coordinator<T> {
         (self.passes.save_all, self.passes.resync) = (saves_all.then_some(0), None);
     }
 
-    pub(super) fn step_passes(&mut self, now: Nanos) {
-        let mut budget = STEP + std::mem::take(&mut self.passes.changes);
+    pub(super) fn step_passes(&mut self, mut budget: usize, now: Nanos) {
         // A guest saves at once, since its successor may read the usage at any moment.
         if self.view.is_guest() {
             self.start_save();

@@ -89,7 +89,7 @@ impl<T> Forwarded<T> {
 
     fn ring(&mut self, peer: Peer) -> &mut Ring<T> {
         match peer {
-            Peer::Member(_) | Peer::Guest(_) => &mut self.members,
+            Peer::Member(_) | Peer::Guest(_) | Peer::Cluster(_) | Peer::Caller => &mut self.members,
             Peer::Shard(shard) => &mut self.shards[usize::from(shard.0)],
             Peer::Delegate => &mut self.delegate,
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::Coordinator;
 use crate::limit::managed::mail::Notice;
+use crate::limit::managed::partners::SharedConfig;
 use crate::limit::managed::view::View;
 use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Policies, Scope};
@@ -57,6 +58,10 @@ impl Transitions {
         if rule.scope != Scope::Node && !view.is_active {
             return true;
         }
+        self.awaits_copies(rule, now)
+    }
+
+    pub(super) fn awaits_copies(&self, rule: &LimitRule, now: Nanos) -> bool {
         rule.is_durable()
             && (rule.scope == Scope::Strict && now < self.startup_until
                 || rule.scope != Scope::Node && now < self.join_until
@@ -94,12 +99,21 @@ impl<T: Copy> Coordinator<T> {
                 }
             }
         }
+        let shared = SharedConfig::of(&self.policies);
+        self.shared.set_policies(&self.policies);
+        if shared != SharedConfig::of(&old) {
+            self.exchange.repeat();
+            if self.shard.0 == 0 {
+                self.output.outbox.for_service().notices.push(Notice::Shared(shared));
+            }
+        }
         self.follow_transitions(now);
     }
 
     /// Updates the waits after a change of the view, the limits or the time, and notifies the limit
     /// service whether this shard needs the other members.
     pub(super) fn follow_transitions(&mut self, now: Nanos) {
+        self.shared.follow(&self.view, now);
         let (state, view) = (&mut self.transitions, &self.view);
         let is_alone = view.directory_len < 2;
         let caught_up = now.after(if is_alone { Nanos(0) } else { CATCH_UP_TIME });

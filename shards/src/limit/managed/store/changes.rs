@@ -31,6 +31,8 @@ pub(super) struct Marks {
     /// Tokens that this node has admitted since its last report.
     unreported: u32,
     is_unsaved: bool,
+    /// Whether the bucket is queued for the other clusters.
+    is_unshared: bool,
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +40,7 @@ pub(super) struct Queues {
     reports: VecDeque<Place>,
     copies: VecDeque<Place>,
     saves: VecDeque<Place>,
+    shares: VecDeque<Place>,
 }
 
 /// The number of buckets in each queue.
@@ -46,6 +49,7 @@ pub(in crate::limit::managed) struct Queued {
     pub(in crate::limit::managed) reports: usize,
     pub(in crate::limit::managed) copies: usize,
     pub(in crate::limit::managed) saves: usize,
+    pub(in crate::limit::managed) shares: usize,
 }
 
 /// A changed bucket of a durable limit, for the disk.
@@ -95,8 +99,13 @@ impl Store {
     }
 
     pub(in crate::limit::managed) fn queued(&self) -> Queued {
-        let Queues { reports, copies, saves } = &self.queues;
-        Queued { reports: reports.len(), copies: copies.len(), saves: saves.len() }
+        let Queues { reports, copies, saves, shares } = &self.queues;
+        Queued {
+            reports: reports.len(),
+            copies: copies.len(),
+            saves: saves.len(),
+            shares: shares.len(),
+        }
     }
 
     pub(in crate::limit::managed) fn has_changes(&self) -> bool {
@@ -117,6 +126,19 @@ impl Store {
         if before == Recipients::default() {
             self.queues.copies.push_back(place);
         }
+    }
+
+    pub(in crate::limit::managed) fn queue_share(&mut self, name: &[u8]) {
+        let Some(place) = self.find(name) else { return };
+        if self.marks(place).is_some_and(|marks| !std::mem::replace(&mut marks.is_unshared, true)) {
+            self.queues.shares.push_back(place);
+        }
+    }
+
+    pub(in crate::limit::managed) fn next_share(&mut self) -> Option<Place> {
+        let place = self.queues.shares.pop_front()?;
+        self.marks(place)?.is_unshared = false;
+        Some(place)
     }
 
     /// Adds `tokens`, at least one, to the bucket's next report.

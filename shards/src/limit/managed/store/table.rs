@@ -13,7 +13,7 @@ use crate::store::KeyHash;
 /// Number of places that are allocated together.
 const CHUNK: usize = 256;
 /// The longest name that is stored in its place.
-const INLINE: usize = 38;
+const INLINE: usize = 30;
 
 /// The position of a bucket in its shard's table.
 pub(in crate::limit::managed) type Place = u32;

@@ -14,7 +14,7 @@ const MIN_LIFETIME: Nanos = Nanos(2 * Nanos::SECOND.0);
 impl LimitRule {
     /// Whether the usage of all sides of a partition is summed afterwards.
     pub fn has_ledgers(&self) -> bool {
-        self.scope != Scope::Node && self.is_durable()
+        self.scope != Scope::Node && (self.is_durable() || self.is_shared())
     }
 }
 
