@@ -28,6 +28,8 @@ impl<D: Driver> EventLoop<D> {
             self.prepare_wait()?;
             if self.poll()? {
                 self.protocols.abort_unfinished(&mut self.driver, self.now);
+                // The limit service takes the buckets over now, not after the keys have been freed.
+                self.protocols.limits = None;
                 return self.end_commit();
             }
         }

@@ -69,8 +69,8 @@ pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     Ok(())
 }
 
-/// Runs CL.THROTTLE for a bucket of a managed limit: replies from tokens
-/// that this shard has leased, or blocks until the bucket's home has decided.
+/// Runs CL.THROTTLE for a bucket of a managed limit: replies from tokens that this shard has
+/// leased, or blocks until the bucket's home has decided.
 #[inline(never)]
 fn throttle_managed(c: &mut Context<'_>, name: &[u8]) -> Done {
     if c.in_exec || !c.counted {

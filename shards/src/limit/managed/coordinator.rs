@@ -261,7 +261,7 @@ impl<T: Copy> Coordinator<T> {
             self.resubmit_held(now);
             self.repeat_releases(now.mono);
             let overdue = now.mono.since(RESPONSE_TIMEOUT);
-            while let Some((id, request)) = self.forwarded.take_sent_before(overdue) {
+            while let Some((id, request)) = self.forwarded.take_expired(overdue) {
                 self.abandon(id, &request.name, request.operation);
                 self.decide_on_node(request.tag, &request.name, request.operation, now);
             }

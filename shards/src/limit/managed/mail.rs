@@ -59,6 +59,8 @@ pub enum Barrier {
 pub(super) enum Order {
     /// The members of the cluster, or their health, have changed.
     View(Arc<View>),
+    /// Respond with [`Notice::Alive`].
+    Probe,
     /// Carry out this step, and respond with [`Notice::Reached`].
     Reach(Barrier),
     /// The name, state and age of a bucket that the old process of an upgrade has saved.
@@ -74,6 +76,8 @@ pub(super) enum Notice {
     Shared(Arc<SharedConfig>),
     /// Whether the shard needs the other members of the cluster.
     Sharing(bool),
+    /// The shard has read its mail up to an [`Order::Probe`].
+    Alive,
     /// The shard has carried out this step.
     Reached(Barrier),
 }

@@ -126,6 +126,21 @@ fn a_stalled_shard_delays_only_its_own_buckets() {
 }
 
 #[test]
+fn a_node_with_a_hung_shard_falls_silent_until_that_runs_again() {
+    let mut node = Node::with_rule(hourly(Concurrency, Scope::Strict, 1), &[1, 2], at(0));
+    node.stalled = Some(node.owner(b"l"));
+    node.receive(Peer::Member(2), Message::Request(1, b"l", TAKE), at(0));
+    let is_silent = |millis: &u64| {
+        node.stalled = node.stalled.filter(|_| *millis < 2_000);
+        node.sent.clear();
+        node.receive(Peer::Member(2), Message::Ping(Nanos(0), FEATURE_LEVEL), at(*millis));
+        !node.messages().any(|(_, message)| matches!(message, Message::Pong(..)))
+    };
+    let silent = Vec::from_iter((100..4_000).step_by(100).filter(is_silent));
+    assert_eq!(silent, Vec::from_iter((1_300..2_500).step_by(100)));
+}
+
+#[test]
 fn a_request_without_a_response_is_decided_by_the_owning_shard() {
     let mut node = Node::with_rule(hourly(Concurrency, Scope::Strict, 1), &[1, 2], at(0));
     let name = remote_bucket(&mut node, at(0));

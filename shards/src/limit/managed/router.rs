@@ -23,6 +23,13 @@ use crate::time::Nanos;
 /// kept.
 const MAX_WAITING_BYTES: usize = 16 << 20;
 
+/// Time for which a shard may leave the requests of other nodes unread. The node then stops
+/// responding, so that they choose another home.
+const STALL_TIMEOUT: Nanos = Nanos::SECOND;
+/// How long the node stays silent after a stall: long enough for the others to notice, and so to
+/// reroute the requests that it has ignored.
+const STALL_SILENCE: Nanos = Nanos(600 * Nanos::MILLISECOND.0);
+
 /// A peer has sent bytes that are no frames of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed frame")]
@@ -32,12 +39,18 @@ pub struct MalformedFrame;
 struct ShardStatus {
     is_sharing: bool,
     awaited: Option<Barrier>,
+    /// Whether the shard has been sent frames of other nodes since its last probe.
+    has_frames: bool,
+    /// When the probe was sent that the shard has yet to respond to.
+    probed: Option<Nanos>,
 }
 
 #[derive(Debug, Default)]
 struct Timers {
     tick: Nanos,
     ping: Nanos,
+    /// Until when the node ignores other nodes, because a shard has stalled.
+    silence: Nanos,
 }
 
 /// Connects the shards of a node to the other members of its cluster.
@@ -159,12 +172,13 @@ impl Router {
 
     /// Handles a mail of the shard with the number `shard`, except its frames for nodes.
     pub fn read_mail(&mut self, shard: usize, mail: &Mail) {
-        mail.streams().for_each(|(to, frames)| self.send_abroad(to, frames));
+        mail.streams().for_each(|(to, frames)| self.send_to_cluster(to, frames));
         let status = &mut self.shards[shard];
         for notice in &mail.notices {
             match *notice {
                 Notice::Shared(ref config) => self.clusters.configure(config.clone()),
                 Notice::Sharing(is_sharing) => status.is_sharing = is_sharing,
+                Notice::Alive => status.probed = None,
                 Notice::Reached(barrier) => {
                     status.awaited = status.awaited.filter(|it| *it != barrier)
                 }
@@ -199,7 +213,7 @@ impl Router {
                 }
                 Message::Pong(sent, level) => self.receive_pong(from, sent, level, now),
                 Message::Confirm(shared) => self.clusters.gather(shared.call, frame),
-                _ if self.is_sealed => {}
+                _ if self.is_sealed || now < self.timers.silence => {}
                 Message::Ping(sent, level) => self.receive_ping(from, sent, level, now),
                 Message::Request(_, name, _)
                 | Message::Copy(name, _)
@@ -215,9 +229,26 @@ impl Router {
     }
 
     fn pass_to_owner(&mut self, from: Peer, bucket: &[u8], frame: &[u8]) {
-        let frames = self.outbox.for_shard(owner(self.partition, bucket)).frames_of(from);
+        let owner = owner(self.partition, bucket);
+        self.shards[usize::from(owner.0)].has_frames = true;
+        let frames = self.outbox.for_shard(owner).frames_of(from);
         if frames.len() < MAX_WAITING_BYTES {
             frames.extend_from_slice(frame);
+        }
+    }
+
+    fn probe_shards(&mut self, now: Nanos) {
+        for (shard, status) in (0..).map(ShardId).zip(&mut self.shards) {
+            match status.probed {
+                Some(sent) if now.since(sent) > STALL_TIMEOUT => {
+                    self.timers.silence = now.after(STALL_SILENCE);
+                }
+                None if std::mem::take(&mut status.has_frames) => {
+                    status.probed = Some(now);
+                    self.outbox.for_shard(shard).orders.push(Order::Probe);
+                }
+                _ => {}
+            }
         }
     }
 
@@ -279,6 +310,7 @@ impl Router {
             return;
         }
         self.timers.tick = now.after(REPORT_INTERVAL);
+        self.probe_shards(now);
         for member in self.peers.silent(now) {
             self.link_failed(member, now);
         }

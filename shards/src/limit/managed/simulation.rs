@@ -133,7 +133,12 @@ impl World {
             self.admitted.push(0);
             while self.network.front().is_some_and(|packet| packet.0 <= self.time_ms) {
                 let (_, from, to, frame) = self.network.pop_front().unwrap();
-                if self.nodes[to].is_running && self.nodes[to].side == self.nodes[from].side {
+                // A guest may have ended.
+                if self
+                    .nodes
+                    .get(to)
+                    .is_some_and(|it| it.is_running && it.side == self.nodes[from].side)
+                {
                     self.deliver(from, to, frame);
                 }
             }

@@ -128,10 +128,7 @@ impl Store {
 
     /// Records whether a member of the cluster runs an earlier release.
     pub(super) fn set_mixed(&mut self, is_mixed: bool) {
-        // A ledger misleads once the state includes usage that no tally counts.
-        if !std::mem::replace(&mut self.is_mixed, is_mixed) && is_mixed {
-            self.drop_ledgers(|_| true);
-        }
+        self.is_mixed = is_mixed;
     }
 
     fn terms<'a>(&self, rule: &'a LimitRule, quota: Quota, now: Now) -> Terms<'a> {
@@ -139,8 +136,9 @@ impl Store {
         Terms { rule, quota, now, carries_debt: !self.is_mixed && rule.carries_debt() }
     }
 
+    /// Whether a sweep has nothing to free.
     pub(super) fn is_empty(&self) -> bool {
-        self.buckets.is_empty()
+        self.buckets.is_empty() && !self.buckets.is_shrinking()
     }
 
     pub(super) fn find(&self, name: &[u8]) -> Option<Place> {
@@ -193,7 +191,8 @@ impl Store {
         let can_grow = has_room || (bytes_before > 0 && !is_log_full(&entry.state));
         let outcome = execute(&mut entry.state, operation, terms, can_grow);
         let used = entry.state.used(terms);
-        entry.ledger.take_if(|_| entry.expires <= now.mono || !rule.has_ledgers());
+        // A ledger misleads once the state includes usage that no tally counts.
+        entry.ledger.take_if(|_| entry.expires <= now.mono || self.is_mixed || !rule.has_ledgers());
         if let Some(origin) = self.origin.as_mut().filter(|_| is_summed) {
             entry.count(origin, operation, (used_before, used), terms);
         }
@@ -266,7 +265,8 @@ impl Store {
                 self.tally_memory.adjust(name, before, ledger.tally_bytes());
             }
         }
-        self.next_swept = if end == self.buckets.places() { 0 } else { end };
+        self.buckets.shrink();
+        self.next_swept = if end >= self.buckets.places() { 0 } else { end };
         self.inserts = 0;
     }
 

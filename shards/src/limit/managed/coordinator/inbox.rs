@@ -29,7 +29,7 @@ impl<T: Copy> Coordinator<T> {
                 }
             }
         }
-        mail.orders.drain(..).for_each(|order| self.obey(order, now));
+        mail.orders.drain(..).for_each(|order| self.apply_order(order, now));
         true
     }
 
@@ -81,9 +81,10 @@ impl<T: Copy> Coordinator<T> {
         }
     }
 
-    fn obey(&mut self, order: Order, now: Now) {
+    fn apply_order(&mut self, order: Order, now: Now) {
         match order {
             Order::View(view) => self.set_view(view, now),
+            Order::Probe => self.output.outbox.for_service().notices.push(Notice::Alive),
             Order::Reach(barrier) => {
                 self.barrier = Some(barrier);
                 match barrier {

@@ -124,7 +124,7 @@ impl<T> Forwarded<T> {
     }
 
     /// Removes the oldest request to another node, if it was sent before `time`.
-    pub(super) fn take_sent_before(&mut self, time: Nanos) -> Option<(u64, Request<T>)> {
+    pub(super) fn take_expired(&mut self, time: Nanos) -> Option<(u64, Request<T>)> {
         let id = self.members.first_id;
         self.members.entries.front()?.as_ref().filter(|request| request.sent < time)?;
         Some((id, self.members.take(id)?))

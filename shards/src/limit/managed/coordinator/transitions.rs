@@ -10,7 +10,6 @@ use super::Coordinator;
 use crate::limit::managed::mail::Notice;
 use crate::limit::managed::partners::SharedConfig;
 use crate::limit::managed::view::View;
-use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Policies, Scope};
 use crate::time::{Nanos, Now};
 
@@ -94,9 +93,6 @@ impl<T: Copy> Coordinator<T> {
                 self.transitions.rescoped.insert(rule.name.clone());
                 self.transitions.rescoped_at = now;
                 self.passes.restart_resync();
-                if rule.scope == Scope::Node {
-                    self.store.drop_ledgers(|name| limit_name(name) == rule.name.as_bytes());
-                }
             }
         }
         let shared = SharedConfig::of(&self.policies);

@@ -81,7 +81,7 @@ impl Router {
     }
 
     /// Handles a shard's frames for other clusters.
-    pub(super) fn send_abroad(&mut self, to: Peer, bytes: &[u8]) {
+    pub(super) fn send_to_cluster(&mut self, to: Peer, bytes: &[u8]) {
         match to {
             Peer::Cluster(cluster) => self.clusters.queue(cluster, bytes),
             Peer::Caller => {

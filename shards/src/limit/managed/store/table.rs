@@ -12,6 +12,8 @@ use crate::store::KeyHash;
 
 /// Number of places that are allocated together.
 const CHUNK: usize = 256;
+/// Number of chunks that an empty table keeps, and that it frees in one step.
+const FEW_CHUNKS: usize = 8;
 /// The longest name that is stored in its place.
 const INLINE: usize = 30;
 
@@ -63,12 +65,15 @@ pub(super) struct Table<V> {
     /// The number of places, free or not.
     places: Place,
     free: Vec<Place>,
+    /// Chunks without buckets that have yet to be freed.
+    retired: Vec<Vec<Cell<V>>>,
 }
 
 impl<V> Table<V> {
     pub(super) fn new(seed: u64) -> Self {
         let secrets = RapidSecrets::seed(seed);
-        Self { secrets, index: Index::new(), chunks: Vec::new(), places: 0, free: Vec::new() }
+        let (chunks, free, retired) = Default::default();
+        Self { secrets, index: Index::new(), chunks, places: 0, free, retired }
     }
 
     fn hash(&self, name: &[u8]) -> u64 {
@@ -128,6 +133,19 @@ impl<V> Table<V> {
         Some(self.places - 1)
     }
 
+    /// Takes one step in returning the memory of a table that was large, and has become empty.
+    pub(super) fn shrink(&mut self) {
+        if self.is_empty() && self.chunks.len() > FEW_CHUNKS {
+            self.retired.append(&mut self.chunks);
+            (self.index, self.places, self.free) = (Index::new(), 0, Vec::new());
+        }
+        self.retired.truncate(self.retired.len().saturating_sub(FEW_CHUNKS));
+    }
+
+    pub(super) fn is_shrinking(&self) -> bool {
+        !self.retired.is_empty()
+    }
+
     pub(super) fn remove(&mut self, place: Place) {
         if let Some(hash) = self.get(place).map(|(name, _)| self.hash(name)) {
             self.index.remove(hash, place);
@@ -143,6 +161,18 @@ mod tests {
 
     use super::*;
     use crate::rng::Rng;
+
+    #[test]
+    fn an_emptied_table_frees_its_chunks_in_steps() {
+        let mut table = Table::new(1);
+        let insert = |key: usize| table.insert(&key.to_le_bytes(), ()).unwrap();
+        let places = Vec::from_iter((0..2 * FEW_CHUNKS * CHUNK).map(insert));
+        places.into_iter().for_each(|place| table.remove(place));
+        table.shrink();
+        assert!(table.is_shrinking() && table.insert(b"new", ()) == Some(0));
+        table.shrink();
+        assert!(!table.is_shrinking() && table.find(b"new") == Some(0));
+    }
 
     #[test]
     fn behaves_like_a_map_and_reuses_its_places() {

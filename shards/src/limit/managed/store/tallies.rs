@@ -90,16 +90,4 @@ impl Store {
             self.count_insert(now);
         }
     }
-
-    /// Drops the ledgers of the buckets whose names match `is_selected`.
-    pub(in crate::limit::managed) fn drop_ledgers(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
-        for place in 0..self.buckets.places() {
-            if let Some((name, bucket)) = self.buckets.get_mut(place)
-                && let Some(ledger) = bucket.entry.ledger.take_if(|_| is_selected(name))
-            {
-                self.tally_memory.adjust(name, ledger.tally_bytes(), 0);
-                self.queue_save(place);
-            }
-        }
-    }
 }
