@@ -150,10 +150,14 @@ impl Worker {
 
     /// Sleeps until there is mail or network traffic, and routes the incoming frames.
     fn poll(&mut self, deadline: Option<Nanos>) {
-        self.mailbox.park(|| self.links.waker());
-        let wait = match deadline {
-            _ if !self.mailbox.is_parked() => Wait::Poll,
-            Some(at) => Wait::AtMost(at.since(self.links.now().mono).0),
+        let now = self.links.now().mono;
+        let gathering = self.router.gathers_until(now);
+        if gathering.is_none() {
+            self.mailbox.park(|| self.links.waker());
+        }
+        let wait = match deadline.into_iter().chain(gathering).min() {
+            _ if gathering.is_none() && !self.mailbox.is_parked() => Wait::Poll,
+            Some(at) => Wait::AtMost(at.since(now).0),
             None => Wait::Forever,
         };
         if let Err(error) = self.links.poll(wait, self.inputs.directory.get(), &mut self.router) {
@@ -168,7 +172,9 @@ impl Worker {
         let now = self.links.now();
         self.adopted.extend(self.inputs.engines.try_iter().map(|engine| *engine));
         self.adopted.iter_mut().for_each(|engine| engine.run_adopted(now));
-        self.read_mail(now.mono);
+        if self.router.gathers_until(now.mono).is_none() {
+            self.read_mail(now.mono);
+        }
         self.follow_members(now.mono);
         self.follow_predecessor();
         self.delegation.iter_mut().for_each(|it| it.return_outcomes(&mut self.router, now.mono));
@@ -190,7 +196,11 @@ impl Worker {
             for (to, frames) in mail.streams() {
                 match (to, &mut self.delegation) {
                     (Peer::Delegate, Some(delegation)) => delegation.offer(frames),
-                    _ => self.links.send(to, frames),
+                    (Peer::Member(_) | Peer::Guest(_), _) => {
+                        self.router.count_sent(frames, now);
+                        self.links.send(to, frames);
+                    }
+                    _ => {}
                 }
             }
             self.saves.add(&mail.records, now);

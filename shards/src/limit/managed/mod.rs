@@ -13,6 +13,7 @@
 mod batch;
 mod clusters;
 mod coordinator;
+mod gathering;
 #[cfg(test)]
 mod grant_tests;
 mod grants;
