@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use controlplane::admin::limits::Guarantee;
 use dataplane::limits::ClusterStatus;
-use shards::limit::LimitRule;
+use shards::limit::{Algorithm, LimitRule};
 
 /// Extends the guarantee within one cluster to all clusters of `sharedWith`.
 pub(super) fn extend(
@@ -15,7 +15,7 @@ pub(super) fn extend(
     let (clusters, timeout) =
         (rule.shared_with.len() + 1, Duration::from_nanos(rule.give_up_after.0));
     let excess = match clusters {
-        2 => "plus one request",
+        2 if rule.algorithm != Algorithm::TokenBucket => "plus one request",
         _ => "plus one request for each other cluster, and up to about 10 %",
     };
     guarantee.summary += &format!(", shared with {}", rule.shared_with.join(", "));
