@@ -57,6 +57,18 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: 'The disk of {{ $labels.instance }} is slower than the writes.'
+  - alert: CorelaneDiskStalled
+    expr: max by (job, instance) (corelane_journal_stalled) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: 'The disk of {{ $labels.instance }} hangs in a write or a sync.'
+  - alert: CorelaneReplicaSlow
+    expr: max by (job, replica) (corelane_replication_replica_slow) > 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: 'Node {{ $labels.replica }} of {{ $labels.job }} is a slow replica. Check its disk, CPU and network.'
   - alert: CorelaneReloadRejected
     expr: sum by (job, instance) (increase(corelane_config_reloads_total{outcome="refused"}[15m])) > 0
     labels: {severity: warning}

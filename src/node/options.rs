@@ -214,6 +214,9 @@ pub(crate) struct ServeOptions {
     /// Writes that a crash can lose. Default: everysec. Overrides a Keyspace document.
     #[arg(long, help_heading = CACHE, value_enum)]
     pub(crate) durability: Option<Durability>,
+    /// How the journal is written with durability everysec.
+    #[arg(long, help_heading = CACHE, value_enum, value_name = "MODE", default_value_t = JournalWrites::Cached)]
+    pub(crate) journal_writes: JournalWrites,
     /// Maximum number of rate limit buckets that are not full, over all shards.
     #[arg(long, help_heading = PROXY, value_name = "N", default_value_t = limit::DEFAULT_BUCKETS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limit::MAX_BUCKETS)))]
     pub(crate) limit_buckets: u32,
@@ -295,6 +298,15 @@ pub(crate) enum Durability {
     Everysec,
     /// No acknowledged write. Each reply to a write waits for the disk.
     Always,
+}
+
+/// Values of `--journal-writes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum JournalWrites {
+    /// Through the page cache. Writes reach the file even while a sync hangs.
+    Cached,
+    /// With direct I/O, as with durability always. Writes stay in memory during a sync.
+    Direct,
 }
 
 /// Values of `--cluster-key-events`.

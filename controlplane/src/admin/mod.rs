@@ -54,6 +54,8 @@ pub trait Source: Send + Sync + 'static {
     }
     /// Reason why the cache rejects writes although the node serves clients, if any.
     fn cache_fault(&self) -> Option<&'static str>;
+    /// Whether writes to the cache wait for this node's stalled disk.
+    fn is_cache_stalled(&self) -> bool;
     /// The reason why this node's copy of the replicated cache is not in sync; `None` if it is in
     /// sync.
     fn sync_fault(&self) -> Option<&'static str> {

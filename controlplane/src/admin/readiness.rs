@@ -14,7 +14,7 @@ type Probe = fn(&dyn Source, &ControlPlane) -> Option<&'static str>;
 
 pub(super) fn router(source: &Arc<dyn Source>, control: &Arc<ControlPlane>) -> Router {
     let probes: [(&str, Probe); 3] =
-        [("/readyz", node_fault), ("/readyz/cache", cache_fault), ("/readyz/sync", sync_fault)];
+        [("/readyz", node_fault), ("/readyz/cache", write_fault), ("/readyz/sync", sync_fault)];
     probes.into_iter().fold(Router::new(), |router, (path, probe)| {
         let (source, control) = (source.clone(), control.clone());
         let respond = move || async move {
@@ -39,6 +39,12 @@ fn node_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static st
 }
 
 /// The cache's readiness probe: returns a reason unless keys can be written.
+fn write_fault(source: &dyn Source, control: &ControlPlane) -> Option<&'static str> {
+    cache_fault(source, control)
+        .or_else(|| source.is_cache_stalled().then_some("writes wait for a stalled disk"))
+}
+
+/// Returns a reason unless the cache accepts writes, however slowly.
 fn cache_fault(source: &dyn Source, _: &ControlPlane) -> Option<&'static str> {
     if source.ready() { source.cache_fault() } else { Some("draining") }
 }

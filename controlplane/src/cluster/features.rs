@@ -79,6 +79,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |document| document["spec"].get("settings").is_some(),
     },
     DocumentFeature {
+        feature: Feature { name: "spec.cluster.slowNodes of a Keyspace", level: 5 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"]["cluster"].get("slowNodes").is_some(),
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster of a Keyspace", level: 1 },
         kind: "Keyspace",
         is_used: |document| document["spec"].get("cluster").is_some(),

@@ -38,8 +38,22 @@ pub struct NodeHealth {
     pub jobs: JobHealth,
     /// The errors of changed configuration and certificate files that the node has rejected.
     pub reload_errors: Vec<String>,
+    /// The write or sync of the journal that hangs, if one does.
+    pub disk_stall: Option<DiskStall>,
     /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
+}
+
+/// A write or sync of the journal that has been running for seconds.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DiskStall {
+    /// Whether the operation is a write.
+    pub is_write: bool,
+    /// How long the operation has been running.
+    pub seconds: u64,
+    /// Whether clients that write wait for the disk.
+    pub holds_writes: bool,
 }
 
 /// Something that a node's host lacks. The node works without it, with a fallback or a lower limit.

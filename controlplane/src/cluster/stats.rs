@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::Cluster;
 use super::edges::Edge;
 pub use super::health::{
-    HostWarning, INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources, RouteTraffic,
-    Usage,
+    DiskStall, HostWarning, INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources,
+    RouteTraffic, Usage,
 };
 pub use super::keys::{KeyEntry, KeyPage, KeySearch, KeyValue, ShardStalled};
 use super::member::{Member, lock};

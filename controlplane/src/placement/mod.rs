@@ -14,7 +14,7 @@ use documents::resources::Key;
 use serde_json::Value;
 
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
-pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus};
+pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus, SlowReplica};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};
 
 const KIND: &str = "Keyspace";

@@ -55,9 +55,22 @@ pub struct CacheStatus {
     /// Problems that keep the node from replicating, or from serving well as the primary.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
+    /// The replicas that this primary has found to be slow.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow_replicas: Vec<SlowReplica>,
     /// The RDB file with the keys that the node had before it became a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub saved_keys: Option<String>,
+}
+
+/// A replica that is slow, or has been and has not proved its speed since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SlowReplica {
+    /// The replica's node.
+    pub node: u64,
+    /// Age of the oldest batch that it has not confirmed, in milliseconds.
+    pub delay_ms: u64,
 }
 
 impl CacheStatus {

@@ -68,7 +68,7 @@ pub(crate) fn fit_spec(spec: ClusterSpec, nodes: usize) -> Option<ClusterSpec> {
     let replicas = if nodes < MIN_VOTERS { 0 } else { spec.replicas.min(nodes - 1) };
     let acknowledge = if replicas == 0 { Acknowledge::Primary } else { spec.acknowledge };
     let primaries = spec.primaries.min(nodes / (1 + replicas));
-    (nodes > 1).then_some(ClusterSpec { primaries, replicas, acknowledge })
+    (nodes > 1).then_some(ClusterSpec { primaries, replicas, acknowledge, ..spec })
 }
 
 /// Chooses the cache's initial primary and replicas. The primary is the node that already holds

@@ -12,9 +12,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use shards::journal::{Batches, Position};
-use shards::replication::Checkpoint;
+use shards::replication::{Checkpoint, DiskLatency};
 
 use super::port::Shared;
+use crate::storage::delay::{OperationTimer, clock};
 use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
 /// The file name of the replication checkpoint in the data directory. A node that has this file
@@ -45,6 +46,7 @@ pub(super) struct Disk {
     journal: Option<JournalCursor>,
     gathered: Box<Batches>,
     jobs: flume::Sender<Job>,
+    checkpoints: Arc<OperationTimer>,
     thread: JoinHandle<()>,
 }
 
@@ -56,13 +58,17 @@ impl Disk {
     ) -> io::Result<Self> {
         let (jobs, queue) = flume::unbounded();
         let journal = port.as_ref().map(JournalPort::cursor);
+        let checkpoints = Arc::<OperationTimer>::default();
+        let timer = checkpoints.clone();
         let work = move || {
             for job in queue {
                 match (job, &mut port) {
                     (Job::Append(batches), Some(port)) => append(port, batches),
                     (Job::Append(_), None) => {}
                     (Job::Checkpoint(checkpoint), _) => {
-                        if let Err(error) = write_checkpoint(&directory, checkpoint.as_ref()) {
+                        if let Err(error) =
+                            timer.time(|| write_checkpoint(&directory, checkpoint.as_ref()))
+                        {
                             tracing::error!(%error, "cannot write the replication checkpoint; a restart needs a full resync");
                             // An outdated checkpoint would misname the batches that follow.
                             let path = directory.join(CHECKPOINT_FILE);
@@ -73,7 +79,7 @@ impl Disk {
             }
         };
         let thread = std::thread::Builder::new().name("replica-disk".into()).spawn(work)?;
-        Ok(Self { shared, journal, gathered: Box::default(), jobs, thread })
+        Ok(Self { shared, journal, gathered: Box::default(), jobs, checkpoints, thread })
     }
 
     pub(super) fn has_journal(&self) -> bool {
@@ -105,6 +111,14 @@ impl Disk {
             Some(JournalState::Failed) => Some("its journal has failed"),
             _ => None,
         }
+    }
+
+    /// The latency of the journal, and of the checkpoints that its batches wait for.
+    pub(super) fn latency(&self) -> DiskLatency {
+        let Some(delay) = self.journal.as_ref().map(JournalCursor::delay) else {
+            return DiskLatency::default();
+        };
+        delay.write.worst(delay.sync).worst(self.checkpoints.latency(clock()))
     }
 
     pub(super) fn is_congested(&self) -> bool {

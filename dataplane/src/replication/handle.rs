@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use shards::link::MemberId;
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
-use shards::replication::{Capacity, Endpoint, Progress, Successor};
+use shards::replication::{Capacity, Endpoint, Progress, ReplicaDelay, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
@@ -79,6 +79,8 @@ pub struct ReplicationStatus {
     pub share: Option<ShareStatus>,
     /// The node's memory capacity and usage.
     pub capacity: Capacity,
+    /// The delay of each replica that responds, on a primary.
+    pub replica_delays: Vec<ReplicaDelay>,
     /// Problems for the operator, one sentence each.
     pub problems: Vec<String>,
     /// The file with the keys that the node had before it replicated.

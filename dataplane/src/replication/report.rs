@@ -102,6 +102,7 @@ pub(super) fn status(
         primary: session.replicator.serving_primary().map(|(node, _)| node),
         missing_copies: map.map_or(0, |map| map.missing_copies()),
         in_sync: set.map_or(0, |set| set.in_sync.len()),
+        replica_delays: session.replicator.replica_delays(),
         problems,
         saved_keys: session.saved_keys.clone(),
     }
@@ -142,6 +143,7 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
             "slots have moved"
         );
     }
+    log_slow_replicas(before, now);
     // The details after a colon may change from moment to moment.
     let subject = |problem: &str| problem.split(':').next().map(str::to_owned);
     let is_new = |problem: &&String| {
@@ -151,5 +153,21 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
     };
     for problem in now.problems.iter().filter(is_new) {
         tracing::warn!("this node has a replication problem: {problem}");
+    }
+}
+
+fn log_slow_replicas(before: Option<&ReplicationStatus>, now: &ReplicationStatus) {
+    for replica in &now.replica_delays {
+        let mut earlier = before.iter().flat_map(|status| &status.replica_delays);
+        let (node, delay_ms) = (replica.node, replica.delay.0 / Nanos::MILLISECOND.0);
+        match earlier.find(|it| it.node == node).map(|it| (it.is_slow, replica.is_slow)) {
+            Some((false, true)) => tracing::warn!(delay_ms, "the replica on node {node} is slow"),
+            Some((true, false)) => tracing::info!("the replica on node {node} keeps up again"),
+            _ => {}
+        }
+    }
+    let handovers = |status: &ReplicationStatus| status.progress.counters.stall_handovers;
+    if before.is_some_and(|before| handovers(before) < handovers(now)) {
+        tracing::warn!("this node's disk is stalled, so it hands the cache over to a replica");
     }
 }

@@ -292,6 +292,7 @@ impl Service {
         let local = session.local_state(&mut self.node, always, now.mono);
         let local = LocalState {
             health: self.health(session, now.mono),
+            disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.memory_limit()),
             ..local

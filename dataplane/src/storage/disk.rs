@@ -7,10 +7,12 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
 use shards::journal::BLOCK_BYTES;
 
 /// Number of reads in a row that may bring no new bytes before the end of a file.
@@ -59,7 +61,7 @@ pub trait Disk: Clone + Send + 'static {
 }
 
 /// An open file. Offsets and lengths must be multiples of the block size.
-pub trait DiskFile: Send + 'static {
+pub trait DiskFile: Send + Sync + 'static {
     /// Returns the file size in bytes.
     ///
     /// # Errors
@@ -90,6 +92,12 @@ pub trait DiskFile: Send + 'static {
     /// # Errors
     /// Returns the underlying I/O error.
     fn truncate(&self, len: u64) -> io::Result<()>;
+
+    /// Chooses between the page cache and direct I/O, with which a file is opened.
+    fn set_cached(&self, _is_cached: bool) {}
+
+    /// Frees the page cache of the first `len` bytes, which are durable.
+    fn release_cache(&self, _len: u64) {}
 
     /// Fills a buffer from offset `at`, as far as the file reaches, and returns the number of bytes
     /// read. The end is taken from the file's size, never from a short read.
@@ -244,6 +252,19 @@ impl DiskFile for File {
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.set_len(len)
+    }
+
+    fn set_cached(&self, is_cached: bool) {
+        // Fails on a file system without direct I/O, where the file is always cached.
+        let _ = fcntl_getfl(self).and_then(|mut flags| {
+            flags.set(OFlags::DIRECT, !is_cached);
+            fcntl_setfl(self, flags)
+        });
+    }
+
+    fn release_cache(&self, len: u64) {
+        // After an error the kernel frees the pages when it needs them.
+        let _ = fadvise(self, 0, NonZeroU64::new(len), Advice::DontNeed);
     }
 }
 

@@ -24,10 +24,25 @@ pub trait Host {
     /// # Errors
     /// Fails if no thread can be started.
     fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()>;
+
+    /// Runs a sync of the journal in the background.
+    fn run_sync(&self, sync: impl FnOnce() + Send + 'static);
 }
 
 /// The real clocks and threads.
-pub(super) struct RealHost;
+pub(super) struct RealHost {
+    syncs: flume::Sender<Box<dyn FnOnce() + Send>>,
+}
+
+impl RealHost {
+    /// Starts the thread for syncs, which ends with this value.
+    pub(super) fn start() -> io::Result<Self> {
+        let (syncs, queue) = flume::unbounded::<Box<dyn FnOnce() + Send>>();
+        let run = move || queue.into_iter().for_each(|sync| sync());
+        std::thread::Builder::new().name("storage-sync".into()).spawn(run)?;
+        Ok(Self { syncs })
+    }
+}
 
 impl Host for RealHost {
     fn now(&self) -> Instant {
@@ -46,6 +61,11 @@ impl Host for RealHost {
             work();
         };
         std::thread::Builder::new().name(name.into()).spawn(work).map(drop)
+    }
+
+    fn run_sync(&self, sync: impl FnOnce() + Send + 'static) {
+        // Cannot fail: the thread runs until this value is dropped.
+        let _ = self.syncs.send(Box::new(sync));
     }
 }
 
@@ -94,5 +114,9 @@ impl Host for SimHost {
     fn spawn(&self, _: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.background.borrow_mut().push(Box::new(work));
         Ok(())
+    }
+
+    fn run_sync(&self, sync: impl FnOnce() + Send + 'static) {
+        self.background.borrow_mut().push(Box::new(sync));
     }
 }

@@ -11,7 +11,7 @@ use shards::journal::{
 use shards::time::UnixMs;
 
 use super::disk::{Aligned, Disk};
-use super::segments::{LogError, Segments};
+use super::segments::{LogError, Segments, SyncJob, Synced};
 
 /// The journal writer: packs batches of changes into checksummed frames, and writes them to segment
 /// files.
@@ -29,8 +29,10 @@ pub struct Journal<D: Disk> {
     /// Journal position of the last batch that is completely written, though perhaps not synced.
     written: Position,
     durable: Position,
-    /// Record bytes appended since the last sync.
+    /// Record bytes appended since the last sync began.
     unsynced_bytes: u64,
+    /// The last batch and the record bytes that the running sync covers.
+    syncing: Option<(Position, u64)>,
 }
 
 impl<D: Disk> Journal<D> {
@@ -49,6 +51,7 @@ impl<D: Disk> Journal<D> {
             written,
             durable,
             unsynced_bytes: 0,
+            syncing: None,
         }
     }
 
@@ -62,13 +65,21 @@ impl<D: Disk> Journal<D> {
         self.durable
     }
 
-    /// Whether any appended batch still needs a [`Journal::sync`].
+    /// Whether the journal needs a sync, beyond one that is running.
     pub fn is_behind(&self) -> bool {
-        self.durable < self.next.previous()
+        match self.syncing {
+            Some((covered, _)) => covered < self.next.previous(),
+            None => self.durable < self.next.previous() || self.segments.needs_sync(),
+        }
     }
 
-    /// Bytes of records appended to the journal since the last sync. Excludes batch headers, to
-    /// match the byte counts that the shards keep.
+    /// The record bytes that the running sync covers; `None` if none is running.
+    pub fn syncing_bytes(&self) -> Option<u64> {
+        self.syncing.map(|(_, bytes)| bytes)
+    }
+
+    /// Bytes of records appended to the journal since the last sync began. Excludes batch headers,
+    /// to match the byte counts that the shards keep.
     pub fn unsynced_bytes(&self) -> u64 {
         self.unsynced_bytes
     }
@@ -119,10 +130,11 @@ impl<D: Disk> Journal<D> {
         if self.len == 0 {
             return Ok(());
         }
-        let following = if self.copied > 0 { self.next.next() } else { self.next };
-        let (position, at) = self.first.unwrap_or((following, self.len));
+        let (position, at) = self.first_in_frame();
         let bytes = FRAME_HEAD_BYTES + self.len;
-        if !self.segments.has_room(bytes.next_multiple_of(BLOCK_BYTES)) {
+        if !self.segments.is_cached()
+            && !self.segments.has_room(bytes.next_multiple_of(BLOCK_BYTES))
+        {
             self.segments.begin_segment(position, now)?;
         }
         self.segments.write(&mut self.frame, self.len, position, at)?;
@@ -131,7 +143,38 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Makes the written frames durable.
+    /// The first batch that starts in the current frame or after it, and its offset in the payload.
+    fn first_in_frame(&self) -> (Position, usize) {
+        let following = if self.copied > 0 { self.next.next() } else { self.next };
+        self.first.unwrap_or((following, self.len))
+    }
+
+    /// Prepares a sync of the written frames for another thread. Batches may be appended and
+    /// written while it runs, if the segments are cached.
+    ///
+    /// # Errors
+    /// Fails if the header of the next segment cannot be written.
+    pub fn begin_sync(&mut self, now: UnixMs) -> Result<SyncJob<D>, LogError> {
+        debug_assert!(self.syncing.is_none(), "one sync runs at a time");
+        if self.segments.can_roll_over() {
+            self.segments.begin_successor(self.first_in_frame().0, now)?;
+        }
+        self.syncing = Some((self.written, std::mem::take(&mut self.unsynced_bytes)));
+        Ok(self.segments.begin_sync())
+    }
+
+    /// Takes the result of the job from [`Self::begin_sync`].
+    ///
+    /// # Errors
+    /// Fails if the sync has failed, or the next segment cannot get its name.
+    pub fn end_sync(&mut self, result: std::io::Result<Synced>) -> Result<(), LogError> {
+        let covered = self.syncing.take().map_or(self.durable, |(covered, _)| covered);
+        let synced = result.map_err(LogError::Failed)?;
+        self.durable = covered;
+        self.segments.end_sync(&synced)
+    }
+
+    /// Makes the written frames durable. No other sync may be running.
     ///
     /// # Errors
     /// Fails if the sync fails or the journal has already failed.

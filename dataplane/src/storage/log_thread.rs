@@ -1,9 +1,11 @@
 //! The thread that writes the journal.
 //!
-//! It merges the batches of all shards in position order into one write and one sync; batches that
-//! arrive meanwhile form the next write. A helper thread zero-fills new segments. While the disk is
-//! full, the thread keeps its batches and the shards reject writes. After a failed sync it writes
-//! nothing more.
+//! It merges the batches of all shards in position order into one write. If replies wait for the
+//! disk, it bypasses the page cache and syncs; batches that arrive meanwhile form the next write.
+//! Otherwise it writes through the page cache and leaves the sync to another thread, so that batches
+//! reach the file even while the device hangs. A helper thread zero-fills new segments. While the
+//! disk is full, the thread keeps its batches and the shards reject writes. After a failed sync it
+//! writes nothing more.
 //!
 //! [`JournalWriter`] never sleeps itself, so a simulation can run it without the thread.
 
@@ -22,12 +24,13 @@ use shards::ids::ShardId;
 use shards::journal::{Batches, Position};
 use shards::store::ExportId;
 
+use super::delay::JournalDelay;
 use super::disk::Disk;
 use super::group_commit::GroupCommit;
 use super::host::{Host, RealHost};
 use super::journal::Journal;
-use super::port::{BUFFERS, JournalPort, JournalState, Shared, Wake};
-use super::segments::{LogError, Spare, prepare};
+use super::port::{BUFFERS, JournalPort, JournalState, MAX_BACKLOG_BYTES, Shared, Wake};
+use super::segments::{LogError, Spare, Synced, prepare};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::{EventFd, Wait, Waker};
@@ -36,6 +39,12 @@ use crate::thread_scheduling::{self, TimeSlice};
 /// Maximum delay of a journal sync that no reply waits for. It is half of the one second of writes
 /// that a crash may lose; the other half is left for the sync itself.
 const MAX_SYNC_DELAY: Duration = Duration::from_millis(500);
+/// Bytes in the page cache from which a sync is not delayed, so that writes need not pause for it.
+const SYNC_BYTES: u64 = MAX_BACKLOG_BYTES / 4;
+/// After a write that no reply waits for, the next one waits until this many bytes have arrived,
+/// or for [`GATHER_TIME`]. A wake-up costs as much as writing tens of kilobytes.
+const GATHER_BYTES: u64 = 256 << 10;
+const GATHER_TIME: Duration = Duration::from_millis(10);
 /// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 /// Maximum capacity that a buffer of journal records keeps when it is returned to its shard for
@@ -50,6 +59,8 @@ enum Command<F> {
     Sync(flume::Sender<Result<Position, JournalState>>),
     /// The result of preparing the next segment.
     Prepared(io::Result<Spare<F>>),
+    /// The result of a sync in the background.
+    Synced(io::Result<Synced>),
 }
 
 /// A cloneable handle for controlling the journal writer thread.
@@ -68,6 +79,22 @@ impl<D: Disk> JournalHandle<D> {
     /// Sets whether every write is synced at once, because replies wait for durability.
     pub fn set_always(&self, always: bool) {
         self.shared.set_always(always);
+    }
+
+    /// Makes the journal thread bypass the page cache and sync by itself, whatever the durability.
+    pub fn set_direct(&self) {
+        self.shared.is_direct.store(true, Ordering::Release);
+    }
+
+    /// How far the disk is behind.
+    pub fn delay(&self) -> JournalDelay {
+        self.shared.delay()
+    }
+
+    /// Whether clients that write have to wait until the disk makes progress.
+    pub fn holds_writes(&self) -> bool {
+        self.shared.always.load(Ordering::Acquire)
+            || self.shared.backlog_bytes() > MAX_BACKLOG_BYTES
     }
 
     /// Removes the journal segments that are obsolete because a snapshot covers all batches up to
@@ -164,6 +191,8 @@ pub struct JournalWriter<D: Disk, H> {
     retry_at: Option<Instant>,
     unsynced_since: Option<Instant>,
     commit: GroupCommit,
+    /// Until when batches that no reply waits for are gathered.
+    gathers_until: Option<Instant>,
     waiting: Vec<(Position, flume::Sender<Result<Position, JournalState>>)>,
 }
 
@@ -177,7 +206,8 @@ pub fn start<D: Disk>(
     wakes: Vec<Wake>,
 ) -> io::Result<(Vec<JournalPort>, JournalHandle<D>, JoinHandle<()>)> {
     let eventfd = EventFd::new()?;
-    let (writer, ports) = JournalWriter::new(RealHost, disk, journal, eventfd.waker(None), wakes);
+    let host = RealHost::start()?;
+    let (writer, ports) = JournalWriter::new(host, disk, journal, eventfd.waker(None), wakes);
     let handle = writer.handle();
     let thread = std::thread::Builder::new().name("storage-log".into());
     Ok((ports, handle, thread.spawn(move || run(writer, &eventfd))?))
@@ -214,13 +244,14 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     pub fn new(
         host: H,
         disk: D,
-        journal: Journal<D>,
+        mut journal: Journal<D>,
         waker: Waker,
         wakes: Vec<Wake>,
     ) -> (Self, Vec<JournalPort>) {
         let (parker, notifier) = doorbell();
         let shards = wakes.len();
-        let shared = Arc::new(Shared::new(journal.durable(), waker, wakes));
+        let timers = journal.segments().timers.clone();
+        let shared = Arc::new(Shared::new(journal.durable(), timers, waker, wakes));
         let (ports, lanes) = (0..shards).map(|shard| lane(shard, &notifier, &shared)).unzip();
         let (to_self, commands) = flume::unbounded();
         let writer = Self {
@@ -237,6 +268,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
             retry_at: None,
             unsynced_since: None,
             commit: GroupCommit::default(),
+            gathers_until: None,
             waiting: Vec::new(),
         };
         (writer, ports)
@@ -251,11 +283,13 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     pub fn step(&mut self) -> ControlFlow<()> {
         // Read the flag first: every batch sent before the close is then in a ring.
         let closing = self.shared.closing.load(Ordering::Acquire);
+        self.shared.timers.cycle.begin();
         let outcome = self.turn(closing);
+        self.publish_backlog(outcome.is_ok());
         self.settle(outcome);
         let done = self.lanes.iter().all(|lane| lane.queue.is_empty());
         let may_end = done || self.shared.state() != JournalState::Open;
-        if closing && may_end && !self.lacks_segment {
+        if closing && may_end && !self.awaits_helper() {
             self.close();
             return ControlFlow::Break(());
         }
@@ -269,29 +303,99 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
                 lane.queue.push_back((buffer, 0));
             }
         }
-        self.handle_commands();
+        self.handle_commands()?;
         if self.shared.state() == JournalState::Failed {
             return Ok(());
         }
+        if !self.is_syncing() {
+            let is_direct = self.shared.always.load(Ordering::Acquire)
+                || self.shared.is_direct.load(Ordering::Acquire);
+            self.journal.segments().set_cached(!is_direct);
+        }
+        let before = self.journal.next();
         let written = self.write_all();
-        let bytes = self.journal.segments().written_bytes();
+        let (bytes, now) = (self.journal.segments().written_bytes(), self.host.now());
         self.shared.bytes.store(bytes, Ordering::Relaxed);
+        if self.journal.next() > before {
+            self.shared.timers.unsynced.begin();
+            self.gathers_until = Some(now + GATHER_TIME);
+        }
+        let outcome = match written {
+            Ok(()) => self.sync_if_due(closing, now),
+            // The frames so far must become durable, and the next segment may have room.
+            Err(LogError::Full) if self.has_cached_frames() => self.begin_sync().and(written),
+            Err(_) => written,
+        };
         self.prepare_ahead();
-        written?;
+        outcome
+    }
+
+    fn sync_if_due(&mut self, closing: bool, now: Instant) -> Result<(), LogError> {
         if !self.journal.is_behind() {
             return Ok(());
         }
-        let now = self.host.now();
         let since = *self.unsynced_since.get_or_insert(now);
+        let bytes = self.journal.unsynced_bytes();
         let is_due = if self.is_awaited() {
-            self.commit.missing(self.journal.unsynced_bytes(), now).is_none()
+            self.commit.missing(bytes, now).is_none()
         } else {
             now - since >= max_sync_delay()
         };
-        if closing || is_due {
-            self.sync()?;
+        if self.is_syncing() {
+            Ok(())
+        } else if closing || is_due && !self.journal.segments().is_cached() {
+            self.sync()
+        } else if is_due
+            || self.journal.segments().can_roll_over()
+            || bytes >= SYNC_BYTES && self.journal.segments().is_cached()
+        {
+            self.journal.write(self.host.wall_clock())?;
+            self.begin_sync()
+        } else {
+            Ok(())
         }
+    }
+
+    fn is_syncing(&self) -> bool {
+        self.journal.syncing_bytes().is_some()
+    }
+
+    /// Whether the journal cannot be closed before another thread has finished.
+    fn awaits_helper(&self) -> bool {
+        self.lacks_segment || self.is_syncing()
+    }
+
+    /// Whether a sync in the background could begin, and would have work to do.
+    fn has_cached_frames(&mut self) -> bool {
+        let is_idle = !self.is_syncing();
+        let segments = self.journal.segments();
+        is_idle && segments.is_cached() && segments.needs_sync()
+    }
+
+    /// Starts a sync of the written batches in the background.
+    fn begin_sync(&mut self) -> Result<(), LogError> {
+        let job = self.journal.begin_sync(self.host.wall_clock())?;
+        self.unsynced_since = None;
+        let timers = &self.shared.timers;
+        timers.syncing.set(timers.unsynced.get());
+        timers.unsynced.set(None);
+        let (to_self, shared) = (self.to_self.clone(), self.shared.clone());
+        self.host.run_sync(move || {
+            // The receiver lives until the result has arrived.
+            let _ = to_self.send(Command::Synced(job.run()));
+            shared.writer.wake();
+        });
         Ok(())
+    }
+
+    /// Publishes how much is only in the page cache, and whether all received batches are written.
+    fn publish_backlog(&mut self, is_written: bool) {
+        let bytes = self.journal.unsynced_bytes() + self.journal.syncing_bytes().unwrap_or(0);
+        let is_cached = self.journal.segments().is_cached();
+        self.shared.cached_bytes.store(if is_cached { bytes } else { 0 }, Ordering::Relaxed);
+        if is_written {
+            self.shared.timers.cycle.set(None);
+        }
     }
 
     /// Whether replies or other threads wait for the next sync.
@@ -309,6 +413,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let batches = self.journal.durable().0 - before.0;
         self.commit.synced(batches, bytes, now - began, now);
         self.unsynced_since = None;
+        self.shared.timers.unsynced.set(None);
         self.shared.publish(self.journal.durable());
         Ok(())
     }
@@ -373,7 +478,8 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
 
     /// Updates the journal state from the outcome of one write cycle, and completes sync requests.
     fn settle(&mut self, outcome: Result<(), LogError>) {
-        self.lacks_segment = self.preparing && matches!(outcome, Err(LogError::Full));
+        let may_get_segment = self.preparing || self.is_syncing();
+        self.lacks_segment = may_get_segment && matches!(outcome, Err(LogError::Full));
         match outcome {
             Ok(()) if self.shared.state() == JournalState::Full => {
                 if self.journal.segments().wanted().is_none() {
@@ -419,7 +525,9 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         self.retry_at.get_or_insert_with(|| self.host.now() + FULL_RETRY);
     }
 
-    fn handle_commands(&mut self) {
+    /// Handles all commands, and returns the error of a sync that has ended.
+    fn handle_commands(&mut self) -> Result<(), LogError> {
+        let mut outcome = Ok(());
         while let Ok(command) = self.commands.try_recv() {
             match command {
                 Command::RemoveUntil(known) => {
@@ -432,12 +540,19 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
                         Ok(spare) => self.journal.segments().supply(spare),
                         Err(error) => {
                             tracing::debug!(%error, "cannot preallocate the next segment");
+                            self.journal.segments().shrink_next();
                             self.is_full();
                         }
                     }
                 }
+                Command::Synced(result) => {
+                    outcome = self.journal.end_sync(result);
+                    self.shared.timers.syncing.set(None);
+                    self.shared.publish(self.journal.durable());
+                }
             }
         }
+        outcome
     }
 
     /// Starts preallocating the next journal segment, unless one is ready already.
@@ -464,30 +579,35 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     /// when enough batches or a command arrive.
     pub fn park(&mut self) -> Wait {
         let (there, now) = (self.journal.unsynced_bytes(), self.host.now());
-        let gathers = self.is_awaited() && self.shared.state() == JournalState::Open;
-        let missing = gathers.then(|| self.commit.missing(there, now)).flatten();
+        let missing = match self.shared.state() {
+            JournalState::Open if self.is_awaited() => self.commit.missing(there, now),
+            JournalState::Open => {
+                let until = self.gathers_until.filter(|until| *until > now);
+                until.map(|until| (GATHER_BYTES, until - now))
+            }
+            _ => None,
+        };
         self.shared.wanted_bytes.store(missing.map_or(0, |(bytes, _)| bytes), Ordering::Relaxed);
         self.parker.prepare_to_park();
         let gathers = missing.is_some() && !self.shared.has_enough();
         let quiet = (gathers || self.lanes.iter().all(|lane| lane.from.is_empty()))
             && self.commands.is_empty()
-            && (self.lacks_segment || !self.shared.closing.load(Ordering::Acquire));
+            && (self.awaits_helper() || !self.shared.closing.load(Ordering::Acquire));
         if !quiet {
             return Wait::Poll;
         }
         let state = self.shared.state();
-        // Do not spin on a disk that rejects writes. A prepared segment wakes the thread.
-        let may_sync = state == JournalState::Open && !self.lacks_segment;
+        // Do not spin on a disk that rejects writes. A helper wakes the thread when it is done.
+        let may_sync = state == JournalState::Open && !self.awaits_helper();
         let unsynced_since = self.unsynced_since.filter(|_| may_sync);
         let retry_at = self.retry_at.filter(|_| state != JournalState::Failed);
         let sync = match missing {
-            Some((_, left)) => Some(left),
             // The group commit deadline has passed since the last check.
             None if self.is_awaited() => unsynced_since.map(|_| Duration::ZERO),
-            None => unsynced_since.map(|since| max_sync_delay().saturating_sub(now - since)),
+            _ => unsynced_since.map(|since| max_sync_delay().saturating_sub(now - since)),
         };
         let retry = retry_at.map(|at| at.saturating_duration_since(now));
-        let timeout = sync.into_iter().chain(retry).min();
+        let timeout = [sync, retry, missing.map(|(_, left)| left)].into_iter().flatten().min();
         timeout.map_or(Wait::Forever, |time| Wait::AtMost(time.as_nanos() as u64))
     }
 

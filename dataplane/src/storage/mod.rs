@@ -1,7 +1,8 @@
 //! Persistence: the journal, snapshots and recovery.
 //!
-//! The log thread writes the journal, with one sync for the changes of all shards. Large files go
-//! through a glommio executor or, without io_uring, through the calling thread. Shards use only
+//! The log thread writes the journal, with one sync for the changes of all shards. Syncs that no
+//! reply waits for run on a second thread. Large files go through a glommio executor or, without
+//! io_uring, through the calling thread. Shards use only
 //! lock-free rings and atomics (`port`, `loading`); control threads use channels. `shards::journal`
 //! and `shards::snapshot` define the formats, which docs/internals/storage-format.md describes.
 //!
@@ -13,6 +14,7 @@
 #![forbid(unsafe_code)]
 
 pub mod bulk;
+pub mod delay;
 pub mod directory;
 pub mod disk;
 mod group_commit;

@@ -21,6 +21,7 @@ use shards::ids::ShardId;
 use shards::journal::{Batches, Position, Recorder};
 use shards::time::Nanos;
 
+use super::delay::{JournalDelay, JournalTimers, clock};
 use crate::channel::doorbell::Notifier;
 use crate::channel::ring::{Receiver, Sender};
 use crate::driver::Waker;
@@ -32,9 +33,9 @@ const SEND_THRESHOLD_BYTES: usize = 64 << 10;
 /// Maximum time that a shard holds a batch after assigning its journal position. Since the journal
 /// is written in order, later batches of other shards wait as long.
 const MAX_SEND_DELAY: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
-/// Unwritten bytes per node above which writes are paused: about a second of an average disk, so
-/// that one slow sync stalls no client.
-const MAX_BACKLOG_BYTES: u64 = 64 << 20;
+/// Unwritten or unsynced bytes per node above which writes are paused: about a second of an average
+/// disk, so that one slow sync stalls no client.
+pub(super) const MAX_BACKLOG_BYTES: u64 = 64 << 20;
 /// Unwritten bytes per node that count as a burst of writes, after which a shard has spare buffers.
 const BURST_BYTES: u64 = 512 << 10;
 /// Time without a burst after which a shard frees its spare buffers, which can hold 8 MiB.
@@ -68,12 +69,17 @@ pub(super) struct Shared {
     /// Bytes of changes that the shards have recorded and the journal writer thread has not written
     /// yet.
     pub(super) waiting_bytes: AtomicU64,
+    /// Bytes of changes that are only in the page cache.
+    pub(super) cached_bytes: AtomicU64,
     /// Number of unwritten bytes (`waiting_bytes`) at which the journal writer thread must be
     /// woken.
     pub(super) wanted_bytes: AtomicU64,
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
     pub(super) always: AtomicBool,
+    /// Whether the journal bypasses the page cache even if no reply waits for the disk.
+    pub(super) is_direct: AtomicBool,
+    pub(super) timers: Arc<JournalTimers>,
     /// Wakes the journal writer.
     pub(super) writer: Waker,
     sleepers: Box<[SleepingShard]>,
@@ -92,7 +98,12 @@ struct SleepingShard {
 pub type Wake = Box<dyn Fn() + Send + Sync>;
 
 impl Shared {
-    pub(super) fn new(written: Position, writer: Waker, wakes: Vec<Wake>) -> Self {
+    pub(super) fn new(
+        written: Position,
+        timers: Arc<JournalTimers>,
+        writer: Waker,
+        wakes: Vec<Wake>,
+    ) -> Self {
         let sleepers = wakes.into_iter();
         let sleepers = sleepers.map(|wake| SleepingShard { wants: AtomicU64::new(0), wake });
         Self {
@@ -101,9 +112,12 @@ impl Shared {
             state: AtomicU8::new(JournalState::Open as u8),
             bytes: AtomicU64::new(0),
             waiting_bytes: AtomicU64::new(0),
+            cached_bytes: AtomicU64::new(0),
             wanted_bytes: AtomicU64::new(0),
             closing: AtomicBool::new(false),
             always: AtomicBool::new(false),
+            is_direct: AtomicBool::new(false),
+            timers,
             writer,
             sleepers: sleepers.collect(),
         }
@@ -180,6 +194,15 @@ impl Shared {
         fence(Ordering::SeqCst);
         let waiting = self.waiting_bytes.load(Ordering::Relaxed);
         waiting >= self.wanted_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The unwritten or the unsynced bytes, whichever are more.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        self.waiting_bytes.load(Ordering::Relaxed).max(self.cached_bytes.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn delay(&self) -> JournalDelay {
+        self.timers.delay(self.waiting_bytes.load(Ordering::Relaxed) > 0, clock())
     }
 
     pub(super) fn written(&self) -> Position {
@@ -363,7 +386,7 @@ impl JournalPort {
     /// for hysteresis. The limit is node-wide, because a client of one shard writes keys of others.
     pub fn is_behind(&self, was_behind: bool) -> bool {
         let limit = if was_behind { MAX_BACKLOG_BYTES / 2 } else { MAX_BACKLOG_BYTES };
-        self.shared.waiting_bytes.load(Ordering::Relaxed) > limit
+        self.shared.backlog_bytes() > limit
     }
 
     /// The last journal position assigned on any shard. Once it is durable, so is every change that
@@ -448,7 +471,12 @@ impl JournalCursor {
     /// Whether the journal's backlog is too large, because the local disk cannot keep up with the
     /// primary.
     pub fn is_behind(&self) -> bool {
-        self.shared.waiting_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES
+        self.shared.backlog_bytes() > MAX_BACKLOG_BYTES
+    }
+
+    /// How far the disk is behind.
+    pub fn delay(&self) -> JournalDelay {
+        self.shared.delay()
     }
 
     /// Requests a wakeup when `wanted` is durable. Returns `false` if it already is, in which case

@@ -11,9 +11,12 @@
 
 #![forbid(unsafe_code)]
 
+mod sync;
+
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use shards::journal::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
@@ -21,11 +24,14 @@ use shards::journal::{
 };
 use shards::time::UnixMs;
 
+use super::delay::JournalTimers;
 use super::disk::{Aligned, Disk, DiskFile};
+use sync::{Extent, Successor};
+pub use sync::{SyncJob, Synced};
 
 /// Size of the first segment. Each further one doubles, up to [`SEGMENT_BYTES`].
 pub const FIRST_SEGMENT_BYTES: u64 = 2 << 20;
-/// Maximum size of a segment.
+/// Maximum preallocated size of a segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 
 const _: () = assert!(FIRST_SEGMENT_BYTES as usize >= MAX_FRAME_BYTES + BLOCK_BYTES);
@@ -151,11 +157,13 @@ impl LogLocation {
 
 /// The segment being written.
 struct Current<F> {
-    file: F,
+    file: Arc<F>,
     number: u64,
     len: u64,
     at: u64,
     salt: Salt,
+    /// Whether a frame has not fitted into the preallocated length.
+    is_full: bool,
 }
 
 /// A segment that is no longer written.
@@ -173,6 +181,11 @@ pub struct Segments<D: Disk> {
     place: LogLocation,
     current: Option<Current<D::File>>,
     spare: Option<Spare<D::File>>,
+    successor: Option<Successor<D::File>>,
+    /// The previous segment, until the name of the current one is durable.
+    replaced: Option<Extent<D::File>>,
+    is_cached: bool,
+    pub(super) timers: Arc<JournalTimers>,
     closed: VecDeque<Closed>,
     next: LogEnd,
     next_len: u64,
@@ -193,6 +206,10 @@ impl<D: Disk> Segments<D> {
             place,
             current: None,
             spare: None,
+            successor: None,
+            replaced: None,
+            is_cached: false,
+            timers: Arc::default(),
             closed: closed.into(),
             next: end,
             next_len: FIRST_SEGMENT_BYTES,
@@ -214,6 +231,12 @@ impl<D: Disk> Segments<D> {
         self.spare.is_none().then_some(NextSegment { path, len: self.next_len })
     }
 
+    /// Continues with the smallest segments, which are the fastest to prepare. Writes are rejected
+    /// from a full disk until the next segment is ready.
+    pub fn shrink_next(&mut self) {
+        self.next_len = FIRST_SEGMENT_BYTES;
+    }
+
     /// Supplies the preallocated next segment.
     pub fn supply(&mut self, spare: Spare<D::File>) {
         self.spare = Some(spare);
@@ -225,7 +248,25 @@ impl<D: Disk> Segments<D> {
     /// Fails if there is no spare, or on an I/O error.
     pub fn begin_segment(&mut self, first: Position, now: UnixMs) -> Result<(), LogError> {
         self.sync()?;
-        let spare = self.spare.take().ok_or(LogError::Full)?;
+        let (segment, path) = self.open_spare(first, now)?;
+        let publish = || {
+            segment.file.sync()?;
+            self.disk.rename(&path, &self.place.segment(segment.number))?;
+            self.disk.sync_dir(&self.place.dir)
+        };
+        self.timers.sync.time(publish).map_err(LogError::of_write)?;
+        self.switch_to(segment, first);
+        self.advance_segment();
+        Ok(())
+    }
+
+    /// Writes the header of the spare segment, and returns it with its temporary path.
+    fn open_spare(
+        &mut self,
+        first: Position,
+        now: UnixMs,
+    ) -> Result<(Current<D::File>, PathBuf), LogError> {
+        let Spare { file, path, len } = self.spare.take().ok_or(LogError::Full)?;
         let salt = self.draw();
         let header = FileHeader {
             kind: self.place.kind,
@@ -238,26 +279,29 @@ impl<D: Disk> Segments<D> {
         let mut block = Aligned::new(BLOCK_BYTES);
         let bytes = header.encode();
         block[..bytes.len()].copy_from_slice(&bytes);
-        let number = self.next.segment;
-        (|| {
-            spare.file.write_all_at(&block, BLOCK_BYTES, 0)?;
-            spare.file.sync()?;
-            self.disk.rename(&spare.path, &self.place.segment(number))?;
-            self.disk.sync_dir(&self.place.dir)
-        })()
-        .map_err(LogError::of_write)?;
-        if let Some(full) = self.current.take() {
-            self.closed.push_back(Closed { number: full.number, next_position: first });
+        if self.is_cached {
+            file.set_cached(true);
         }
-        let (at, salt) = (BLOCK_BYTES as u64, Salt::new(salt));
-        self.current = Some(Current { file: spare.file, number, len: spare.len, at, salt });
-        self.next.segment += 1;
-        self.next_len = (self.next_len * 2).min(SEGMENT_BYTES);
-        Ok(())
+        let write = || file.write_all_at(&block, BLOCK_BYTES, 0);
+        self.timers.write.time(write).map_err(LogError::of_write)?;
+        let (number, at, salt) = (self.next.segment, BLOCK_BYTES as u64, Salt::new(salt));
+        Ok((Current { file: Arc::new(file), number, len, at, salt, is_full: false }, path))
     }
 
-    /// Writes a frame whose `len` payload bytes follow the space for its header. The caller checks
-    /// [`Self::has_room`] first.
+    fn advance_segment(&mut self) {
+        self.next.segment += 1;
+        self.next_len = (self.next_len * 2).min(SEGMENT_BYTES);
+    }
+
+    /// Closes the current segment, and returns its file.
+    fn switch_to(&mut self, segment: Current<D::File>, first: Position) -> Option<Arc<D::File>> {
+        let full = self.current.replace(segment)?;
+        self.closed.push_back(Closed { number: full.number, next_position: first });
+        Some(full.file)
+    }
+
+    /// Writes a frame whose `len` payload bytes follow the space for its header. With direct I/O, the
+    /// caller checks [`Self::has_room`] first.
     ///
     /// # Errors
     /// Fails if the disk is full or the write fails.
@@ -277,28 +321,20 @@ impl<D: Disk> Segments<D> {
             batch_at: batch_at as u32,
         };
         let bytes = head.frame_bytes();
-        assert!(current.at + bytes as u64 <= current.len, "a frame lies in one segment");
-        head.seal(frame, current.salt);
         frame[FRAME_HEAD_BYTES + len..bytes].fill(0);
-        current.file.write_all_at(frame, bytes, current.at).map_err(LogError::of_write)?;
-        current.at += bytes as u64;
+        let successor = self.successor.as_mut().map(|successor| &mut successor.segment);
+        let mut targets = [Some(current), successor];
+        for segment in targets.iter_mut().flatten() {
+            let fits = segment.at + bytes as u64 <= segment.len;
+            assert!(fits || self.is_cached, "a frame lies in one segment");
+            segment.is_full |= !fits;
+            head.seal(frame, segment.salt);
+            let write = || segment.file.write_all_at(frame, bytes, segment.at);
+            self.timers.write.time(write).map_err(LogError::of_write)?;
+        }
+        targets.into_iter().flatten().for_each(|segment| segment.at += bytes as u64);
         self.written_bytes += bytes as u64;
         self.next.frame += 1;
-        Ok(())
-    }
-
-    /// Makes all written frames durable.
-    ///
-    /// # Errors
-    /// Fails if the sync fails. Never retry: a second sync may succeed although the data of the
-    /// first is lost.
-    pub fn sync(&mut self) -> Result<(), LogError> {
-        if let Some(current) = &self.current
-            && self.synced + 1 < self.next.frame
-        {
-            current.file.sync().map_err(LogError::Failed)?;
-            self.synced = self.next.frame - 1;
-        }
         Ok(())
     }
 
@@ -309,7 +345,8 @@ impl<D: Disk> Segments<D> {
         while let Some(first) = self.closed.front()
             && first.next_position <= known.next()
         {
-            if let Err(error) = self.disk.remove(&self.place.segment(first.number)) {
+            let path = self.place.segment(first.number);
+            if let Err(error) = self.timers.write.time(|| self.disk.remove(&path)) {
                 tracing::warn!(%error, segment = first.number, "cannot remove an obsolete segment");
                 break;
             }

@@ -33,6 +33,8 @@ pub struct Faults {
     pub lying_sync: Option<u32>,
     /// Creating a file blocks while this is set.
     pub stalled: bool,
+    /// Syncing a file blocks while this is set.
+    pub stalled_syncs: bool,
 }
 
 /// A file's durable blocks and unsynced writes, by block number.
@@ -285,6 +287,9 @@ impl DiskFile for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        while self.disk.faults().stalled_syncs {
+            std::thread::sleep(Duration::from_millis(1));
+        }
         let mut state = self.state()?;
         if strikes(&mut state.faults.failing_sync) {
             // Like Linux, mark the pages clean although they were not written.

@@ -13,7 +13,7 @@ use dataplane::storage::disk::Disk;
 use dataplane::storage::journal::Journal;
 use dataplane::storage::rebuild::{open_journal, rebuild};
 use dataplane::storage::recover::{OnDamage, RecoverError, Recovered};
-use dataplane::storage::segments::{LogError, prepare};
+use dataplane::storage::segments::{LogError, SyncJob, prepare};
 use dataplane::storage::sim::{Faults, SimDisk};
 use dataplane::storage::snapshot_file::SnapshotWriter;
 use shards::ids::ShardId;
@@ -41,6 +41,10 @@ struct World {
     store: Store,
     recorder: Recorder,
     journal: Journal<SimDisk>,
+    /// Whether the journal writes through the page cache, and syncs while it goes on writing.
+    is_cached: bool,
+    /// The sync that is running in the background.
+    sync: Option<SyncJob<SimDisk>>,
     next_snapshot: u64,
     /// The expected keys and values after each journal batch, starting at position `first`.
     history: Vec<Model>,
@@ -56,6 +60,8 @@ struct Seen {
     snapshots: u32,
     failed: u32,
     full: u32,
+    /// Changes of segments during a sync in the background.
+    rollovers: u32,
 }
 
 fn empty_store() -> Store {
@@ -84,6 +90,8 @@ impl World {
             store: empty_store(),
             recorder: Recorder::new(ShardId(0)),
             journal: journal.expect("an empty disk"),
+            is_cached: false,
+            sync: None,
             next_snapshot: 1,
             history: vec![Model::new()],
             first: 0,
@@ -173,8 +181,7 @@ impl World {
             }
         }
         let Ok(finished) = file.finish(self.journal.next().previous()) else { return Ok(()) };
-        self.journal.write(NOW.unix_ms())?;
-        self.journal.sync()?;
+        self.sync()?;
         let earliest = finished.earliest;
         if finished.publish(self.journal.durable()).is_ok() {
             self.journal.segments().remove_until(earliest);
@@ -183,13 +190,36 @@ impl World {
         Ok(())
     }
 
+    fn end_sync(&mut self) -> Result<(), LogError> {
+        self.sync.take().map_or(Ok(()), |job| self.journal.end_sync(job.run()))
+    }
+
+    fn sync(&mut self) -> Result<(), LogError> {
+        self.end_sync()?;
+        self.journal.write(NOW.unix_ms())?;
+        self.journal.sync()
+    }
+
+    /// Ends the running sync, or begins one.
+    fn step_sync(&mut self) -> Result<(), LogError> {
+        if self.sync.is_some() {
+            return self.end_sync();
+        }
+        let is_cached = self.draw(8) > 0;
+        self.journal.segments().set_cached(is_cached);
+        if !self.journal.segments().is_cached() {
+            return self.sync();
+        }
+        self.seen.rollovers += u32::from(self.journal.segments().can_roll_over());
+        self.sync = Some(self.journal.begin_sync(NOW.unix_ms())?);
+        Ok(())
+    }
+
     fn step(&mut self) -> Result<(), LogError> {
         match self.draw(12) {
             0 => self.journal.write(NOW.unix_ms()),
-            1 | 2 => {
-                self.journal.write(NOW.unix_ms())?;
-                self.journal.sync()
-            }
+            1 | 2 if self.is_cached => self.step_sync(),
+            1 | 2 => self.sync(),
             3 if self.draw(6) == 0 => self.snapshot(),
             _ => self.write(),
         }
@@ -198,6 +228,7 @@ impl World {
     /// Cuts the power, recovers, and checks the recovered contents.
     fn power_cut(&mut self) {
         let safe = self.journal.durable();
+        self.sync = None;
         self.disk.power_cut();
         self.disk.set_faults(Faults::default());
         let (found, now) = restart(&self.disk).expect("a power cut is no damage");
@@ -228,6 +259,7 @@ impl World {
 
 fn run(seed: u64) -> Seen {
     let mut world = World::new(seed);
+    world.is_cached = seed % 2 == 1;
     for _ in 0..4 {
         let fault = world.draw(6);
         let after = Some(world.draw(12) as u32);
@@ -271,8 +303,10 @@ fn seeds() {
         all.snapshots += seen.snapshots;
         all.failed += seen.failed;
         all.full += seen.full;
+        all.rollovers += seen.rollovers;
     }
     println!("{all:?}");
+    assert!(all.rollovers > 0, "{all:?}");
     let happened = [all.torn, all.snapshots, all.failed, all.full, all.lost_batches as u32];
     assert!(happened.iter().all(|times| *times > 0), "all of it has happened: {all:?}");
 }

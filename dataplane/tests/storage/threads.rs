@@ -299,3 +299,79 @@ fn the_next_segment_is_waited_for() {
     thread.join().expect("the log thread");
     assert_eq!(port.written(), port.end());
 }
+
+/// Writes 100 kB at a time until `is_done`, each time waiting for the write to the file.
+fn put_until(
+    (port, handle): (&mut JournalPort, &JournalHandle<SimDisk>),
+    is_done: impl Fn(&JournalPort) -> bool,
+) {
+    let mut recorder = Recorder::new(ShardId(0));
+    while !is_done(port) {
+        let before = handle.written_bytes();
+        put(port, &mut recorder, 100_000);
+        wait_for("a write", || handle.written_bytes() > before);
+    }
+}
+
+#[test]
+fn writes_reach_the_file_while_a_sync_hangs() {
+    let disk = SimDisk::new(4);
+    let (mut port, handle, thread) = simulated(&disk);
+    handle.set_always(false);
+    wait_for("the spare segment", || {
+        disk.list(Path::new("/data/journal")).is_ok_and(|l| l.len() == 2) && disk.is_synced()
+    });
+    disk.set_faults(Faults { stalled_syncs: true, ..Faults::default() });
+    // More than both segments hold.
+    put_until((&mut port, &handle), |port| port.end() == Position(80));
+    assert_eq!(port.written(), Position(0), "only a completed sync counts");
+    wait_for("the stall", || handle.delay().is_stalled());
+    assert!(handle.delay().unwritten == Nanos(0) && !handle.holds_writes());
+
+    // What a restart would find after a crash of the process.
+    let (identity, root) = (Identity { node: NodeId(1), seed: 2 }, Path::new("/data"));
+    let (bulk, skip) = (Bulk::plain(disk.clone()), OnDamage::Skip { has_seed: true });
+    let (found, _) =
+        rebuild(&bulk, root, identity, skip, setup(1), &mut |_| (), |_, _| ()).unwrap();
+    assert_eq!((found.end.position, found.damage.len()), (Position(81), 0));
+
+    disk.set_faults(Faults::default());
+    assert_eq!(handle.sync(), Ok(Position(80)));
+    handle.close();
+    thread.join().expect("the log thread");
+    disk.power_cut();
+    assert_eq!(load(&bulk, root, identity, 1).0.end.position, Position(81));
+}
+
+#[test]
+fn writers_wait_when_too_much_is_only_in_the_page_cache() {
+    let disk = SimDisk::new(5);
+    let (mut port, handle, thread) = simulated(&disk);
+    handle.set_always(false);
+    disk.set_faults(Faults { stalled_syncs: true, ..Faults::default() });
+    put_until((&mut port, &handle), |port| port.is_behind(false) || port.end() == Position(700));
+    assert!(handle.holds_writes() && port.end() > Position(600));
+    disk.set_faults(Faults::default());
+    wait_for("the sync", || !port.is_behind(true));
+    handle.close();
+    thread.join().expect("the log thread");
+}
+
+#[test]
+fn a_full_disk_loses_nothing_that_went_through_the_page_cache() {
+    let disk = SimDisk::new(6);
+    let (mut port, handle, thread) = simulated(&disk);
+    handle.set_always(false);
+    let mut recorder = Recorder::new(ShardId(0));
+    disk.set_faults(Faults { capacity: Some(6 << 20), ..Faults::default() });
+    (0..100).for_each(|_| put(&mut port, &mut recorder, 100_000));
+    wait_for("the full disk", || port.state() == JournalState::Full);
+    wait_for("the sync of what has fitted", || port.written() >= Position(15));
+    disk.set_faults(Faults::default());
+    wait_for("room", || port.state() == JournalState::Open && port.written() == Position(100));
+    handle.close();
+    thread.join().expect("the log thread");
+    disk.power_cut();
+    let (identity, bulk) = (Identity { node: NodeId(1), seed: 2 }, Bulk::plain(disk));
+    assert_eq!(load(&bulk, Path::new("/data"), identity, 1).0.end.position, Position(101));
+}

@@ -50,6 +50,23 @@ pub enum Acknowledge {
     Replicas,
 }
 
+/// What a replicated cache does about a node that works, but slowly.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SlowNodes {
+    /// A primary with a stalled disk hands over, and a slow replica leaves the in-sync set.
+    #[default]
+    Avoid,
+    /// The node is only reported.
+    Report,
+}
+
+impl SlowNodes {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The replication settings of the cache: `spec.cluster` of the Keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -61,11 +78,19 @@ pub struct ClusterSpec {
     /// When the primary acknowledges a write: once it has executed it, or once its in-sync replicas
     /// have it too.
     pub acknowledge: Acknowledge,
+    /// Whether delay causes handovers and removals. Older releases reject this field in a Keyspace.
+    #[serde(rename = "slowNodes", skip_serializing_if = "SlowNodes::is_default")]
+    pub slow_nodes: SlowNodes,
 }
 
 impl Default for ClusterSpec {
     fn default() -> Self {
-        Self { primaries: 1, replicas: 2, acknowledge: Acknowledge::Replicas }
+        Self {
+            primaries: 1,
+            replicas: 2,
+            acknowledge: Acknowledge::Replicas,
+            slow_nodes: SlowNodes::Avoid,
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::delay::DiskLatency;
 use super::log::{Block, History, Log, LogPosition, Offset};
 use super::message::{Body, Capacity, FailureDomain, Health, Message, Successor};
 use super::moves::SlotPlan;
@@ -101,6 +102,8 @@ pub struct LocalState {
     /// The node's health as the caller sees it. The replicator also takes its own check of the
     /// node's clock into account.
     pub health: Health,
+    /// How long the node's disk takes for a write or a sync.
+    pub disk: DiskLatency,
     /// The node's zone and host.
     pub domain: FailureDomain,
     /// The node's memory use and limit.

@@ -2,6 +2,7 @@
 //! takes over when the primary fails.
 
 use super::context::{Action, Context, StoreMode};
+use super::delay::should_yield_takeover;
 use super::log::{Block, Log, LogPosition, Offset};
 use super::message::{
     Ack, Body, Health, Heartbeat, LeaseRequest, ResyncChunk, ResyncProgress, ResyncStart,
@@ -120,8 +121,10 @@ impl Follower {
         }
         // Healthy replicas get a head start.
         let may_take_over = match cx.health() {
-            Health::Good => true,
-            Health::ClockSkewed | Health::Faulted => silence.0 >= 3 * FAILOVER_TIMEOUT.0,
+            Health::Good if !should_yield_takeover(cx) => true,
+            Health::Good | Health::ClockSkewed | Health::Faulted => {
+                silence.0 >= 3 * FAILOVER_TIMEOUT.0
+            }
             Health::Leaving => false,
         };
         // With several sets, a spare may be about to join any of them.

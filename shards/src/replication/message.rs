@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::delay::DiskLatency;
 use super::log::{Block, LogPosition, Offset};
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
@@ -165,6 +166,8 @@ pub struct Status {
     /// The offset of the last batch of the node's log that is on its disk. Older releases do not
     /// send this.
     pub(super) durable: Option<Offset>,
+    /// The latency of the node's disk. Older releases do not send this.
+    pub(super) disk: Option<DiskLatency>,
 }
 
 /// The primary's periodic heartbeat, which asks the followers to renew its leader lease.

@@ -13,6 +13,7 @@
 
 mod checkpoint;
 mod context;
+mod delay;
 mod feed;
 mod follower;
 mod log;
@@ -35,6 +36,7 @@ mod wire;
 
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
+pub use delay::{DISK_STALL_TIME, DiskLatency, ReplicaDelay};
 pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
 pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk, Successor};
 pub use moves::{MoveObstacle, MoveProgress, SlotPlan};
@@ -95,6 +97,7 @@ enum Mutant {
     RemovesLeaseHolder,
     HandsOverWithReadLease,
     MovesLeasedSlots,
+    RepliesWithoutSlowReplica,
 }
 
 impl Mutant {

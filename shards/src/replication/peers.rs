@@ -102,6 +102,7 @@ mod tests {
                     has_leader: true,
                     record_level: RECORD_LEVEL,
                     durable: None,
+                    disk: None,
                 };
                 peers.receive(*node, status, now, UnixMs(own_clock));
             }

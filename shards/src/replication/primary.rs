@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{Action, Context, StoreMode};
+use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, is_stalled};
 use super::feed::Feed;
 use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
 use super::membership::Membership;
@@ -12,7 +13,7 @@ use super::message::{Body, Health, Heartbeat, ResyncChunk, Successor};
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
 use crate::journal::BatchHead;
 use crate::link::MemberId;
-use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet};
+use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet, SlowNodes};
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 
@@ -21,6 +22,9 @@ const FETCH_TIMEOUT: Nanos = millis(500);
 /// Timeout of the primary's planned handover to a successor. After it, the replicas fail over by
 /// themselves.
 const HANDOVER_TIMEOUT: Nanos = millis(3_000);
+/// The same from its first proposal, if the primary's disk is stalled. Its Raft log is on that disk,
+/// so the proposal may never leave the node.
+const STALLED_HANDOVER_TIMEOUT: Nanos = millis(500);
 /// How long a planned handover waits for the links of proxy ports to be drained.
 const DRAIN_TIMEOUT: Nanos = millis(1_000);
 /// How often the primary reconsiders its replica set's members. Which of them are in sync is
@@ -59,6 +63,7 @@ pub(super) struct Primary {
     /// before it serves as the primary.
     has_stale_copy: bool,
     pub(super) feeds: BTreeMap<MemberId, Feed>,
+    pub(super) delays: Delays,
     /// Replicas, each with the ID of its copy of the keys, that a pending Raft proposal may still
     /// mark as in sync. Cleared when the replica set's version changes, since the proposal can then
     /// no longer commit.
@@ -93,6 +98,7 @@ impl Primary {
             phase: Phase::Recovering { leases_expire, fetch_until: cx.now.after(FETCH_TIMEOUT) },
             has_stale_copy,
             feeds: BTreeMap::new(),
+            delays: Delays::default(),
             proposed: BTreeSet::new(),
             proposed_version: set.version,
             membership: Membership::new(cx.now),
@@ -152,7 +158,9 @@ impl Primary {
         match (body, &mut self.phase) {
             (Body::Ack(ack), phase) => {
                 let is_new = !self.feeds.contains_key(&from);
-                self.feeds.entry(from).or_insert_with(|| Feed::new(ack, cx.now)).receive(cx, ack);
+                let feed = self.feeds.entry(from).or_insert_with(|| Feed::new(ack, cx.now));
+                self.delays.receive(from, feed, &ack, cx.now);
+                feed.receive(cx, ack);
                 if let (true, Phase::Recovering { .. }) = (is_new, phase)
                     && let Some(own) = cx.log.position().filter(|own| ack.position > Some(*own))
                 {
@@ -194,8 +202,9 @@ impl Primary {
             self.recover(cx, leases_expire, fetch_until);
         }
         let requested = self.requested_successor(cx);
+        let flees_disk = self.should_leave_disk(cx);
         let is_due = matches!(self.phase, Phase::Active(_))
-            && (requested.is_some() || self.should_hand_over(cx));
+            && (requested.is_some() || flees_disk || self.should_hand_over(cx));
         self.draining_since = is_due.then(|| self.draining_since.unwrap_or(cx.now));
         let is_drained = |since| !cx.local.has_proxy_links || cx.now.since(since) >= DRAIN_TIMEOUT;
         match self.phase {
@@ -204,17 +213,20 @@ impl Primary {
                 let to = requested.unwrap_or(Successor::Any);
                 self.phase = Phase::HandingOver { deadline: cx.now.after(HANDOVER_TIMEOUT), to };
                 self.last_served = None;
+                cx.counters.stall_handovers += u64::from(flees_disk);
             }
             Phase::Active(_) if self.is_stranded(cx) => {
                 // It cannot propose a successor, so it stops its heartbeats and the replicas fail over.
                 self.phase = Phase::HandingOver { deadline: cx.now, to: Successor::Any };
             }
             Phase::Active(start) => {
-                self.feed_followers(cx, Some(start));
-                self.update_set(cx, start);
+                self.delays.tick(cx, &self.feeds);
+                let excluded = self.delays.excluded(cx, &self.feeds);
+                self.feed_followers(cx, Some(start), &excluded);
+                self.update_set(cx, start, &excluded);
             }
             Phase::HandingOver { to, .. } => {
-                self.feed_followers(cx, None);
+                self.feed_followers(cx, None, &[]);
                 self.name_successor(cx, to);
             }
         }
@@ -290,8 +302,13 @@ impl Primary {
     }
 
     /// Streams batches of changes to the replicas. Full resyncs run one at a time, and only once
-    /// this primary is serving.
-    fn feed_followers(&mut self, cx: &mut Context, epoch_start: Option<Offset>) {
+    /// this primary is serving. The `excluded` replicas are slow.
+    fn feed_followers(
+        &mut self,
+        cx: &mut Context,
+        epoch_start: Option<Offset>,
+        excluded: &[MemberId],
+    ) {
         let mut walk = self.feeds.values().find_map(Feed::resync_id);
         // A full resync destroys a copy, so this node's disk must hold what that copy may have held.
         let may_resync = epoch_start.is_some_and(|start| cx.local.durable >= Some(start))
@@ -305,7 +322,12 @@ impl Primary {
                 feed.stop();
                 continue;
             }
-            if feed.start(cx) && may_resync && walk.is_none() {
+            if feed.start(cx)
+                && may_resync
+                && walk.is_none()
+                && self.delays.may_resync(cx, node, excluded)
+            {
+                self.delays.record_resync(node, cx.now);
                 let id = cx.incarnation.wrapping_add(cx.counters.full_resyncs).max(1);
                 feed.start_resync(cx, node, id);
                 walk = Some(id);
@@ -339,7 +361,11 @@ impl Primary {
     /// sync, may become so, or hold a read lease. Yields `None` for a replica that has lost its
     /// copy of the keys.
     fn awaited<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = Option<&'a Feed>> {
-        let listed = self.in_sync(cx).map(|(_, feed)| feed);
+        let is_fast = |(node, _): &(MemberId, _)| !self.delays.is_avoided(cx, *node);
+        let listed = self
+            .in_sync(cx)
+            .filter(move |it| Mutant::RepliesWithoutSlowReplica.replace(true, is_fast(it)))
+            .map(|(_, feed)| feed);
         let is_responsive = |feed: &Option<&Feed>| feed.is_none_or(|feed| !feed.is_silent(cx.now));
         let listed = listed.filter(move |feed| {
             Mutant::DropsReplicaBeforeCommit.replace(true, is_responsive(feed))
@@ -379,8 +405,8 @@ impl Primary {
     }
 
     /// Proposes a change of the replica set's members, or of which are in sync, when the followers'
-    /// state requires it.
-    fn update_set(&mut self, cx: &mut Context, epoch_start: Offset) {
+    /// state requires it. The `excluded` replicas are slow.
+    fn update_set(&mut self, cx: &mut Context, epoch_start: Offset, excluded: &[MemberId]) {
         if cx.now >= self.next_membership_check {
             self.next_membership_check = cx.now.after(MEMBERSHIP_INTERVAL);
             self.wanted_members = self.membership.wanted(cx);
@@ -390,7 +416,8 @@ impl Primary {
         // A new replica can take over, so the lease that it has granted must cover all read leases.
         let reads_until = self.feeds.values().map(|feed| feed.read_lease.until).max();
         for (&node, feed) in &mut self.feeds {
-            let is_wanted = members.contains(&node) && feed.is_working(cx);
+            let is_wanted =
+                members.contains(&node) && feed.is_working(cx) && !excluded.contains(&node);
             let is_listed = set.is_in_sync(node, feed.ack.incarnation);
             if is_listed || !is_wanted || !feed.is_streaming() {
                 feed.joining_at = None;
@@ -411,7 +438,9 @@ impl Primary {
         let min = Mutant::ShrinksToOneCopy.replace(min, 1);
         let mut listed: Vec<_> = self.in_sync(cx).collect();
         listed.sort_by_key(|(_, feed)| feed.is_none_or(|feed| feed.is_silent(cx.now)));
-        for (node, _) in listed {
+        for (node, feed) in listed {
+            let is_only_slow = members.contains(&node) && feed.is_some_and(|it| it.is_working(cx));
+            let min = if is_only_slow { min.max(MIN_COPIES) } else { min };
             let is_pending = !self.feeds.contains_key(&node) && !self.membership.is_settled(cx.now);
             if is_pending || in_sync.len() < min {
                 in_sync.entry(node).or_insert(set.in_sync[&node]);
@@ -479,6 +508,20 @@ impl Primary {
         })
     }
 
+    /// Whether this primary's disk is stalled, and enough replicas would do better without it.
+    fn should_leave_disk(&self, cx: &Context) -> bool {
+        if cx.local.disk.pending < DISK_STALL_TIME || cx.view.spec.slow_nodes != SlowNodes::Avoid {
+            return false;
+        }
+        let is_better = |(node, feed): (MemberId, &Feed)| {
+            // The stalled disk may have stopped this node's part in Raft.
+            let reaches_raft = cx.peers.status(node, cx.now).is_some_and(|it| it.has_leader);
+            feed.ack.health == Health::Good && reaches_raft && self.delays.has_better_disk(cx, node)
+        };
+        self.successors(cx).filter(|(node, _)| !is_stalled(cx, *node)).count() >= MIN_COPIES
+            && self.successors(cx).any(is_better)
+    }
+
     fn should_hand_over(&self, cx: &Context) -> bool {
         let health = cx.health();
         if health == Health::Good {
@@ -495,14 +538,23 @@ impl Primary {
 
     /// Proposes a replica that has the whole log as the next primary. It need not wait for a lease
     /// to expire, since this node has stopped serving and no read lease is left.
-    fn name_successor(&self, cx: &mut Context, to: Successor) {
+    fn name_successor(&mut self, cx: &mut Context, to: Successor) {
         let is_leased = !self.leased_stripes(cx.now).is_empty();
         if Mutant::HandsOverWithReadLease.replace(is_leased, false) {
             return;
         }
         let is_final = cx.local.mode == Some(StoreMode::Replica);
         let is_final = Mutant::ServesDuringHandover.replace(is_final, true);
-        let rank = |node: MemberId, feed: &Feed| (feed.ack.health, !to.allows(node));
+        let is_disk_stalled = cx.local.disk.pending >= DISK_STALL_TIME;
+        let rank = |node: MemberId, feed: &Feed| {
+            let has_no_better_disk = is_disk_stalled && !self.delays.has_better_disk(cx, node);
+            (
+                feed.ack.health,
+                !to.allows(node),
+                has_no_better_disk,
+                self.delays.is_avoided(cx, node),
+            )
+        };
         let best = self.successors(cx).map(|(node, feed)| rank(node, feed)).min();
         let successor = self.successors(cx).find(|(node, feed)| {
             Some(rank(*node, feed)) == best && feed.confirmed == Some(cx.log.end())
@@ -510,6 +562,10 @@ impl Primary {
         if let Some((node, feed)) = successor.filter(|_| is_final && cx.may_propose()) {
             let next = cx.next_epoch(node, feed.ack.incarnation);
             cx.propose(ReplicaSet { is_handover: true, ..next });
+            if let (true, Phase::HandingOver { deadline, .. }) = (is_disk_stalled, &mut self.phase)
+            {
+                *deadline = cx.now.after(STALLED_HANDOVER_TIMEOUT).min(*deadline);
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::context::{Action, ClusterView, Context, LocalState, NodeIdentity, StoreMode};
+use super::delay::ReplicaDelay;
 use super::feed::Feed;
 use super::follower::Follower;
 use super::log::{Block, History, Log, Offset};
@@ -47,6 +48,10 @@ pub struct Counters {
     pub moves: u64,
     /// Slot moves from this node that were cancelled.
     pub cancelled_moves: u64,
+    /// Number of times that a slow replica of this primary has left the in-sync set.
+    pub slow_removals: u64,
+    /// Number of handovers that this node has begun because its disk was stalled.
+    pub stall_handovers: u64,
 }
 
 /// The primary's view of one replica.
@@ -92,7 +97,6 @@ pub struct Progress {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a node has one")]
 enum State {
     Follower(Follower),
     Primary(Primary),
@@ -335,6 +339,7 @@ impl Replicator {
                 has_leader: cx.view.has_leader,
                 record_level: RECORD_LEVEL,
                 durable: local.durable,
+                disk: Some(local.disk),
             }));
         }
     }
@@ -467,6 +472,14 @@ impl Replicator {
                 confirmed: feed.and_then(|feed| feed.confirmed),
             })
         })
+    }
+
+    /// The delay of each replica that responds, if this node is the primary.
+    pub fn replica_delays(&self) -> Vec<ReplicaDelay> {
+        match &self.state {
+            State::Primary(primary) => primary.delays.report(&primary.feeds, self.cx.now),
+            State::Follower(_) => Vec::new(),
+        }
     }
 
     /// The node's role in its replica set.

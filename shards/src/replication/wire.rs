@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::delay::DiskLatency;
 use super::log::{Block, LogPosition};
 use super::message::{
     Ack, Body, Capacity, FailureDomain, Health, Heartbeat, LeaseGrant, LeaseRequest, Message,
@@ -56,6 +57,9 @@ impl Message {
                     status.record_level,
                     status.durable.unwrap_or(NONE),
                 ]);
+                if let Some(disk) = status.disk {
+                    put(&[disk.pending.0, disk.recent.0]);
+                }
             }
             Body::Heartbeat(beat) => {
                 put(&[HEARTBEAT, beat.sent_at.0, beat.end, beat.is_serving.into()]);
@@ -153,6 +157,10 @@ impl Reader<'_> {
         Ok(LeaseRequest { sent_at, generation, wants_commits: self.word()? != 0 })
     }
 
+    fn disk_latency(&mut self) -> Result<DiskLatency, WireError> {
+        Ok(DiskLatency { pending: Nanos(self.word()?), recent: Nanos(self.word()?) })
+    }
+
     fn lease_grant(&mut self) -> Result<LeaseGrant, WireError> {
         Ok(LeaseGrant {
             incarnation: self.word()?,
@@ -183,6 +191,7 @@ impl Reader<'_> {
                 has_leader: self.word().is_ok_and(|word| word != 0),
                 record_level: self.word().unwrap_or(0),
                 durable: self.offset().unwrap_or(None),
+                disk: self.disk_latency().ok(),
             }),
             HEARTBEAT => Body::Heartbeat(Heartbeat {
                 sent_at: Nanos(self.word()?),
@@ -255,7 +264,7 @@ mod tests {
         #[test]
         fn arbitrary_words_decode_to_an_error_or_round_trip(
             kind in 0..13u64,
-            words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..16),
+            words in prop::collection::vec(prop_oneof![0..4u64, Just(NONE), any::<u64>()], 0..20),
         ) {
             let bytes: Vec<u8> = [1, kind].iter().chain(&words).flat_map(|word| word.to_le_bytes()).collect();
             if let Ok(message) = Message::decode(&bytes) {

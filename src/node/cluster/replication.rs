@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
-use controlplane::placement::{self, CacheMove, CacheRole, CacheShare, CacheStatus};
+use controlplane::placement::{self, CacheMove, CacheRole, CacheShare, CacheStatus, SlowReplica};
 use dataplane::peer::PeerDirectory;
 use dataplane::publish::Publisher;
 use dataplane::replication::{
@@ -14,7 +14,8 @@ use dataplane::replication::{
 };
 use documents::configuration::ConfigState;
 use documents::resources::model::Keyspace;
-use shards::replication::{Endpoint, MoveObstacle, MoveProgress, Role};
+use shards::replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaDelay, Role};
+use shards::time::Nanos;
 
 use crate::node::options::ServeOptions;
 use crate::node::random::random;
@@ -185,6 +186,9 @@ fn cache_move(MoveProgress { to, slots, state }: MoveProgress) -> CacheMove {
 
 pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
     let progress = status.progress;
+    let slow = status.replica_delays.iter().filter(|replica| replica.is_slow);
+    let slow =
+        slow.map(|it| SlowReplica { node: it.node, delay_ms: it.delay.0 / Nanos::MILLISECOND.0 });
     CacheStatus {
         role: role(progress.role).0,
         epoch: progress.epoch,
@@ -207,6 +211,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
         limit_bytes: status.capacity.limit,
         resync_percent: progress.resync_percent,
         problems: status.problems,
+        slow_replicas: slow.collect(),
         saved_keys: status.saved_keys.map(|path| data_dir::absolute(&path).display().to_string()),
     }
 }
@@ -214,7 +219,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
 /// Writes the replication metrics. All values are 0 while the cache is not replicated.
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
     type Read = fn(&ReplicationStatus) -> u64;
-    const METRICS: [(&str, &str, Read); 16] = [
+    const METRICS: [(&str, &str, Read); 18] = [
         (
             "epoch",
             "Epoch of the replicated cache. It rises with each failover and handover.",
@@ -265,6 +270,16 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
         ("cancelled_moves_total", "Moves of slots from this node that were cancelled.", |it| {
             it.progress.counters.cancelled_moves
         }),
+        (
+            "slow_removals_total",
+            "Slow replicas of this primary that have left the in-sync set.",
+            |it| it.progress.counters.slow_removals,
+        ),
+        (
+            "stall_handovers_total",
+            "Handovers that this node began because its disk was stalled.",
+            |it| it.progress.counters.stall_handovers,
+        ),
     ];
     page.family(
         "corelane_replication_role",
@@ -279,6 +294,20 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         page.family(&format!("corelane_replication_{name}"), kind, help);
         page.sample("", &[], status.map_or(0, read));
+    }
+    show_replica_delays(page, status.map_or(&[], |status| &status.replica_delays));
+}
+
+fn show_replica_delays(page: &mut Page, replicas: &[ReplicaDelay]) {
+    let help = "On a primary, the age of the oldest batch that each replica has not confirmed.";
+    page.family("corelane_replication_replica_delay_seconds", "gauge", help);
+    for replica in replicas {
+        page.sample("", &[("replica", &replica.node.to_string())], replica.delay.0 as f64 / 1e9);
+    }
+    let help = "On a primary, 1 for each replica that is slow, otherwise 0.";
+    page.family("corelane_replication_replica_slow", "gauge", help);
+    for replica in replicas {
+        page.sample("", &[("replica", &replica.node.to_string())], u8::from(replica.is_slow));
     }
 }
 

@@ -17,6 +17,7 @@ use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::ShardLinkStats;
 use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
+use dataplane::storage::delay::JournalDelay;
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use hdrhistogram::Histogram;
 use jobs::{Ending, JobMetrics, JobService, Lateness};
@@ -107,6 +108,12 @@ impl Source for NodeView {
             .or(self.replication.holds_clients().then_some("the node waits for its cluster"))
     }
 
+    fn is_cache_stalled(&self) -> bool {
+        // No reply waits for a replica that is not in sync.
+        let is_awaited = self.replication.status().is_none_or(|it| it.progress.is_in_sync);
+        is_awaited && self.journal.stall().is_some_and(|stall| stall.holds_writes)
+    }
+
     fn sync_fault(&self) -> Option<&'static str> {
         replication::cache_status(self.replication.status()?).probe_fault(&self.was_in_sync)
     }
@@ -152,6 +159,7 @@ impl Source for NodeView {
         show_names(&mut page, &self.names);
         show_jobs(&mut page, &self.jobs.metrics());
         replication::show_metrics(&mut page, self.replication.status().as_ref());
+        show_journal(&mut page, self.journal.delay());
         self.counts(&mut page);
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
@@ -266,6 +274,27 @@ impl NodeView {
             }
         }
     }
+}
+
+fn show_journal(page: &mut Page, delay: JournalDelay) {
+    for (name, help, age) in [
+        (
+            "journal_unwritten_seconds",
+            "Age of the oldest change that is not in the journal's file.",
+            delay.unwritten,
+        ),
+        (
+            "journal_unsynced_seconds",
+            "Age of the oldest change that no completed sync covers.",
+            delay.unsynced,
+        ),
+    ] {
+        family(page, name, false, help);
+        page.sample("", &[], age.0 as f64 / 1e9);
+    }
+    let help = "1 while a write or sync of the journal has been running for 2 s, otherwise 0.";
+    family(page, "journal_stalled", false, help);
+    page.sample("", &[], u8::from(delay.is_stalled()));
 }
 
 fn show_resources(page: &mut Page, Resources { cache, process, disk, .. }: Resources) {

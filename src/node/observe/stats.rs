@@ -31,6 +31,7 @@ use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
 use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::{JournalView, NodeStorage};
 
 /// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
@@ -53,6 +54,7 @@ pub(crate) struct NodeStatsSource {
     traffic: Mutex<TrafficWindow>,
     settings: Publisher<Settings>,
     data_dir: Option<PathBuf>,
+    journal: Arc<JournalView>,
     recorder: Mutex<Recorder>,
     taps: Arc<TapHub>,
     host: HostCheck,
@@ -72,7 +74,7 @@ impl NodeStatsSource {
         served: Publisher<ActiveConfig>,
         config: Arc<ConfigStats>,
         jobs: Arc<JobService>,
-        data_dir: Option<PathBuf>,
+        storage: &NodeStorage,
         host: HostCheck,
     ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
@@ -84,7 +86,8 @@ impl NodeStatsSource {
             jobs,
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
-            data_dir,
+            data_dir: storage.path.clone(),
+            journal: storage.journal.clone(),
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
             host,
@@ -229,6 +232,7 @@ impl StatsSource for NodeStatsSource {
             unhealthy_backends: self.unhealthy_backends(),
             jobs: self.jobs.health(MAX_NAMED),
             reload_errors: self.config.reload_errors(),
+            disk_stall: self.journal.stall(),
             host_warnings: Vec::new(),
         }
     }

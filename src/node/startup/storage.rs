@@ -9,11 +9,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use controlplane::stats::DiskStall;
 use dataplane::channel::ring::{Sender, ring};
 use dataplane::driver::Waker;
 use dataplane::replication::Replication;
 use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
+use dataplane::storage::delay::JournalDelay;
 use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
 use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::{LoadPort, LoadRouter};
@@ -27,9 +29,10 @@ use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snap
 use rustix::io::Errno;
 use shards::partition::Partition;
 use shards::persistence::Durability;
-use shards::time::UnixMs;
+use shards::replication::DISK_STALL_TIME;
+use shards::time::{Nanos, UnixMs};
 
-use crate::node::options::ServeOptions;
+use crate::node::options::{JournalWrites, ServeOptions};
 use crate::node::random::random;
 use crate::node::startup::data_dir;
 
@@ -75,6 +78,7 @@ pub(crate) struct StoredKeys {
     wakers: Wakers,
     snapshots: Snapshots,
     always: bool,
+    writes: JournalWrites,
 }
 
 /// The running journal and snapshot threads.
@@ -97,6 +101,21 @@ pub(crate) struct JournalView {
 impl JournalView {
     fn new(stored: bool) -> Self {
         Self { stored, journal: OnceLock::new() }
+    }
+
+    /// How far the disk is behind. All is 0 without a journal.
+    pub(crate) fn delay(&self) -> JournalDelay {
+        self.journal.get().map(JournalHandle::delay).unwrap_or_default()
+    }
+
+    /// The write or sync that hangs, if one does.
+    pub(crate) fn stall(&self) -> Option<DiskStall> {
+        let (journal, delay) = (self.journal.get()?, self.delay());
+        delay.is_stalled().then(|| DiskStall {
+            is_write: delay.write.pending >= DISK_STALL_TIME,
+            seconds: delay.write.worst(delay.sync).pending.0 / Nanos::SECOND.0,
+            holds_writes: journal.holds_writes(),
+        })
     }
 
     /// Why the journal rejects writes; `None` if it accepts them, or if the keys are still loading.
@@ -187,7 +206,8 @@ impl NodeStorage {
         match directory {
             Some(directory) if stores_keys => {
                 (storage.durability, storage.seed) = (durability, directory.identity().seed);
-                let (keys, shards) = StoredKeys::new(directory, durability, partition);
+                let (keys, shards) =
+                    StoredKeys::new(directory, durability, options.journal_writes, partition);
                 (storage.keys, storage.shards) = (Some(keys), shards);
             }
             directory => storage.without_keys = directory,
@@ -259,6 +279,7 @@ impl StoredKeys {
     fn new(
         directory: DataDirectory,
         durability: Durability,
+        writes: JournalWrites,
         partition: Partition,
     ) -> (Self, Vec<ShardStorage>) {
         let always = durability == Durability::Always;
@@ -274,7 +295,7 @@ impl StoredKeys {
                 (sender, ShardStorage { load, journal, attached, snapshots })
             })
             .unzip();
-        (Self { directory, homes, journals, wakers, snapshots, always }, shards)
+        (Self { directory, homes, journals, wakers, snapshots, always, writes }, shards)
     }
 
     /// Loads all keys into the running shards and starts the journal. Returns `None` if the node is
@@ -336,6 +357,9 @@ impl StoredKeys {
             .map_err(|error| format!("the journal's thread cannot be started: {error}"))?;
         ports.pop().into_iter().for_each(|port| replication.set_journal(port));
         journal.set_always(self.always);
+        if self.writes == JournalWrites::Direct {
+            journal.set_direct();
+        }
         // Cannot fail: this is the only writer.
         let _ = view.journal.set(journal.clone());
         for (sender, port) in self.journals.iter_mut().zip(ports) {

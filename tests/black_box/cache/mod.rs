@@ -20,6 +20,7 @@ pub(crate) mod replication;
 pub(crate) mod sharding;
 mod shards;
 mod short_io;
+mod stalled_disk;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;
 pub(crate) mod transfer;

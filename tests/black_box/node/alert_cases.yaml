@@ -136,3 +136,20 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, instance: a, severity: warning}
       exp_annotations: {summary: 'The sidecar a is not ready. Its /readyz has the reason.'}
+- interval: 1m
+  input_series:
+  - {series: 'corelane_journal_stalled{job="c",instance="a"}', values: '0x9 1x30'}
+  - {series: 'corelane_replication_replica_slow{job="c",instance="a",replica="3"}', values: '0x9 1x30'}
+  alert_rule_test:
+  - {alertname: CorelaneDiskStalled, eval_time: 9m}
+  - {alertname: CorelaneReplicaSlow, eval_time: 9m}
+  - alertname: CorelaneDiskStalled
+    eval_time: 30m
+    exp_alerts:
+    - exp_labels: {job: c, instance: a, severity: critical}
+      exp_annotations: {summary: 'The disk of a hangs in a write or a sync.'}
+  - alertname: CorelaneReplicaSlow
+    eval_time: 30m
+    exp_alerts:
+    - exp_labels: {job: c, replica: '3', severity: warning}
+      exp_annotations: {summary: 'Node 3 of c is a slow replica. Check its disk, CPU and network.'}

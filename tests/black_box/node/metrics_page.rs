@@ -56,6 +56,8 @@ const LATE_LABELS: &[(&str, &str)] = &[
         "`limit`; `result`: `admitted`, `rejected`, `dry_run_rejected`",
     ),
     ("corelane_problems", "`kind`, `severity`: see [problems](../operate/monitoring.md#problems)"),
+    ("corelane_replication_replica_delay_seconds", "`replica`: the number of a node"),
+    ("corelane_replication_replica_slow", "`replica`: the number of a node"),
     ("corelane_command_calls_total", "`command`"),
     ("corelane_command_failures_total", "`command`"),
     ("corelane_stage_seconds", "`stage`, `quantile`"),

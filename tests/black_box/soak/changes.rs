@@ -1,9 +1,12 @@
 //! The faults and cluster changes from which the soak test picks at random.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use support::eventually;
+use support::http_node::counter;
 
+use super::TIMEOUT;
 use super::cluster::{Cluster, MAX_NODES, MIN_NODES};
 use super::model::Model;
 use super::traffic::Traffic;
@@ -13,6 +16,10 @@ use super::traffic::Traffic;
 const QUOTA_SAVED: Duration = Duration::from_millis(2_500);
 /// Duration of a node outage. Longer than the timeout after which the other nodes take over.
 const OUTAGE: Duration = Duration::from_secs(3);
+/// Duration of a delay. Longer than the time in which the other nodes notice it.
+const SLOWNESS: Duration = Duration::from_secs(8);
+/// How long a stuttering node or link is interrupted at a time. Shorter than all timeouts.
+const INTERRUPTION: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change {
@@ -25,6 +32,11 @@ pub(super) enum Change {
     Upgrade,
     Pause,
     Partition,
+    /// Lets a node run for a tenth of the time, so that all its messages are delayed.
+    Delay,
+    /// Loses most packets that a node sends, and none that it receives.
+    OneWayLoss,
+    StalledDisk,
     /// Changes the number of cache replicas, which turns a spare node into a replica or the
     /// reverse.
     Replicas,
@@ -32,12 +44,25 @@ pub(super) enum Change {
     Rollback,
 }
 
-pub(super) const CHANGES: [Change; 12] = {
+pub(super) const CHANGES: [Change; 15] = {
     use Change::*;
     // Two changes remove a node, so joining has twice the weight.
     [
-        Join, Join, Remove, Lose, Crash, Restart, Upgrade, Pause, Partition, Replicas, EditPolicy,
+        Join,
+        Join,
+        Remove,
+        Lose,
+        Crash,
+        Restart,
+        Upgrade,
+        Pause,
+        Partition,
+        Replicas,
+        EditPolicy,
         Rollback,
+        Delay,
+        OneWayLoss,
+        StalledDisk,
     ]
 };
 
@@ -58,7 +83,8 @@ impl Change {
         model: &mut Model,
         traffic: &Traffic,
     ) {
-        if matches!(self, Change::Lose | Change::Crash | Change::Pause | Change::Partition) {
+        use Change::{Crash, Delay, Lose, OneWayLoss, Partition, Pause};
+        if matches!(self, Lose | Crash | Pause | Partition | Delay | OneWayLoss) {
             std::thread::sleep(QUOTA_SAVED);
         }
         let outage = || {
@@ -84,6 +110,14 @@ impl Change {
                 outage();
                 cluster.machines.heal(machine);
             }
+            Change::Delay => stutter(
+                || cluster.signal(machine, Signal::STOP),
+                || cluster.signal(machine, Signal::CONT),
+            ),
+            Change::OneWayLoss => {
+                stutter(|| cluster.machines.mute(machine), || cluster.machines.unmute(machine))
+            }
+            Change::StalledDisk => stall_disk(cluster, machine, traffic),
             Change::Replicas => {
                 model.replicas = if model.replicas == 2 { 3 } else { 2 };
                 model.apply(cluster);
@@ -101,4 +135,27 @@ impl Change {
             }
         }
     }
+}
+
+/// Alternates long interruptions with short recoveries, for [`SLOWNESS`].
+fn stutter(interrupt: impl Fn(), resume: impl Fn()) {
+    let end = Instant::now() + SLOWNESS;
+    while Instant::now() < end {
+        interrupt();
+        std::thread::sleep(INTERRUPTION);
+        resume();
+        std::thread::sleep(INTERRUPTION / 10);
+    }
+}
+
+fn stall_disk(cluster: &Cluster, machine: usize, traffic: &Traffic) {
+    cluster.disks.hang(machine);
+    eventually("a sync hangs, unless the node holds no keys", TIMEOUT, || {
+        cluster.disks.has_blocked(machine)
+            || cluster.on(machine, |node| counter(node, "corelane_replication_role", &["spare"]))
+                > 0
+    });
+    std::thread::sleep(SLOWNESS);
+    traffic.wait_for_progress();
+    cluster.disks.heal(machine);
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use rustix::process::Signal;
 use support::commands::{Message, run_with};
 use support::control_api::ControlApi;
+use support::hanging_sync::HangingSync;
 use support::http_node::{Folder, counter};
 use support::machines::{Machines, address};
 use support::rng::Rng;
@@ -40,13 +41,15 @@ pub(super) struct Cluster {
     members: [Option<Member>; MAX_NODES],
     joins: usize,
     dir: Folder,
+    pub(super) disks: HangingSync,
     pub(super) machines: Machines,
 }
 
 impl Cluster {
     pub(super) fn start() -> Self {
         let (members, machines) = (Default::default(), Machines::new(BACKEND + 1));
-        let mut cluster = Self { members, joins: 0, dir: Folder::new(), machines };
+        let (dir, disks) = (Folder::new(), HangingSync::build());
+        let mut cluster = Self { members, joins: 0, dir, disks, machines };
         (0..MIN_NODES).for_each(|_| cluster.join());
         cluster
     }
@@ -126,6 +129,7 @@ impl Cluster {
         let token = invitation.and_then(|it| it.out.split_whitespace().last().map(str::to_owned));
         flags.extend(token.map(|token| ("--join", token)));
         let options = installation.options(Options::default().arg("--worker"));
+        let options = self.disks.options(machine, options);
         let options =
             flags.into_iter().fold(options, |all, (flag, value)| all.arg(flag).arg(value));
         let node = self.start_node(machine, &options);

@@ -45,6 +45,7 @@ kinds! {
     NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them.";
     NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
+    DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";
     CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";
     CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache.";
     CACHE_FULL "cache_full" Critical: "Raise maxmemory, delete keys, or choose an eviction policy.";
@@ -60,6 +61,7 @@ kinds! {
     MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
+    REPLICA_SLOW "replica_slow" Warning: "Check the node's disk, CPU and network. The warning ends when it has kept up for 5 to 60 s.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     BACKEND_DEGRADED "backend_degraded" Warning: "Restart or remove the failing endpoints.";

@@ -16,7 +16,7 @@ use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
-use crate::placement::{CacheRole, CacheStatus};
+use crate::placement::{CacheRole, CacheStatus, SlowReplica};
 pub(crate) use kinds::KINDS;
 
 /// Maximum number of listed problems of one kind.
@@ -91,6 +91,7 @@ impl Observations {
     /// All problems, critical ones first. One that several nodes report is listed once.
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.cluster_problems();
+        problems.extend(self.slow_replicas());
         problems.extend(self.mesh_problems());
         for status in &self.status.nodes {
             let subject = match status.name.parse::<u64>() {
@@ -192,6 +193,16 @@ impl Observations {
         }
         found.extend(node.cache.iter().flat_map(cache_faults));
         found.into_iter().map(|(kind, cause)| kind.problem(subject, cause)).collect()
+    }
+
+    /// The replicas that their primaries report as slow.
+    fn slow_replicas(&self) -> impl Iterator<Item = Problem> {
+        let caches = self.status.nodes.iter().filter_map(|node| node.cache.as_ref());
+        caches.flat_map(|cache| &cache.slow_replicas).map(|SlowReplica { node, delay_ms }| {
+            let cause = format!("is a slow replica: it is now {delay_ms} ms behind its primary");
+            let problem = kinds::REPLICA_SLOW.problem(format!("Node {node}"), cause);
+            Problem { nodes: vec![node.to_string()], ..problem }
+        })
     }
 
     fn mesh_problems(&self) -> Vec<Problem> {

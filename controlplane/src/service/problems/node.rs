@@ -4,7 +4,7 @@
 use super::kinds::{self, Kind};
 use super::short_name;
 use crate::api::Problem;
-use crate::cluster::health::{NodeHealth, RecentErrors, Resources, Usage};
+use crate::cluster::health::{DiskStall, NodeHealth, RecentErrors, Resources, Usage};
 use crate::cluster::stats::BackendHealth;
 
 /// The used fraction of a memory limit or a disk from which a problem is reported.
@@ -24,6 +24,7 @@ pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
 /// The problems in the report of the node `subject`. `now` is in Unix seconds.
 pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
     let mut problems = resource_problems(subject, &health.resources);
+    problems.extend(health.disk_stall.map(|stall| stall_problem(subject, stall)));
     problems.extend(error_problems(subject, &health.recent));
     problems.extend(health.unhealthy_backends.iter().map(backend_problem));
     problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
@@ -74,6 +75,20 @@ fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
         })
     };
     checks.into_iter().filter_map(check).collect()
+}
+
+fn stall_problem(subject: &str, stall: DiskStall) -> Problem {
+    let operation = if stall.is_write { "write" } else { "sync" };
+    let effect = match stall {
+        DiskStall { holds_writes: true, .. } => "it cannot store further changes",
+        DiskStall { is_write: true, .. } => "a crash of the process would lose the changes since",
+        DiskStall { .. } => "a power cut would lose the changes since",
+    };
+    let seconds = stall.seconds;
+    let cause = format!(
+        "its disk is stalled: a {operation} has been blocked for {seconds} s, and {effect}"
+    );
+    kinds::DISK_STALLED.problem(subject, cause)
 }
 
 fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {

@@ -49,6 +49,22 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
     assert!(replies > 0 && promotions > 1 && full > 0 && partial > 0, "the runs did something");
 }
 
+#[test]
+fn handovers_and_removals_for_delay_lose_nothing() {
+    let (mut removals, mut handovers) = (0, 0);
+    for seed in seeds(0..20) {
+        let mut world = World::with_delays(seed);
+        world.is_proxied = seed % 2 == 1;
+        if let Err(violation) = world.run() {
+            panic!("seed {seed} failed: {violation}\n{}", world.trace());
+        }
+        removals += world.totals.slow_removals;
+        handovers += world.totals.stall_handovers;
+    }
+    println!("{removals} removals and {handovers} handovers for delay");
+    assert!(removals > 0 && handovers > 0, "the delays did something");
+}
+
 /// Breaks each safety rule in turn, and expects a violation. Starts with the first seed known to
 /// reveal it, and tries further seeds if that one no longer does.
 #[test]

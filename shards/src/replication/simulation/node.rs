@@ -11,8 +11,8 @@ use crate::journal::{
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
-    Action, Anchor, Checkpoint, ClusterView, GateLease, Health, LocalState, NodeIdentity, Offset,
-    Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
+    Action, Anchor, Checkpoint, ClusterView, DiskLatency, GateLease, Health, LocalState,
+    NodeIdentity, Offset, Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
 };
 use crate::slot::slot_of;
 use crate::snapshot::{Chunk, Walk};
@@ -43,6 +43,7 @@ pub(super) struct Process {
     id: MemberId,
     pub(super) replicator: Replicator,
     pub(super) health: Health,
+    pub(super) disk_latency: DiskLatency,
     /// The next primary that the simulated operator has requested through this node, if any.
     pub(super) successor: Option<Successor>,
     pub(super) reads: Reads,
@@ -86,6 +87,7 @@ impl Process {
                 now.mono,
             ),
             health: Health::Good,
+            disk_latency: DiskLatency::default(),
             successor: None,
             reads: Reads::default(),
             is_proxied: false,
@@ -279,6 +281,7 @@ impl Process {
             confirmed: offset(if always { disk.synced } else { disk.journal.len() }),
             durable: offset(disk.synced),
             health: self.health,
+            disk: self.disk_latency,
             slots: reached.map(|(plan, _)| plan),
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),

@@ -11,6 +11,7 @@ mod readonly;
 mod replica_reads;
 mod set_up;
 mod shared_keys;
+mod slow_nodes;
 mod switching;
 mod transitions;
 mod upgrade;

@@ -25,6 +25,13 @@ const CLUSTER: FieldType = FieldType::Object(&[
         "When a reply leaves: at once, or when all in-sync replicas have every change so far. \
          With `primary`, a failover can lose the latest writes.",
     ),
+    with_default(
+        "slowNodes",
+        "avoid",
+        one_of(&["avoid", "report"]),
+        "With `avoid`, a primary whose disk is stalled hands over, and a slow replica leaves the \
+         in-sync set. With `report`, they only appear in `status` and the metrics.",
+    ),
 ]);
 
 pub(super) static KIND: Kind = Kind {

@@ -1,7 +1,7 @@
 //! The parsed form of a Keyspace document.
 
 use base::durability::Durability;
-use base::replica_map::{Acknowledge, ClusterSpec};
+use base::replica_map::{Acknowledge, ClusterSpec, SlowNodes};
 
 use super::{Diagnostic, Id, ModelReader, SourceLocation};
 use crate::resources::formats::bytes;
@@ -83,6 +83,10 @@ fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {
         acknowledge: match cluster.get("acknowledge").and_then(Node::text) {
             Some("primary") => Acknowledge::Primary,
             _ => Acknowledge::Replicas,
+        },
+        slow_nodes: match cluster.get("slowNodes").and_then(Node::text) {
+            Some("report") => SlowNodes::Report,
+            _ => SlowNodes::Avoid,
         },
     };
     if spec.replicas == 0 && spec.acknowledge == Acknowledge::Replicas {

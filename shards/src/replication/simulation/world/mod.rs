@@ -1,5 +1,6 @@
 //! The simulated cluster: clocks, network, Raft and faults.
 
+mod delays;
 mod moves;
 mod scenarios;
 
@@ -13,6 +14,7 @@ use crate::replica_map::{Acknowledge, ClusterSpec, MapChange, Proposal, ReplicaM
 use crate::replication::{Action, Body, ClusterView, Counters, Health, Message, Role, Successor};
 use crate::rng::Rng;
 use crate::time::{Nanos, Now};
+use delays::{Path, SlowDevice};
 pub(super) use moves::MoveFault;
 use moves::Sharding;
 
@@ -26,6 +28,9 @@ const RECOVERY_END: usize = 100_000;
 struct Machine {
     process: Option<Process>,
     disk: Disk,
+    device: SlowDevice,
+    /// Whether the node does not report the latency of its disk, like an older release.
+    hides_disk: bool,
     /// Speed of the monotonic clock, in percent.
     clock_rate: usize,
     wall_offset_ms: usize,
@@ -45,7 +50,9 @@ struct Machine {
 /// One direction of a link, with one queue for control messages and one for bulk data.
 #[derive(Default)]
 struct Channel {
-    lanes: [VecDeque<Vec<u8>>; 2],
+    /// The messages, each with the earliest time of its arrival.
+    lanes: [VecDeque<(usize, Vec<u8>)>; 2],
+    path: Path,
     blocked_until: [usize; 2],
 }
 
@@ -62,6 +69,8 @@ pub(super) struct World {
     pub(super) has_read_leases: bool,
     /// Whether the clients come through proxy ports.
     pub(super) is_proxied: bool,
+    /// Whether the random faults include delays.
+    has_delays: bool,
     machines: Vec<Machine>,
     channels: BTreeMap<(usize, usize), Channel>,
     maps: Vec<Arc<ReplicaMap>>,
@@ -77,7 +86,8 @@ impl World {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
         let acknowledge = if rng.chance(75) { Acknowledge::Replicas } else { Acknowledge::Primary };
-        let spec = ClusterSpec { primaries: 1, replicas: *rng.pick(&[1, 2, 2, 2]), acknowledge };
+        let replicas = *rng.pick(&[1, 2, 2, 2]);
+        let spec = ClusterSpec { replicas, acknowledge, ..ClusterSpec::default() };
         let (always, count) = (rng.chance(50), rng.between(3, 4));
         let machine = |n| Machine {
             clock_rate: rng.between(92, 108),
@@ -96,6 +106,7 @@ impl World {
             always,
             has_read_leases: true,
             is_proxied: false,
+            has_delays: false,
             machines,
             channels: BTreeMap::new(),
             maps: vec![Arc::new(ReplicaMap::new(0, spec, ReplicaSet::new(0, 0)))],
@@ -135,7 +146,11 @@ impl World {
                 self.steer()?;
             }
             if is_faulty && is_formed && self.rng.chance(percent) {
-                self.inject_fault();
+                match self.has_delays.then(|| self.rng.below(12)) {
+                    None | Some(0) => self.inject_fault(),
+                    Some(1) => self.inject_delay(),
+                    Some(_) => {}
+                }
             }
             self.commit_proposals()?;
             for node in 0..self.machines.len() {
@@ -191,11 +206,12 @@ impl World {
         if has_clients && self.has_read_leases && process.replicator.role() != Role::Primary {
             process.read(self.pick_key(), &mut self.checker, now)?;
         }
-        let disk = &mut self.machines[node].disk;
+        let Machine { disk, device, .. } = &mut self.machines[node];
         process.release(disk, &mut self.checker, self.always, now)?;
-        if self.rng.chance(if self.always { 70 } else { 4 }) {
+        if !device.step(disk, time) && self.rng.chance(if self.always { 70 } else { 4 }) {
             disk.synced = disk.journal.len();
         }
+        process.disk_latency = device.latency(time);
         process.replicator.set_view(view, now.mono);
         self.deliver(node, &mut process);
         let machine = &mut self.machines[node];
@@ -215,7 +231,8 @@ impl World {
             for (lane, blocked_until) in channel.lanes.iter_mut().zip(channel.blocked_until) {
                 while self.time >= blocked_until
                     && self.rng.chance(95)
-                    && let Some(bytes) = lane.pop_front()
+                    && lane.front().is_some_and(|(arrival, _)| *arrival <= self.time)
+                    && let Some((_, bytes)) = lane.pop_front()
                 {
                     let message = Message::decode(&bytes).unwrap();
                     process.replicator.receive(from as MemberId, message, now);
@@ -234,11 +251,19 @@ impl World {
                         return;
                     }
                 }
+                if let (true, Body::Status(status)) =
+                    (self.machines[from].hides_disk, &mut message.body)
+                {
+                    status.disk = None;
+                }
                 let mut bytes = Vec::new();
                 message.encode_head(&mut bytes);
                 bytes.extend_from_slice(message.records());
-                let channel = self.channels.entry((from, to as usize)).or_default();
-                channel.lanes[usize::from(message.is_bulk())].push_back(bytes);
+                let link = (from, to as usize);
+                let arrival =
+                    self.arrival(self.channels.get(&link).map(|it| it.path).unwrap_or_default());
+                let channel = self.channels.entry(link).or_default();
+                channel.lanes[usize::from(message.is_bulk())].push_back((arrival, bytes));
             }
             Action::Propose(next) => {
                 let sent = self.time.max(self.machines[from].raft_cut_until);
@@ -395,6 +420,7 @@ impl World {
         self.add_counters(node);
         let machine = &mut self.machines[node];
         machine.process = None;
+        machine.device.crash();
         let disk = &mut machine.disk;
         disk.journal.truncate(self.rng.between(disk.synced, disk.journal.len()));
         machine.down_until = self.time + self.rng.between(50, 2_500);
@@ -406,6 +432,8 @@ impl World {
         let Some(process) = &self.machines[node].process else { return };
         let counters = process.replicator.progress().counters;
         self.totals.promotions += counters.promotions;
+        self.totals.slow_removals += counters.slow_removals;
+        self.totals.stall_handovers += counters.stall_handovers;
         self.totals.moves += counters.moves;
         self.totals.cancelled_moves += counters.cancelled_moves;
         self.totals.full_resyncs += counters.full_resyncs;

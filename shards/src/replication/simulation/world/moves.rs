@@ -56,7 +56,7 @@ impl World {
         let mut world = Self::new(seed);
         let replicas = *world.rng.pick(&[0, 1, 1, 1, 2]);
         let acknowledge = if replicas == 0 { Acknowledge::Primary } else { Acknowledge::Replicas };
-        let spec = ClusterSpec { primaries: 1, replicas, acknowledge };
+        let spec = ClusterSpec { replicas, acknowledge, ..ClusterSpec::default() };
         let count = 3 * (1 + replicas) + world.rng.below(2);
         let machine = |_| Machine { clock_rate: world.rng.between(92, 108), ..Machine::default() };
         world.machines = (0..count).map(machine).collect();

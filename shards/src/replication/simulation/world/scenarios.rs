@@ -7,9 +7,9 @@ use crate::replication::simulation::MUTANT;
 impl World {
     /// Creates a simulated cluster with one replica set that has keys, and whose members are all in
     /// sync.
-    fn formed(replicas: usize, acknowledge: Acknowledge, nodes: usize) -> Self {
+    pub(super) fn formed(replicas: usize, acknowledge: Acknowledge, nodes: usize) -> Self {
         let mut world = Self::new(1);
-        let spec = ClusterSpec { primaries: 1, replicas, acknowledge };
+        let spec = ClusterSpec { replicas, acknowledge, ..ClusterSpec::default() };
         let machine = |_| Machine { clock_rate: 100, ..Machine::default() };
         world.machines = (0..nodes).map(machine).collect();
         // A process's incarnation is its start time, and resync IDs need one above 0.
@@ -24,7 +24,7 @@ impl World {
     }
 
     #[track_caller]
-    fn run_until(&mut self, has_clients: bool, is_done: impl Fn(&Self) -> bool) {
+    pub(super) fn run_until(&mut self, has_clients: bool, is_done: impl Fn(&Self) -> bool) {
         let deadline = self.time + 20_000;
         while !is_done(self) {
             assert!(self.time < deadline, "the state was not reached\n{}", self.trace());
@@ -34,12 +34,12 @@ impl World {
         }
     }
 
-    fn run_for(&mut self, has_clients: bool, millis: usize) {
+    pub(super) fn run_for(&mut self, has_clients: bool, millis: usize) {
         let end = self.time + millis;
         self.run_until(has_clients, |world| world.time >= end);
     }
 
-    fn crash_for_good(&mut self, node: usize) {
+    pub(super) fn crash_for_good(&mut self, node: usize) {
         self.crash(node);
         self.machines[node].down_until = usize::MAX;
     }
