@@ -7,11 +7,13 @@
 pub(crate) mod config_file;
 pub mod lasting;
 mod parameters;
+pub mod proxied;
 mod redis_server;
 #[cfg(test)]
 mod tests;
 mod unused;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::limit;
@@ -150,6 +152,10 @@ pub struct Settings {
     pub allocated_databases: u8,
     /// The sources of the persistent settings: flags, the configuration document and stored values.
     pub sources: lasting::Sources,
+    /// The parameters that were last set through a proxy port, and so pass to the next primary.
+    pub proxied: BTreeSet<&'static str>,
+    /// A random number of this process, which marks its scan cursors.
+    pub process_nonce: u32,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,
     /// The settings of the memcached port.
@@ -235,6 +241,8 @@ impl Default for Settings {
             databases: 16,
             allocated_databases: 0,
             sources: lasting::Sources::default(),
+            proxied: BTreeSet::new(),
+            process_nonce: 0,
             redis_server: None,
             memcached: MemcachedSettings::default(),
             limit_buckets: limit::DEFAULT_BUCKETS,

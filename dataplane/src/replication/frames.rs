@@ -9,6 +9,8 @@ use std::collections::VecDeque;
 
 use shards::journal::Bytes;
 use shards::replication::{Endpoint, Message, WireError};
+use shards::settings::lasting::Values;
+use shards::settings::proxied;
 
 const HELLO: u8 = 0;
 const CONTROL: u8 = 1;
@@ -32,6 +34,8 @@ pub(super) struct Hello {
     /// The node's Redis password when it began to replicate.
     pub(super) first_password: Vec<u8>,
     pub(super) password: Vec<u8>,
+    /// The settings of the node's replica set that were made through a proxy port.
+    pub(super) settings: Values,
 }
 
 impl Hello {
@@ -57,6 +61,7 @@ impl Hello {
         for port in [self.endpoint.direct_port, self.endpoint.sentinel_port] {
             bytes.extend(port.unwrap_or(0).to_le_bytes());
         }
+        proxied::encode(&self.settings, &mut bytes);
         bytes
     }
 
@@ -79,7 +84,8 @@ impl Hello {
             shard_ports,
             shard_tls_ports,
         };
-        Some(Self { map_id, endpoint, first_password, password })
+        let settings = proxied::decode(&mut bytes).unwrap_or_default();
+        Some(Self { map_id, endpoint, first_password, password, settings })
     }
 }
 

@@ -16,6 +16,7 @@ mod frames;
 mod handle;
 mod links;
 pub(crate) mod port;
+mod proxied_settings;
 mod reads;
 mod replica_set;
 mod report;

@@ -19,6 +19,7 @@ use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
 use super::port::{Mode, Route};
+use super::proxied_settings::ProxiedSettings;
 use super::replica_set::KnownEndpoints;
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
@@ -59,6 +60,7 @@ pub(super) struct Service {
     announced_host: String,
     hello: Hello,
     endpoints: KnownEndpoints,
+    proxied_settings: ProxiedSettings,
     domain: FailureDomain,
     next_housekeeping: Nanos,
     /// Whether the control plane has sent its first update.
@@ -119,6 +121,7 @@ impl Service {
             announced_host: setup.announced.host.clone(),
             hello: Hello { endpoint: setup.announced, ..Hello::default() },
             endpoints: KnownEndpoints::default(),
+            proxied_settings: ProxiedSettings::default(),
             domain: FailureDomain::default(),
             next_housekeeping: Nanos(0),
             has_cluster_state: false,
@@ -191,6 +194,7 @@ impl Service {
             self.node.stores.dump(false);
             self.node.stores.next_batch = None;
             self.node.links.set_hello(None);
+            self.proxied_settings = ProxiedSettings::default();
             self.node.disk.save(None);
         } else if is_first && map_id.is_none() {
             self.node.disk.save(None);
@@ -308,6 +312,11 @@ impl Service {
         } else if local.has_waiting_reads {
             self.node.stores.flush_batches(); // reads do not wait for the journal
         }
+        self.proxied_settings.follow_role(
+            &session.replicator,
+            &self.node.links,
+            &self.settings_publisher,
+        );
         self.direct_shards(session, now.mono);
         self.node.stores.drain_proxy_links(session.replicator.is_draining());
 
@@ -408,7 +417,9 @@ impl Service {
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 
+        self.settings.refresh();
         let settings = self.settings.get();
+        self.hello.settings = self.proxied_settings.announced(&self.node.links, settings);
         self.hello.password.clone_from(&settings.requirepass);
         self.node.links.set_hello(Some(self.hello.clone()));
         let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);

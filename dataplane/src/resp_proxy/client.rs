@@ -234,8 +234,8 @@ impl Client {
         round.send_wave(|index, dispatch, commands| {
             let link = match dispatch.lane {
                 LinkKind::Watched(link) => Some(link),
-                lane => routes
-                    .resolve(dispatch.target)
+                lane => links
+                    .resolve(routes, dispatch.target, cx.now.mono)
                     .and_then(|node| used.get(cx, links, (node, lane), (*client, session))),
             };
             if dispatch.lane == LinkKind::Private {

@@ -7,7 +7,7 @@ use shards::replication::millis;
 use shards::time::Nanos;
 
 use super::link::{Link, LinkRole, Requester};
-use super::routes::{Node, Routes};
+use super::routes::{Node, Routes, Target};
 use crate::conn::Table;
 use crate::driver::{ConnKey, Driver};
 use crate::relay::{self, RelayedClient};
@@ -23,12 +23,17 @@ const OBSOLETE_TIMEOUT: Nanos = millis(500);
 /// How long a primary that has not been replaced may be unreachable. Its replies may still come,
 /// while closing its link leaves writes in doubt.
 const UNREACHABLE_TIMEOUT: Nanos = millis(3_000);
+/// How long requests for any primary avoid one that has not accepted a connection.
+const AVOID_TIME: Nanos = millis(30_000);
 const CHECK_INTERVAL: Nanos = millis(250);
 
 #[derive(Default)]
 pub(super) struct Links {
     pub(super) table: Table<Link>,
     shared: BTreeMap<(Node, LinkRole), ConnKey>,
+    /// The primaries that have recently not accepted a connection, each with the end of its
+    /// [`AVOID_TIME`]. Only they can tell that they have lost their replicas.
+    avoided: BTreeMap<Node, Nanos>,
     /// Connections to primaries that may have bytes to send.
     pub(super) dirty: Vec<ConnKey>,
     /// The server ends of new socket pairs from the Redis proxy to this node's own Redis server,
@@ -40,6 +45,22 @@ pub(super) struct Links {
 }
 
 impl Links {
+    /// The node for a target; `None` while that primary is unreachable.
+    #[inline]
+    pub(super) fn resolve(&self, routes: &Routes, target: Target, now: Nanos) -> Option<Node> {
+        let avoided_until = |node| self.avoided.get(&node).filter(|until| **until > now);
+        match target {
+            Target::AnyPrimary => routes.preferred_primary(avoided_until),
+            target => routes.resolve(target),
+        }
+    }
+
+    /// Records that `node` has not accepted a connection.
+    pub(super) fn avoid(&mut self, node: Node, now: Nanos) {
+        self.avoided.retain(|_, until| *until > now);
+        self.avoided.insert(node, now.after(AVOID_TIME));
+    }
+
     /// Returns the shared connection to the primary `node` for the purpose `role`, opening one if
     /// necessary.
     pub(super) fn shared<D: Driver>(

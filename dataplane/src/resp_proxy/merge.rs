@@ -55,6 +55,11 @@ impl Merge {
                 let error = replies.find(|it| is_error(it) && !it.starts_with(b"-NOTBUSY"));
                 out.bytes.extend_from_slice(found.or(error).unwrap_or(first));
             }
+            (Self::Info, Some(error))
+                if error.starts_with(b"-CLUSTERDOWN") && !replies.clone().all(is_error) =>
+            {
+                out.verbatim(standalone_info(replies).as_bytes())
+            }
             (Self::Exec, Some(error)) if is_queueing_error(error) => {
                 out.bytes.extend_from_slice(b"-EXECABORT Transaction discarded because of: ");
                 out.bytes.extend_from_slice(&error[1..]);
@@ -99,7 +104,7 @@ fn info_text(reply: &[u8]) -> String {
 }
 
 fn standalone_info(replies: Replies<'_>) -> String {
-    let texts: Vec<String> = replies.map(info_text).collect();
+    let texts: Vec<String> = replies.filter(|reply| !is_error(reply)).map(info_text).collect();
     let total = |name: &str| -> u64 {
         let lines = texts.iter().flat_map(|text| text.lines());
         let fields =

@@ -165,6 +165,9 @@ impl RespProxy {
         cause: RequestFailure,
     ) {
         let Some(link) = self.links.close(cx.driver, key) else { return };
+        if !link.is_ready() && cause != RequestFailure::Denied {
+            self.links.avoid(link.node, cx.now.mono);
+        }
         if let Some(client) = link.subscriber() {
             self.requesters.update(client, |it| it.session.subscriptions.needs_renewal = true);
         }

@@ -333,9 +333,10 @@ impl Planner<'_> {
         let is_repeatable = spec.flags.has(Flags::READONLY)
             || is_info
             || matches!(spec.name, "script|load" | "script|exists");
-        let is_optional = is_info && self.routes.primaries().next().is_some();
-        for target in (0..self.routes.sets()).map(Target::Set) {
-            if !is_optional || self.routes.resolve(target).is_some() {
+        let is_optional = is_info && (0..self.routes.sets()).any(|set| self.routes.can_serve(set));
+        for set in 0..self.routes.sets() {
+            if !is_optional || self.routes.can_serve(set) {
+                let target = Target::Set(set);
                 let dispatch =
                     Dispatch { target, lane, replies: 1, is_repeatable, is_script: false };
                 self.round.add_request(dispatch, |out| put_args(out, args));

@@ -196,10 +196,18 @@ pub(super) fn restricted_user(shard: &Shard, session: &Session) -> Option<Arc<Us
     }
 }
 
-/// The client context that a script runs with; `None` unless ACL rules, tracking or MONITOR apply.
+/// Whether a client takes a sharded cache for one server, as on the proxy port.
+#[inline]
+pub(super) fn expects_all_keys(shard: &Shard, session: &Session) -> bool {
+    session.is_proxy_link() && shard.is_sharded()
+}
+
+/// The client context that a script runs with; `None` unless ACL rules, tracking, MONITOR or
+/// [`expects_all_keys`] apply.
 #[inline]
 pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
-    if !shard.has_hooks || session.is_remote {
+    let expects_all_keys = expects_all_keys(shard, session);
+    if !(shard.has_hooks || expects_all_keys) || session.is_remote {
         return None;
     }
     let caller = Caller {
@@ -208,8 +216,10 @@ pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
         databases: databases(shard, session),
         tracks_reads: shard.tracking.get(session.connection).is_some_and(Tracker::tracks_reads),
         is_monitored: shard.observers.has_monitors(),
+        expects_all_keys,
     };
-    (caller.user.is_some() || caller.tracks_reads || caller.is_monitored).then_some(caller)
+    (caller.user.is_some() || caller.tracks_reads || caller.is_monitored || expects_all_keys)
+        .then_some(caller)
 }
 
 /// Whether a client may run the command `name` without arguments.

@@ -20,6 +20,7 @@ use crate::store::{
 use crate::time::Now;
 
 use super::Shard;
+use super::cursors::KeyCursors;
 use super::server::replication::ReplicaWait;
 
 /// Number of keys that an incremental command such as KEYS visits per step, which takes 20 to 40
@@ -262,7 +263,7 @@ impl IncrementalOp {
                 walk.continue_visiting(&shard.store, now, &mut left);
             }
             if walk.continue_comparing(&shard.store, &mut left) && walk.is_at_end() {
-                walk.finish(reply);
+                walk.finish(KeyCursors::of(shard), reply);
                 return true;
             }
         }
@@ -374,11 +375,11 @@ impl Walk {
         }
     }
 
-    fn finish(&mut self, reply: &mut Reply) {
+    fn finish(&mut self, cursors: KeyCursors, reply: &mut Reply) {
         if self.wanted.is_some() {
             reply.array(2);
             let ended = self.ends_here && self.is_beyond();
-            reply.text(if ended { 0 } else { self.cursor.0 });
+            reply.text(if ended { 0 } else { cursors.encode(self.cursor) });
         }
         self.found.put(reply);
     }

@@ -12,6 +12,7 @@ mod availability;
 mod catalog_changes;
 mod cluster_port;
 mod connection;
+mod cursors;
 mod docs;
 mod error;
 mod events;

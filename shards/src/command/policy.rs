@@ -205,6 +205,16 @@ pub fn command_target(
             return CommandTarget::MultiShard;
         }
     }
+    // Only this shard knows that the script must not list keys.
+    if access::expects_all_keys(shard, session)
+        && spec.request_policy == RequestPolicy::Script
+        && session.transaction.is_none()
+        && !shard.partition.owns_all_keys(shard.id)
+        && reach_of(&shard.scripts, spec, args) == Reach::Anything
+        && redirect_for(shard, session, spec, args).is_none()
+    {
+        return CommandTarget::MultiShard;
+    }
     if spec.name == "reset" && session.is_subscriber() && shard.partition.shards() > 1 {
         return CommandTarget::MultiShard;
     }

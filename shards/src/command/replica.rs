@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use super::connection::pubsub::may_run_subscribed;
+use super::cursors::continues_foreign_scan;
 use super::policy::{RequestPolicy, home_of_keys};
 use super::redirect::{Redirect, slots_of};
 use super::{
@@ -88,7 +89,8 @@ pub fn home_of_read(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> Optio
         && spec.flags.has(Flags::READONLY)
         && !spec.flags.has(Flags::DANGEROUS)
         && spec.group != Group::Limits;
-    home_of_keys(shard.partition, spec, args).filter(|_| uses_only_its_keys)
+    home_of_keys(shard.partition, spec, args)
+        .filter(|_| uses_only_its_keys && !continues_foreign_scan(shard, spec, args))
 }
 
 /// Decides whether a replica executes a client's read itself or relays it to the primary. Returns
@@ -204,6 +206,7 @@ impl Shard {
         let key = args.key(spec.keys.first as usize, &self.hasher);
         replica.gate.can_read_key(key.bytes, key.at.slot, replica.now, replica.applied)
             && !self.store.is_due(db, key, now)
+            && !continues_foreign_scan(self, spec, args)
     }
 }
 

@@ -1,5 +1,5 @@
-//! The client of a running script. Needed only if ACL rules restrict the client, or if MONITOR or
-//! CLIENT TRACKING must see the script's commands.
+//! The client of a running script. Needed only if ACL rules restrict the client, if MONITOR or
+//! CLIENT TRACKING must see the script's commands, or if the node has only a part of its keys.
 
 #![forbid(unsafe_code)]
 
@@ -22,6 +22,8 @@ pub struct Caller {
     pub tracks_reads: bool,
     /// Whether any client of the node is running MONITOR.
     pub is_monitored: bool,
+    /// Whether the client takes a sharded cache for one server, as on the proxy port.
+    pub expects_all_keys: bool,
 }
 
 /// An action of a script that its shard must report to CLIENT TRACKING, MONITOR or the ACL log.
@@ -38,6 +40,19 @@ pub(crate) enum ScriptEvent {
 }
 
 impl Caller {
+    /// The error for a command whose result would silently leave out the other primaries.
+    pub(super) fn partial_result_error(&self, spec: &CommandSpec) -> Option<String> {
+        let covers_all_keys =
+            matches!(spec.name, "keys" | "scan" | "dbsize" | "randomkey" | "flushall" | "flushdb");
+        (self.expects_all_keys && covers_all_keys).then(|| {
+            format!(
+                "ERR '{}' in a script would cover only one primary of the sharded cache; send it \
+                 to the proxy port as a command",
+                spec.name
+            )
+        })
+    }
+
     /// Builds the error reply and the ACL LOG entry if the script's user may not run a command.
     pub(super) fn denial(
         &self,

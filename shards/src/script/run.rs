@@ -318,6 +318,9 @@ impl ScriptRun {
             self.pool.events.borrow_mut().push(event);
             return Err(error);
         }
+        if let Some(error) = self.caller.as_ref().and_then(|it| it.partial_result_error(spec)) {
+            return Err(error);
+        }
         let writes = spec.flags.has(Flags::WRITE);
         if read_only && (writes || spec.name == "publish" || spec.name == "spublish") {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());

@@ -135,6 +135,14 @@ pub struct ScanRange {
 }
 
 impl ScanCursor {
+    /// Every cursor that [`Store::scan`] returns is a multiple of this.
+    pub(crate) const STEP: u64 = 1 << 10;
+
+    /// The start of the cursor's slot.
+    pub(crate) fn slot_start(self) -> Self {
+        Self(self.0 >> index::leaf::TAG_BITS << index::leaf::TAG_BITS)
+    }
+
     /// The start of a slot.
     pub(crate) fn of_slot(slot: SlotId) -> Self {
         Self(u64::from(slot.get()) << index::leaf::TAG_BITS)

@@ -14,7 +14,7 @@ use shards::settings::lasting::add_value;
 
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::{ClusterKeyEvents, ServeOptions};
-use crate::node::random::random_hex;
+use crate::node::random::{random, random_hex};
 
 const LOG_TARGET: &str = "corelane::node_settings";
 
@@ -34,6 +34,7 @@ const fn own_descriptors(shards: usize) -> u64 {
 pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Settings, String> {
     let mut settings = Settings { limit_buckets: options.limit_buckets, ..Settings::default() };
     settings.durability = Durability::Everysec;
+    settings.process_nonce = u32::from_ne_bytes(random()?);
     settings.key_shards = options.key_shards.fixed().unwrap_or(0);
 
     settings.broadcasts_key_events = options.cluster_key_events == ClusterKeyEvents::All;

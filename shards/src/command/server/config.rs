@@ -46,7 +46,8 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
             "READONLY A replica has the password of its primary; set it there",
         ));
     }
-    let settings = c.node.change_settings(&mut |old| changed(&args, old))?;
+    let is_proxied = c.session.is_proxy_link();
+    let settings = c.node.change_settings(&mut |old| changed(&args, old, is_proxied))?;
     c.shard.set_settings(settings);
     c.reply.ok();
     Ok(())
@@ -56,7 +57,7 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
 const ALWAYS_REFUSED: [&str; 2] = ["databases", "io-threads"];
 
 /// Applies all pairs of CONFIG SET to a copy of the settings, or fails as a whole.
-fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
+fn changed(args: &Args<'_>, old: &Settings, is_proxied: bool) -> Result<Settings, CommandError> {
     let mut settings = old.clone();
     let mut seen: Vec<&str> = Vec::new();
     for n in (2..args.len()).step_by(2) {
@@ -80,7 +81,10 @@ fn changed(args: &Args<'_>, old: &Settings) -> Result<Settings, CommandError> {
         seen.push(parameter.name);
         let (set, value) = (parameter.set, args.at(n + 1));
         match set {
-            Some(set) => set(&mut settings, value).map_err(refuse)?,
+            Some(set) => {
+                set(&mut settings, value).map_err(refuse)?;
+                settings.record_origin(parameter.name, is_proxied);
+            }
             // Accept the current value, so that the output of CONFIG GET can be set again.
             None if ALWAYS_REFUSED.contains(&parameter.name)
                 || (parameter.get)(&settings) != value =>

@@ -81,3 +81,41 @@ fn randomkey_is_uniform_over_few_keys() {
     }
     assert!(times.len() == 5 && times.values().all(|n| (140..260).contains(n)), "{times:?}");
 }
+
+/// Runs one call of a scan, adds the names that begin with `{tag}`, and returns the next cursor.
+fn scan_page(client: &mut Client, command: &str, cursor: &str, seen: &mut Vec<String>) -> String {
+    let page = client.run_line(&format!("{command} {cursor} COUNT 100"));
+    seen.extend(page.split(' ').filter(|word| word.starts_with("{tag}")).map(str::to_owned));
+    page.split(' ').nth(2).unwrap().to_owned()
+}
+
+#[test]
+fn a_cursor_of_another_node_misses_nothing() {
+    const COUNT: usize = 3_000;
+    let node = |seed: u32, order: &[usize]| {
+        let mut client = Client::new(Settings::default());
+        let settings = Settings { process_nonce: seed, ..Settings::default() };
+        client.shard = Shard::new(settings, seed.into(), client.shard.stats.clone());
+        for n in order {
+            for command in ["SET # 1", "SADD set #", "HSET hash # 1", "ZADD sorted 1 #"] {
+                client.run_line(&command.replace('#', &format!("{{tag}}{n}")));
+            }
+        }
+        client
+    };
+    let mut first = node(1, &Vec::from_iter(0..COUNT));
+    let mut second = node(2, &Vec::from_iter((0..COUNT).rev()));
+    for command in ["SCAN", "SSCAN set", "HSCAN hash", "ZSCAN sorted"] {
+        for moves in [false, true] {
+            let mut seen = Vec::new();
+            let mut cursor = scan_page(&mut first, command, "0", &mut seen);
+            while cursor != "0" {
+                assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
+                let node = if moves && seen.len() > COUNT / 2 { &mut second } else { &mut first };
+                cursor = scan_page(node, command, &cursor, &mut seen);
+            }
+            assert_eq!(seen.len() > COUNT, moves, "{command} repeats members only after a move");
+            assert_eq!(std::collections::BTreeSet::from_iter(seen).len(), COUNT, "{command}");
+        }
+    }
+}

@@ -11,6 +11,7 @@ use crate::reply::Reply;
 use crate::rng::Rng;
 use crate::store::{Change, Collection, Key, View};
 
+use crate::command::cursors::MemberCursors;
 use crate::command::{CommandError, Context};
 
 /// Maximum number of members that HRANDFIELD, SRANDMEMBER and ZRANDMEMBER return for a negative
@@ -125,7 +126,9 @@ impl Context<'_> {
 
 /// The parsed arguments of HSCAN, SSCAN or ZSCAN.
 pub(crate) struct ScanOptions<'a> {
+    /// The position at which the scan continues.
     pub(crate) cursor: u64,
+    cursors: MemberCursors,
     pattern: Option<&'a [u8]>,
     pub(crate) count: usize,
     /// Whether NOVALUES or NOSCORES was given.
@@ -133,6 +136,11 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 impl ScanOptions<'_> {
+    /// The client's cursor for the position at which this call has ended.
+    pub(crate) fn cursor_for(&self, position: u64) -> u64 {
+        self.cursors.encode(position)
+    }
+
     /// Whether a member matches the MATCH pattern.
     pub(crate) fn wants(&self, member: &[u8]) -> bool {
         self.pattern.is_none_or(|pattern| glob::matches(pattern, member, false))
@@ -152,7 +160,9 @@ pub(crate) fn begin_scan<'a, T: Collection>(
         reply_scan(c.reply, 0, &[]);
         return Ok(None);
     }
-    let mut options = ScanOptions { cursor, pattern: None, count: 10, names_only: false };
+    let cursors = MemberCursors::of(c.shard);
+    let cursor = cursors.decode(cursor).unwrap_or(0);
+    let mut options = ScanOptions { cursor, cursors, pattern: None, count: 10, names_only: false };
     let mut n = 3;
     while let Some(word) = c.args.get(n) {
         let names_only = |(name, _): &&(&str, _)| word.eq_ignore_ascii_case(name.as_bytes());

@@ -170,7 +170,7 @@ pub(crate) fn hscan(c: &mut Context<'_>) -> Done {
             }
         });
     }
-    reply_scan(reply, next, &found);
+    reply_scan(reply, options.cursor_for(next), &found);
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use crate::number;
 use crate::session::ServerMode;
 use crate::store::{EntryInfo, Hash, Key, Kind, List, Set, SortedSet, TransferMode, Value, View};
 
+use crate::command::cursors::KeyCursors;
 use crate::command::incremental::{self, IncrementalOp, ScanOptions};
 use crate::command::{Args, CommandError, Context, Flow};
 
@@ -210,6 +211,7 @@ pub(crate) fn scan(c: &mut Context<'_>) -> Done {
     // On a cluster port the scan ends with this shard's slots. Otherwise the next shard continues
     // it.
     let ends_here = c.session.mode == ServerMode::Cluster;
+    let cursor = KeyCursors::of(c.shard).decode(cursor).0;
     let options = ScanOptions { cursor, pattern, count: count as u64, kind, ends_here };
     let slots = c.shard.listed_slots(c.session);
     let op = IncrementalOp::scan(slots, c.session.db, options, c.reply.protocol);

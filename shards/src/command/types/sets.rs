@@ -134,7 +134,7 @@ pub(crate) fn sscan(c: &mut Context<'_>) -> Done {
             }
         });
     }
-    reply_scan(reply, next, &found);
+    reply_scan(reply, options.cursor_for(next), &found);
     Ok(())
 }
 

@@ -334,6 +334,6 @@ pub(crate) fn zscan(c: &mut Context<'_>) -> Done {
         parts.push(member);
         parts.extend((!options.names_only).then_some(score.as_bytes()));
     }
-    reply_scan(reply, next, &parts);
+    reply_scan(reply, options.cursor_for(next), &parts);
     Ok(())
 }

@@ -44,6 +44,8 @@ impl Store {
                 visit(part.key_of(entry), entry.header.kind());
             }
         };
+        // The lowest position in the current slot at which no visited key would be repeated.
+        let mut unvisited = TagBound(bound.0 + 1);
         while left > 0
             && visited < entries
             && let Some(id) = u16::try_from(slot).ok().and_then(SlotId::new)
@@ -67,7 +69,11 @@ impl Store {
                 (slot, bound) = (slot + 1, TagBound::default());
                 continue;
             }
+            if bound == TagBound::default() {
+                unvisited = TagBound(1);
+            }
             bound = part.walk(id, bound, |seen| {
+                unvisited = unvisited.max(TagBound(seen.at.tag().0 + 1));
                 left = left.saturating_sub(SLOTS_PER_UNIT);
                 visited += 1;
                 visit_entry(part, seen.entry);
@@ -75,6 +81,24 @@ impl Store {
             if bound >= TagBound::END {
                 (slot, bound) = (self.next_occupied(db, id.get() + 1, last), TagBound::default());
             }
+        }
+        // End at a multiple of the step: before the bound if no key lies between, or else after it.
+        const STEP: u32 = ScanCursor::STEP as u32;
+        let (before, after) = (bound.0 / STEP * STEP, TagBound(bound.0.next_multiple_of(STEP)));
+        if before >= unvisited.0 {
+            bound = TagBound(before);
+        } else if let Some(id) = u16::try_from(slot).ok().and_then(SlotId::new) {
+            let part = self.db(db, id);
+            while bound < after && id <= last {
+                bound = part.walk(id, bound, |seen| {
+                    if seen.at.tag().0 < after.0 {
+                        visited += 1;
+                        visit_entry(part, seen.entry);
+                    }
+                });
+            }
+            (slot, bound) =
+                if after < TagBound::END { (slot, after) } else { (slot + 1, TagBound::default()) };
         }
         if slot >= u64::from(SLOTS) {
             return (ScanCursor(0), visited);

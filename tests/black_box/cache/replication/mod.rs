@@ -6,6 +6,7 @@
 mod clients;
 mod definitions;
 mod failover;
+mod following;
 pub(crate) mod history;
 mod readonly;
 mod replica_reads;
