@@ -15,6 +15,7 @@ use shards::journal::{Batches, Position};
 use shards::replication::{Checkpoint, DiskLatency};
 
 use super::port::Shared;
+use super::session::GATHER_BYTES;
 use crate::storage::delay::{OperationTimer, clock};
 use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
@@ -132,6 +133,7 @@ impl Disk {
             return Position(self.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
         };
         let position = journal.take_position();
+        self.gathered.records().reserve_once(2 * GATHER_BYTES);
         self.gathered.records().push_encoded(records);
         self.gathered.end(position);
         position

@@ -173,6 +173,10 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
+    pub(super) fn is_amid_message(&self) -> bool {
+        !self.unread.is_empty() || !self.bulk.is_empty()
+    }
+
     pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Received>, WireError> {
         self.unread.extend_from_slice(bytes);
         let (mut rest, mut received) = (&self.unread[..], Vec::new());

@@ -26,6 +26,9 @@ const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
 /// one per cluster member.
 const MAX_PENDING_LINKS: usize = 64;
 
+/// Maximum number of polls between two turns of the protocol: 512 KiB from each link.
+const MAX_POLLS: usize = 32;
+
 /// An event on the replication connections to other nodes, for the replication state machine.
 pub(super) enum LinkEvent {
     Message(MemberId, Message),
@@ -193,10 +196,23 @@ impl Links {
 
     /// Waits for network I/O or a wake-up, and appends the resulting replication connection events
     /// to [`Links::events`].
-    pub(super) fn turn(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
+    pub(super) fn turn(&mut self, mut wait: Wait, directory: &PeerDirectory) -> io::Result<()> {
+        // A poll reads one buffer of each link. The protocol has no use for a part of a message.
+        for _ in 0..MAX_POLLS {
+            let has_received = self.poll(std::mem::replace(&mut wait, Wait::Poll), directory)?;
+            if !has_received || !self.links.values().any(|link| link.inbox.is_amid_message()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the events of one poll, and returns whether any link has received bytes.
+    fn poll(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<bool> {
         let mut events = std::mem::take(&mut self.driver_events);
         self.driver.turn(wait, &mut events)?;
         let now = lease_clock();
+        let has_received = events.iter().any(|event| matches!(event, Event::Received(..)));
         for event in events.drain(..) {
             if let Some(key) = event.conn()
                 && self.handle(key, event, directory, now).is_none()
@@ -205,7 +221,7 @@ impl Links {
             }
         }
         self.driver_events = events;
-        Ok(())
+        Ok(has_received)
     }
 
     /// Handles a driver event of a link. Returns `None` if the link must be closed.

@@ -13,6 +13,7 @@ mod backup;
 mod disk;
 mod failover;
 mod frames;
+mod gathering;
 mod handle;
 mod links;
 pub(crate) mod port;

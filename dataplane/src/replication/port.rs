@@ -203,6 +203,8 @@ pub(crate) struct Shared {
     /// Whether new Redis clients must wait because there is no primary yet ([`Route::Wait`]).
     pub(super) holds_clients: AtomicBool,
     pub(super) thread_sleeps: AtomicBool,
+    /// Whether the replication thread leaves new batches in the rings for a moment.
+    pub(super) thread_gathers: AtomicBool,
     pub(super) thread: OnceLock<Waker>,
 }
 
@@ -214,6 +216,13 @@ impl Shared {
         if self.thread_sleeps.load(Ordering::Relaxed)
             && self.thread_sleeps.swap(false, Ordering::Relaxed)
         {
+            self.wake_thread();
+        }
+    }
+
+    /// Makes the replication thread take the batches that it is gathering, because a ring is full.
+    pub(crate) fn end_gathering(&self) {
+        if self.thread_gathers.swap(false, Ordering::Relaxed) {
             self.wake_thread();
         }
     }
@@ -280,6 +289,7 @@ impl ThreadPorts {
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),
             holds_clients: AtomicBool::new(starts_as_replica),
             thread_sleeps: AtomicBool::new(false),
+            thread_gathers: AtomicBool::new(false),
             thread: OnceLock::new(),
         });
         let ends = |shard| {

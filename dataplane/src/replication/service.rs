@@ -142,9 +142,15 @@ impl Service {
                 return Ok(());
             }
             let shared = self.node.stores.shared.clone();
-            shared.thread_sleeps.store(true, Ordering::Relaxed);
+            let gathers_for = self.session.as_ref().and_then(|it| it.gathers_for(lease_clock()));
+            shared.thread_gathers.store(gathers_for.is_some(), Ordering::Relaxed);
+            shared.thread_sleeps.store(gathers_for.is_none(), Ordering::Relaxed);
             fence(Ordering::SeqCst);
-            let wait = if self.node.stores.has_buffers() { Wait::Poll } else { wait };
+            let wait = match gathers_for {
+                Some(left) => wait.at_most(left.0),
+                None if self.node.stores.has_buffers() => Wait::Poll,
+                None => wait,
+            };
             self.node.links.turn(wait, self.directory.get())?;
             shared.thread_sleeps.store(false, Ordering::Relaxed);
         }
@@ -283,12 +289,18 @@ impl Service {
 
     fn replicate(&mut self, session: &mut Session, now: Now) -> Wait {
         let is_stalled = self.node.stores.is_stalled(now.mono);
-        session.collect(&mut self.node, now.mono);
+        let gathers = self.node.stores.shared.thread_gathers.load(Ordering::Relaxed);
+        if !gathers {
+            session.collect(&mut self.node, now.mono);
+        }
         for event in std::mem::take(&mut self.node.links.events) {
             match event {
                 LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
                 LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
             }
+        }
+        if gathers && session.gathers_for(now.mono).is_none() {
+            session.collect(&mut self.node, now.mono);
         }
         session.act(&mut self.node, is_stalled, now);
         let always = self.settings.get().durability == Durability::Always;

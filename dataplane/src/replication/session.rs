@@ -14,6 +14,7 @@ use shards::time::{Nanos, Now};
 use super::backup::Backup;
 use super::disk::Disk;
 use super::failover::PendingFailover;
+use super::gathering::Gathering;
 use super::handle::ClusterUpdate;
 use super::links::Links;
 use super::port::Mode;
@@ -22,7 +23,7 @@ use super::stores::{Output, Stores};
 
 /// Bytes of replicated writes that a replica buffers before it passes them to the shards and the
 /// write-ahead log.
-const GATHER_BYTES: usize = 128 << 10;
+pub(super) const GATHER_BYTES: usize = 128 << 10;
 /// Maximum time that a replica buffers replicated writes, unless the primary is waiting for them to
 /// reach this node's disk.
 pub(super) const GATHER_TIME: Nanos = millis(5);
@@ -65,6 +66,7 @@ pub(super) struct Session {
     /// advance while the disk or the shards are congested.
     confirmed: Option<Offset>,
     failover: PendingFailover,
+    gathering: Gathering,
 }
 
 /// Candidate paths for the backup of the keys that a node had before it joined the replicated
@@ -112,6 +114,7 @@ impl Session {
             gathered_since: None,
             confirmed: None,
             failover: PendingFailover::default(),
+            gathering: Gathering::default(),
         }
     }
 
@@ -119,12 +122,20 @@ impl Session {
         (self.unbalanced_slots, self.cluster) = (unbalanced_slots(&cluster), cluster);
     }
 
+    /// How much longer this primary leaves new writes with its shards; see [`Gathering`].
+    pub(super) fn gathers_for(&self, now: Nanos) -> Option<Nanos> {
+        self.gathering.time_left(now).filter(|_| self.replicator.awaits_confirmation())
+    }
+
     /// Passes the shards' new writes and key chunks to the replication state machine.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {
             match output {
-                Output::Batches(bytes, count) => self.replicator.append(bytes, count),
+                Output::Batches(bytes, count) => {
+                    self.gathering.record(bytes.len(), count, now);
+                    self.replicator.append(bytes, count);
+                }
                 Output::Chunk(chunk) => self.replicator.add_chunk(chunk),
                 Output::Published(messages) => self.replicator.publish(messages),
                 Output::Dump(chunk) => {

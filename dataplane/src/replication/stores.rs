@@ -17,6 +17,7 @@ use super::port::{
     StreamBuffer,
 };
 use super::reads::ReadControl;
+use super::session::GATHER_BYTES;
 use crate::driver::Waker;
 use crate::shard::{KeyShardPin, SharedRebalance};
 
@@ -82,9 +83,17 @@ impl ShardChannel {
         Some(output)
     }
 
+    /// The size of the received batches that have not been taken yet.
+    fn pending_bytes(&self) -> usize {
+        let pending = |(buffer, index): &(Box<StreamBuffer>, usize)| {
+            buffer.bytes.len() - index.checked_sub(1).map_or(0, |before| buffer.marks[before].1)
+        };
+        self.received.iter().map(pending).sum()
+    }
+
     /// Moves this shard's next batch of writes to `out` if it is at position `next` of the
-    /// replication stream. Returns `false` otherwise.
-    fn take_batch(&mut self, next: Position, out: &mut Vec<Output>) -> bool {
+    /// replication stream. Returns `false` otherwise. `pending` counts down the bytes of all shards.
+    fn take_batch(&mut self, next: Position, pending: &mut usize, out: &mut Vec<Output>) -> bool {
         let Some((buffer, index)) = self.received.front_mut() else { return false };
         let Some(&(_, end)) = buffer.marks.get(*index).filter(|(at, _)| *at == next) else {
             return false;
@@ -95,12 +104,20 @@ impl ShardChannel {
             _ if buffer.marks.len() == 1 && end > KEPT_BUFFER_BYTES => {
                 out.push(Output::Batches(std::mem::take(&mut buffer.bytes), 1));
             }
-            Some(Output::Batches(bytes, count)) if bytes.len() < KEPT_BUFFER_BYTES => {
+            Some(Output::Batches(bytes, count))
+                if bytes.capacity() - bytes.len() >= end - start =>
+            {
                 bytes.extend_from_slice(&buffer.bytes[start..end]);
                 *count += 1;
             }
-            _ => out.push(Output::Batches(buffer.bytes[start..end].to_vec(), 1)),
+            _ => {
+                let mut bytes =
+                    Vec::with_capacity(KEPT_BUFFER_BYTES.min(*pending).max(end - start));
+                bytes.extend_from_slice(&buffer.bytes[start..end]);
+                out.push(Output::Batches(bytes, 1));
+            }
         }
+        *pending -= end - start;
         *index += 1;
         self.recycle();
         true
@@ -134,6 +151,9 @@ impl ShardChannel {
 pub(super) struct Stores {
     pub(super) shared: Arc<Shared>,
     pub(super) reads: ReadControl,
+    /// Whether the shards have ever been allowed to serve reads as a replica. Until then nobody
+    /// needs to know which keys a batch changes.
+    has_readers: bool,
     channels: Vec<ShardChannel>,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
@@ -186,6 +206,7 @@ impl Stores {
         Self {
             shared,
             reads: ReadControl::default(),
+            has_readers: false,
             channels,
             partition,
             rebalance,
@@ -355,6 +376,9 @@ impl Stores {
         if mode != self.directive.mode {
             self.mode_generation = generation;
         }
+        if upstream.is_some() && !std::mem::replace(&mut self.has_readers, true) {
+            self.reads.gate.record_unknown_changes(end);
+        }
         let upstream = upstream.map(|upstream| (Arc::new(upstream), self.reads.gate.clone()));
         (self.directive, self.directed_at) =
             (Directive { generation, mode, route, end, topology, slots, upstream }, now);
@@ -373,17 +397,28 @@ impl Stores {
             self.apply_pin = Some(self.pin());
         }
         let is_single = self.partition.is_single();
+        let share = 2 * GATHER_BYTES / usize::from(self.partition.key_shards());
+        let mut push = |shard: u16, bytes: &[u8]| {
+            let buffer = self.channels[usize::from(shard)].to_apply.records();
+            buffer.reserve_once(share);
+            buffer.push_encoded(bytes);
+        };
         if is_single {
-            self.channels[0].to_apply.records().push_encoded(records);
+            push(0, records);
         }
-        let mut before = records;
-        while let Some(record) = Record::next(&mut records)? {
-            let (slots, bytes) = (record.slots(), &before[..before.len() - records.len()]);
-            self.reads.gate.record_change(&record, position);
-            for shard in self.partition.receivers(&slots).filter(|_| !is_single) {
-                self.channels[usize::from(shard)].to_apply.records().push_encoded(bytes);
-            }
-            before = records;
+        // The shards find malformed records, too.
+        while !records.is_empty() && (self.has_readers || !is_single) {
+            let before = records;
+            let slots = match (!self.has_readers).then(|| Record::skip_keyed(&mut records)) {
+                Some(Some(slot)) => slot..=slot,
+                _ => {
+                    let Some(record) = Record::next(&mut records)? else { break };
+                    self.reads.gate.record_change(&record, position);
+                    record.slots()
+                }
+            };
+            let bytes = &before[..before.len() - records.len()];
+            self.partition.receivers(&slots).filter(|_| !is_single).for_each(|it| push(it, bytes));
         }
         let open = self.channels.iter_mut().filter(|channel| channel.to_apply.is_open());
         open.for_each(|channel| channel.to_apply.end(position));
@@ -500,6 +535,7 @@ impl Stores {
         self.receive(&mut published);
         let (mut out, mut has_discarded) = (Vec::new(), false);
         let mut next = self.next_batch.unwrap_or(Position(u64::MAX));
+        let mut pending = self.channels.iter().map(ShardChannel::pending_bytes).sum();
         loop {
             let before = (next, out.len());
             for channel in &mut self.channels {
@@ -507,7 +543,10 @@ impl Stores {
                 out.extend(std::iter::from_fn(|| channel.take_chunk(next)));
             }
             if next < limit
-                && self.channels.iter_mut().any(|channel| channel.take_batch(next, &mut out))
+                && self
+                    .channels
+                    .iter_mut()
+                    .any(|channel| channel.take_batch(next, &mut pending, &mut out))
             {
                 next = next.next();
             }
@@ -516,6 +555,12 @@ impl Stores {
             }
         }
         self.next_batch = self.next_batch.map(|_| next);
+        for output in &mut out {
+            // The backlog counts the lengths of its blocks.
+            if let Output::Batches(bytes, _) = output {
+                bytes.shrink_to_fit();
+            }
+        }
         out.extend((!published.is_empty()).then_some(Output::Published(published)));
         (out, has_discarded)
     }

@@ -217,6 +217,9 @@ impl ShardMember {
     pub(super) fn flush(&mut self) {
         if let Some(buffer) = self.buffer.take() {
             self.buffer = self.port.buffers.push(buffer).err();
+            if self.port.buffers.is_full() {
+                self.port.shared.end_gathering();
+            }
             self.port.shared.notify_thread();
         }
     }

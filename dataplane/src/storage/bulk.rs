@@ -237,28 +237,29 @@ impl<D: Disk> BlockWriter<D> {
         let at = self.at;
         self.at += len as u64;
         self.filled = 0;
-        if self.pieces.len() == DEPTH {
-            self.wait_for_oldest()?;
-        }
+        let written = if self.pieces.len() == DEPTH { self.wait_for_oldest()? } else { None };
         let Some(ring) = self.ring.as_ref().filter(|ring| ring.responds()) else {
             return self.file.write_all_at(&self.piece, len, at);
         };
-        let piece = Arc::new(std::mem::replace(&mut self.piece, Aligned::new(PIECE_BYTES)));
+        // A new buffer would have to be zeroed, and its pages faulted in.
+        let next = written.unwrap_or_else(|| Aligned::new(PIECE_BYTES));
+        let piece = Arc::new(std::mem::replace(&mut self.piece, next));
         let response = ring.write(piece.clone(), len, at);
         self.pieces.push_back(Writing { at, len, piece, response });
         Ok(())
     }
 
-    fn wait_for_oldest(&mut self) -> io::Result<()> {
+    /// Completes the oldest write. Returns its buffer, unless the executor may still read that.
+    fn wait_for_oldest(&mut self) -> io::Result<Option<Aligned>> {
         let Some(Writing { at, len, piece, response }) = self.pieces.pop_front() else {
-            return Ok(());
+            return Ok(None);
         };
         match self.ring.as_ref().map(|ring| ring.wait(&response)) {
-            Some(Outcome::Written(written)) if written == len => return Ok(()),
+            Some(Outcome::Written(written)) if written == len => return Ok(Arc::into_inner(piece)),
             Some(Outcome::TimedOut) => self.timed_out.push(response),
             _ => {}
         }
-        self.file.write_all_at(&piece, len, at)
+        self.file.write_all_at(&piece, len, at).map(|()| None)
     }
 }
 

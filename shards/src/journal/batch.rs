@@ -152,6 +152,14 @@ impl Records {
         self.bytes.extend_from_slice(records);
     }
 
+    /// Gives a new buffer the capacity `bytes`, so that it need not be copied while it fills.
+    #[inline]
+    pub fn reserve_once(&mut self, bytes: usize) {
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve(bytes);
+        }
+    }
+
     /// Creates a buffer with capacity for `strings` short string records.
     pub(super) fn with_room(strings: usize) -> Self {
         Self { bytes: Vec::with_capacity(strings * SHORT_RECORD_BYTES), ..Self::default() }

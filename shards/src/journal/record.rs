@@ -450,6 +450,16 @@ impl<'a> Record<'a> {
         decode(kind, db, slot, body).map(Some)
     }
 
+    /// Skips the next record without decoding its body, if it affects one key, and returns its slot.
+    #[inline]
+    pub fn skip_keyed(bytes: &mut &[u8]) -> Option<SlotId> {
+        let ([a, b, c, d, kind, _, slot @ ..], body) =
+            bytes.split_first_chunk::<RECORD_HEAD_BYTES>()?;
+        let slot = SlotId::new(u16::from_le_bytes(*slot)).filter(|_| *kind >= kind::SET)?;
+        *bytes = body.get(u32::from_le_bytes([*a, *b, *c, *d]) as usize..)?;
+        Some(slot)
+    }
+
     /// The database, slot and key, if the record affects a single key.
     #[inline]
     pub(crate) fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {

@@ -18,6 +18,9 @@ pub fn join_ranges(batch: &[u8]) -> Cow<'_, [u8]> {
     let (mut joined, mut copied) = (Vec::new(), 0);
     let (mut run, mut rest) = (Vec::<RangeChange>::new(), batch);
     while !rest.is_empty() {
+        if Record::skip_keyed(&mut rest).is_some() {
+            continue;
+        }
         let start = batch.len() - rest.len();
         let change = match Record::next(&mut rest) {
             Ok(Some(Record::Emptied { db, slots })) => (db, None, slots),

@@ -120,6 +120,13 @@ impl ReadGate {
         changes.iter().for_each(|change| change.store(position.0, Ordering::Release));
     }
 
+    /// Records `position` as the last change of all keys, when the changes up to it have not been
+    /// recorded one by one.
+    pub fn record_unknown_changes(&self, position: Position) {
+        let all = [&self.last_change, &self.keyless_change].into_iter().chain(&*self.changes);
+        all.for_each(|change| change.store(position.0, Ordering::Release));
+    }
+
     #[inline]
     fn key_change(&self, key: &[u8]) -> &AtomicU64 {
         &self.key_changes[rapidhash::v3::rapidhash_v3(key) as usize % KEY_BUCKETS]
@@ -254,6 +261,16 @@ impl<R> PendingRead<R> {
 mod tests {
     use super::*;
     use crate::ids::DbId;
+
+    #[test]
+    fn a_read_waits_for_changes_that_were_not_recorded() {
+        let gate = ReadGate::default();
+        let lease = GateLease { until: Nanos(1), stripes: StripeSet::ALL, committed: Position(5) };
+        gate.set_lease(GateLease::default(), lease);
+        gate.record_unknown_changes(Position(5));
+        let can_read = |applied| gate.can_read_key(b"a", SlotId::LAST, Nanos(0), Position(applied));
+        assert_eq!([4, 5].map(can_read), [false, true]);
+    }
 
     #[test]
     fn a_read_waits_only_for_changes_that_can_affect_its_key() {

@@ -365,6 +365,12 @@ impl Replicator {
         matches!(&self.state, State::Primary(primary) if primary.is_draining())
     }
 
+    /// Whether this node is a serving primary with batches that an in-sync replica has not confirmed.
+    pub fn awaits_confirmation(&self) -> bool {
+        let cx = &self.cx;
+        matches!(&self.state, State::Primary(it) if it.is_active(cx) && !it.is_replicated(cx, cx.log.end()))
+    }
+
     /// The conditions under which this node may send replies to clients.
     pub fn gate(&self) -> Gate {
         match &self.state {
