@@ -3,6 +3,8 @@
 
 mod scenarios;
 
+use std::sync::Arc;
+
 use super::{FAULTS_END, World};
 use crate::replication::simulation::node::Disk;
 use crate::replication::{DiskLatency, millis};
@@ -57,10 +59,11 @@ pub(super) struct Path {
 }
 
 impl World {
-    /// Creates a world in which half of the faults are delays. Faults are rarer, so that the
-    /// nodes have time to notice these.
+    /// Creates a world with two replicas, in which half of the faults are delays. Faults are
+    /// rarer, so that the nodes have time to notice these.
     pub(in crate::replication::simulation) fn with_delays(seed: u64) -> Self {
         let mut world = Self { has_delays: true, faults_end: 2 * FAULTS_END, ..Self::new(seed) };
+        Arc::make_mut(&mut world.maps[0]).spec.replicas = 2;
         world.machines[2].hides_disk = seed.is_multiple_of(4);
         world
     }
@@ -76,12 +79,12 @@ impl World {
 
     pub(super) fn inject_delay(&mut self) {
         let primary = self.map().sets[self.focus].primary as usize;
-        let node = if self.rng.chance(30) { primary } else { self.rng.below(self.machines.len()) };
+        let node = if self.rng.chance(50) { primary } else { self.rng.below(self.machines.len()) };
         let until = self.faults_end.min(self.time + self.rng.between(2_000, 12_000));
-        let (kind, delay) = (self.rng.below(4), self.rng.between(100, 700));
+        let (kind, delay) = (self.rng.below(5), self.rng.between(100, 700));
         self.note(&format!("delay {kind} of node {node} by {delay} until {until}"));
         match kind {
-            0 => self.slow_down_disk(node, usize::MAX, until),
+            0 | 4 => self.slow_down_disk(node, usize::MAX, until),
             1 => self.slow_down_disk(node, 2 * delay, until),
             2 => self.impair_sends(node, Path { latency: delay, loss_percent: 0, until }),
             _ => self.impair_sends(node, Path { latency: 0, loss_percent: 30, until }),

@@ -146,7 +146,7 @@ impl World {
                 self.steer()?;
             }
             if is_faulty && is_formed && self.rng.chance(percent) {
-                match self.has_delays.then(|| self.rng.below(12)) {
+                match self.has_delays.then(|| self.rng.below(16)) {
                     None | Some(0) => self.inject_fault(),
                     Some(1) => self.inject_delay(),
                     Some(_) => {}

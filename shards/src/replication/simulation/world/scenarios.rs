@@ -16,7 +16,7 @@ impl World {
         world.time = STEP;
         let first_set = ReplicaSet::new(0, (STEP as u64) << 16);
         world.maps = vec![Arc::new(ReplicaMap::new(0, spec, first_set))];
-        (world.faults_end, world.checker.is_lossless) = (0, true);
+        (world.faults_end, world.checker.is_lossless) = (0, acknowledge == Acknowledge::Replicas);
         world.run_until(true, |world| {
             world.checker.replies > 200 && world.map().missing_copies() == 0
         });

@@ -164,7 +164,7 @@ fn with_one_replica_delay_is_only_reported() {
         world.slow_down_disk(1, 0, 0);
         world.slow_down_disk(0, HANGS, FOREVER);
         world.assert_stable(true, 10);
-        assert_eq!(world.reported(), []);
+        assert!(world.reported().is_empty());
     }
 }
 
