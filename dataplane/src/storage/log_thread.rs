@@ -518,8 +518,13 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     }
 
     fn is_full(&mut self) {
-        if self.shared.state() == JournalState::Open {
-            tracing::error!("the disk is full: writes are refused until there is room");
+        match self.shared.state() {
+            JournalState::Open => {
+                tracing::error!("the disk is full: writes are refused until there is room");
+            }
+            JournalState::Full => {}
+            // A full journal would sync again, and take the lost data for durable.
+            JournalState::Failed => return,
         }
         self.shared.set_state(JournalState::Full);
         self.retry_at.get_or_insert_with(|| self.host.now() + FULL_RETRY);

@@ -235,6 +235,32 @@ fn a_failed_sync_stops_the_journal_permanently() {
 }
 
 #[test]
+fn a_failed_journal_stays_failed_when_its_next_segment_fails_too() {
+    let disk = SimDisk::new(1);
+    let (mut port, handle, thread) = simulated(&disk);
+    let mut recorder = Recorder::new(ShardId(0));
+    wait_for("the spare segment", || {
+        disk.list(Path::new("/data/journal")).is_ok_and(|l| l.len() == 2) && disk.is_synced()
+    });
+    disk.set_faults(Faults { stalled: true, ..Faults::default() });
+    // The journal moves on to its spare segment, and waits for the creation of another one.
+    for batch in 1..=30 {
+        put(&mut port, &mut recorder, 100_000);
+        wait_for("the write", || port.written() == Position(batch));
+    }
+    disk.set_faults(Faults { failing_sync: Some(0), ..disk.faults() });
+    put(&mut port, &mut recorder, 10);
+    wait_for("the failure", || port.state() == JournalState::Failed);
+    disk.set_faults(Faults { capacity: Some(0), ..Faults::default() });
+    for _ in 0..100 {
+        std::thread::sleep(Duration::from_millis(1));
+        assert_eq!(handle.sync(), Err(JournalState::Failed));
+    }
+    handle.close();
+    thread.join().expect("the log thread");
+}
+
+#[test]
 fn a_full_disk_takes_writes_again_when_there_is_room() {
     let disk = SimDisk::new(2);
     let (mut port, handle, thread) = simulated(&disk);
