@@ -313,6 +313,10 @@ impl Service {
             capacity: self.node.stores.capacity(self.memory_limit()),
             ..local
         };
+        // The successor of a handover must hear of the last CONFIG SET before it is named.
+        if session.replicator.role() == Role::Primary && local.mode != Some(StoreMode::Primary) {
+            self.announce();
+        }
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
@@ -343,6 +347,15 @@ impl Service {
             }
             None => Wait::AtMost(TICK.0),
         }
+    }
+
+    /// Tells the other nodes of any change in this node's handshake message.
+    fn announce(&mut self) {
+        self.settings.refresh();
+        let settings = self.settings.get();
+        self.hello.settings = self.proxied_settings.announced(&self.node.links, settings);
+        self.hello.password.clone_from(&settings.requirepass);
+        self.node.links.set_hello(Some(self.hello.clone()));
     }
 
     fn memory_limit(&self) -> u64 {
@@ -429,11 +442,8 @@ impl Service {
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 
-        self.settings.refresh();
+        self.announce();
         let settings = self.settings.get();
-        self.hello.settings = self.proxied_settings.announced(&self.node.links, settings);
-        self.hello.password.clone_from(&settings.requirepass);
-        self.node.links.set_hello(Some(self.hello.clone()));
         let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);
         if let Some((_, hello)) =
             primary.filter(|(_, hello)| hello.password != settings.requirepass)

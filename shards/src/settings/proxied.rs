@@ -30,7 +30,12 @@ impl Settings {
     /// Applies the [`Self::proxied_values`] of the previous primary, except those that this node
     /// rejects, such as `appendfsync` without a journal.
     pub fn adopt_proxied(&mut self, values: &Values) {
-        self.proxied.clear();
+        // What this node has set in an earlier term as the primary is outdated.
+        for name in std::mem::take(&mut self.proxied) {
+            if !values.contains_key(name) {
+                self.restore(name);
+            }
+        }
         for (name, value) in values.iter().filter(|(name, _)| !NODE_PARAMETERS.contains(name)) {
             let set = parameter(name).and_then(|parameter| parameter.set);
             if set.is_some_and(|set| set(self, value).is_ok()) {
@@ -68,15 +73,16 @@ mod tests {
     fn only_shared_parameters_that_a_proxy_port_has_set_last_reach_the_successor() {
         let mut old =
             Settings { maxmemory: 7, availability_zone: b"a".into(), ..Settings::default() };
-        for name in ["maxmemory", "availability-zone", "lua-time-limit", "timeout"] {
+        for name in ["maxmemory", "availability-zone", "requirepass", "lua-time-limit", "timeout"] {
             old.record_origin(name, true);
         }
         old.record_origin("timeout", false);
         let mut bytes = Vec::new();
         encode(&old.proxied_values(), &mut bytes);
-        let mut new = Settings::default();
+        let mut new = Settings { timeout: 9, ..Settings::default() };
+        new.record_origin("timeout", true);
         new.adopt_proxied(&decode(&mut Bytes(&bytes)).unwrap());
-        assert_eq!((new.maxmemory, new.availability_zone.len()), (7, 0));
+        assert_eq!((new.maxmemory, new.availability_zone.len(), new.timeout), (7, 0, 0));
         assert_eq!(Vec::from_iter(new.proxied), ["busy-reply-threshold", "maxmemory"]);
         assert_eq!(decode(&mut Bytes(&bytes[..bytes.len() - 1])), None);
     }
