@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 use shards::replication::{DISK_STALL_TIME, DiskLatency};
 use shards::time::Nanos;
 
-/// How long the duration of a completed operation describes the disk, if no other follows.
+/// How long the duration of a completed operation describes the disk, if no longer one follows.
 const RECENT: Nanos = Nanos(5 * Nanos::SECOND.0);
 
 /// A clock that stops while the machine is suspended, as the disk does.
@@ -49,8 +49,9 @@ impl Since {
 #[derive(Debug, Default)]
 pub(crate) struct OperationTimer {
     running: Since,
+    /// The end and the duration of the longest recent operation.
     ended: Since,
-    last_duration: AtomicU64,
+    longest: AtomicU64,
 }
 
 impl OperationTimer {
@@ -62,16 +63,23 @@ impl OperationTimer {
     }
 
     fn end(&self, now: Nanos) {
-        self.last_duration.store(self.running.age(now).0, Ordering::Relaxed);
-        self.ended.set(Some(now));
+        // One quick operation does not show that an overloaded disk has recovered.
+        let duration = self.running.age(now);
+        if duration >= self.longest(now) {
+            self.longest.store(duration.0, Ordering::Relaxed);
+            self.ended.set(Some(now));
+        }
         self.running.set(None);
     }
 
-    pub(crate) fn latency(&self, now: Nanos) -> DiskLatency {
+    fn longest(&self, now: Nanos) -> Nanos {
         let is_recent = self.ended.age(now) < RECENT;
-        let last = if is_recent { self.last_duration.load(Ordering::Relaxed) } else { 0 };
+        Nanos(if is_recent { self.longest.load(Ordering::Relaxed) } else { 0 })
+    }
+
+    pub(crate) fn latency(&self, now: Nanos) -> DiskLatency {
         let pending = self.running.age(now);
-        DiskLatency { pending, recent: pending.max(Nanos(last)) }
+        DiskLatency { pending, recent: pending.max(self.longest(now)) }
     }
 }
 
@@ -141,10 +149,12 @@ mod tests {
     }
 
     #[test]
-    fn a_completed_operation_is_remembered_for_a_while() {
+    fn the_longest_operation_is_remembered_for_a_while() {
         let timer = OperationTimer::default();
         timer.running.set(Some(seconds(10)));
         timer.end(seconds(13));
+        timer.running.set(Some(seconds(13)));
+        timer.end(seconds(14));
         assert_eq!(
             timer.latency(seconds(14)),
             DiskLatency { pending: Nanos(0), recent: seconds(3) }

@@ -4,6 +4,7 @@ use crate::link::MemberId;
 use crate::replica_map::SlowNodes;
 use crate::replication::context::Context;
 use crate::replication::millis;
+use crate::replication::peers::STATUS_INTERVAL;
 use crate::time::Nanos;
 
 /// Duration of one write or sync from which a disk counts as stalled.
@@ -17,7 +18,7 @@ const STALL_RATIO: u64 = 4;
 pub struct DiskLatency {
     /// Age of the oldest operation that is still running; 0 if none is.
     pub pending: Nanos,
-    /// The same, or the duration of an operation that has just ended if that is longer.
+    /// The same, or the duration of the longest operation of the last seconds if that is longer.
     pub recent: Nanos,
 }
 
@@ -43,12 +44,19 @@ pub(super) fn latency_of(cx: &Context, node: MemberId) -> Option<DiskLatency> {
 
 fn exceeds_a_peer(cx: &Context, node: MemberId, duration: Nanos) -> bool {
     let peers = cx.view.set.members.iter().filter(|peer| **peer != node);
-    peers.filter_map(|peer| latency_of(cx, *peer)).any(|peer| is_stall(duration, peer))
+    duration >= DISK_STALL_TIME
+        && peers.filter_map(|peer| latency_of(cx, *peer)).any(|peer| is_stall(duration, peer))
 }
 
 /// Whether the disk of `node` is stalled now, while that of another member of its set is not.
 pub(in crate::replication) fn is_stalled(cx: &Context, node: MemberId) -> bool {
     latency_of(cx, node).is_some_and(|disk| exceeds_a_peer(cx, node, disk.pending))
+}
+
+/// Like [`is_stalled`], but also if the stall may have begun since the node's last report.
+pub(super) fn may_be_stalled(cx: &Context, node: MemberId) -> bool {
+    let since_report = STATUS_INTERVAL.after(STATUS_INTERVAL);
+    latency_of(cx, node).is_some_and(|it| exceeds_a_peer(cx, node, it.pending.after(since_report)))
 }
 
 /// Like [`is_stalled`], but also for a stall that has just ended.

@@ -95,6 +95,8 @@ impl Delays {
         let (age, latency) = (self.age(feed, cx.now), self.latency(node, feed, cx.now));
         let is_listed = cx.view.set.is_in_sync(node, feed.ack.incarnation);
         let pace = self.replicas.entry(node).or_default();
+        // The batch of a lone client is younger than the replica's delay for most of its wait.
+        let age = if age > Nanos(0) { age.max(pace.confirmation) } else { age };
         if pace.is_on_probation() {
             // Without writes, only the heartbeats show how fast the replica is.
             let silence = cx.now.since(feed.ack.heartbeat.after(HEARTBEAT_INTERVAL));
@@ -131,15 +133,23 @@ impl Delays {
             && self.replicas.get(&node).is_some_and(Pace::is_on_probation)
     }
 
-    /// The replicas that should not be in sync: those on probation, except for the best ones that
-    /// the set needs for [`MIN_COPIES`] working copies.
+    /// The replicas that should not be in sync: those on probation or with a stalled disk, except
+    /// for the best ones that the set needs for [`MIN_COPIES`] working copies.
     pub(super) fn excluded(&self, cx: &Context, feeds: &Feeds) -> Vec<MemberId> {
-        let mut avoided: Vec<_> =
-            feeds.iter().filter(|(node, _)| self.is_avoided(cx, **node)).collect();
+        let is_listed = |node, feed: &Feed| cx.view.set.is_in_sync(node, feed.ack.incarnation);
+        // A primary that has handed over for its disk would join before its probation begins.
+        let must_not_join = |node, feed: &Feed| {
+            cx.view.spec.slow_nodes == SlowNodes::Avoid
+                && !is_listed(node, feed)
+                && disk::may_be_stalled(cx, node)
+        };
+        let mut avoided: Vec<_> = feeds
+            .iter()
+            .filter(|(node, feed)| self.is_avoided(cx, **node) || must_not_join(**node, feed))
+            .collect();
         if avoided.is_empty() {
             return Vec::new();
         }
-        let is_listed = |node, feed: &Feed| cx.view.set.is_in_sync(node, feed.ack.incarnation);
         let is_good = |(node, feed): &(&MemberId, &Feed)| {
             is_listed(**node, feed) && feed.is_working(cx) && !self.is_avoided(cx, **node)
         };
