@@ -19,6 +19,7 @@ use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
 use super::port::{Mode, Route};
+use super::proxied_settings::ProxiedSettings;
 use super::replica_set::KnownEndpoints;
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
@@ -59,6 +60,7 @@ pub(super) struct Service {
     announced_host: String,
     hello: Hello,
     endpoints: KnownEndpoints,
+    proxied_settings: ProxiedSettings,
     domain: FailureDomain,
     next_housekeeping: Nanos,
     /// Whether the control plane has sent its first update.
@@ -119,6 +121,7 @@ impl Service {
             announced_host: setup.announced.host.clone(),
             hello: Hello { endpoint: setup.announced, ..Hello::default() },
             endpoints: KnownEndpoints::default(),
+            proxied_settings: ProxiedSettings::default(),
             domain: FailureDomain::default(),
             next_housekeeping: Nanos(0),
             has_cluster_state: false,
@@ -139,9 +142,15 @@ impl Service {
                 return Ok(());
             }
             let shared = self.node.stores.shared.clone();
-            shared.thread_sleeps.store(true, Ordering::Relaxed);
+            let gathers_for = self.session.as_ref().and_then(|it| it.gathers_for(lease_clock()));
+            shared.thread_gathers.store(gathers_for.is_some(), Ordering::Relaxed);
+            shared.thread_sleeps.store(gathers_for.is_none(), Ordering::Relaxed);
             fence(Ordering::SeqCst);
-            let wait = if self.node.stores.has_buffers() { Wait::Poll } else { wait };
+            let wait = match gathers_for {
+                Some(left) => wait.at_most(left.0),
+                None if self.node.stores.has_buffers() => Wait::Poll,
+                None => wait,
+            };
             self.node.links.turn(wait, self.directory.get())?;
             shared.thread_sleeps.store(false, Ordering::Relaxed);
         }
@@ -191,6 +200,7 @@ impl Service {
             self.node.stores.dump(false);
             self.node.stores.next_batch = None;
             self.node.links.set_hello(None);
+            self.proxied_settings = ProxiedSettings::default();
             self.node.disk.save(None);
         } else if is_first && map_id.is_none() {
             self.node.disk.save(None);
@@ -279,12 +289,18 @@ impl Service {
 
     fn replicate(&mut self, session: &mut Session, now: Now) -> Wait {
         let is_stalled = self.node.stores.is_stalled(now.mono);
-        session.collect(&mut self.node, now.mono);
+        let gathers = self.node.stores.shared.thread_gathers.load(Ordering::Relaxed);
+        if !gathers {
+            session.collect(&mut self.node, now.mono);
+        }
         for event in std::mem::take(&mut self.node.links.events) {
             match event {
                 LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
                 LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
             }
+        }
+        if gathers && session.gathers_for(now.mono).is_none() {
+            session.collect(&mut self.node, now.mono);
         }
         session.act(&mut self.node, is_stalled, now);
         let always = self.settings.get().durability == Durability::Always;
@@ -292,10 +308,15 @@ impl Service {
         let local = session.local_state(&mut self.node, always, now.mono);
         let local = LocalState {
             health: self.health(session, now.mono),
+            disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.memory_limit()),
             ..local
         };
+        // The successor of a handover must hear of the last CONFIG SET before it is named.
+        if session.replicator.role() == Role::Primary && local.mode != Some(StoreMode::Primary) {
+            self.announce();
+        }
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
@@ -307,6 +328,11 @@ impl Service {
         } else if local.has_waiting_reads {
             self.node.stores.flush_batches(); // reads do not wait for the journal
         }
+        self.proxied_settings.follow_role(
+            &session.replicator,
+            &self.node.links,
+            &self.settings_publisher,
+        );
         self.direct_shards(session, now.mono);
         self.node.stores.drain_proxy_links(session.replicator.is_draining());
 
@@ -321,6 +347,15 @@ impl Service {
             }
             None => Wait::AtMost(TICK.0),
         }
+    }
+
+    /// Tells the other nodes of any change in this node's handshake message.
+    fn announce(&mut self) {
+        self.settings.refresh();
+        let settings = self.settings.get();
+        self.hello.settings = self.proxied_settings.announced(&self.node.links, settings);
+        self.hello.password.clone_from(&settings.requirepass);
+        self.node.links.set_hello(Some(self.hello.clone()));
     }
 
     fn memory_limit(&self) -> u64 {
@@ -407,9 +442,8 @@ impl Service {
         let Some(status) = status else { return };
         report::log_changes(before.as_ref(), &status);
 
+        self.announce();
         let settings = self.settings.get();
-        self.hello.password.clone_from(&settings.requirepass);
-        self.node.links.set_hello(Some(self.hello.clone()));
         let primary = self.node.links.peers().find(|(node, _)| Some(*node) == status.primary);
         if let Some((_, hello)) =
             primary.filter(|(_, hello)| hello.password != settings.requirepass)

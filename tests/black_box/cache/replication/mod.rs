@@ -6,11 +6,13 @@
 mod clients;
 mod definitions;
 mod failover;
+mod following;
 pub(crate) mod history;
 mod readonly;
 mod replica_reads;
 mod set_up;
 mod shared_keys;
+mod slow_nodes;
 mod switching;
 mod transitions;
 mod upgrade;
