@@ -102,7 +102,25 @@ impl Body {
         let capacity =
             len.map_or(Some(MIN_BLOCK_BYTES), |len| (len <= max_bytes).then_some(len as usize))?;
         memory.note_body(capacity);
-        let first = Block::new(memory.reserve(capacity)?);
+        Some(Self::with_block(memory, memory.reserve(capacity)?, len, max_bytes))
+    }
+
+    /// Starts a body of `len` bytes that only passes through the cache's memory, like one that has
+    /// outgrown its limit.
+    pub(super) fn unstored(memory: &Arc<Memory>, len: u64) -> (Self, Writer) {
+        let (body, writer) =
+            Self::with_block(memory, memory.overdraw(MIN_BLOCK_BYTES), Some(len), 0);
+        body.progress.is_oversized.store(true, Relaxed);
+        (body, writer)
+    }
+
+    fn with_block(
+        memory: &Arc<Memory>,
+        first: Reservation,
+        len: Option<u64>,
+        max_bytes: u64,
+    ) -> (Self, Writer) {
+        let (capacity, first) = (first.bytes, Block::new(first));
         let progress = Arc::new(Progress {
             memory: memory.clone(),
             announced_len: len,
@@ -115,7 +133,7 @@ impl Body {
             following_shards: 0.into(),
         });
         let writer = Writer { last: first.clone(), progress: progress.clone(), max_bytes };
-        Some((Self { first, progress }, writer))
+        (Self { first, progress }, writer)
     }
 
     pub(super) fn allocated_bytes(&self) -> usize {

@@ -108,7 +108,10 @@ impl Entry {
         let progress = &self.object.content.identity.progress;
         let follower = (progress.phase() != Phase::Complete).then(|| {
             progress.followers.fetch_add(1, Relaxed);
-            Follower { progress: progress.clone(), offset: 0 }
+            // The backend of an unstored body pauses only once it is ahead of the range.
+            let offset = range.as_ref().map_or(0, |range| range.start);
+            progress.report_offset(offset);
+            Follower { progress: progress.clone(), offset }
         });
         let range = range.or_else(|| progress.len().map(|len| 0..len));
         let (at, left) = range.map_or((0, None), |it| (it.start as usize, Some(it.end - it.start)));

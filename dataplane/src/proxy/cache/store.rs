@@ -48,8 +48,7 @@ pub(super) enum NotStored {
 /// body.
 struct NewResponse {
     head: NewHead,
-    /// The response's freshness, or an error if a 304 has made the revalidated response
-    /// uncacheable. It is then sent only to the requesting client.
+    /// The response's freshness, or the reason for which it is sent only to the requesting client.
     freshness: Result<Freshness, NotStored>,
     content: Arc<Content>,
     /// How the cache handles the backend's response body.
@@ -102,16 +101,16 @@ impl ShardCache {
             requested: fetch.started,
             now,
         };
-        let NewResponse { head, freshness, content, role } =
-            match self.prepare(state, fetch, response, arrival) {
-                Ok(new) => new,
-                Err(reason) => {
-                    return (
-                        Disposal::Forward,
-                        self.pass_unstored(state, fetch, (status, reason), now.mono),
-                    );
-                }
-            };
+        let new = self
+            .prepare(state, fetch, response, arrival)
+            .or_else(|reason| self.prepare_unstored_range(state, fetch, response, reason));
+        let NewResponse { head, freshness, content, role } = match new {
+            Ok(new) => new,
+            Err(reason) => {
+                let grant = self.pass_unstored(state, fetch, (status, reason), now.mono);
+                return (Disposal::Forward, grant);
+            }
+        };
         let unstored = Freshness::unstored(now.mono);
         let object = Object::new(
             self,
@@ -201,6 +200,31 @@ impl ShardCache {
         Ok(NewResponse {
             head: if is_range { new_head().into_whole() } else { new_head() },
             freshness,
+            content: Content::new(body),
+            role: Role::Fill(writer),
+        })
+    }
+
+    /// Lets a client read its range from a whole body that the cache has asked for, and does not
+    /// store for `reason`. Fails for any other response.
+    fn prepare_unstored_range(
+        &self,
+        state: &State,
+        fetch: &Fetch,
+        Response { head, headers, date, .. }: Response<'_>,
+        reason: NotStored,
+    ) -> Result<NewResponse, NotStored> {
+        let lacks_range = !fetch.keeps_range
+            && !fetch.is_background
+            && !fetch.is_head
+            && state.request.headers().has(b"range");
+        let (true, 200, Framing::Length(len)) = (lacks_range, head.status, head.body) else {
+            return Err(reason);
+        };
+        let (body, writer) = Body::unstored(&self.shared.memory, len);
+        Ok(NewResponse {
+            head: NewHead::new(headers.1, head, headers.0, date),
+            freshness: Err(reason),
             content: Content::new(body),
             role: Role::Fill(writer),
         })

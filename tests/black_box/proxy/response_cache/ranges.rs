@@ -1,5 +1,7 @@
 //! Tests of range requests for responses that the cache does not have.
 
+use support::Options;
+
 use super::{FRESH, Site, body, status};
 
 /// The headers with which the backend responds with the first `len` of 10 bytes.
@@ -46,4 +48,28 @@ fn range_requests_fill_the_cache() {
         );
     }
     assert_eq!(site.server.requests(), 3);
+}
+
+#[test]
+fn a_range_is_cut_from_a_whole_body_that_is_not_stored() {
+    let site = Site::with(Options::default().arg("--proxy-cache-memory=4mb"), "{type: Cache}");
+    for n in 0..40 {
+        site.get(&format!("/{n}"), &format!("{FRESH}X-Length: 100000\n"));
+    }
+    let private = "X-Reply: Cache-Control: private\n";
+    for (path, caching, len, first) in [
+        ("/no-room", FRESH, 1_000_000, 4),
+        ("/grown", FRESH, 3_000_000, 2_900_000),
+        ("/private", private, 10, 4),
+    ] {
+        assert_eq!(site.get(path, &part(4, "max-age=999")).status, 206);
+        let range = format!("Range: bytes={first}-{}", first + 3);
+        let next = site.get(path, &format!("{caching}X-Length: {len}\n{range}\n"));
+        assert_eq!(
+            (next.status, next.field("got-range"), &next.body[..]),
+            (206, Some("-"), &body(len)[first..first + 4]),
+            "{path}"
+        );
+    }
+    assert_eq!(site.server.requests(), 46);
 }
