@@ -50,16 +50,18 @@ impl TrustedProxies {
         };
         let is_forwarded = name.eq_ignore_ascii_case(b"forwarded");
         let lines = || fields.named(bytes, name).map(|line| line.of(bytes));
-        let is_comma = |byte: &u8| *byte == b',';
+        // As in nginx, blanks separate addresses, too. An element of Forwarded may contain them.
+        let is_separator = |byte: &u8| *byte == b',' || !is_forwarded && byte.is_ascii_whitespace();
         if self.address_entry == AddressEntry::First {
-            let mut elements = lines().flat_map(|line| line.split(is_comma));
+            let mut elements = lines().flat_map(|line| line.split(is_separator));
             return elements.find_map(|element| address(element, is_forwarded));
         }
         let mut client = None;
         // Walk the header lines from the last one, which was added most recently.
         for n in (0..lines().count()).rev() {
             let Some(line) = lines().nth(n) else { continue };
-            for element in line.rsplit(is_comma) {
+            // RFC 9110 section 5.6.1.2: empty elements do not count.
+            for element in line.rsplit(is_separator).filter(|it| !it.trim_ascii().is_empty()) {
                 // Entries before an unparsable one cannot be trusted.
                 let Some(ip) = address(element, is_forwarded) else { return client };
                 client = Some(ip);
@@ -131,6 +133,10 @@ mod tests {
             ("X-Forwarded-For: 10.0.0.3, 10.0.0.2", Some("10.0.0.3")),
             ("X-Forwarded-For: 1.1.1.1, unknown, 10.0.0.2", Some("10.0.0.2")),
             ("X-Forwarded-For: unknown", None),
+            ("X-Forwarded-For: 192.0.2.7,", Some("192.0.2.7")),
+            ("X-Forwarded-For: 192.0.2.7, ,, 10.0.0.1\r\nX-Forwarded-For:", Some("192.0.2.7")),
+            ("X-Forwarded-For: 1.1.1.1 192.0.2.7\t10.0.0.1", Some("192.0.2.7")),
+            ("Forwarded: proto=http; for=192.0.2.7, ,", Some("192.0.2.7")),
             ("Forwarded: for=\"[2001:db8::1]:80\";proto=https, for=10.0.0.1", Some("2001:db8::1")),
             ("Forwarded: proto=http;For=192.0.2.7", Some("192.0.2.7")),
             ("Forwarded: for=1.1.1.1\r\nX-Forwarded-For: 192.0.2.7", Some("192.0.2.7")),
