@@ -93,3 +93,51 @@ impl ShardCache {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shards::ids::ShardId;
+
+    use super::*;
+    use crate::proxy::cache::shard::Lookup;
+    use crate::proxy::exchange::ExchangeId;
+
+    /// Reports the miss of the request `index` to the home shard.
+    fn miss(home: &mut ShardCache, index: u32, (response, audience): (u64, u64), is_shared: bool) {
+        let claim = Some(ClaimRequest { id: ClaimId { response, audience }, is_shared });
+        let exchange = ExchangeId { index, generation: 0 };
+        home.tell_home(0, Message::Lookup(Lookup { url_hash: 0, version: 0, claim, exchange }));
+    }
+
+    /// The requests that may continue, each with its claim if it is to fetch.
+    fn resumed(home: &mut ShardCache) -> Vec<(u32, Option<Claim>)> {
+        let resumed = std::mem::take(&mut home.resumed);
+        resumed.iter().map(|(id, grant)| (id.index, home.claim_of(grant))).collect()
+    }
+
+    fn fetchers(resumed: &[(u32, Option<Claim>)]) -> Vec<(u32, bool)> {
+        resumed.iter().map(|(index, claim)| (*index, claim.is_some())).collect()
+    }
+
+    /// A user's fetch marks its key as shared at once, but its response and its release reach the
+    /// home shard later. Another user's miss may arrive in between.
+    #[test]
+    fn a_miss_for_a_shared_response_waits_for_the_fetch_of_any_user() {
+        let home = &mut ShardCache::new(Arc::default(), ShardId(0), 1, 1);
+        miss(home, 0, (7, 100), false);
+        let mut first = resumed(home);
+        assert_eq!(fetchers(&first), [(0, true)]);
+
+        miss(home, 1, (7, 0), true);
+        miss(home, 2, (7, 200), false);
+        miss(home, 3, (6, 0), true);
+        miss(home, 4, (8, 0), true);
+        let others = resumed(home);
+        assert_eq!(fetchers(&others), [(2, true), (3, true), (4, true)]);
+
+        home.release(first[0].1.take(), Grant::Retry);
+        assert_eq!(fetchers(&resumed(home)), [(1, false)]);
+    }
+}
