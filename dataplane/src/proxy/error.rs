@@ -82,7 +82,7 @@ causes! {
     PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
     NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";
     BadRewrite 400 "bad_rewrite": "The path is not valid after the rewrite of its route.";
-    MissingIdentity 403 "missing_identity": "The route builds the path or host from a claim, consumer or certificate name that the request lacks.";
+    MissingIdentity 403 "missing_identity": "The route builds the URL from a claim, consumer or certificate name that the request lacks.";
     NoFile 404 "no_file": "No file has this path.";
     FileMethod 405 "file_method": "Files can only be requested with GET and HEAD.";
     FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";

@@ -45,7 +45,7 @@ pub(super) struct PhaseContext<'a> {
 }
 
 /// The path and query of one view of a request.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestTarget<'a> {
     pub(super) path: &'a [u8],
     pub(super) query: Option<&'a [u8]>,
@@ -220,5 +220,14 @@ impl<'a> RequestTarget<'a> {
     pub(super) fn parse(target: &'a [u8]) -> Self {
         let mut parts = target.splitn(2, |byte| *byte == b'?');
         Self { path: parts.next().unwrap_or_default(), query: parts.next() }
+    }
+
+    /// Appends the path, and the query with its question mark.
+    pub(super) fn write(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.path);
+        if let Some(query) = self.query {
+            out.push(b'?');
+            out.extend_from_slice(query);
+        }
     }
 }

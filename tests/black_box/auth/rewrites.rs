@@ -56,6 +56,20 @@ fn the_service_judges_both_paths() {
 }
 
 #[test]
+fn the_service_judges_a_rewritten_query() {
+    let service = Mock::start(|head| {
+        let uri = http::header(head, "x-forwarded-uri").expect("a URI");
+        response(if uri.contains("role=admin") { 403 } else { 200 }, "", "")
+    });
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let documents = routes(&rule("/", &regex("^/a$", "/a?role=${query:as}"), &backend.url()))
+        + &policy("AuthPolicy", &format!("forward: {{url: '{}'}}", service.url()));
+    let node = start(&dir, Options::default(), &documents);
+    assert_eq!(statuses(&node, ["/a?as=admin", "/a?as=guest"]), [403, 200]);
+    assert_eq!((service.heads().len(), backend.heads().len()), (4, 1));
+}
+
+#[test]
 fn a_limit_for_a_path_counts_its_rewritten_requests_once() {
     for algorithm in ["tokenBucket", "slidingLog"] {
         let (dir, backend) = (Folder::new(), Mock::echo());
@@ -79,17 +93,27 @@ fn a_missing_claim_selects_no_other_tenant() {
     let (dir, backend) = (Folder::new(), Mock::echo());
     let host =
         "{type: HeaderTemplate, headerTemplate: {request: [{name: Host, value: '${claim:org}'}]}}";
-    let rules = [("/", &*regex("^/", "/t/${claim:org}/")), ("/host", host)]
-        .map(|(prefix, filter)| rule(prefix, filter, &backend.url()));
+    let redirect = regex("^/away", "/t/${claim:org}/").replace("'}}", "', redirect: 302}}");
+    let query = regex("^/query", "/q?org=${claim:org}");
+    let rules = [
+        ("/", &*regex("^/", "/t/${claim:org}/")),
+        ("/host", host),
+        ("/query", &query),
+        ("/away", &redirect),
+    ]
+    .map(|(prefix, filter)| rule(prefix, filter, &backend.url()));
     let documents = routes(&rules.join(", ")) + &policy("AuthPolicy", &issuer.method());
     let node = start(&dir, Options::default(), &documents);
     let get = |request, token| send(node.http[0], request, &[&issuer.bearer(token)]);
     assert!(get("GET /acme/x", "own").text().starts_with("GET /t/own/acme/x "));
     assert!(get("GET /host", "own").text().contains("Host: own\r\n"));
+    assert!(get("GET /query", "own").text().starts_with("GET /q?org=own "));
+    assert_eq!(get("GET /away", "own").field("location"), Some("/t/own/"));
     for token in ["none", "empty"] {
-        assert_eq!(["GET /acme/x", "GET /host"].map(|it| get(it, token).status), [403; 2]);
+        let requests = ["GET /acme/x", "GET /host", "GET /query?org=acme", "GET /away/acme"];
+        assert_eq!(requests.map(|it| get(it, token).status), [403; 4]);
     }
-    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (2, 4));
+    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (3, 8));
 }
 
 #[test]

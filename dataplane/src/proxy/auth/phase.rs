@@ -95,8 +95,8 @@ impl<'a> Authenticator<'a> {
         stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, None).map(Some))
     }
 
-    /// Asks the forward authentication services about a rewritten path. Returns `None` once all of
-    /// them have allowed it.
+    /// Asks the forward authentication services about a rewritten path and query. Returns `None` once
+    /// all of them have allowed it.
     pub(in crate::proxy) fn check_rewrite(
         &mut self,
         cx: &mut PhaseContext<'_>,
@@ -104,8 +104,8 @@ impl<'a> Authenticator<'a> {
         target: RequestTarget<'_>,
     ) -> PhaseResult {
         let rule = cx.served.auth(cx.routed.rule).filter(|rule| rule.has_forward());
-        let auth = cx.exchange.routing.auth.as_mut().filter(|_| target.path != cx.routed.path);
-        let stop = rule.zip(auth).and_then(|(rule, it)| it.check_rewrite(rule, target.path).err());
+        let auth = cx.exchange.routing.auth.as_mut().filter(|_| target != cx.routed.target());
+        let stop = rule.zip(auth).and_then(|(rule, it)| it.check_rewrite(rule, target).err());
         stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, Some(target)).map(Some))
     }
 

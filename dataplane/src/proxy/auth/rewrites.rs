@@ -1,10 +1,11 @@
-//! Lets forward authentication judge a rewritten path, since its service may decide by the path.
+//! Lets forward authentication judge a rewritten path or query, since its service may decide by them.
 //!
 //! Each service that has seen the client's path is asked once more. Only the status of that
 //! response counts: the caller stays the one of the first response.
 
 use super::phase::AuthInterrupt;
 use super::{Authentication, Outcome, Rejection, RuleAuth};
+use crate::proxy::rule_phases::RequestTarget;
 
 /// The progress of a rewritten path through the request's forward authentication services.
 #[derive(Debug, Default)]
@@ -13,8 +14,9 @@ pub(super) struct RewriteCheck {
     asked: PolicySet,
     /// The policies whose service has accepted the client's path.
     accepted: PolicySet,
-    path: Vec<u8>,
-    /// The number of policies that have allowed `path`.
+    /// The rewritten path and query.
+    target: Vec<u8>,
+    /// The number of policies that have allowed `target`.
     passed: usize,
 }
 
@@ -36,8 +38,8 @@ impl PolicySet {
 impl RewriteCheck {
     /// Resets this state for another request, keeping its buffer.
     pub(super) fn recycled(mut self) -> Self {
-        self.path.clear();
-        Self { path: self.path, ..Self::default() }
+        self.target.clear();
+        Self { target: self.target, ..Self::default() }
     }
 
     /// Records how the service of the policy at `position` has judged the client's path.
@@ -55,11 +57,12 @@ impl Authentication {
     pub(super) fn check_rewrite(
         &mut self,
         rule: &RuleAuth,
-        path: &[u8],
+        target: RequestTarget<'_>,
     ) -> Result<(), (usize, AuthInterrupt)> {
         let check = &mut self.rewrite;
-        if check.path != path {
-            path.clone_into(&mut check.path);
+        if RequestTarget::parse(&check.target) != target {
+            check.target.clear();
+            target.write(&mut check.target);
             (check.passed, self.progress.outcome) = (0, None);
         }
         for (position, policy) in rule.policies.iter().enumerate().skip(check.passed) {

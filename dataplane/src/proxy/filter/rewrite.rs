@@ -57,7 +57,8 @@ impl RegexRewrite {
         let Some(captures) = found.filter(|_| path.starts_with(b"/")) else {
             return Verdict::Continue;
         };
-        if config.redirect.is_none() && lacks_identity(&config.replacement, request, cx.auth) {
+        let mut templates = config.query.iter().chain([&config.replacement]);
+        if templates.any(|it| lacks_identity(it, request, cx.auth)) {
             return Verdict::Fail(ProxyError::MissingIdentity);
         }
         let (matched, group) = (captures.range(0), |number| &path[captures.range(number)]);

@@ -60,7 +60,8 @@ pub(super) fn render_added_query<'g>(
 }
 
 /// Whether a template has a part of the caller's identity that is missing or empty. In a path or a
-/// host, the client's own text would take its place, as in `/t//acme/x` for `/t/${claim:org}/`.
+/// host, the client's own text would take its place, as in `/t//acme/x` for `/t/${claim:org}/`. In
+/// a query, backends take an empty value for none, or use the client's parameter of that name.
 pub(super) fn lacks_identity(template: &Template, request: &Request<'_>, auth: &RuleAuth) -> bool {
     let identity = request.identity;
     template.0.iter().any(|part| match part {
