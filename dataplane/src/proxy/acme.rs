@@ -7,9 +7,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::HttpProxy;
+use super::exchange::Exchange;
 use super::phases::Incoming;
-use crate::http::KnownHeader;
+use super::views::RequestTarget;
 use crate::http::write::Scheme;
+use crate::http::{Fields, KnownHeader};
 
 const CHALLENGE_PATH: &[u8] = b"/.well-known/acme-challenge/";
 /// Maximum length of a host name (RFC 1035 section 2.3.4).
@@ -29,6 +31,20 @@ pub struct AcmeResponses {
 }
 
 impl AcmeResponses {
+    /// Whether a request is redirected to HTTPS.
+    fn needs_https(
+        &self,
+        &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
+        fields: &Fields,
+    ) -> bool {
+        let reported = fields.all(KnownHeader::XForwardedProto).next().filter(|_| peer.is_trusted);
+        peer.scheme == Scheme::Http
+            && self.redirecting_listener == Some(peer.listener)
+            && reported.is_none_or(|scheme| scheme.of(bytes) != b"https")
+            && head.target.path(bytes).starts_with(b"/")
+            && self.redirects(head.host.of(bytes))
+    }
+
     fn redirects(&self, host: &[u8]) -> bool {
         let (host, mut buffer) = (host.strip_suffix(b".").unwrap_or(host), [0; MAX_HOST_BYTES]);
         let Some(name) = buffer.get_mut(..host.len()) else { return false };
@@ -51,40 +67,30 @@ impl HttpProxy {
     /// Responds to an ACME challenge, or redirects to HTTPS. Returns `false` if neither applies.
     #[inline]
     pub(super) fn respond_for_acme(&mut self, incoming: &Incoming<'_>) -> bool {
-        self.served.get().acme.is_some() && self.answer_or_redirect(incoming)
-    }
-
-    fn answer_or_redirect(&mut self, &Incoming { id, peer, bytes, head }: &Incoming<'_>) -> bool {
-        let (Some(acme), Some(exchange)) = (&self.served.get().acme, self.exchanges.get(id)) else {
-            return false;
-        };
-        let (host, path) = (head.host.of(bytes), head.target.path(bytes));
+        let Some(acme) = &self.served.get().acme else { return false };
+        let Incoming { id, bytes, head, .. } = *incoming;
+        let target = RequestTarget::received(bytes, head);
         // Also over TLS, since the CA follows the redirect of a proxy in front.
-        if let Some(proof) =
-            path.strip_prefix(CHALLENGE_PATH).and_then(|token| acme.challenges.get(token))
-        {
-            let proof = proof.clone();
-            exchange.response.status = 200;
-            self.write_local_text(id, Ok(200), &proof);
-            self.response_sent(id);
-            return true;
-        }
-        let mut reported = self.scratch.fields.all(KnownHeader::XForwardedProto);
-        if peer.scheme != Scheme::Http
-            || acme.redirecting_listener != Some(peer.listener)
-            || peer.is_trusted && reported.next().is_some_and(|scheme| scheme.of(bytes) == b"https")
-            || !path.starts_with(b"/")
-            || !acme.redirects(host)
-        {
+        let token = target.path.strip_prefix(CHALLENGE_PATH);
+        let proof = token.and_then(|token| acme.challenges.get(token)).cloned();
+        if proof.is_none() && !acme.needs_https(incoming, &self.scratch.fields) {
             return false;
         }
-        drop(reported);
-        let query = head.target.query.map_or([&b""[..]; 2], |query| [b"?", query.of(bytes)]);
-        for part in [b"Location: https://", host, path, query[0], query[1], b"\r\n"] {
-            exchange.response.extra_headers.extend_from_slice(part);
+        let Some(mut responder) = self.responder(id) else { return false };
+        let Exchange { response, record, .. } = responder.exchange;
+        if proof.is_some() {
+            response.status = 200;
+        } else {
+            response.status = 308;
+            response.extra_headers.extend_from_slice(b"Location: https://");
+            response.extra_headers.extend_from_slice(head.host.of(bytes));
+            target.write(&mut response.extra_headers);
+            response.extra_headers.extend_from_slice(b"\r\n");
+            record.omit_query(target.path);
         }
-        self.record_without_query(id, path);
-        self.respond_locally(id, Ok(308));
+        let status = response.status;
+        responder.write_text(Ok(status), proof.as_deref().unwrap_or_default());
+        self.response_sent(id);
         true
     }
 }

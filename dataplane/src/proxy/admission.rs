@@ -9,6 +9,7 @@ use super::{HttpProxy, MAX_CLIENTS, error_response};
 use crate::driver::{Driver, Socket};
 use crate::http::write::Scheme;
 use crate::shard::{Context, Listener};
+use crate::telemetry::ProxyStats;
 
 /// Maximum number of rejected connections kept open to send an error response. Further ones are
 /// closed immediately.
@@ -27,6 +28,13 @@ pub(super) struct Admission {
 }
 
 impl Admission {
+    /// Records that an admitted client has disconnected.
+    pub(super) fn count_departure(&mut self, stats: &ProxyStats) {
+        stats.departed.add(1);
+        stats.connections.set(stats.connections.get() - 1);
+        self.departed += 1;
+    }
+
     /// The node's limit of HTTP clients, given that `others` file descriptors are in use elsewhere.
     /// Reserves some descriptors for backend connections.
     pub(super) fn max_clients(&self, others: u64) -> u64 {
@@ -89,12 +97,5 @@ impl HttpProxy {
         client.out.bytes.extend_from_slice(response);
         client.close_after_output(&mut self.io, self.now.mono);
         self.h1.clients.put(client);
-    }
-
-    /// Records that an admitted client has disconnected.
-    pub(super) fn count_departure(&mut self) {
-        self.stats.departed.add(1);
-        self.stats.connections.set(self.stats.connections.get() - 1);
-        self.admission.departed += 1;
     }
 }

@@ -2,15 +2,13 @@
 
 use shards::time::Nanos;
 
-use super::HttpProxy;
-use super::error::ProxyError;
-use super::error_response::{self, ResponseContext};
-use super::exchange::{Downstream, ExchangeId};
+use super::exchange::{Downstream, Exchange, ExchangeId};
 use super::h2::MAX_STREAM_BACKLOG;
 use super::input::BodyData;
-use super::state::Scratch;
+use super::state::{Io, Scratch};
+use super::{HttpProxy, credit_of, h1, h2};
 use crate::http::write::ResponseRewrite;
-use crate::http::{self, Method, ResponseHead, Version};
+use crate::http::{self, ResponseHead, Version};
 
 /// Body bytes that are buffered because the receiver has not consumed them yet.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,6 +30,74 @@ pub(super) struct ClientStatus {
     pub(super) is_blocked: bool,
     /// When the client was last seen to read.
     pub(super) last_read: Nanos,
+}
+
+/// Writes response bodies to clients of either protocol.
+pub(super) struct ClientWriter<'a> {
+    pub(super) h1: &'a mut h1::Connections,
+    pub(super) h2: &'a mut h2::Connections,
+    pub(super) io: &'a mut Io,
+}
+
+impl Backlog {
+    /// The response bytes that are buffered for a client and not yet sent.
+    #[inline]
+    fn of_client(to: Downstream, h1: &h1::Connections, h2: &h2::Connections, io: &Io) -> Self {
+        let (bytes, limit) = match to {
+            Downstream::Http1(key) => {
+                (h1.clients.peek(key).map_or(0, |it| it.out.pending()), credit_of(io.pending))
+            }
+            Downstream::Http2(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
+            _ => (0, 0),
+        };
+        Self { bytes, is_full: bytes > limit }
+    }
+}
+
+impl ClientWriter<'_> {
+    #[inline]
+    pub(super) fn data(&mut self, to: Downstream, data: BodyData<'_>, is_last: bool) {
+        match to {
+            Downstream::Http1(key) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.write_data(self.io, data);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                if let Some((codec, out)) = self.h2.writer(self.io, key, data.bytes.len()) {
+                    codec.send_data(out, stream, data.bytes, is_last);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the body. `lines` is a scratch buffer.
+    #[inline]
+    pub(super) fn end(&mut self, exchange: &Exchange, trailers: &[u8], lines: &mut Vec<u8>) {
+        let hop_headers = &exchange.response.hop_headers;
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                let trailers = if exchange.request.head.accepts_trailers { trailers } else { &[] };
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.write_end(self.io, trailers, hop_headers);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                lines.clear();
+                http::write::trailers(lines, trailers, hop_headers);
+                if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
+                    codec.send_end(out, stream, lines);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The number of response bytes that are buffered for a client and not yet sent.
+    pub(super) fn unsent_bytes(&self, to: Downstream) -> usize {
+        Backlog::of_client(to, self.h1, self.h2, self.io).bytes
+    }
 }
 
 impl HttpProxy {
@@ -82,7 +148,7 @@ impl HttpProxy {
                 }
             }
             Downstream::HealthCheck(kind) if !head.is_interim() => {
-                self.check_head_received(id, kind, head.status)
+                self.backends.checks.head_received(id, kind, head.status)
             }
             Downstream::HealthCheck(_)
             | Downstream::Mirror
@@ -98,137 +164,42 @@ impl HttpProxy {
         data: BodyData<'_>,
         is_last: bool,
     ) {
-        match self.exchanges.peek(id).map(|exchange| exchange.downstream) {
-            Some(Downstream::Http1(key)) => {
-                if let Some(client) = self.h1.clients.get(key) {
-                    client.write_data(&mut self.io, data);
-                }
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        match exchange.downstream {
+            Downstream::Http1(_) | Downstream::Http2(..) => {
+                let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
+                ClientWriter { h1, h2, io }.data(exchange.downstream, data, is_last);
             }
-            Some(Downstream::Http2(key, stream)) => {
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, data.bytes.len()) {
-                    codec.send_data(out, stream, data.bytes, is_last);
-                }
-            }
-            Some(Downstream::HealthCheck(_)) => self.check_data_received(id, data.bytes),
-            Some(Downstream::Subrequest(parent)) => {
+            Downstream::HealthCheck(_) => exchange.receive_check_data(data.bytes),
+            Downstream::Subrequest(parent) => {
                 if let Some(auth) = self.exchanges.authentication(parent) {
                     auth.receive_data(data.bytes);
                 }
             }
-            Some(Downstream::CacheFill) => self.fill_data(id, data.bytes),
-            Some(Downstream::Mirror) | None => {}
+            Downstream::CacheFill => self.cache.fill_data(id, exchange, data.bytes, self.now.mono),
+            Downstream::Mirror => {}
         }
     }
 
     #[inline]
     pub(super) fn write_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
-        let Some(exchange) = self.exchanges.peek(id) else { return };
-        let hop_headers = &exchange.response.hop_headers;
-        match exchange.downstream {
-            Downstream::Http1(key) => {
-                let trailers = if exchange.request.head.accepts_trailers { trailers } else { &[] };
-                if let Some(client) = self.h1.clients.get(key) {
-                    client.write_end(&mut self.io, trailers, hop_headers);
-                }
-            }
-            Downstream::Http2(key, stream) => {
-                let lines = &mut self.scratch.outgoing;
-                lines.clear();
-                http::write::trailers(lines, trailers, hop_headers);
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, lines.len()) {
-                    codec.send_end(out, stream, lines);
-                }
-            }
-            Downstream::CacheFill => self.fill_end(id),
-            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {}
-        }
-    }
-
-    /// Writes a response that the proxy generates itself: a filter's status, or an error.
-    pub(super) fn write_local_response(
-        &mut self,
-        id: ExchangeId,
-        outcome: Result<u16, ProxyError>,
-    ) {
-        self.write_local_text(id, outcome, b"");
-    }
-
-    /// Writes a response that the proxy generates itself, with a short text `body`.
-    pub(super) fn write_local_text(
-        &mut self,
-        id: ExchangeId,
-        outcome: Result<u16, ProxyError>,
-        body: &[u8],
-    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let mut context = ResponseContext {
-            id: exchange.request.id_text(),
-            is_head: exchange.request.head.method == Method::Head,
-            close: false,
-            old: exchange.request.head.version == Version::Http10,
-            extra: &exchange.response.extra_headers,
-            changes: exchange.routing.filters.as_ref().map(|filters| &filters.state.response),
-            rejection: exchange
-                .response
-                .parse_error
-                .filter(|_| outcome == Err(ProxyError::BadResponse)),
-            has_grpc_deadline_passed: exchange.deadlines.client <= self.now.mono,
-            date: self.date.at(self.now.unix_seconds()),
-        };
-        let Scratch { text, outgoing, .. } = &mut self.scratch;
-        let mut write = |out: &mut Vec<u8>, context: &ResponseContext<'_>| match (
-            outcome,
-            exchange.response.grpc_status,
-        ) {
-            (Ok(_), Some(status)) => error_response::write_grpc_abort(out, status, context),
-            (Ok(status), None) => error_response::write_text(out, status, body, context),
-            (Err(error), Some(status)) => error_response::write_grpc(out, status, error, context),
-            (Err(error), None) => error_response::write(out, text, error, context),
-        };
-        exchange.response.body_bytes = match exchange.downstream {
-            Downstream::Http1(key) => {
-                let Some(client) = self.h1.clients.get(key) else { return };
-                client.decide_reuse(
-                    exchange,
-                    self.draining || outcome.is_err_and(ProxyError::loses_framing),
-                );
-                context.close = !client.response.keep_alive;
-                write(client.output(&mut self.io), &context)
-            }
-            Downstream::Http2(key, stream) => {
-                outgoing.clear();
-                let body_bytes = write(outgoing, &context);
-                self.h2.send_whole_response(&mut self.io, (key, stream), outgoing, body_bytes);
-                body_bytes
-            }
-            Downstream::HealthCheck(_)
-            | Downstream::Mirror
-            | Downstream::Subrequest(_)
-            | Downstream::CacheFill => 0,
-        };
+        if exchange.downstream == Downstream::CacheFill {
+            return self.cache.fill_end(exchange);
+        }
+        let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
+        ClientWriter { h1, h2, io }.end(exchange, trailers, &mut self.scratch.outgoing);
     }
 
     /// The backend's response bytes that the body filter or the client has not consumed yet.
     #[inline]
     pub(super) fn response_backlog(&self, id: ExchangeId) -> Backlog {
-        let stream = self.exchanges.peek(id).and_then(|exchange| exchange.stream());
-        stream.map_or_else(|| self.client_backlog(id), |stream| stream.backlog())
-    }
-
-    /// The response bytes that are buffered for the client and not yet sent.
-    #[inline]
-    pub(super) fn client_backlog(&self, id: ExchangeId) -> Backlog {
-        let (bytes, limit) = match self.exchanges.peek(id).map(|exchange| exchange.downstream) {
-            Some(Downstream::Http1(key)) => {
-                (self.h1.clients.peek(key).map_or(0, |it| it.out.pending()), self.credit())
-            }
-            Some(Downstream::Http2(key, stream)) => {
-                (self.h2.backlog(key, stream), MAX_STREAM_BACKLOG)
-            }
-            Some(Downstream::CacheFill) => return self.fill_backlog(id),
-            _ => (0, 0),
-        };
-        Backlog { bytes, is_full: bytes > limit }
+        let Some(exchange) = self.exchanges.peek(id) else { return Backlog::default() };
+        match exchange.stream() {
+            Some(stream) => stream.backlog(),
+            None if exchange.downstream == Downstream::CacheFill => exchange.fill_backlog(),
+            None => Backlog::of_client(exchange.downstream, &self.h1, &self.h2, &self.io),
+        }
     }
 
     /// Resumes reading the request body, later in this event loop iteration or in the next.
@@ -263,7 +234,7 @@ impl HttpProxy {
                 last_read: self.now.mono,
             },
             Downstream::CacheFill => ClientStatus {
-                is_blocked: self.fill_backlog(id).is_full,
+                is_blocked: exchange.fill_backlog().is_full,
                 last_read: self.now.mono,
                 ..ClientStatus::default()
             },

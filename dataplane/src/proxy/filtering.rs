@@ -2,25 +2,22 @@
 
 use shards::time::Nanos;
 
+use super::HttpProxy;
 use super::body_stream::{BodyStream, Source};
 use super::buffers::Buffers;
 use super::cache::ShardCache;
-use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
 use super::files::Completion;
 use super::filter::{
-    FilterPlan, FilterState, Filtering, Origin, Request, RequestContext, ResponseContext, Services,
-    Verdict,
+    FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services, Verdict,
 };
 use super::grpc::GrpcStatus;
-use super::phases::{Incoming, RequestAction, Resume, Routed};
+use super::phases::{Resume, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::limit_keys::balancing_key;
 use super::rule_phases::PhaseContext;
-use super::{ActiveConfig, HttpProxy};
 use crate::driver::Driver;
-use crate::http::write::Scheme;
-use crate::http::{Fields, Framing, KnownHeader, Method, ResponseHead};
+use crate::http::{Framing, Method, ResponseHead};
 use crate::shard::Context;
 use crate::telemetry::ProxyStats;
 
@@ -39,15 +36,6 @@ pub(super) struct FilterRuntime {
     spare: Vec<Box<Filtering>>,
     /// When unused filter resources are next released. `None` while none are held.
     pub(super) next_sweep: Option<Nanos>,
-}
-
-/// Where the request filters have stopped.
-pub(super) enum FilterStep {
-    /// A filter has rewritten the request to this path and query, which the policies must allow
-    /// before the next filter runs. The buffer goes back with [`Filtering::return_target`].
-    Rewritten(Vec<u8>),
-    /// The request has passed all filters if `None`.
-    Done(Option<RequestAction>),
 }
 
 impl FilterRuntime {
@@ -96,39 +84,36 @@ impl FilterRuntime {
         cx.exchange.routing.filters = Some(filtering);
     }
 
-    /// Runs the remaining request filters of the request's rule and backend, up to the next rewrite.
-    pub(super) fn run(
-        &mut self,
-        cx: &mut PhaseContext<'_>,
-        is_delayed: bool,
-    ) -> Result<FilterStep, ProxyError> {
+    /// Runs the remaining request filters of the request's rule and backend. If one rewrites the
+    /// request, returns the new path and query, which the policies must allow before the next filter
+    /// runs. That buffer goes back with [`Filtering::return_target`].
+    #[inline]
+    pub(super) fn run(&mut self, cx: &mut PhaseContext<'_>) -> Result<Option<Vec<u8>>, Stop> {
         self.begin(cx);
-        let Some(mut filtering) = cx.exchange.routing.filters.take() else {
-            return Ok(FilterStep::Done(None));
-        };
-        let verdict = self.call_request_hooks(cx, &mut filtering, is_delayed);
+        let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
+        let verdict = self.call_request_hooks(cx, &mut filtering);
         if let Some((backend, key)) = &mut filtering.state.mirror {
             *key = balancing_key(cx.served, (cx.exchange, cx.routed), *backend, cx.scratch);
         }
         cx.apply_timeouts();
         let exchange = &mut *cx.exchange;
         let filtering = exchange.routing.filters.insert(filtering);
-        Ok(FilterStep::Done(Some(match verdict {
-            Verdict::Continue | Verdict::CheckFile => return Ok(FilterStep::Done(None)),
-            Verdict::CheckPath => return Ok(FilterStep::Rewritten(filtering.lend_target())),
-            Verdict::Fail(error) => return Err(error),
+        Err(match verdict {
+            Verdict::Continue | Verdict::CheckFile => return Ok(None),
+            Verdict::CheckPath => return Ok(Some(filtering.lend_target())),
+            Verdict::Fail(error) => Stop::Fail(error),
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
-                RequestAction::Respond(status)
+                Stop::Respond(status)
             }
-            Verdict::Abort(status) => RequestAction::Respond(exchange.inject_abort(status)),
+            Verdict::Abort(status) => Stop::Respond(exchange.inject_abort(status)),
             Verdict::Delay(delay) => {
                 // The route's timeout runs during the delay, but no backend is late.
                 exchange.deadlines.idle_timeout = FOREVER;
-                RequestAction::Wait(Wait::Delay(cx.now.mono.after(delay)))
+                Stop::Wait(Wait::Delay(cx.now.mono.after(delay)))
             }
-            Verdict::Wait => RequestAction::Wait(Wait::Filter),
-        })))
+            Verdict::Wait => Stop::Wait(Wait::Filter),
+        })
     }
 
     /// Runs the request hooks of the remaining filters in order, until one rewrites the path,
@@ -137,11 +122,11 @@ impl FilterRuntime {
         &mut self,
         cx: &mut PhaseContext<'_>,
         filtering: &mut Filtering,
-        is_delayed: bool,
     ) -> Verdict {
         if filtering.has_unchecked_rewrite() {
             return Verdict::CheckPath;
         }
+        let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
         for filter in plan.chain(*backend).skip(*passed) {
             let mut verdict =
@@ -172,7 +157,7 @@ impl FilterRuntime {
     ) -> T {
         let mut extra_headers = std::mem::take(&mut cx.exchange.response.extra_headers);
         let result = hook(&mut RequestContext {
-            request: cx.routed.for_filters(cx.served, &cx.scratch.fields, cx.exchange),
+            request: cx.routed.client_request(cx.served, &cx.scratch.fields, cx.exchange),
             auth: &plan.auth,
             state,
             extra_headers: &mut extra_headers,
@@ -258,7 +243,7 @@ impl HttpProxy {
             services: &mut self.filters.services,
         };
         if let Some(page) = plan.replace_response(*backend, &mut cx) {
-            self.write_filter_response(id, Some(Source::whole(page)));
+            self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;
         }
         if let Some(filter) = plan.on_response(*backend, &mut cx) {
@@ -266,38 +251,6 @@ impl HttpProxy {
             head.body = Framing::Chunked;
         }
         Some(head)
-    }
-
-    /// Runs the response filters on a proxy-generated response, and writes it. Returns `false` if
-    /// the caller must write the response itself, as for an error that no filter replaces.
-    pub(super) fn filter_local_response(&mut self, id: ExchangeId, is_error: bool) -> bool {
-        let Some(exchange) = self.exchanges.get(id) else { return false };
-        let filtering = exchange.routing.filters.as_deref_mut();
-        let Some(Filtering { plan, backend, state, stream, .. }) =
-            filtering.filter(|_| exchange.response.grpc_status.is_none())
-        else {
-            return false;
-        };
-        if let Some(session) = &plan.session
-            && let Some(ProxyError::ConnectFailed | ProxyError::ConnectTimeout) =
-                exchange.response.error
-        {
-            session.write_expiry(&state.session, &mut exchange.response.extra_headers);
-        }
-        let body = stream.take().map(BodyStream::into_source);
-        let mut cx = ResponseContext {
-            status: exchange.response.status,
-            origin: if is_error { Origin::Proxy } else { Origin::Filter },
-            length: body.as_ref().map_or(Some(0), Source::remaining),
-            state,
-            services: &mut self.filters.services,
-        };
-        let page = plan.replace_response(*backend, &mut cx);
-        if is_error && page.is_none() {
-            return false;
-        }
-        self.write_filter_response(id, page.map(Source::whole).or(body));
-        true
     }
 
     /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
@@ -310,14 +263,16 @@ impl HttpProxy {
     /// Continues the requests and responses that have waited for a file thread.
     pub(super) fn complete_file_jobs<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some((id, completion)) = self.filters.services.files.next_completion() {
-            let filtering = self.exchanges.get(id).and_then(|it| it.routing.filters.as_mut());
-            match (filtering, completion) {
+            let Some(exchange) = self.exchanges.get(id) else { continue };
+            match (&mut exchange.routing.filters, completion) {
                 (None, _) => {}
                 (Some(filtering), Completion::Lookup(lookup)) => {
                     filtering.state.files.lookup = Some(lookup);
                     self.resume_request(cx, id, Wait::Filter, Resume::Start);
                 }
-                (Some(_), Completion::Read(Ok(bytes))) => self.file_piece_read(id, bytes),
+                (Some(_), Completion::Read(Ok(bytes))) => {
+                    self.streams.file_piece_read(id, exchange, bytes)
+                }
                 (Some(_), Completion::Read(Err(error))) => self.abort_exchange(cx, id, error),
             }
         }
@@ -335,44 +290,5 @@ impl Exchange {
         }
         self.response.grpc_status = Some(GrpcStatus::of_http_status(status));
         200
-    }
-}
-
-impl<'a> Routed<'a> {
-    /// Builds the filters' view of the request, with the client's original scheme and port as a
-    /// trusted proxy reports them. A Gateway listener uses its configured port. The `--http`
-    /// listener uses the port in `Host`, since its own port may be remapped.
-    pub(super) fn for_filters(
-        &self,
-        served: &'a ActiveConfig,
-        fields: &'a Fields,
-        exchange: &'a Exchange,
-    ) -> Request<'a> {
-        let Incoming { peer, bytes, head, .. } = self.incoming;
-        let reported =
-            |name| fields.all(name).next().filter(|_| peer.is_trusted).map(|it| it.of(bytes));
-        let reported_port =
-            || std::str::from_utf8(reported(KnownHeader::XForwardedPort)?).ok()?.parse().ok();
-        let (scheme, port) = match reported(KnownHeader::XForwardedProto) {
-            Some(b"https") => (Scheme::Https, reported_port()),
-            Some(b"http") => (Scheme::Http, reported_port()),
-            _ if peer.direction.is_some() => (Scheme::Http, None),
-            // With --acme, HTTPS may share the routes of a Gateway's HTTP port.
-            _ if served.acme.is_some() && peer.scheme == Scheme::Https => (Scheme::Https, None),
-            _ => (peer.scheme, served.config.number(self.port)),
-        };
-        Request {
-            bytes,
-            head,
-            fields,
-            path: self.path,
-            scheme,
-            port: port.or(head.port),
-            client_address: exchange.client_address.text(),
-            identities: peer.identities(),
-            identity: exchange.identity(),
-            route: served.config.rule(self.rule).route_bytes(),
-            id: exchange.request.id_text(),
-        }
     }
 }

@@ -5,7 +5,6 @@ use shards::time::Now;
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
-use super::grpc::GrpcStatus;
 use crate::driver::Driver;
 use crate::http::h2::ErrorCode;
 use crate::shard::Context;
@@ -18,24 +17,15 @@ impl HttpProxy {
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
         }
-        self.mark_unreached(id, error);
-        self.note_error(id, error);
+        self.exchanges.get(id).into_iter().for_each(|it| it.mark_unreached(error));
+        self.recorder().note_error(id, error);
         self.respond_locally(id, Err(error));
     }
 
-    /// Responds without a backend: with the status of a filter, or with an error.
+    /// Responds with the status of a filter or with an error, and ends the exchange if it can.
     pub(super) fn respond_locally(&mut self, id: ExchangeId, outcome: Result<u16, ProxyError>) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        exchange.response.status = match outcome {
-            Ok(status) => status,
-            Err(_) if exchange.request.head.is_grpc => 200,
-            Err(error) => error.status(),
-        };
-        exchange.holdings.release_backend();
-        exchange.routing.wait = None;
-        if !self.filter_local_response(id, outcome.is_err()) {
-            self.write_local_response(id, outcome);
-        }
+        let Some(mut responder) = self.responder(id) else { return };
+        responder.respond(outcome);
         self.response_sent(id);
     }
 
@@ -52,24 +42,6 @@ impl HttpProxy {
             return self.arm_exchange(id);
         }
         self.finish_exchange(id);
-    }
-
-    /// Counts and remembers the first error of an exchange.
-    pub(super) fn note_error(&mut self, id: ExchangeId, error: ProxyError) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        if let Downstream::Subrequest(_) = exchange.downstream {
-            exchange.response.error.get_or_insert(error);
-        } else if exchange.response.error.is_none()
-            && !matches!(exchange.downstream, Downstream::Mirror | Downstream::CacheFill)
-        {
-            exchange.response.error = Some(error);
-            self.observers.errors.add(error);
-            if exchange.request.head.is_grpc {
-                let status = &mut exchange.response.grpc_status;
-                let failure = status.filter(|status| *status != GrpcStatus::OK);
-                *status = failure.or(Some(GrpcStatus::of_error(error)));
-            }
-        }
     }
 
     /// Ends an exchange that cannot continue. The client gets an error response, or a truncated one
@@ -89,7 +61,7 @@ impl HttpProxy {
         if exchange.response.status == 0 && error.status() != 0 {
             return self.respond_with_error(id, error);
         }
-        self.note_error(id, error);
+        self.recorder().note_error(id, error);
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match (exchange.downstream, exchange.response.grpc_status) {
             (Downstream::Http1(key), _) => {
@@ -122,7 +94,7 @@ impl HttpProxy {
         error: ProxyError,
     ) {
         let id = self.keep_fetch(id);
-        self.note_error(id, error);
+        self.recorder().note_error(id, error);
         self.abandon_upstream(cx, id);
         self.close_exchange(id);
     }
@@ -139,7 +111,9 @@ impl HttpProxy {
                     codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
                 }
             }
-            Downstream::HealthCheck(_) => return self.check_response_complete(id),
+            Downstream::HealthCheck(_) => {
+                return self.backends.checks.response_complete(id, exchange);
+            }
             Downstream::Mirror | Downstream::Subrequest(_) | Downstream::CacheFill => {}
         }
         self.close_exchange(id);
@@ -152,7 +126,7 @@ impl HttpProxy {
         self.reset_cut_off_h1(driver);
         for id in self.exchanges.open_ids() {
             if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
-                self.note_error(id, ProxyError::Draining);
+                self.recorder().note_error(id, ProxyError::Draining);
                 self.close_exchange(id);
             }
         }
@@ -162,18 +136,23 @@ impl HttpProxy {
     pub(super) fn close_exchange(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if exchange.downstream == Downstream::Mirror {
-            return self.close_mirror(id);
+            return self.mirroring().close(id);
         }
         if exchange.downstream == Downstream::CacheFill {
             return self.close_fill(id);
         }
         if let Downstream::Subrequest(parent) = exchange.downstream {
-            return self.close_subrequest(id, parent);
+            let error = exchange.response.error;
+            self.exchanges.close(id, &mut self.io.buffers);
+            let (auth, observers) = (self.exchanges.authentication(parent), &mut self.observers);
+            return self
+                .subrequests
+                .ended(parent, auth, error, || observers.may_warn(self.now.mono));
         }
         if let Some(copy) = exchange.routing.mirror {
-            self.drop_mirror(copy);
+            self.mirroring().discard(copy);
         }
-        self.finish_record(id);
+        self.recorder().finish(id);
         if let Some(exchange) = self.exchanges.get(id) {
             self.auth.end(exchange, &mut self.subrequests);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);

@@ -12,10 +12,9 @@ use std::sync::Arc;
 use routing::config::{BackendId, KeyPart, RuleId};
 use routing::route::RouteMatch;
 
-use super::HttpProxy;
 use super::active_config::ActiveConfig;
 use super::error::ProxyError;
-use super::exchange::{Exchange, ExchangeId};
+use super::exchange::Exchange;
 use super::peer::Peer;
 use super::tunnels::{TunnelListener, Tunnels};
 use crate::http::Fields;
@@ -198,20 +197,16 @@ impl Exchange {
             && !self.attempt.is_final;
         self.attempt.is_unreached
     }
-}
 
-impl HttpProxy {
     /// Adds the `Proxy-Status` retry hint to a sidecar's error response, if the local application
     /// refused the connection or closed it without responding to an idempotent request.
-    pub(super) fn mark_unreached(&mut self, id: ExchangeId, error: ProxyError) {
+    pub(super) fn mark_unreached(&mut self, error: ProxyError) {
         let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
-        if let Some(exchange) = self.exchanges.get(id)
-            && exchange.peer.direction == Some(Direction::Inbound)
-            && (error == ProxyError::ConnectFailed
-                || is_lost && exchange.request.head.is_idempotent)
+        if self.peer.direction == Some(Direction::Inbound)
+            && (error == ProxyError::ConnectFailed || is_lost && self.request.head.is_idempotent)
         {
             for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
-                exchange.response.extra_headers.extend_from_slice(part);
+                self.response.extra_headers.extend_from_slice(part);
             }
         }
     }

@@ -12,12 +12,16 @@ use shards::time::Nanos;
 
 use crate::driver::Driver;
 use crate::http;
-use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
-use crate::proxy::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo};
+use crate::proxy::buffers::Buffers;
+use crate::proxy::exchange::{Deadlines, Downstream, ExchangeId, Exchanges, FOREVER, HeadInfo};
+use crate::proxy::observe::request_id::Random;
 use crate::proxy::peer::Peer;
 use crate::proxy::policy::circuit_breaker::Ticket;
+use crate::proxy::state::Backends;
+use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
+use crate::telemetry::ProxyStats;
 
 /// Maximum number of in-flight mirrored requests per shard. One Service may use at most half of the
 /// capacity that other Services leave, so that a stalled Service cannot take it all.
@@ -49,78 +53,32 @@ impl Mirrors {
     }
 }
 
+/// The mirrored requests of a shard, with what they need to begin and end.
+pub(in crate::proxy) struct Mirroring<'a> {
+    mirrors: &'a mut Mirrors,
+    exchanges: &'a mut Exchanges,
+    backends: &'a mut Backends,
+    served: &'a ActiveConfig,
+    buffers: &'a mut Buffers,
+    scratch: &'a mut Vec<u8>,
+    random: &'a mut Random,
+    stats: &'a ProxyStats,
+    now: Nanos,
+}
+
 impl HttpProxy {
-    /// Starts mirroring a request whose head has just been written, if its rule has a mirror.
-    #[inline]
-    pub(in crate::proxy) fn begin_mirror(&mut self, id: ExchangeId, original: &Target) {
-        if !self.mirrors.head.is_empty() {
-            self.open_copy(id, original);
-            self.mirrors.head.clear();
+    pub(in crate::proxy) fn mirroring(&mut self) -> Mirroring<'_> {
+        Mirroring {
+            mirrors: &mut self.mirrors,
+            exchanges: &mut self.exchanges,
+            backends: &mut self.backends,
+            served: self.served.get(),
+            buffers: &mut self.io.buffers,
+            scratch: &mut self.scratch.outgoing,
+            random: &mut self.random,
+            stats: &self.stats,
+            now: self.now.mono,
         }
-    }
-
-    fn open_copy(&mut self, id: ExchangeId, original: &Target) {
-        let Some(exchange) = self.exchanges.peek(id) else { return };
-        let (head, is_complete) = (exchange.request.head, exchange.request.is_complete);
-        let mirror = exchange.routing.filters.as_ref().and_then(|filters| filters.state.mirror);
-        let Some((backend, key)) = mirror.filter(|_| !head.wants_upgrade) else { return };
-        let Some((target, ticket)) = self.admit_copy((original.rule, backend), key) else {
-            return self.stats.mirrors_dropped.add(1);
-        };
-        let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
-        let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
-        copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
-        copy.attempt.target = Some(target);
-        copy.holdings.set_permit(ticket);
-        let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
-        copy.attempt.replay.start(&mut self.io.buffers, write);
-        self.mirrors.open.push((copy_id, backend));
-        if is_complete {
-            self.mirrors.complete.push(copy_id);
-        } else if let Some(exchange) = self.exchanges.get(id) {
-            exchange.routing.mirror = Some(copy_id);
-        }
-    }
-
-    /// Selects the endpoint of a mirrored request, and takes a permit under its Service's
-    /// concurrency limit. Returns `None` if the request must be dropped.
-    fn admit_copy(
-        &mut self,
-        to: (RuleId, BackendId),
-        key: u64,
-    ) -> Option<(Target, Option<Ticket>)> {
-        let served = self.served.get();
-        // The outcome of a copy is ignored, so it must not become the probe of an open circuit.
-        if !self.mirrors.has_room(to.1) || served.breaker(to.1).is_some_and(|it| it.is_open()) {
-            return None;
-        }
-        let ticket = served.enter(to.1, self.now.mono).ok()?;
-        Some((self.balancer().choose(to, key)?, ticket))
-    }
-
-    /// Appends body data of the original request to its mirrored request.
-    pub(in crate::proxy) fn mirror_data(&mut self, copy: ExchangeId, data: &[u8]) {
-        let Some(copy) = self.exchanges.get(copy).filter(|_| !data.is_empty()) else { return };
-        let (replay, buffers) = (&mut copy.attempt.replay, &mut self.io.buffers);
-        if !copy.request.head.is_chunked || copy.attempt.target.is_some_and(|it| it.is_http2) {
-            return replay.push_body(buffers, data);
-        }
-        let size = &mut self.scratch.outgoing;
-        size.clear();
-        let _ = write!(size, "{:x}\r\n", data.len());
-        [&size[..], data, b"\r\n"].into_iter().for_each(|part| replay.push_body(buffers, part));
-    }
-
-    /// Completes the mirrored request once the original body has ended. Trailers are not mirrored.
-    pub(in crate::proxy) fn mirror_end(&mut self, id: ExchangeId) {
-        let Some(copy) = self.exchanges.get(id) else { return };
-        if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
-            let end = &mut self.scratch.outgoing;
-            end.clear();
-            _ = http::write::last_chunk(end, &[], &[]);
-            copy.attempt.replay.push_body(&mut self.io.buffers, end);
-        }
-        self.mirrors.complete.push(id);
     }
 
     pub(in crate::proxy) fn send_mirrors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -131,7 +89,7 @@ impl HttpProxy {
             let (is_kept, served) = (copy.attempt.replay.is_kept(), self.served.get());
             let target = copy.attempt.target.filter(|it| is_kept && served.find(it).is_some());
             if target.is_none_or(|target| self.connect(cx, id, target, true).is_err()) {
-                self.drop_mirror(id);
+                self.mirroring().discard(id);
                 continue;
             }
             self.stats.mirrors_sent.add(1);
@@ -139,17 +97,85 @@ impl HttpProxy {
             self.arm_exchange(id);
         }
     }
+}
 
-    /// Discards a mirrored request that has not been sent.
-    pub(in crate::proxy) fn drop_mirror(&mut self, id: ExchangeId) {
-        self.stats.mirrors_dropped.add(1);
-        self.close_mirror(id);
+impl Mirroring<'_> {
+    /// Starts the copy of a request whose head is in [`Mirrors::head`].
+    pub(in crate::proxy) fn begin(&mut self, id: ExchangeId, original: &Target) {
+        self.open(id, original);
+        self.mirrors.head.clear();
     }
 
-    pub(in crate::proxy) fn close_mirror(&mut self, id: ExchangeId) {
+    fn open(&mut self, id: ExchangeId, original: &Target) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let (head, is_complete) = (exchange.request.head, exchange.request.is_complete);
+        let mirror = exchange.routing.filters.as_ref().and_then(|filters| filters.state.mirror);
+        let Some((backend, key)) = mirror.filter(|_| !head.wants_upgrade) else { return };
+        let Some((target, ticket)) = self.admit((original.rule, backend), key) else {
+            return self.stats.mirrors_dropped.add(1);
+        };
+        let peer = self.mirrors.peer.get_or_insert_with(Peer::none).clone();
+        let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
+        copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
+        copy.attempt.target = Some(target);
+        copy.holdings.set_permit(ticket);
+        let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
+        copy.attempt.replay.start(self.buffers, write);
+        self.mirrors.open.push((copy_id, backend));
+        if is_complete {
+            self.mirrors.complete.push(copy_id);
+        } else if let Some(exchange) = self.exchanges.get(id) {
+            exchange.routing.mirror = Some(copy_id);
+        }
+    }
+
+    /// Selects the endpoint of a mirrored request, and takes a permit under its Service's
+    /// concurrency limit. Returns `None` if the request must be dropped.
+    fn admit(&mut self, to: (RuleId, BackendId), key: u64) -> Option<(Target, Option<Ticket>)> {
+        let served = self.served;
+        // The outcome of a copy is ignored, so it must not become the probe of an open circuit.
+        if !self.mirrors.has_room(to.1) || served.breaker(to.1).is_some_and(|it| it.is_open()) {
+            return None;
+        }
+        let ticket = served.enter(to.1, self.now).ok()?;
+        Some((self.backends.balancer(served, self.random, self.now).choose(to, key)?, ticket))
+    }
+
+    /// Appends body data of the original request to its mirrored request.
+    pub(in crate::proxy) fn push_data(&mut self, copy: ExchangeId, data: &[u8]) {
+        let Some(copy) = self.exchanges.get(copy).filter(|_| !data.is_empty()) else { return };
+        let (replay, buffers) = (&mut copy.attempt.replay, &mut *self.buffers);
+        if !copy.request.head.is_chunked || copy.attempt.target.is_some_and(|it| it.is_http2) {
+            return replay.push_body(buffers, data);
+        }
+        let size = &mut *self.scratch;
+        size.clear();
+        let _ = write!(size, "{:x}\r\n", data.len());
+        [&size[..], data, b"\r\n"].into_iter().for_each(|part| replay.push_body(buffers, part));
+    }
+
+    /// Completes the mirrored request once the original body has ended. Trailers are not mirrored.
+    pub(in crate::proxy) fn end(&mut self, id: ExchangeId) {
+        let Some(copy) = self.exchanges.get(id) else { return };
+        if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
+            let end = &mut *self.scratch;
+            end.clear();
+            _ = http::write::last_chunk(end, &[], &[]);
+            copy.attempt.replay.push_body(self.buffers, end);
+        }
+        self.mirrors.complete.push(id);
+    }
+
+    /// Discards a mirrored request that has not been sent.
+    pub(in crate::proxy) fn discard(&mut self, id: ExchangeId) {
+        self.stats.mirrors_dropped.add(1);
+        self.close(id);
+    }
+
+    pub(in crate::proxy) fn close(&mut self, id: ExchangeId) {
         if let Some(index) = self.mirrors.open.iter().position(|(copy, _)| *copy == id) {
             self.mirrors.open.swap_remove(index);
-            self.exchanges.close(id, &mut self.io.buffers);
+            self.exchanges.close(id, self.buffers);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP proxy of one shard.
 //!
-//! Each request is an exchange (`exchange`), which knows no HTTP version. `request` and `phases`
-//! choose its backend, `response` passes the response back, and `finish` ends it. They reach the
+//! Each request is an exchange (`exchange`), which knows no HTTP version. `request` and
+//! `rule_phases` choose its backend, `response` passes the response back, and `finish` ends it. They reach the
 //! connections in `h1` and `h2` through `downstream` and `upstream`. One turn of the event loop:
 //!
 //! ```text
@@ -38,6 +38,7 @@ mod h1;
 mod h2;
 mod holdings;
 mod input;
+mod matching;
 mod mesh;
 mod mirrored_requests;
 mod observe;
@@ -47,6 +48,7 @@ mod phases;
 mod policy;
 mod protocol;
 mod request;
+mod responder;
 mod response;
 mod rls;
 mod rule_phases;
@@ -56,6 +58,7 @@ mod tcp;
 mod timers;
 mod tunnels;
 mod upstream;
+mod views;
 
 use std::sync::Arc;
 
@@ -94,11 +97,12 @@ use crate::telemetry::{Latency, ProxyStats};
 use admission::Admission;
 use batching::Batching;
 use date::Date;
-use exchange::Exchanges;
+use exchange::{Exchanges, Wait};
 use observe::access_log::{AccessLog, MAX_LINE_AGE};
 use observe::access_writer::LineBatch;
 use observe::request_id::Random;
 use observe::traces::Traces;
+use phases::Resume;
 use policy::limits::PendingLimitChecks;
 use policy::pending_requests::PendingRequests;
 use state::{Backends, Io, Observers, Scratch};
@@ -253,7 +257,8 @@ impl HttpProxy {
             let served = self.served.get();
             self.backends.removed = self.backends.pool.others(|slot| served.has(slot));
             self.retire_removed_h2_backends();
-            self.follow_checks(cx);
+            let position = (usize::from(cx.shard.id.0), cx.node.len());
+            self.backends.checks.follow(self.served.get(), position, &self.stats, self.now.mono);
             self.filters.config_changed();
             self.cache.config_changed();
             self.shard = cx.shard.id;
@@ -262,8 +267,12 @@ impl HttpProxy {
         self.conclude_checks(cx);
         self.resume_limited_requests(cx);
         self.complete_file_jobs(cx);
-        self.complete_verifications(cx);
-        self.resume_parents(cx);
+        while let Some(id) = self.auth.next_verified(&mut self.exchanges, self.now) {
+            self.resume_request(cx, id, Wait::Filter, Resume::Start);
+        }
+        while let Some(parent) = self.subrequests.next_resumable() {
+            self.resume_request(cx, parent, Wait::Filter, Resume::Start);
+        }
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
             match recv_buffer {
@@ -278,7 +287,9 @@ impl HttpProxy {
         self.fire_timers(cx);
         self.resume_h1_clients(cx);
         self.resume_h2_requests(cx);
-        self.advance_cache(cx);
+        if self.cache.has_work() {
+            self.advance_cache(cx);
+        }
         self.advance_streams(cx);
         self.send_mirrors(cx);
         self.send_subrequests(cx);

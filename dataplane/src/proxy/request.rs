@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use shards::fault;
 
+use super::backend::share::SHARE_TIMEOUT;
 use super::backend::target::AddressText;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Upstream, Wait};
@@ -12,7 +13,7 @@ use super::input::{BodyData, Located};
 use super::mesh::{self, Direction};
 use super::observe::{request_id, traces};
 use super::peer::Peer;
-use super::phases::{Destination, Incoming, RequestAction, Resume};
+use super::phases::{Destination, Incoming, Resume, Stop};
 use super::policy::limit_headers;
 use super::rls::RLS_LISTENER;
 use super::state::Scratch;
@@ -77,7 +78,7 @@ impl HttpProxy {
         {
             (exchange.client_ip, exchange.client_address) = (ip, Address::of(ip));
         }
-        self.begin_record(id, bytes, head);
+        self.recorder().begin(id, bytes, head);
         id
     }
 
@@ -90,10 +91,13 @@ impl HttpProxy {
         head: &RequestHead,
         resume: Resume,
     ) {
-        let Some(peer) = self.exchanges.peek(id).map(|it| it.peer.clone()) else { return };
-        let bytes = source.get(cx.driver);
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let (peer, bytes) = (exchange.peer.clone(), source.get(cx.driver));
         if peer.listener == RLS_LISTENER {
-            return self.begin_rls_call(id, bytes, head);
+            return match exchange.begin_rls_call(bytes, head, self.now.mono) {
+                Ok(()) => self.arm_exchange(id),
+                Err(error) => self.respond_with_error(id, error),
+            };
         }
         if matches!(resume, Resume::Start)
             && self.respond_for_acme(&Incoming { id, peer: &peer, bytes, head })
@@ -101,44 +105,55 @@ impl HttpProxy {
             return;
         }
         let mut path = std::mem::take(&mut self.scratch.path);
-        let next = self.run_phases(
-            cx.shard,
-            &Incoming { id, peer: &peer, bytes, head },
-            &mut path,
-            resume,
-        );
+        let incoming = Incoming { id, peer: &peer, bytes, head };
+        let next = self.run_phases(cx.shard, &incoming, &mut path, &resume);
         self.scratch.path = path;
         let destination = match next {
-            Ok(RequestAction::Forward(destination)) => destination,
-            Ok(RequestAction::Respond(status)) => return self.respond_locally(id, Ok(status)),
-            Ok(RequestAction::Cached) => return self.serve_cached(id),
-            Ok(RequestAction::Subrequest(backend, timeout)) => {
-                self.open_subrequest(id, backend, timeout);
-                return self.hold_head(id, &bytes[..head.len], Wait::Filter);
-            }
-            Ok(RequestAction::Wait(wait)) => return self.hold_head(id, &bytes[..head.len], wait),
-            Err(error) => return self.respond_with_error(id, error),
+            Ok(destination) => destination,
+            Err(stop) => return self.stop_request(id, &bytes[..head.len], stop),
         };
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let target = destination.target;
-        exchange.deadlines.apply(self.served.get().rule_plans[target.rule.0 as usize].timeouts);
-        if !target.is_http2
-            && !exchange.routing.has_borrowed
-            && let Some(lender) = self.shard_with_idle(&target)
+        let (target, served) = (destination.target, self.served.get());
+        exchange.deadlines.apply(served.rule_plans[target.rule.0 as usize].timeouts);
+        if !(target.is_http2 || exchange.routing.has_borrowed || self.draining)
+            && let Some(lender) = self.backends.lender(served, &target, self.shard)
         {
-            return self.borrow_connection(id, &bytes[..head.len], target, lender);
+            exchange.routing.has_borrowed = true;
+            let wait = self.backends.shares.request(id, target, lender);
+            self.stop_request(id, &bytes[..head.len], Stop::Wait(wait));
+            return self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
         }
         if let Err(error) = self.connect(cx, id, target, true) {
             return self.respond_with_error(id, error);
         }
         self.write_request_head(id, source.get(cx.driver), head, &destination);
-        self.begin_mirror(id, &target);
+        if !self.mirrors.head.is_empty() {
+            self.mirroring().begin(id, &target);
+        }
         self.arm_exchange(id);
         self.fetch_sent(id);
     }
 
-    /// Suspends a request until the event `wait` occurs, keeping a copy of its head to resume from.
-    pub(super) fn hold_head(&mut self, id: ExchangeId, head: &[u8], wait: Wait) {
+    /// Responds to a request that a phase has stopped, or suspends it with a copy of its head to
+    /// resume from.
+    fn stop_request(&mut self, id: ExchangeId, head: &[u8], stop: Stop) {
+        let wait = match stop {
+            Stop::Fail(error) => return self.respond_with_error(id, error),
+            Stop::Respond(status) => return self.respond_locally(id, Ok(status)),
+            Stop::Cached => return self.serve_cached(id),
+            Stop::Subrequest(backend, timeout) => {
+                let to = (backend, self.served.get().config.generation());
+                let deadlines = Deadlines::new(self.now.mono, timeout, FOREVER);
+                self.subrequests.open(
+                    (id, &mut self.exchanges),
+                    to,
+                    deadlines,
+                    &mut self.io.buffers,
+                );
+                Wait::Filter
+            }
+            Stop::Wait(wait) => wait,
+        };
         let Some(exchange) = self.exchanges.get(id) else { return };
         self.io.buffers.fill(&mut exchange.routing.held_head);
         exchange.routing.held_head.extend_from_slice(head);
@@ -161,7 +176,7 @@ impl HttpProxy {
         if let (Some(call), Resume::LimitChecked(reply)) =
             (exchange.routing.rls_call.take(), resume)
         {
-            return self.check_descriptors(cx.shard, id, call, Some(reply));
+            return self.check_rls_call(cx.shard, id, call, Some(reply));
         }
         // Neither the client nor a backend is to blame for the wait.
         exchange.deadlines.last_progress = self.now.mono;
@@ -299,7 +314,7 @@ impl HttpProxy {
         is_last: bool,
     ) -> Result<(), ProxyError> {
         if let Some(copy) = self.exchanges.peek(id).and_then(|it| it.routing.mirror) {
-            self.mirror_data(copy, data.bytes);
+            self.mirroring().push_data(copy, data.bytes);
         }
         let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
         let (max_body_bytes, is_responding) =
@@ -328,7 +343,7 @@ impl HttpProxy {
     /// Ends the request's body. `trailers` is a valid trailer section, or empty.
     pub(super) fn forward_request_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         if let Some(copy) = self.exchanges.get(id).and_then(|it| it.routing.mirror.take()) {
-            self.mirror_end(copy);
+            self.mirroring().end(copy);
         }
         let Some(exchange) = self.exchanges.get(id) else { return };
         if !trailers.is_empty() {

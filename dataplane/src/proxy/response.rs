@@ -102,7 +102,7 @@ impl HttpProxy {
         if is_retried {
             self.backends.pool.note_response(target.slot, status >= 500, self.now.mono);
             if matches!(status, 502..=504) {
-                self.endpoint_failed(target, Failure::Status(status));
+                self.attempts().endpoint_failed(target, Failure::Status(status));
             }
         } else if let Some(exchange) = self.exchanges.get(id) {
             exchange.attempt.is_final = true;
@@ -214,7 +214,11 @@ impl HttpProxy {
             charges.read_body(data.bytes);
         }
         if exchange.stream().is_some() {
-            return self.queue_backend_data(id, data.bytes);
+            return self.streams.queue_backend_data(
+                (id, exchange),
+                data.bytes,
+                &mut self.io.buffers,
+            );
         }
         exchange.response.body_bytes += data.bytes.len() as u64;
         self.write_response_data(id, data, is_last);
@@ -226,37 +230,16 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.holdings.limits.finish_late_charges(trailers);
         if exchange.stream().is_some() {
-            return self.queue_backend_end(id, trailers);
+            return self
+                .responder(id)
+                .into_iter()
+                .for_each(|mut it| it.end_backend_stream(trailers));
         }
         if exchange.request.head.is_grpc {
             let response = &mut exchange.response;
             response.grpc_status = GrpcStatus::in_trailers(trailers).or(response.grpc_status);
         }
         self.write_response_end(id, trailers);
-    }
-
-    /// Finishes an attempt whose response is complete, after its connection or stream has been
-    /// released.
-    pub(super) fn attempt_completed(&mut self, id: ExchangeId) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        exchange.attempt.upstream = None;
-        let (status, grpc_status) = (exchange.response.status, exchange.response.grpc_status);
-        let is_error = status >= 500 || grpc_status.is_some_and(GrpcStatus::is_server_error);
-        exchange.attempt.has_failed = Some(is_error);
-        if let Some(target) =
-            exchange.attempt.target.as_ref().filter(|_| !exchange.is_health_check())
-        {
-            self.backends.pool.note_response(target.slot, is_error, self.now.mono);
-            let (target, started) = (*target, exchange.deadlines.started);
-            match (status, grpc_status) {
-                (502..=504, _) => self.endpoint_failed(target, Failure::Status(status)),
-                (_, Some(status @ GrpcStatus::UNAVAILABLE)) => {
-                    self.endpoint_failed(target, Failure::GrpcStatus(status.code()))
-                }
-                _ => self.served.get().endpoint_succeeded(&target, started),
-            }
-        }
-        self.response_sent(id);
     }
 
     /// Aborts an exchange whose backend has sent an invalid response.
@@ -267,7 +250,7 @@ impl HttpProxy {
         error: ProxyError,
     ) {
         if !matches!(error, ProxyError::EarlySwitch | ProxyError::UnreadableUsage) {
-            self.attempt_failed(id, error);
+            self.attempts().blame(id, error);
         }
         self.abort_exchange(cx, id, error);
     }

@@ -1,11 +1,8 @@
 //! The phases of a request's rule, in their order.
 //!
 //! Each phase is a type with its own state, and sees the request through a [`PhaseContext`]. After a
-//! wait, all phases run again from the first one, and skip the work that they have done.
-//!
-//! A request has two views. [`Routed`] is the request as the client sent it, and the filters' edits
-//! turn it into the request that the backend gets. Policies judge the client's view, and then the
-//! path of each rewrite. The cache reads both views.
+//! wait, all phases run again from the first one, and skip the work that they have done. A new
+//! policy is one module, and one line in [`RulePhases::run_in_order`].
 
 #![forbid(unsafe_code)]
 
@@ -15,40 +12,39 @@ use shards::command::Shard;
 use shards::time::Now;
 
 use super::auth::Authenticator;
+use super::backend::selection::EndpointSelector;
+use super::backend::target::Target;
 use super::cache::ShardCache;
 use super::error::ProxyError;
 use super::exchange::{Exchange, Wait};
-use super::filter::{FilterPlan, Request};
-use super::filtering::{FilterRuntime, FilterStep};
+use super::filter::FilterPlan;
+use super::filtering::FilterRuntime;
 use super::observe::request_id::Random;
-use super::phases::{RequestAction, Resume, Routed};
+use super::phases::{Resume, Routed, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::limit_check::LimitCheck;
 use super::policy::limit_headers;
 use super::policy::limits::Buckets;
 use super::state::Scratch;
+use super::views::{ClientRequest, RequestTarget};
 use super::{ActiveConfig, HttpProxy};
 use crate::telemetry::ProxyStats;
 
-/// The result of a phase: `None` if the request continues to the next one.
-pub(super) type PhaseResult = Result<Option<RequestAction>, ProxyError>;
+/// The result of a phase: `Ok` if the request continues to the next one.
+pub(super) type PhaseResult = Result<(), Stop>;
 
 /// A routed request, and the resources of its shard that all phases use.
 pub(super) struct PhaseContext<'a> {
     pub(super) routed: &'a Routed<'a>,
+    /// What the request has waited for.
+    pub(super) resume: &'a Resume,
     pub(super) served: &'a ActiveConfig,
     pub(super) exchange: &'a mut Exchange,
     pub(super) scratch: &'a mut Scratch,
     pub(super) random: &'a mut Random,
     pub(super) stats: &'a ProxyStats,
     pub(super) now: Now,
-}
-
-/// The path and query of one view of a request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct RequestTarget<'a> {
-    pub(super) path: &'a [u8],
-    pub(super) query: Option<&'a [u8]>,
+    pub(super) is_draining: bool,
 }
 
 /// Selects the AccessPolicies and limits that a phase applies.
@@ -72,128 +68,105 @@ pub(super) struct RulePhases<'a> {
     limits: LimitCheck<'a>,
     filters: &'a mut FilterRuntime,
     cache: &'a mut ShardCache,
-    is_draining: bool,
+    endpoints: EndpointSelector<'a>,
 }
 
 impl HttpProxy {
-    /// Borrows the phases for a request. `None` if its exchange is closed.
+    /// Borrows the phases for a request.
     #[inline]
     pub(super) fn rule_phases<'a>(
         &'a mut self,
         shard: &'a mut Shard,
         routed: &'a Routed<'a>,
-    ) -> Option<RulePhases<'a>> {
+        resume: &'a Resume,
+    ) -> Result<RulePhases<'a>, ProxyError> {
         let is_logged = self.observers.log.is_on();
-        Some(RulePhases {
+        Ok(RulePhases {
             cx: PhaseContext {
                 routed,
+                resume,
                 served: self.served.get(),
-                exchange: self.exchanges.get(routed.incoming.id)?,
+                exchange: self.exchanges.get(routed.incoming.id).ok_or(ProxyError::ClientGone)?,
                 scratch: &mut self.scratch,
                 random: &mut self.random,
                 stats: &self.stats,
                 now: self.now,
+                is_draining: self.draining,
             },
             auth: Authenticator::new(&mut self.auth, &mut self.subrequests, is_logged),
             limits: LimitCheck::new(Buckets::of(shard), &mut self.limit_checks),
             filters: &mut self.filters,
             cache: &mut self.cache,
-            is_draining: self.draining,
+            endpoints: EndpointSelector::new(&mut self.backends, &mut self.pending_requests),
         })
     }
 }
 
 impl RulePhases<'_> {
-    /// Takes the request through all phases of its rule. Returns `None` if it needs a backend.
-    /// `has_endpoint` says that it has passed them before, and has only waited for that endpoint.
+    /// The order of the phases. docs/proxy/request-phases.md has it as a table.
     #[inline]
-    pub(super) fn run(&mut self, resume: Resume, has_endpoint: bool) -> PhaseResult {
-        if let Resume::LimitChecked(reply) = resume {
-            self.limits.receive(&mut self.cx, reply);
+    fn run_in_order(&mut self) -> Result<Target, Stop> {
+        let client_target = self.cx.routed.target();
+        if self.auth.prepare_early_checks(&mut self.cx) {
+            AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
+            self.charge_limits(client_target, Stage::BeforeAuthentication)?;
         }
-        if self.cx.served.has_access_policies {
-            if let Some(next) = self.run_early_checks()? {
-                return Ok(Some(next));
-            }
-            if let Some(next) = self.auth.authenticate(&mut self.cx, self.filters)? {
-                return Ok(Some(next));
-            }
-            AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
-        }
+        self.auth.authenticate(&mut self.cx, self.filters)?;
+        AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
         self.cache.prepare_invalidation(&mut self.cx);
         self.cx.routed.check_body_length(self.cx.served)?;
-        if has_endpoint {
-            return Ok(None);
-        }
-        if let Some(next) = self.charge_limits(self.cx.routed.target(), Stage::All)? {
-            return Ok(Some(next));
-        }
-        if self.cx.plan().is_none_or(|plan| !plan.has_filters) {
-            return Ok(None);
-        }
-        if let Some(next) = self.run_filters(matches!(resume, Resume::Delayed))? {
-            return Ok(Some(next));
-        }
-        self.cache.consult(&mut self.cx, self.is_draining)
+        self.charge_limits(client_target, Stage::All)?;
+        self.run_filters()?;
+        self.cache.consult(&mut self.cx)?;
+        self.endpoints.select(&mut self.cx)
     }
 
-    /// Gives a rejected request the response headers and error pages of its rule.
-    pub(super) fn prepare_error(&mut self) {
-        self.filters.begin(&mut self.cx);
-        self.edit_limit_headers();
+    /// The phases that judge the backend's view after each rewrite, so that no rewrite leads past a
+    /// policy.
+    fn check_rewrite(&mut self, backend_target: RequestTarget<'_>) -> PhaseResult {
+        AccessCheck::new(&mut self.cx).check_rewrite(backend_target.path)?;
+        self.auth.check_rewrite(&mut self.cx, self.filters, backend_target)?;
+        self.charge_limits(backend_target, Stage::All)
     }
 
-    /// Lets the response filters remove the headers that the rule's limits have added so far.
+    /// Takes the request through all phases of its rule, and returns its endpoint.
     #[inline]
-    pub(super) fn edit_limit_headers(&mut self) {
-        let Exchange { routing, response, .. } = &mut *self.cx.exchange;
+    pub(super) fn run(mut self) -> Result<Target, Stop> {
+        if let Resume::LimitChecked(reply) = self.cx.resume {
+            self.limits.receive(&mut self.cx, *reply);
+        }
+        let result = self.run_in_order();
+        match result {
+            // A rejected request gets the response headers and error pages of its rule.
+            Err(Stop::Fail(_)) => self.filters.begin(&mut self.cx),
+            Err(Stop::Cached) => _ = self.endpoints.pin_cache_hit(&mut self.cx),
+            _ => {}
+        }
+        // The response filters may remove the headers that the limits have added so far.
+        let Exchange { routing, response, .. } = self.cx.exchange;
         if let Some(filters) =
             routing.filters.as_ref().filter(|it| it.state.response.has_removals())
         {
             limit_headers::remove_fields(&mut response.extra_headers, &filters.state.response);
         }
-    }
-
-    fn run_early_checks(&mut self) -> PhaseResult {
-        let routed = self.cx.routed;
-        let auth = self.cx.served.auth(routed.rule).filter(|auth| auth.has_early_checks);
-        let Some(auth) = auth else { return Ok(None) };
-        auth.omit_forged_headers(&mut self.cx.scratch.fields, routed.incoming.bytes);
-        AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
-        self.charge_limits(routed.target(), Stage::BeforeAuthentication)
+        result
     }
 
     fn charge_limits(&mut self, target: RequestTarget<'_>, stage: Stage) -> PhaseResult {
         let is_admitted = self.limits.charge(&mut self.cx, target, stage)?;
-        Ok((!is_admitted).then_some(RequestAction::Wait(Wait::LimitCheck)))
+        is_admitted.then_some(()).ok_or(Stop::Wait(Wait::LimitCheck))
     }
 
-    fn run_filters(&mut self, is_delayed: bool) -> PhaseResult {
-        loop {
-            let target = match self.filters.run(&mut self.cx, is_delayed)? {
-                FilterStep::Done(next) => return Ok(next),
-                FilterStep::Rewritten(target) => target,
-            };
+    #[inline]
+    fn run_filters(&mut self) -> PhaseResult {
+        while let Some(target) = self.filters.run(&mut self.cx)? {
             let result = self.check_rewrite(RequestTarget::parse(&target));
             if let Some(filtering) = &mut self.cx.exchange.routing.filters {
-                filtering.return_target(target, matches!(result, Ok(None)));
+                filtering.return_target(target, result.is_ok());
             }
-            if let Some(next) = result? {
-                return Ok(Some(next));
-            }
+            result?;
         }
-    }
-
-    /// Applies the policies that depend on the path to the result of a rewrite, so that no rewrite
-    /// leads past one of them.
-    fn check_rewrite(&mut self, target: RequestTarget<'_>) -> PhaseResult {
-        if self.cx.served.has_access_policies {
-            AccessCheck::new(&mut self.cx).check_rewrite(target.path)?;
-            if let Some(next) = self.auth.check_rewrite(&mut self.cx, self.filters, target)? {
-                return Ok(Some(next));
-            }
-        }
-        self.charge_limits(target, Stage::All)
+        Ok(())
     }
 }
 
@@ -205,29 +178,12 @@ impl<'a> PhaseContext<'a> {
     }
 
     /// The request as the client sent it, with the caller.
-    pub(super) fn client_request(&self) -> Request<'_> {
-        self.routed.for_filters(self.served, &self.scratch.fields, self.exchange)
+    pub(super) fn client_request(&self) -> ClientRequest<'_> {
+        self.routed.client_request(self.served, &self.scratch.fields, self.exchange)
     }
 
     /// Starts the timeouts of the request's rule.
     pub(super) fn apply_timeouts(&mut self) {
         self.exchange.deadlines.apply(self.served.rule_plans[self.routed.rule.0 as usize].timeouts);
-    }
-}
-
-impl<'a> RequestTarget<'a> {
-    /// Splits a path with an optional query.
-    pub(super) fn parse(target: &'a [u8]) -> Self {
-        let mut parts = target.splitn(2, |byte| *byte == b'?');
-        Self { path: parts.next().unwrap_or_default(), query: parts.next() }
-    }
-
-    /// Appends the path, and the query with its question mark.
-    pub(super) fn write(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.path);
-        if let Some(query) = self.query {
-            out.push(b'?');
-            out.extend_from_slice(query);
-        }
     }
 }

@@ -8,13 +8,13 @@
 use std::rc::Rc;
 
 use routing::config::{BackendId, RuleId};
-use shards::time::Nanos;
 
 use super::HttpProxy;
+use super::auth::Authentication;
+use super::buffers::Buffers;
 use super::error::ProxyError;
-use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, Wait};
+use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges};
 use super::peer::Peer;
-use super::phases::Resume;
 use crate::driver::Driver;
 use crate::http::Method;
 use crate::shard::Context;
@@ -49,6 +49,52 @@ impl Subrequests {
         &mut self.head
     }
 
+    /// Opens a subrequest whose head was written into the buffer from [`Self::begin_head`].
+    /// `backend` is valid in the configuration version `generation`. The `parent` exchange must then
+    /// wait with [`super::exchange::Wait::Filter`].
+    pub(super) fn open(
+        &mut self,
+        (parent, exchanges): (ExchangeId, &mut Exchanges),
+        (backend, generation): (BackendId, u64),
+        deadlines: Deadlines,
+        buffers: &mut Buffers,
+    ) {
+        let peer = self.peer.get_or_insert_with(Peer::none).clone();
+        let (id, exchange) = exchanges.open(Downstream::Subrequest(parent), peer);
+        let request = &mut exchange.request;
+        (request.head.method, request.head.is_idempotent, request.is_complete) =
+            (Method::Get, true, true);
+        exchange.deadlines = deadlines;
+        exchange.attempt.replay.start(buffers, |out| out.extend_from_slice(&self.head));
+        self.unsent.push((id, backend, generation));
+        if let Some(auth) = exchanges.authentication(parent) {
+            auth.subrequest_opened(id);
+        }
+    }
+
+    /// Passes the end of a subrequest to the authentication state of its parent, and lets the parent
+    /// continue. `error` is the reason for an incomplete response.
+    pub(super) fn ended(
+        &mut self,
+        parent: ExchangeId,
+        auth: Option<&mut Authentication>,
+        error: Option<ProxyError>,
+        may_warn: impl FnOnce() -> bool,
+    ) {
+        if let Some(cause) = auth.and_then(|auth| auth.subrequest_ended(error)).map(|it| it.label())
+            && may_warn()
+        {
+            tracing::warn!(target: LOG_TARGET, cause, "a forward authentication service has failed; requests get 403");
+        }
+        self.resumable.push(parent);
+    }
+
+    /// The next request whose subrequest has ended.
+    #[inline]
+    pub(super) fn next_resumable(&mut self) -> Option<ExchangeId> {
+        self.resumable.pop()
+    }
+
     /// Cancels a subrequest, if there is one.
     #[inline]
     pub(super) fn abandon(&mut self, subrequest: Option<ExchangeId>) {
@@ -62,28 +108,6 @@ impl Subrequests {
 }
 
 impl HttpProxy {
-    /// Opens a GET subrequest whose head was written into the buffer from
-    /// [`Subrequests::begin_head`]. The `parent` exchange must then wait with [`Wait::Filter`].
-    pub(super) fn open_subrequest(
-        &mut self,
-        parent: ExchangeId,
-        backend: BackendId,
-        timeout: Nanos,
-    ) {
-        let Subrequests { head, unsent, peer, .. } = &mut self.subrequests;
-        let peer = peer.get_or_insert_with(Peer::none).clone();
-        let (id, exchange) = self.exchanges.open(Downstream::Subrequest(parent), peer);
-        let request = &mut exchange.request;
-        (request.head.method, request.head.is_idempotent, request.is_complete) =
-            (Method::Get, true, true);
-        exchange.deadlines = Deadlines::new(self.now.mono, timeout, FOREVER);
-        exchange.attempt.replay.start(&mut self.io.buffers, |out| out.extend_from_slice(head));
-        unsent.push((id, backend, self.served.get().config.generation()));
-        if let Some(auth) = self.exchanges.authentication(parent) {
-            auth.subrequest_opened(id);
-        }
-    }
-
     /// Sends new subrequests, and cancels abandoned ones.
     #[inline]
     pub(super) fn send_subrequests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -99,8 +123,10 @@ impl HttpProxy {
             }
             // A subrequest has no hash key, and one key would send all subrequests to one endpoint.
             let key = self.random.next();
-            match self
-                .choose_endpoint(NO_RULE, backend, key)
+            let balancer =
+                self.backends.balancer(self.served.get(), &mut self.random, self.now.mono);
+            match balancer
+                .endpoint((NO_RULE, backend), key)
                 .and_then(|it| self.connect(cx, id, it, true))
             {
                 Ok(_) => {
@@ -109,27 +135,6 @@ impl HttpProxy {
                 }
                 Err(error) => self.cancel_exchange(cx, id, error),
             }
-        }
-    }
-
-    /// Closes a subrequest, and lets its parent continue.
-    pub(super) fn close_subrequest(&mut self, id: ExchangeId, parent: ExchangeId) {
-        let error = self.exchanges.peek(id).and_then(|it| it.response.error);
-        self.exchanges.close(id, &mut self.io.buffers);
-        let auth = self.exchanges.authentication(parent);
-        if let Some(cause) = auth.and_then(|auth| auth.subrequest_ended(error)).map(|it| it.label())
-            && self.observers.may_warn(self.now.mono)
-        {
-            tracing::warn!(target: LOG_TARGET, cause, "a forward authentication service has failed; requests get 403");
-        }
-        self.subrequests.resumable.push(parent);
-    }
-
-    /// Continues the requests whose subrequests have ended.
-    #[inline]
-    pub(super) fn resume_parents<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        while let Some(parent) = self.subrequests.resumable.pop() {
-            self.resume_request(cx, parent, Wait::Filter, Resume::Start);
         }
     }
 }

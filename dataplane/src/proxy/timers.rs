@@ -108,7 +108,7 @@ impl HttpProxy {
         }
         if !client.is_blocked && client.is_half_closed {
             let last_activity = deadlines.last_progress.max(client.last_read);
-            at = at.min(last_activity.after(self.half_closed_timeout(id)));
+            at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
         }
         if let Some(Wait::Delay(until) | Wait::Backoff(until)) = exchange.routing.wait {
             at = at.min(until);
@@ -126,10 +126,12 @@ impl HttpProxy {
 
     fn exchange_due<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
-        if let Some(Wait::SharedConnection(number)) = exchange.routing.wait {
-            return self.share_timed_out(cx, number);
-        }
         match exchange.routing.wait {
+            Some(wait @ Wait::SharedConnection(number)) => {
+                let Some(target) = self.backends.shares.requested_target(number) else { return };
+                self.stats.late_loans.add(1);
+                return self.resume_request(cx, id, wait, Resume::Target(target));
+            }
             Some(wait @ Wait::Delay(until)) if until <= self.now.mono => {
                 return self.resume_request(cx, id, wait, Resume::Delayed);
             }
@@ -149,13 +151,13 @@ impl HttpProxy {
         self.poll_send_progress(cx, id);
         let client = self.client_status(id);
         let Some(error) = self.expired_timeout(id, client) else { return self.arm_exchange(id) };
+        let Some(exchange) = self.exchanges.peek(id) else { return };
         if error == ProxyError::ClientGone
             && !client.is_blocked
-            && self.forward_half_close(cx.driver, id)
+            && self.h1.forward_half_close(cx.driver, id, exchange)
         {
             return self.arm_exchange(id);
         }
-        let Some(exchange) = self.exchanges.peek(id) else { return };
         let (now, deadlines, downstream) =
             (self.now.mono, &exchange.deadlines, exchange.downstream);
         let is_attempt_over = error == ProxyError::ResponseTimeout && deadlines.attempt <= now;
@@ -167,7 +169,7 @@ impl HttpProxy {
             || deadlines.awaiting_client_since.is_some()
             || deadlines.client <= now;
         if is_backend_slow && !is_client_at_fault && exchange.attempt.upstream.is_some() {
-            self.attempt_failed(id, error);
+            self.attempts().blame(id, error);
         }
         if is_attempt_over && self.retry(cx, id, RetryReason::Timeout) {
             return;
@@ -200,9 +202,9 @@ impl HttpProxy {
 
     /// The error for the timeout that has expired, if any.
     fn expired_timeout(&mut self, id: ExchangeId, client: ClientStatus) -> Option<ProxyError> {
-        let is_watched = client.is_half_closed && !client.is_blocked;
-        let half_closed_timeout = is_watched.then(|| self.half_closed_timeout(id));
         let (now, exchange) = (self.now.mono, self.exchanges.get(id)?);
+        let is_watched = client.is_half_closed && !client.is_blocked;
+        let half_closed_timeout = is_watched.then(|| self.h1.half_closed_timeout(exchange));
         let (deadlines, owes_body) = (&exchange.deadlines, exchange.owes_body(client));
         let last_activity = deadlines.last_progress.max(client.last_read);
         if half_closed_timeout.is_some_and(|timeout| last_activity.after(timeout) <= now) {

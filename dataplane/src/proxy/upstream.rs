@@ -107,8 +107,8 @@ impl HttpProxy {
         id: ExchangeId,
         backlog: usize,
     ) {
-        match self.exchanges.peek(id).and_then(|exchange| exchange.stream()) {
-            Some(_) => self.schedule_stream(id),
+        match self.exchanges.get(id).filter(|exchange| exchange.stream().is_some()) {
+            Some(exchange) => self.streams.schedule(id, exchange),
             None => self.resume_backend(cx, id, backlog),
         }
     }
@@ -157,7 +157,7 @@ impl HttpProxy {
             && exchange.attempt.has_failed.is_none()
             && exchange.deadlines.attempt_duration(self.now.mono) >= SLOW_CONNECT
         {
-            self.attempt_failed(id, ProxyError::ConnectTimeout);
+            self.attempts().blame(id, ProxyError::ConnectTimeout);
         }
         self.detach_upstream(cx, id);
     }

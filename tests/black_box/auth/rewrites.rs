@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use serde_json::json;
-use support::commands::run_with;
+use support::commands::{must, run_with};
 use support::http_node::{Folder, errors, reload};
 use support::upgrade::Installation;
 use support::{Node, Options, http, tools};
@@ -84,6 +84,28 @@ fn a_limit_for_a_path_counts_its_rewritten_requests_once() {
         assert_eq!(both.head.matches("RateLimit: \"admin\";r=2").count(), 1, "{}", both.head);
         let paths = ["/en/admin", "/admin", "/de/admin", "/en/admin", "/en/a", "/a"];
         assert_eq!(statuses(&node, paths), [200, 200, 200, 429, 200, 429], "{algorithm}");
+    }
+}
+
+#[test]
+fn explain_shows_the_checks_of_a_rewritten_path() {
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let filters = [regex("^/en/", "/"), regex("^/old$", "/admin")].join(", ");
+    let limits = "limits: [{name: search, rate: 1, period: 1000h, when: {path: /search}}]";
+    let documents = routes(&rule("/", &filters, &backend.url()))
+        + &policy("AccessPolicy", "defaultAction: Allow, rules: [{action: Deny, paths: [/admin]}]")
+        + &policy("RateLimitPolicy", limits)
+        + &policy("AuthPolicy", &format!("forward: {{url: '{}'}}", backend.url()));
+    let node = start(&dir, Options::default(), &documents);
+    assert_eq!(statuses(&node, ["/en/search", "/en/search", "/en/old"]), [200, 429, 403]);
+    for (path, step, result) in [
+        ("/en/old", "the path is rewritten to /admin; AccessPolicy", "403 Forbidden"),
+        ("/en/search", "which has 0 of 1 left", "429 Too Many Requests"),
+        ("/en/a", "forward would ask again for /a", "the request goes to"),
+    ] {
+        let url = format!("http://{}{path}", node.http[0]);
+        let text = must(node.admin, &["explain", "request", "GET", &url]);
+        assert!(text.contains(step) && text.contains(result), "{text}");
     }
 }
 

@@ -14,8 +14,9 @@ use crate::proxy::body_stream::{BodyStream, Source};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId};
 use crate::proxy::filter::FilterPlan;
-use crate::proxy::phases::RequestAction;
-use crate::proxy::rule_phases::{PhaseContext, RequestTarget};
+use crate::proxy::phases::Stop;
+use crate::proxy::rule_phases::PhaseContext;
+use crate::proxy::views::RequestTarget;
 
 /// Maximum body size of an authentication service's response that is relayed to the client. A
 /// larger body is an error.
@@ -108,7 +109,7 @@ pub(super) fn ask(
     position: usize,
     rewritten: Option<RequestTarget<'_>>,
     head: &mut Vec<u8>,
-) -> Result<RequestAction, ProxyError> {
+) -> Result<Stop, ProxyError> {
     let (routed, failed) = (cx.routed, ProxyError::AuthUnavailable);
     let plan = cx.plan().ok_or(failed)?;
     let policy = plan.auth.policies.get(position).ok_or(failed)?;
@@ -133,11 +134,11 @@ pub(super) fn ask(
         is_for_rewrite: rewritten.is_some(),
         may_be_outdated: rewritten.is_none(),
     });
-    Ok(RequestAction::Subrequest(backend, Nanos(forward.timeout_ns)))
+    Ok(Stop::Subrequest(backend, Nanos(forward.timeout_ns)))
 }
 
 /// Responds with the service's rejection. A gRPC client gets the matching status instead.
-pub(super) fn relay_rejection(exchange: &mut Exchange) -> Result<RequestAction, ProxyError> {
+pub(super) fn relay_rejection(exchange: &mut Exchange) -> Result<Stop, ProxyError> {
     let routing = &mut exchange.routing;
     let (auth, filtering) =
         routing.auth.as_mut().zip(routing.filters.as_mut()).ok_or(ProxyError::AuthUnavailable)?;
@@ -156,7 +157,7 @@ pub(super) fn relay_rejection(exchange: &mut Exchange) -> Result<RequestAction, 
         filtering.state.response.add_default(str::from_utf8(name).unwrap_or_default(), value);
     }
     filtering.stream = Some(BodyStream::new(Source::whole(response.body.into())));
-    Ok(RequestAction::Respond(response.status))
+    Ok(Stop::Respond(response.status))
 }
 
 impl Authentication {

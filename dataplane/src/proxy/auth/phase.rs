@@ -1,7 +1,7 @@
 //! Takes a request through the methods of its AuthPolicies, and resumes it after each wait.
 
 use credentials::TokenError;
-use shards::time::Nanos;
+use shards::time::{Nanos, Now};
 
 use super::workers::{Job, VerificationResult};
 use super::{
@@ -11,13 +11,13 @@ use super::{
 use crate::driver::Driver;
 use crate::http::{self, Fields};
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{Exchange, Exchanges, Wait};
+use crate::proxy::exchange::{Exchange, ExchangeId, Exchanges, Wait};
 use crate::proxy::filtering::FilterRuntime;
-use crate::proxy::phases::{Incoming, RequestAction, Resume};
-use crate::proxy::rule_phases::{PhaseContext, PhaseResult, RequestTarget};
+use crate::proxy::phases::{Incoming, Stop};
+use crate::proxy::rule_phases::{PhaseContext, PhaseResult};
 use crate::proxy::subrequest::Subrequests;
+use crate::proxy::views::RequestTarget;
 use crate::proxy::{ActiveConfig, HttpProxy};
-use crate::shard::Context;
 
 /// How long a request waits for its token's signing key to be fetched.
 const KEYS_TIMEOUT: Nanos = Nanos(3 * Nanos::SECOND.0);
@@ -67,18 +67,31 @@ impl<'a> Authenticator<'a> {
         Self { runtime, subrequests, is_logged }
     }
 
-    /// Runs the request's AuthPolicies. Returns `None` once all of them have accepted the request.
+    /// Whether the rule has checks with `beforeAuthentication`. If so, drops the headers that only
+    /// an authentication service may set, which those checks must not see.
+    #[inline]
+    pub(in crate::proxy) fn prepare_early_checks(&self, cx: &mut PhaseContext<'_>) -> bool {
+        let auth = cx.served.auth(cx.routed.rule).filter(|auth| auth.has_early_checks);
+        auth.inspect(|it| it.omit_forged_headers(&mut cx.scratch.fields, cx.routed.incoming.bytes))
+            .is_some()
+    }
+
+    /// Runs the AuthPolicies on the client's view of the request, until all have accepted it.
+    #[inline]
     pub(in crate::proxy) fn authenticate(
         &mut self,
         cx: &mut PhaseContext<'_>,
         filters: &mut FilterRuntime,
     ) -> PhaseResult {
+        if !cx.served.has_access_policies {
+            return Ok(());
+        }
         let Incoming { bytes, head, .. } = cx.routed.incoming;
         let rule = cx.served.auth(cx.routed.rule);
         if cx.exchange.routing.auth.as_mut().is_some_and(|auth| auth.is_verdict_outdated(rule)) {
             self.runtime.end(cx.exchange, self.subrequests);
         }
-        let Some(rule) = rule else { return Ok(None) };
+        let Some(rule) = rule else { return Ok(()) };
         rule.omit_forged_headers(&mut cx.scratch.fields, bytes);
         let spare = &mut self.runtime.spare;
         let mut auth = cx.exchange.routing.auth.take().or_else(|| spare.pop()).unwrap_or_default();
@@ -92,11 +105,11 @@ impl<'a> Authenticator<'a> {
             auth.write_log_fields(&rule.logged_claims, None);
         }
         cx.exchange.routing.auth = Some(auth);
-        stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, None).map(Some))
+        stop.map_or(Ok(()), |stop| Err(self.interrupt(cx, filters, stop, None)?))
     }
 
-    /// Asks the forward authentication services about a rewritten path and query. Returns `None` once
-    /// all of them have allowed it.
+    /// Asks the forward authentication services about a rewritten path and query, until all of them
+    /// have allowed it.
     pub(in crate::proxy) fn check_rewrite(
         &mut self,
         cx: &mut PhaseContext<'_>,
@@ -106,7 +119,7 @@ impl<'a> Authenticator<'a> {
         let rule = cx.served.auth(cx.routed.rule).filter(|rule| rule.has_forward());
         let auth = cx.exchange.routing.auth.as_mut().filter(|_| target != cx.routed.target());
         let stop = rule.zip(auth).and_then(|(rule, it)| it.check_rewrite(rule, target).err());
-        stop.map_or(Ok(None), |stop| self.interrupt(cx, filters, stop, Some(target)).map(Some))
+        stop.map_or(Ok(()), |stop| Err(self.interrupt(cx, filters, stop, Some(target))?))
     }
 
     /// Makes the request wait for the policy at `position`, or rejects it. `rewritten` is the
@@ -117,10 +130,10 @@ impl<'a> Authenticator<'a> {
         filters: &mut FilterRuntime,
         (position, stop): (usize, AuthInterrupt),
         rewritten: Option<RequestTarget<'_>>,
-    ) -> Result<RequestAction, ProxyError> {
+    ) -> Result<Stop, ProxyError> {
         cx.apply_timeouts();
         let rejection = match stop {
-            AuthInterrupt::Wait(wait) => return Ok(RequestAction::Wait(wait)),
+            AuthInterrupt::Wait(wait) => return Ok(Stop::Wait(wait)),
             AuthInterrupt::NeedsSubrequest => {
                 return forward::ask(cx, position, rewritten, self.subrequests.begin_head());
             }
@@ -197,32 +210,35 @@ impl HttpProxy {
     pub(crate) fn has_verified_credentials(&self) -> bool {
         self.auth.workers.has_done()
     }
-
-    /// Continues the requests that have waited for a worker thread.
-    pub(in crate::proxy) fn complete_verifications<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        while let Some((id, done)) = self.auth.workers.pop_done() {
-            let now = self.now;
-            if let Some(auth) = self.exchanges.get(id).and_then(|it| it.routing.auth.as_mut()) {
-                auth.job = None;
-                match done.outcome(now.wall_us, &mut auth.identity) {
-                    Outcome::Rejected(Rejection::Token(TokenError::KeysPending { issuer })) => {
-                        auth.progress.keys_wait = Some((issuer, now.mono.after(KEYS_TIMEOUT)));
-                    }
-                    outcome => auth.progress.outcome = Some(outcome),
-                }
-            }
-            if let VerificationResult::Token { verifier, token, content: Ok(content) } = done {
-                if self.exchanges.peek(id).is_some_and(|it| it.peer.direction.is_some()) {
-                    self.auth.tokens.limit_for_sidecar();
-                }
-                self.auth.tokens.insert(verifier, token, content, now.wall_us);
-            }
-            self.resume_request(cx, id, Wait::Filter, Resume::Start);
-        }
-    }
 }
 
 impl AuthRuntime {
+    /// Applies the next result of a worker thread, and returns the request that has waited for it.
+    #[inline]
+    pub(in crate::proxy) fn next_verified(
+        &mut self,
+        exchanges: &mut Exchanges,
+        now: Now,
+    ) -> Option<ExchangeId> {
+        let (id, done) = self.workers.pop_done()?;
+        if let Some(auth) = exchanges.get(id).and_then(|it| it.routing.auth.as_mut()) {
+            auth.job = None;
+            match done.outcome(now.wall_us, &mut auth.identity) {
+                Outcome::Rejected(Rejection::Token(TokenError::KeysPending { issuer })) => {
+                    auth.progress.keys_wait = Some((issuer, now.mono.after(KEYS_TIMEOUT)));
+                }
+                outcome => auth.progress.outcome = Some(outcome),
+            }
+        }
+        if let VerificationResult::Token { verifier, token, content: Ok(content) } = done {
+            if exchanges.peek(id).is_some_and(|it| it.peer.direction.is_some()) {
+                self.tokens.limit_for_sidecar();
+            }
+            self.tokens.insert(verifier, token, content, now.wall_us);
+        }
+        Some(id)
+    }
+
     /// Submits the credentials queued in this event loop iteration to the worker threads for
     /// verification.
     #[inline]

@@ -5,7 +5,7 @@
 
 use super::phase::AuthInterrupt;
 use super::{Authentication, Outcome, Rejection, RuleAuth};
-use crate::proxy::rule_phases::RequestTarget;
+use crate::proxy::views::RequestTarget;
 
 /// The progress of a rewritten path through the request's forward authentication services.
 #[derive(Debug, Default)]

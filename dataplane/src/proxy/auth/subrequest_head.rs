@@ -8,10 +8,11 @@ use routing::config::auth::Forward;
 use super::url::write_url;
 use crate::http::KnownHeader;
 use crate::http::write::is_same_name;
-use crate::proxy::filter::{Request, push_line};
+use crate::proxy::filter::push_line;
 use crate::proxy::mesh::{self, Direction};
 use crate::proxy::peer::Peer;
-use crate::proxy::rule_phases::RequestTarget;
+use crate::proxy::views::ClientRequest;
+use crate::proxy::views::RequestTarget;
 
 /// Client headers that are not sent to the authentication service: the subrequest sets its own, or
 /// they describe the client's body or the requested resource. A name that ends with a dash is a
@@ -39,10 +40,10 @@ fn is_withheld(name: &[u8]) -> bool {
 pub(super) fn write_subrequest(
     out: &mut Vec<u8>,
     forward: &Forward,
-    request: &Request<'_>,
-    (peer, RequestTarget { path, query }): (&Peer, RequestTarget<'_>),
+    request: &ClientRequest<'_>,
+    (peer, target): (&Peer, RequestTarget<'_>),
 ) {
-    let Request { bytes, head, fields, .. } = *request;
+    let ClientRequest { bytes, head, fields, .. } = *request;
     let (verb, length) =
         if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
     [verb, &forward.target].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
@@ -79,11 +80,7 @@ pub(super) fn write_subrequest(
         mesh::write_client_cert(peer, out);
     }
     let write_target = |out: &mut Vec<u8>| {
-        out.extend_from_slice(path);
-        if let Some(query) = query {
-            out.push(b'?');
-            out.extend_from_slice(query);
-        }
+        target.write(out);
         out.extend_from_slice(b"\r\n");
     };
     for name in ["X-Forwarded-Uri: ", "X-Original-URI: "] {
@@ -94,7 +91,7 @@ pub(super) fn write_subrequest(
         out.extend_from_slice(part);
     }
     // The URL of `OPTIONS *` has no path (RFC 9112 section 3.3).
-    if path == b"*" {
+    if target.path == b"*" {
         out.extend_from_slice(b"\r\n");
     } else {
         write_target(out);

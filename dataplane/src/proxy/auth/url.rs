@@ -1,14 +1,13 @@
 //! Fills in the URL templates of forward authentication: the subrequest's target and the sign-in page.
 
+use crate::proxy::views::ClientRequest;
 use std::io::Write;
 
 use routing::config::auth::UrlPart;
 
-use crate::proxy::filter::Request;
-
-pub(super) fn write_url(parts: &[UrlPart], request: &Request<'_>, out: &mut Vec<u8>) {
-    let Request { bytes, head, .. } = *request;
-    let query = request.query();
+pub(super) fn write_url(parts: &[UrlPart], request: &ClientRequest<'_>, out: &mut Vec<u8>) {
+    let ClientRequest { bytes, head, .. } = *request;
+    let query = request.query;
     let mark: &[u8] = if query.is_some() { b"?" } else { b"" };
     // The target of `OPTIONS *` would extend the host or path segment before it.
     let path = if request.path.starts_with(b"/") { request.path } else { b"/" };

@@ -8,7 +8,9 @@ use shards::time::Nanos;
 use super::upstream_pool::UpstreamPool;
 use crate::proxy::active_config::{ActiveConfig, SelectionInput};
 use crate::proxy::backend::target::{FailedEndpoints, Target};
+use crate::proxy::error::ProxyError;
 use crate::proxy::observe::request_id::Random;
+use crate::proxy::state::Backends;
 
 /// Selects endpoints, using state borrowed from one shard's proxy.
 pub(crate) struct Balancer<'a> {
@@ -20,7 +22,30 @@ pub(crate) struct Balancer<'a> {
     pub(crate) now: Nanos,
 }
 
+impl Backends {
+    #[inline]
+    pub(in crate::proxy) fn balancer<'a>(
+        &'a mut self,
+        served: &'a ActiveConfig,
+        random: &'a mut Random,
+        now: Nanos,
+    ) -> Balancer<'a> {
+        Balancer { served, pool: &self.pool, turns: &mut self.turns, random, now }
+    }
+}
+
 impl Balancer<'_> {
+    /// Selects an endpoint like [`Self::choose`], or fails with the reason why there is none.
+    #[inline]
+    pub(in crate::proxy) fn endpoint(
+        self,
+        to: (RuleId, BackendId),
+        key: u64,
+    ) -> Result<Target, ProxyError> {
+        let served = self.served;
+        self.choose(to, key).ok_or_else(|| served.missing_endpoint(to.1))
+    }
+
     /// Selects an endpoint for a rule's backend. `key` is used by consistent hashing.
     pub(crate) fn choose(self, to: (RuleId, BackendId), key: u64) -> Option<Target> {
         self.choose_after(to, key, Default::default())

@@ -2,9 +2,7 @@
 
 use shards::time::Nanos;
 
-use super::balancer::Balancer;
 use super::dial::dial;
-use super::endpoint_failure::Failure;
 use super::target::Target;
 use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
@@ -13,13 +11,6 @@ use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::Output;
 use crate::shard::{Context, Owner};
 use crate::tls::UpstreamTls;
-
-/// Maximum connection attempts per request. A retry policy allows additional attempts.
-const MAX_CONNECTS: u8 = 3;
-/// Maximum number of times that a request is resent after an HTTP/2 backend has refused its stream.
-/// A backend that replaces its connections after a few requests can refuse the same one many times
-/// under load.
-const MAX_REJECTIONS: u8 = 32;
 
 /// Why a request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +39,11 @@ impl HttpProxy {
         mut may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         loop {
-            let needs_own_connection = target.is_http2 && self.adapt_to_http2(id, &mut target);
+            let needs_own_connection = target.is_http2
+                && self
+                    .exchanges
+                    .get(id)
+                    .is_some_and(|it| it.adapt_to_http2(&mut target, self.served.get()));
             let upstream = if needs_own_connection && target.is_http2 {
                 self.open_h2_backend(cx, target, Vec::new(), false).map(Upstream::Http2Pending)
             } else if target.is_http2 {
@@ -60,7 +55,7 @@ impl HttpProxy {
             };
             match upstream {
                 Ok(upstream) => {
-                    self.begin_attempt(id, target, upstream);
+                    self.attempts().begin(id, target, upstream);
                     if let Upstream::Http1(key) = upstream {
                         self.limit_read_ahead(cx, id, key);
                     }
@@ -70,49 +65,12 @@ impl HttpProxy {
                     let attempt = &mut self.exchanges.get(id).ok_or(error)?.attempt;
                     (attempt.count, attempt.target) =
                         (attempt.count.saturating_add(1), Some(target));
-                    (target, may_reuse) = (self.next_endpoint(id, error).ok_or(error)?, true);
+                    (target, may_reuse) =
+                        (self.attempts().next_endpoint(id, error).ok_or(error)?, true);
                 }
                 Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Detects requests that may make a healthy HTTP/2 backend close the connection: WebSocket
-    /// handshakes, which are switched to HTTP/1.1, and requests with a large head. Returns whether
-    /// this is one, in which case its failure is not blamed on the endpoint.
-    #[inline]
-    fn adapt_to_http2(&mut self, id: ExchangeId, target: &mut Target) -> bool {
-        let Some(exchange) = self.exchanges.get(id) else { return false };
-        let head = &mut exchange.request.head;
-        if head.wants_upgrade {
-            head.wants_upgrade = head.is_websocket && !self.served.get().is_grpc_rule(target.rule);
-            target.is_http2 = !head.wants_upgrade;
-        }
-        exchange.attempt.is_exempt = head.wants_upgrade || head.is_large;
-        exchange.attempt.is_exempt
-    }
-
-    #[inline]
-    pub(super) fn begin_attempt(&mut self, id: ExchangeId, target: Target, upstream: Upstream) {
-        self.backends.pool.begin(target.slot);
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let attempt = &mut exchange.attempt;
-        (attempt.upstream, attempt.target, attempt.has_failed) =
-            (Some(upstream), Some(target), None);
-        attempt.count = attempt.count.saturating_add(1);
-        attempt.started = self.now.mono;
-        exchange.deadlines.start_attempt(self.now.mono);
-    }
-
-    /// Records the end of an attempt at `target`. Returns whether the endpoint is still configured.
-    #[inline]
-    pub(in crate::proxy) fn end_attempt_at(&mut self, target: &Target) -> bool {
-        self.backends.pool.end(target.slot);
-        let is_served = self.served.get().find(target).is_some();
-        if !is_served {
-            self.backends.pool.release(target.slot);
-        }
-        is_served
     }
 
     /// Starts connecting to a backend endpoint, and returns the connection with its output buffer.
@@ -142,22 +100,6 @@ impl HttpProxy {
         Ok((key, out))
     }
 
-    /// Selects another endpoint after the latest attempt has failed to connect.
-    fn next_endpoint(&mut self, id: ExchangeId, error: ProxyError) -> Option<Target> {
-        self.attempt_failed(id, error);
-        let exchange = self.exchanges.peek(id).filter(|it| !it.is_health_check())?;
-        let attempt = &exchange.attempt;
-        let failed = attempt.target?;
-        let retries = self.served.get().policy(&failed).and_then(|(it, _)| it.retry_attempts());
-        let max_attempts = MAX_CONNECTS + retries.unwrap_or(0).min(100) as u8;
-        if attempt.count - attempt.rejections >= max_attempts {
-            return None;
-        }
-        let next = self.next_target(id, failed)?;
-        self.stats.retries_connect.add(1);
-        Some(next)
-    }
-
     /// Fails over to another endpoint after a connect error, which is safe for any request because
     /// nothing has been sent. Returns the new upstream, unless the exchange is aborted or retried
     /// later.
@@ -167,12 +109,12 @@ impl HttpProxy {
         id: ExchangeId,
         error: ProxyError,
     ) -> Option<Upstream> {
-        let next = self.next_endpoint(id, error).ok_or(error);
+        let next = self.attempts().next_endpoint(id, error).ok_or(error);
         if next.is_err()
             && let Some(exchange) = self.exchanges.peek(id)
             && let (Some(retry), Some(failed)) = (exchange.rule_retry(), exchange.attempt.target)
             && let backoff = Nanos(retry.backoff_ns)
-            && self.take_retry(id, &failed, RetryReason::Unreachable)
+            && self.attempts().take_retry(id, &failed, RetryReason::Unreachable)
         {
             self.stats.retries_connect.add(1);
             self.back_off(cx, id, failed, backoff);
@@ -206,11 +148,12 @@ impl HttpProxy {
                 .get()
                 .policy(&failed)
                 .is_some_and(|(it, _)| it.retry_attempts().is_some());
-        if !self.take_retry(id, &failed, reason) {
+        if !self.attempts().take_retry(id, &failed, reason) {
             return false;
         }
         let may_stay = has_policy || reason != RetryReason::ConnectionLost { was_reused: false };
-        let other = self.next_target(id, failed).filter(|other| other.slot != failed.slot);
+        let other =
+            self.attempts().next_target(id, failed).filter(|other| other.slot != failed.slot);
         let Some(target) = other.or(may_stay.then_some(failed)) else { return false };
         if let Some(backoff) = backoff.filter(|it| *it > Nanos(0) && reason != RetryReason::Refused)
         {
@@ -238,69 +181,5 @@ impl HttpProxy {
         self.replay_request(id);
         self.resume_downstream(id);
         self.arm_exchange(id);
-    }
-
-    /// Returns whether a retry is allowed, and counts it if so. Without a retry policy, an
-    /// idempotent request gets one retry after a lost connection, which is never charged to a retry
-    /// budget.
-    fn take_retry(&mut self, id: ExchangeId, failed: &Target, reason: RetryReason) -> bool {
-        // The client has probably given up, and retries would multiply the load of a slow backend.
-        if self.is_half_close_forwarded(id) {
-            return false;
-        }
-        let Some(exchange) = self.exchanges.get(id) else { return false };
-        if !exchange.attempt.replay.is_kept() || exchange.is_health_check() {
-            return false;
-        }
-        exchange.deadlines.last_progress = self.now.mono;
-        let of_rule = exchange.rule_retry().map(|retry| retry.attempts);
-        let attempt = &mut exchange.attempt;
-        if reason == RetryReason::Refused {
-            let is_allowed = attempt.rejections < MAX_REJECTIONS;
-            attempt.rejections += u8::from(is_allowed);
-            return is_allowed;
-        }
-        let is_free = matches!(reason, RetryReason::ConnectionLost { .. }) && attempt.retries == 0;
-        let policy = self.served.get().policy(failed);
-        let policy =
-            policy.and_then(|(backend, breaker)| Some((backend.retry_attempts()?, breaker)));
-        let max_retries = of_rule.or(policy.map(|(max, _)| max)).unwrap_or(0);
-        let has_budget = || {
-            let has_budget = policy.is_none_or(|(_, breaker)| breaker.retry_budget.withdraw());
-            self.stats.retries_denied.add((!has_budget).into());
-            has_budget
-        };
-        let is_allowed = exchange.request.head.is_idempotent
-            && (is_free || attempt.retries < max_retries && has_budget());
-        attempt.retries += u32::from(is_allowed);
-        is_allowed
-    }
-
-    #[inline]
-    pub(in crate::proxy) fn balancer(&mut self) -> Balancer<'_> {
-        Balancer {
-            served: self.served.get(),
-            pool: &self.backends.pool,
-            turns: &mut self.backends.turns,
-            random: &mut self.random,
-            now: self.now.mono,
-        }
-    }
-
-    /// Blames the endpoint for the failure of an exchange's latest attempt.
-    pub(in crate::proxy) fn attempt_failed(&mut self, id: ExchangeId, error: ProxyError) {
-        let Some(exchange) = self.exchanges.get(id).filter(|it| !it.is_health_check()) else {
-            return;
-        };
-        exchange.attempt.has_failed = Some(true);
-        if let Some(target) = exchange.attempt.target.filter(|_| !exchange.attempt.is_exempt) {
-            self.endpoint_failed(target, error.into());
-        }
-    }
-
-    /// Counts a failure towards the ejection of an endpoint.
-    pub(in crate::proxy) fn endpoint_failed(&mut self, target: Target, failure: Failure) {
-        let is_ejected = self.served.get().endpoint_failed(&target, failure, self.now.mono);
-        self.stats.ejections.add(is_ejected.into());
     }
 }

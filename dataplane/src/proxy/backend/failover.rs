@@ -1,10 +1,10 @@
 //! Selects where a failed request goes next: to another endpoint, or to another `backendRef`.
 
+use super::attempts::Attempts;
 use super::target::Target;
-use crate::proxy::HttpProxy;
 use crate::proxy::exchange::ExchangeId;
 
-impl HttpProxy {
+impl Attempts<'_> {
     /// Selects the endpoint for the next attempt. Once all endpoints of its backend have failed, a
     /// request whose rule has a `retry` moves on to the rule's other backends.
     pub(super) fn next_target(&mut self, id: ExchangeId, failed: Target) -> Option<Target> {
@@ -18,7 +18,7 @@ impl HttpProxy {
     /// must have the same filters and HTTP version.
     fn other_backend(&mut self, id: ExchangeId, failed: Target) -> Option<Target> {
         self.exchanges.peek(id)?.rule_retry()?;
-        let config = &self.served.get().config;
+        let config = &self.served.config;
         if config.generation() != failed.generation {
             return None;
         }
@@ -29,7 +29,7 @@ impl HttpProxy {
 
     fn move_to(&mut self, id: ExchangeId, failed: Target, position: usize) -> Option<Target> {
         let filters = self.exchanges.peek(id)?.routing.filters.as_ref()?;
-        let backend = self.served.get().config.rule(failed.rule).backends().nth(position)??;
+        let backend = self.served.config.rule(failed.rule).backends().nth(position)??;
         if backend == failed.backend || !filters.has_same_filters(position) {
             return None;
         }
@@ -38,7 +38,7 @@ impl HttpProxy {
         if !next.is_untried() || next.is_http2 != failed.is_http2 {
             return None;
         }
-        let (served, now) = (self.served.get(), self.now.mono);
+        let (served, now) = (self.served, self.now);
         let ticket = served.enter(backend, now).ok()?;
         // The request's final outcome counts for the new backend's circuit breaker.
         served.note_outcome(&failed, true, now);

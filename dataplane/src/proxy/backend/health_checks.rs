@@ -19,6 +19,7 @@ use crate::proxy::active_config::{ActiveConfig, EndpointState};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::shard::Context;
+use crate::telemetry::ProxyStats;
 
 const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 
@@ -74,7 +75,13 @@ impl HealthChecks {
 
     /// Adopts a new configuration. Endpoints that are still checked keep their counts of
     /// consecutive successes and failures.
-    fn follow(&mut self, served: &ActiveConfig, (me, shards): (usize, usize), now: Nanos) {
+    pub(in crate::proxy) fn follow(
+        &mut self,
+        served: &ActiveConfig,
+        (me, shards): (usize, usize),
+        stats: &ProxyStats,
+        now: Nanos,
+    ) {
         let before = std::mem::take(&mut self.list);
         let rules = (0..served.config.rules()).map(|rule| served.config.rule(RuleId(rule)));
         let grpc_rules = rules.filter(|rule| rule.is_grpc());
@@ -108,6 +115,59 @@ impl HealthChecks {
         for index in 0..self.list.len() {
             self.due.insert(now.0, index);
         }
+        stats.endpoints_down.set(self.count_down());
+    }
+
+    /// Counts the result of a check, and publishes the health of its endpoint. `None` says that the
+    /// check could not run.
+    fn record(
+        &mut self,
+        slot: u32,
+        result: Option<Result<(), Failure>>,
+        (served, stats): (&ActiveConfig, &ProxyStats),
+        now: Nanos,
+    ) {
+        let Some(check) = self.find(slot) else { return };
+        check.is_running = false;
+        let (Some(result), Some(view)) =
+            (result, served.config.backend(check.target.backend).health_check())
+        else {
+            return;
+        };
+        (if result.is_ok() { &stats.checks_passed } else { &stats.checks_failed }).add(1);
+        if let Err(failure) = result {
+            check.shared.failed_check.set(failure);
+        }
+        let (health, address) = (&check.shared.health, check.target.address);
+        match check.streak.note(result.is_ok(), view.failures, view.passes) {
+            Some(Outcome::Down) => {
+                let reason = result.err().map_or_else(String::new, |failure| failure.to_string());
+                let mut others = served
+                    .members(check.target.backend)
+                    .map(|place| &served.endpoints[place as usize]);
+                match others.any(|it| it.slot != slot && !it.shared.health.is_down()) {
+                    _ if served.is_sidecar() => {
+                        tracing::warn!(target: LOG_TARGET, %address, why = reason, "the program fails its health check");
+                    }
+                    true => tracing::warn!(
+                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks and gets no requests"
+                    ),
+                    false => tracing::warn!(
+                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks; it still gets requests, since its \
+                        Service has no other that passes them"
+                    ),
+                }
+            }
+            Some(Outcome::Up) => {
+                tracing::info!(target: LOG_TARGET, %address, "an endpoint passes its health checks again");
+                health.succeeded(now); // its earlier failures no longer count
+                health.begins(now);
+            }
+            None if health.is_unchecked() => {}
+            None => return,
+        }
+        health.set_down(check.streak.is_down());
+        stats.endpoints_down.set(self.count_down());
     }
 
     fn find(&mut self, slot: u32) -> Option<&mut Check> {
@@ -121,12 +181,6 @@ impl HealthChecks {
 }
 
 impl HttpProxy {
-    pub(in crate::proxy) fn follow_checks<D: Driver>(&mut self, cx: &Context<'_, D>) {
-        let position = (usize::from(cx.shard.id.0), cx.node.len());
-        self.backends.checks.follow(self.served.get(), position, self.now.mono);
-        self.stats.endpoints_down.set(self.backends.checks.count_down());
-    }
-
     /// Starts the health checks that are due.
     pub(in crate::proxy) fn begin_checks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, checks) = (self.now.mono, &mut self.backends.checks);
@@ -155,9 +209,12 @@ impl HttpProxy {
                 && let Err(error) = self.begin_probe(cx, target)
             {
                 // A lack of descriptors says nothing of the endpoint.
-                self.note_check(
+                let result = (error != ProxyError::NoDescriptor).then_some(Err(error.into()));
+                self.backends.checks.record(
                     target.slot,
-                    (error != ProxyError::NoDescriptor).then_some(Err(error.into())),
+                    result,
+                    (self.served.get(), &self.stats),
+                    now,
                 );
             }
         }
@@ -170,54 +227,10 @@ impl HttpProxy {
             let Some(target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
                 continue;
             };
-            self.note_check(target.slot, Some(result));
+            let context = (self.served.get(), &*self.stats);
+            self.backends.checks.record(target.slot, Some(result), context, self.now.mono);
             self.detach_upstream(cx, id);
             self.exchanges.close(id, &mut self.io.buffers);
         }
-    }
-
-    fn note_check(&mut self, slot: u32, result: Option<Result<(), Failure>>) {
-        let Some(check) = self.backends.checks.find(slot) else { return };
-        check.is_running = false;
-        let served = self.served.get();
-        let (Some(result), Some(view)) =
-            (result, served.config.backend(check.target.backend).health_check())
-        else {
-            return;
-        };
-        (if result.is_ok() { &self.stats.checks_passed } else { &self.stats.checks_failed }).add(1);
-        if let Err(failure) = result {
-            check.shared.failed_check.set(failure);
-        }
-        let (health, address) = (&check.shared.health, check.target.address);
-        match check.streak.note(result.is_ok(), view.failures, view.passes) {
-            Some(Outcome::Down) => {
-                let reason = result.err().map_or_else(String::new, |failure| failure.to_string());
-                let mut others = served
-                    .members(check.target.backend)
-                    .map(|place| &served.endpoints[place as usize]);
-                match others.any(|it| it.slot != slot && !it.shared.health.is_down()) {
-                    _ if served.is_sidecar() => {
-                        tracing::warn!(target: LOG_TARGET, %address, why = reason, "the program fails its health check");
-                    }
-                    true => tracing::warn!(
-                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks and gets no requests"
-                    ),
-                    false => tracing::warn!(
-                        target: LOG_TARGET, %address, why = reason, "an endpoint fails its health checks; it still gets requests, since its \
-                        Service has no other that passes them"
-                    ),
-                }
-            }
-            Some(Outcome::Up) => {
-                tracing::info!(target: LOG_TARGET, %address, "an endpoint passes its health checks again");
-                health.succeeded(self.now.mono); // its earlier failures no longer count
-                health.begins(self.now.mono);
-            }
-            None if health.is_unchecked() => {}
-            None => return,
-        }
-        health.set_down(check.streak.is_down());
-        self.stats.endpoints_down.set(self.backends.checks.count_down());
     }
 }

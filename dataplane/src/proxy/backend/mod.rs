@@ -1,5 +1,6 @@
 //! Backend endpoints: membership, balancing, connecting, pooling and health checks.
 
+mod attempts;
 mod backoff;
 pub(super) mod balancer;
 pub(super) mod connect;
@@ -9,6 +10,7 @@ mod failover;
 pub(super) mod health_checks;
 pub(super) mod members;
 pub(super) mod probe;
+pub(super) mod selection;
 pub(super) mod share;
 pub(super) mod target;
 pub(super) mod upstream_pool;

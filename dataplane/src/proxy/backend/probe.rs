@@ -6,13 +6,14 @@
 use routing::config::HealthCheckView;
 
 use super::endpoint_failure::Failure;
+use super::health_checks::HealthChecks;
 use super::target::Target;
 use crate::driver::Driver;
 use crate::http::Method;
 use crate::net::proxy_protocol;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, Upstream};
+use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId, FOREVER, Upstream};
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::peer::Peer;
 use crate::shard::Context;
@@ -30,7 +31,7 @@ pub(in crate::proxy) enum CheckKind {
 }
 
 impl HttpProxy {
-    /// Starts one health check. Its result goes to [`super::health_checks::HealthChecks::report`].
+    /// Starts one health check. Its result goes to [`HealthChecks::report`].
     pub(super) fn begin_probe<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -65,48 +66,31 @@ impl HttpProxy {
             false => self.open_h1_backend(cx, id, target, preface).map(Upstream::Http1),
         };
         let upstream = upstream.inspect_err(|_| self.exchanges.close(id, &mut self.io.buffers))?;
-        self.begin_attempt(id, target, upstream);
+        self.attempts().begin(id, target, upstream);
         self.replay_request(id);
         self.arm_exchange(id);
         Ok(())
     }
+}
 
-    /// Handles a health check connection that has connected and flushed its output. A TCP check
-    /// passes at this point.
-    pub(in crate::proxy) fn check_request_sent(&mut self, id: ExchangeId) {
-        if self
-            .exchanges
-            .peek(id)
-            .is_some_and(|it| it.downstream == Downstream::HealthCheck(CheckKind::Tcp))
-        {
-            self.backends.checks.report(id, Ok(()));
+impl HealthChecks {
+    /// Handles a connection that has connected and flushed its output. A TCP check passes at this
+    /// point.
+    pub(in crate::proxy) fn request_sent(&mut self, id: ExchangeId, exchange: &Exchange) {
+        if exchange.downstream == Downstream::HealthCheck(CheckKind::Tcp) {
+            self.report(id, Ok(()));
         }
     }
 
-    pub(in crate::proxy) fn check_head_received(
-        &mut self,
-        id: ExchangeId,
-        kind: CheckKind,
-        status: u16,
-    ) {
+    pub(in crate::proxy) fn head_received(&mut self, id: ExchangeId, kind: CheckKind, status: u16) {
         match (kind, status) {
             (CheckKind::Grpc(_), 200) => {}
-            (CheckKind::Http, 200..400) => self.backends.checks.report(id, Ok(())),
-            _ => self.backends.checks.report(id, Err(Failure::Status(status))),
+            (CheckKind::Http, 200..400) => self.report(id, Ok(())),
+            _ => self.report(id, Err(Failure::Status(status))),
         }
     }
 
-    pub(in crate::proxy) fn check_data_received(&mut self, id: ExchangeId, data: &[u8]) {
-        if let Some(exchange) = self.exchanges.get(id)
-            && let Downstream::HealthCheck(CheckKind::Grpc(start)) = &mut exchange.downstream
-        {
-            let offset = exchange.response.body_bytes as usize - data.len();
-            start.iter_mut().skip(offset).zip(data).for_each(|(kept, byte)| *kept = *byte);
-        }
-    }
-
-    pub(in crate::proxy) fn check_response_complete(&mut self, id: ExchangeId) {
-        let Some(exchange) = self.exchanges.peek(id) else { return };
+    pub(in crate::proxy) fn response_complete(&mut self, id: ExchangeId, exchange: &Exchange) {
         let Downstream::HealthCheck(CheckKind::Grpc(start)) = exchange.downstream else { return };
         let result = match exchange.response.grpc_status {
             Some(GrpcStatus::OK) if start.ends_with(&SERVING) => Ok(()),
@@ -114,7 +98,17 @@ impl HttpProxy {
             Some(status) => Err(Failure::GrpcStatus(status.code())),
             None => Err(ProxyError::BadResponse.into()),
         };
-        self.backends.checks.report(id, result);
+        self.report(id, result);
+    }
+}
+
+impl Exchange {
+    /// Keeps the first bytes of the response to a gRPC health check.
+    pub(in crate::proxy) fn receive_check_data(&mut self, data: &[u8]) {
+        if let Downstream::HealthCheck(CheckKind::Grpc(start)) = &mut self.downstream {
+            let offset = self.response.body_bytes as usize - data.len();
+            start.iter_mut().skip(offset).zip(data).for_each(|(kept, byte)| *kept = *byte);
+        }
     }
 }
 

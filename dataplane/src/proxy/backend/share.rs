@@ -19,15 +19,17 @@ use shards::time::Nanos;
 use super::target::Target;
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::net::endpoint::EndpointAddress;
-use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::h1::backend::{BackendConn, State};
 use crate::proxy::phases::Resume;
+use crate::proxy::state::Backends;
+use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
 use crate::shard::Owner;
+use crate::telemetry::ProxyStats;
 
 /// How long a request waits for a connection of another shard, which may be busy.
-const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+pub(in crate::proxy) const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 
 /// A shard's request for an idle backend connection.
 #[derive(Debug)]
@@ -105,41 +107,82 @@ impl PendingShares {
     pub(crate) fn next_message(&mut self) -> Option<(ShardId, ShareMessage)> {
         self.out.pop()
     }
+
+    /// Asks the shard `lender` for an idle connection to `target`. Returns the wait of the request,
+    /// which ends after [`SHARE_TIMEOUT`] at the latest.
+    pub(in crate::proxy) fn request(
+        &mut self,
+        id: ExchangeId,
+        target: Target,
+        lender: ShardId,
+    ) -> Wait {
+        self.number = self.number.wrapping_add(1);
+        let number = self.number;
+        self.requested.push((number, id, target));
+        let request = ConnRequest { slot: target.slot, address: target.address, number };
+        self.out.push((lender, ShareMessage::Request(request)));
+        Wait::SharedConnection(number)
+    }
+
+    /// The endpoint of a request that has no reply yet.
+    pub(in crate::proxy) fn requested_target(&self, number: u32) -> Option<Target> {
+        self.requested.iter().find(|(own, ..)| *own == number).map(|(.., target)| *target)
+    }
+
+    /// Sends a connection that the driver has detached to the shard that requested it.
+    pub(in crate::proxy) fn detached(&mut self, key: ConnKey, socket: Socket, stats: &ProxyStats) {
+        if let Some(Leaving { to, number, idle_timeout }) = self.take_leaving(key) {
+            stats.lent.add(1);
+            let reply = ConnReply { number, socket: Some(socket), idle_timeout };
+            self.out.push((to, ShareMessage::Reply(reply)));
+        }
+    }
+
+    /// Handles an event on a connection that the proxy no longer tracks. If the connection was
+    /// being handed over to another shard, it has failed meanwhile, so that shard's request is
+    /// declined.
+    pub(in crate::proxy) fn failed(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        if let Some(Leaving { to, number, .. }) = self.take_leaving(key) {
+            driver.close(key);
+            self.decline(to, number);
+        }
+    }
+
+    fn decline(&mut self, to: ShardId, number: u32) {
+        let reply = ConnReply { number, socket: None, idle_timeout: Nanos(0) };
+        self.out.push((to, ShareMessage::Reply(reply)));
+    }
+
+    fn take_leaving(&mut self, key: ConnKey) -> Option<Leaving> {
+        let at = self.leaving.iter().position(|(leaving, ..)| *leaving == key)?;
+        Some(self.leaving.swap_remove(at).1)
+    }
+
+    fn take_request(&mut self, number: u32) -> Option<(ExchangeId, Target)> {
+        let at = self.requested.iter().position(|(own, ..)| *own == number)?;
+        let (_, id, target) = self.requested.swap_remove(at);
+        Some((id, target))
+    }
+}
+
+impl Backends {
+    /// Finds a shard with an idle connection to `target`, if the shard `me` has none.
+    #[inline]
+    pub(in crate::proxy) fn lender(
+        &self,
+        served: &ActiveConfig,
+        target: &Target,
+        me: ShardId,
+    ) -> Option<ShardId> {
+        if self.pool.has(target.slot) {
+            return None;
+        }
+        let others = served.find(target)?.shared.idle.iter().zip(0..).filter(|(_, n)| *n != me.0);
+        others.filter(|(idle, _)| idle.any()).map(|(_, n)| ShardId(n)).next()
+    }
 }
 
 impl HttpProxy {
-    /// Finds a shard with an idle connection to `target`, if the current shard has none.
-    #[inline]
-    pub(crate) fn shard_with_idle(&self, target: &Target) -> Option<ShardId> {
-        if self.draining || self.backends.pool.has(target.slot) {
-            return None;
-        }
-        let endpoint = self.served.get().find(target)?;
-        let others = endpoint.shared.idle.iter().zip(0..).filter(|(_, n)| *n != self.shard.0);
-        others.filter(|(idle, _)| idle.any()).map(|(_, n)| ShardId(n)).next()
-    }
-
-    /// Asks the shard `lender` for an idle backend connection, and buffers the request's head until
-    /// it replies.
-    pub(in crate::proxy) fn borrow_connection(
-        &mut self,
-        id: ExchangeId,
-        head: &[u8],
-        target: Target,
-        lender: ShardId,
-    ) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        exchange.routing.has_borrowed = true;
-        let shares = &mut self.backends.shares;
-        shares.number = shares.number.wrapping_add(1);
-        let number = shares.number;
-        shares.requested.push((number, id, target));
-        let request = ConnRequest { slot: target.slot, address: target.address, number };
-        shares.out.push((lender, ShareMessage::Request(request)));
-        self.hold_head(id, head, Wait::SharedConnection(number));
-        self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
-    }
-
     /// Handles a connection-sharing message from another shard.
     pub fn on_share_message<D: Driver>(
         &mut self,
@@ -149,7 +192,15 @@ impl HttpProxy {
     ) {
         match message {
             ShareMessage::Request(wanted) => self.share_idle(cx, from, &wanted),
-            ShareMessage::Reply(lent) => self.share_received(cx, lent),
+            // The request resumes with or without a connection. If it has timed out, a connection
+            // still joins the pool.
+            ShareMessage::Reply(ConnReply { number, socket, idle_timeout }) => {
+                let Some((id, target)) = self.backends.shares.take_request(number) else { return };
+                if let Some(socket) = socket {
+                    self.adopt_connection(cx, socket, target, idle_timeout);
+                }
+                self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
+            }
         }
     }
 
@@ -164,7 +215,7 @@ impl HttpProxy {
         let key = self.backends.pool.oldest(wanted.slot);
         // It leaves the table now, since its index may be reused before the driver has answered.
         let Some(mut backend) = key.and_then(|key| self.h1.backends.take_if(key, is_wanted)) else {
-            return self.refuse_share(to, wanted.number);
+            return self.backends.shares.decline(to, wanted.number);
         };
         self.backends.pool.forget(wanted.slot, backend.key);
         backend.timer.disarm(&mut self.io.wheel);
@@ -176,60 +227,6 @@ impl HttpProxy {
         self.stats.upstreams.set(self.stats.upstreams.get() - 1);
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
         cx.driver.detach(backend.key);
-    }
-
-    fn refuse_share(&mut self, to: ShardId, number: u32) {
-        let reply = ConnReply { number, socket: None, idle_timeout: Nanos(0) };
-        self.backends.shares.out.push((to, ShareMessage::Reply(reply)));
-    }
-
-    /// Sends a connection that the driver has detached to the shard that requested it.
-    pub(crate) fn released(&mut self, key: ConnKey, socket: Socket) {
-        if let Some(Leaving { to, number, idle_timeout }) = self.share_of(key) {
-            self.stats.lent.add(1);
-            let reply = ConnReply { number, socket: Some(socket), idle_timeout };
-            self.backends.shares.out.push((to, ShareMessage::Reply(reply)));
-        }
-    }
-
-    fn share_of(&mut self, key: ConnKey) -> Option<Leaving> {
-        let at = self.backends.shares.leaving.iter().position(|(leaving, ..)| *leaving == key)?;
-        Some(self.backends.shares.leaving.swap_remove(at).1)
-    }
-
-    /// Handles an event on a connection that the proxy no longer tracks. If the connection was
-    /// being handed over to another shard, it has failed meanwhile, so that shard's request is
-    /// declined.
-    pub(crate) fn share_failed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        if let Some(Leaving { to, number, .. }) = self.share_of(key) {
-            cx.driver.close(key);
-            self.refuse_share(to, number);
-        }
-    }
-
-    /// Handles another shard's reply to a request for an idle connection, and resumes the waiting
-    /// exchange with or without the connection.
-    fn share_received<D: Driver>(&mut self, cx: &mut Context<'_, D>, lent: ConnReply) {
-        let requested = &mut self.backends.shares.requested;
-        let Some(at) = requested.iter().position(|(number, ..)| *number == lent.number) else {
-            return;
-        };
-        let (number, id, target) = requested.swap_remove(at);
-        if let Some(socket) = lent.socket {
-            self.adopt_connection(cx, socket, target, lent.idle_timeout);
-        }
-        self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
-    }
-
-    /// Resumes an exchange whose request for another shard's idle connection has timed out. A
-    /// connection that arrives later joins the pool.
-    pub(crate) fn share_timed_out<D: Driver>(&mut self, cx: &mut Context<'_, D>, number: u32) {
-        if let Some(&(_, id, target)) =
-            self.backends.shares.requested.iter().find(|(requested, ..)| *requested == number)
-        {
-            self.stats.late_loans.add(1);
-            self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
-        }
     }
 
     /// Adds a connection from another shard to the pool.

@@ -3,19 +3,19 @@
 use super::{BodyStream, Source};
 use crate::http::write::decimal;
 use crate::http::{Framing, Method, Version};
-use crate::proxy::HttpProxy;
 use crate::proxy::error_response;
-use crate::proxy::exchange::{Downstream, ExchangeId};
+use crate::proxy::exchange::Downstream;
 use crate::proxy::filter::{Filtering, Origin, ResponseContext};
+use crate::proxy::responder::Responder;
 
-impl HttpProxy {
+impl Responder<'_> {
     /// Writes the head for the exchange's status and the filters' headers, and begins the body.
-    pub(in crate::proxy) fn write_filter_response(&mut self, id: ExchangeId, body: Option<Source>) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
+    pub(in crate::proxy) fn write_filter_response(&mut self, body: Option<Source>) {
+        let exchange = &mut *self.exchange;
         let keep_alive = match exchange.downstream {
-            Downstream::Http1(key) => self.h1.clients.get(key).is_some_and(|client| {
+            Downstream::Http1(key) => self.client.h1.clients.get(key).is_some_and(|client| {
                 let loses_framing = exchange.response.error.is_some_and(|it| it.loses_framing());
-                client.decide_reuse(exchange, self.draining || loses_framing);
+                client.decide_reuse(exchange, self.is_draining || loses_framing);
                 client.response.keep_alive
             }),
             _ => true,
@@ -24,7 +24,7 @@ impl HttpProxy {
         let Filtering { plan, backend, state, stream, .. } = filtering;
         let (status, request) = (exchange.response.status, &exchange.request);
         let length = body.as_ref().and_then(Source::remaining).unwrap_or(0);
-        let (origin, services) = (Origin::Filter, &mut self.filters.services);
+        let (origin, services) = (Origin::Filter, &mut *self.services);
         let mut cx = ResponseContext { status, origin, length: Some(length), state, services };
         let filter = plan.on_response(*backend, &mut cx);
         let framing = if filter.is_some() { Framing::Chunked } else { Framing::Length(length) };
@@ -46,8 +46,8 @@ impl HttpProxy {
         let body = body.or_else(|| exchange.attempt.upstream.map(|_| Source::whole([].into())));
         match exchange.downstream {
             Downstream::Http1(key) => {
-                if let Some(client) = self.h1.clients.get(key) {
-                    write(client.output(&mut self.io));
+                if let Some(client) = self.client.h1.clients.get(key) {
+                    write(client.output(self.client.io));
                     client.response.body = framing;
                 }
             }
@@ -55,7 +55,7 @@ impl HttpProxy {
                 let text = &mut self.scratch.outgoing;
                 text.clear();
                 write(text);
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, text.len()) {
+                if let Some((codec, out)) = self.client.h2.writer(self.client.io, key, text.len()) {
                     codec.send_response(out, stream, text, body.is_none());
                 }
             }
@@ -66,8 +66,8 @@ impl HttpProxy {
         }
         *stream = body.map(|body| BodyStream::new(body).with_filter(filter));
         match exchange.attempt.upstream {
-            Some(_) => self.schedule_stream(id),
-            None => self.start_stream(id),
+            Some(_) => self.streams.schedule(self.id, exchange),
+            None => self.start_stream(),
         }
     }
 }

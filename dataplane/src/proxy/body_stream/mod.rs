@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 pub(super) use local_head::write_framing;
 
-use super::HttpProxy;
 use super::buffers::Buffers;
 use super::cache::CachedBodyReader;
 use super::downstream::Backlog;
@@ -120,12 +119,6 @@ impl BodyStream {
     }
 }
 
-impl BodyStreams {
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-}
-
 impl Exchange {
     /// The response body stream, if a filter generates or transforms the body.
     #[inline]
@@ -138,50 +131,54 @@ impl Exchange {
     }
 }
 
-impl HttpProxy {
+impl BodyStreams {
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
     /// Schedules a step of the exchange's body stream, for this event loop iteration or the next.
-    pub(super) fn schedule_stream(&mut self, id: ExchangeId) {
-        if let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut)
+    pub(super) fn schedule(&mut self, id: ExchangeId, exchange: &mut Exchange) {
+        if let Some(stream) = exchange.stream_mut()
             && !std::mem::replace(&mut stream.is_scheduled, true)
         {
-            self.streams.ready.push_back(id);
+            self.ready.push_back(id);
         }
     }
 
     /// Queues a chunk of the backend's response body, or drops it if a filter has replaced the
     /// body.
-    pub(super) fn queue_backend_data(&mut self, id: ExchangeId, data: &[u8]) {
-        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
+    pub(super) fn queue_backend_data(
+        &mut self,
+        (id, exchange): (ExchangeId, &mut Exchange),
+        data: &[u8],
+        buffers: &mut Buffers,
+    ) {
+        let Some(stream) = exchange.stream_mut() else { return };
         if let Source::Backend { .. } = stream.source {
             if stream.consumed > stream.queued() {
                 stream.queue.drain(..std::mem::take(&mut stream.consumed));
             }
-            self.io.buffers.fill(&mut stream.queue);
+            buffers.fill(&mut stream.queue);
             // A burst can exceed the limit. Doubling keeps the copying linear.
             let capacity = 2 * stream.queue.len().max(MAX_QUEUED_BYTES);
-            self.io.buffers.make_room(&mut stream.queue, data.len(), capacity);
+            buffers.make_room(&mut stream.queue, data.len(), capacity);
             stream.queue.extend_from_slice(data);
-            self.schedule_stream(id);
-        }
-    }
-
-    /// Records that the backend's response body has ended with `trailers`, and lets the body stream
-    /// send the rest to the client.
-    pub(super) fn queue_backend_end(&mut self, id: ExchangeId, trailers: &[u8]) {
-        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
-        if let Source::Backend { trailers: own } = &mut stream.source {
-            *own = Some(trailers.to_vec());
-            self.start_stream(id);
+            self.schedule(id, exchange);
         }
     }
 
     /// Queues a chunk of the response body that a file thread has read.
-    pub(super) fn file_piece_read(&mut self, id: ExchangeId, bytes: Vec<u8>) {
-        let Some(stream) = self.exchanges.get(id).and_then(Exchange::stream_mut) else { return };
+    pub(super) fn file_piece_read(
+        &mut self,
+        id: ExchangeId,
+        exchange: &mut Exchange,
+        bytes: Vec<u8>,
+    ) {
+        let Some(stream) = exchange.stream_mut() else { return };
         if let Source::Local(_, range) = &mut stream.source {
             range.start += bytes.len() as u64;
         }
         (stream.queue, stream.consumed, stream.is_reading) = (bytes, 0, false);
-        self.schedule_stream(id);
+        self.schedule(id, exchange);
     }
 }

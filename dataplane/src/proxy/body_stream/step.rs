@@ -1,13 +1,15 @@
 //! Moves the bodies of [`BodyStream`]s to their clients, one short step at a time.
 
+use super::cached::{cached_step, encoded_step};
 use super::{BodyStream, BodyStreams, MAX_QUEUED_BYTES, Source};
 use crate::driver::{Driver, SEND_CHUNK_BYTES};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{Downstream, Exchange, ExchangeId};
+use crate::proxy::exchange::Downstream;
 use crate::proxy::files::Content;
 use crate::proxy::filter::Flush;
 use crate::proxy::input::BodyData;
+use crate::proxy::responder::Responder;
 use crate::shard::Context;
 
 /// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
@@ -31,99 +33,114 @@ pub(super) enum Step {
 }
 
 impl HttpProxy {
+    /// Runs one step of each body stream that is ready.
+    pub(in crate::proxy) fn advance_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for _ in 0..self.streams.ready.len().min(MAX_STEPS_PER_TURN) {
+            let Some(id) = self.streams.ready.pop_front() else { break };
+            let Some(exchange) = self.exchanges.get(id) else { continue };
+            let has_backend = exchange.attempt.upstream.is_some();
+            let Some(stream) = exchange.stream_mut() else { continue };
+            stream.is_scheduled = false;
+            if has_backend && matches!(stream.source, Source::Local(..)) {
+                // The backend's body has been replaced, and may never end.
+                self.detach_upstream(cx, id);
+                self.attempts().complete(id);
+                self.response_sent(id);
+            }
+            let Some(mut responder) = self.responder(id) else { continue };
+            let step = responder.step_stream(cx.driver);
+            let queued = responder.exchange.stream().map_or(0, BodyStream::queued);
+            match step {
+                Err(error) => self.abort_exchange(cx, id, error),
+                Ok(Step::Finished) => self.response_sent(id),
+                Ok(Step::Ready | Step::Blocked) => {
+                    if queued <= MAX_QUEUED_BYTES / 2 {
+                        self.resume_backend(cx, id, queued);
+                    }
+                    self.arm_exchange(id);
+                }
+            }
+        }
+    }
+}
+
+impl Responder<'_> {
     /// Starts a body stream. A short body is sent immediately, which frees its encoder; a longer
     /// one is scheduled. If the stream is gone afterwards, the caller must end the exchange.
-    pub(in crate::proxy) fn start_stream(&mut self, id: ExchangeId) {
-        let Some(stream) = self.exchanges.peek(id).and_then(Exchange::stream) else { return };
+    pub(in crate::proxy) fn start_stream(&mut self) {
+        let Some(stream) = self.exchange.stream() else { return };
         let is_short = match &stream.source {
             Source::Local(Content::File(_), _) => false,
-            Source::Cached(_) if stream.filter.is_none() => {
-                self.client_backlog(id).bytes < MAX_CLIENT_BACKLOG
-            }
+            Source::Cached(_) if stream.filter.is_none() => self.is_client_ready(),
             source => {
                 stream.queued() as u64 + source.remaining().unwrap_or(0) <= stream.step_bytes()
             }
         };
         // After an error, the scheduled step fails again and aborts the exchange.
-        if !is_short || self.with_stream(id, Self::copy_piece) != Ok(Step::Finished) {
-            self.schedule_stream(id);
+        if !is_short || self.with_stream(BodyStream::copy_piece) != Ok(Step::Finished) {
+            self.streams.schedule(self.id, self.exchange);
         }
     }
 
-    /// Runs one step of each body stream that is ready.
-    pub(in crate::proxy) fn advance_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        for _ in 0..self.streams.ready.len().min(MAX_STEPS_PER_TURN) {
-            if let Some(id) = self.streams.ready.pop_front() {
-                self.advance_stream(cx, id);
-            }
+    /// Records that the backend's response body has ended with `trailers`, and lets the body stream
+    /// send the rest to the client.
+    pub(in crate::proxy) fn end_backend_stream(&mut self, trailers: &[u8]) {
+        let Some(stream) = self.exchange.stream_mut() else { return };
+        if let Source::Backend { trailers: own } = &mut stream.source {
+            *own = Some(trailers.to_vec());
+            self.start_stream();
         }
     }
 
-    fn advance_stream<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let has_backend = exchange.attempt.upstream.is_some();
-        let Some(stream) = exchange.stream_mut() else { return };
-        stream.is_scheduled = false;
-        if has_backend && matches!(stream.source, Source::Local(..)) {
-            // The backend's body has been replaced, and may never end.
-            self.detach_upstream(cx, id);
-            self.attempt_completed(id);
-        }
-        let step = self.with_stream(id, |proxy, id, stream| {
-            if stream.is_reading || proxy.client_backlog(id).bytes >= MAX_CLIENT_BACKLOG {
+    /// Runs one step if the client keeps up, and schedules the next one if that can follow at once.
+    fn step_stream(&mut self, driver: &mut impl Driver) -> Result<Step, ProxyError> {
+        let step = self.with_stream(|stream, out| {
+            if stream.is_reading || !out.is_client_ready() {
                 return Ok(Step::Blocked);
             }
-            proxy
-                .splice_piece(cx.driver, id, stream)
-                .unwrap_or_else(|| proxy.copy_piece(id, stream))
+            stream.splice_piece(driver, out).unwrap_or_else(|| stream.copy_piece(out))
         });
-        match step {
-            Err(error) => return self.abort_exchange(cx, id, error),
-            Ok(Step::Finished) => return self.response_sent(id),
-            Ok(Step::Ready) if self.client_backlog(id).bytes < MAX_CLIENT_BACKLOG => {
-                self.schedule_stream(id);
-            }
-            Ok(Step::Ready | Step::Blocked) => {}
+        if step == Ok(Step::Ready) && self.is_client_ready() {
+            self.streams.schedule(self.id, self.exchange);
         }
-        let queued =
-            self.exchanges.peek(id).and_then(Exchange::stream).map_or(0, BodyStream::queued);
-        if queued <= MAX_QUEUED_BYTES / 2 {
-            self.resume_backend(cx, id, queued);
-        }
-        self.arm_exchange(id);
+        step
+    }
+
+    fn is_client_ready(&self) -> bool {
+        self.client.unsent_bytes(self.exchange.downstream) < MAX_CLIENT_BACKLOG
     }
 
     /// Runs one step on the exchange's body stream, and ends the body if that step was the last.
     fn with_stream(
         &mut self,
-        id: ExchangeId,
-        step: impl FnOnce(&mut Self, ExchangeId, &mut BodyStream) -> Result<Step, ProxyError>,
+        step: impl FnOnce(&mut BodyStream, &mut Responder<'_>) -> Result<Step, ProxyError>,
     ) -> Result<Step, ProxyError> {
-        let filtering = self.exchanges.get(id).and_then(|it| it.routing.filters.as_mut());
+        let filtering = self.exchange.routing.filters.as_mut();
         let Some(mut stream) = filtering.and_then(|it| it.stream.take()) else {
             return Ok(Step::Blocked);
         };
-        let result = step(self, id, &mut stream);
+        let result = step(&mut stream, self);
         if result == Ok(Step::Finished) {
-            self.write_response_end(id, stream.trailers());
-            stream.release(&mut self.filters.services, &mut self.io.buffers);
-        } else if let Some(it) = self.exchanges.get(id).and_then(|it| it.routing.filters.as_mut()) {
-            it.stream = Some(stream);
+            self.client.end(self.exchange, stream.trailers(), &mut self.scratch.outgoing);
+            stream.release(self.services, &mut self.client.io.buffers);
+        } else if let Some(filtering) = &mut self.exchange.routing.filters {
+            filtering.stream = Some(stream);
         }
         result
     }
+}
 
+impl BodyStream {
     /// Splices a chunk of a file to the client. Returns `None` if the chunk must be copied instead.
     fn splice_piece(
         &mut self,
         driver: &mut impl Driver,
-        id: ExchangeId,
-        stream: &mut BodyStream,
+        out: &mut Responder<'_>,
     ) -> Option<Result<Step, ProxyError>> {
         let (exchange, is_plain) =
-            (self.exchanges.get(id)?, stream.filter.is_none() && stream.queued() == 0);
+            (&mut *out.exchange, self.filter.is_none() && self.queued() == 0);
         let (Source::Local(Content::File(file), range), Downstream::Http1(key)) =
-            (&mut stream.source, exchange.downstream)
+            (&mut self.source, exchange.downstream)
         else {
             return None;
         };
@@ -131,7 +148,7 @@ impl HttpProxy {
         if !is_plain || left < MIN_SPLICE_BYTES || !driver.is_plain_socket(key) {
             return None;
         }
-        let client = self.h1.clients.get(key)?;
+        let client = out.client.h1.clients.get(key)?;
         if client.out.send.in_flight() > 0 || !client.out.kept.is_empty() {
             return Some(Ok(Step::Blocked)); // a client holds at most one pipe
         }
@@ -143,40 +160,39 @@ impl HttpProxy {
         let piece = driver.splice_file(file.fd(), range.start, key, len)?;
         range.start += piece.size() as u64;
         exchange.response.body_bytes += piece.size() as u64;
-        exchange.deadlines.last_progress = self.now.mono;
-        client.output(&mut self.io);
-        client.out.push_retained(&mut self.io.buffers, piece, false);
+        exchange.deadlines.last_progress = out.now.mono;
+        client.output(out.client.io);
+        client.out.push_retained(&mut out.client.io.buffers, piece, false);
         Some(Ok(if range.is_empty() { Step::Finished } else { Step::Blocked }))
     }
 
     /// Passes the next chunk of the response body through the body filter, if any, to the client.
-    fn copy_piece(&mut self, id: ExchangeId, stream: &mut BodyStream) -> Result<Step, ProxyError> {
-        match (&mut stream.source, &mut stream.filter) {
-            (Source::Cached(reader), None) => return self.cached_step(id, reader),
-            (Source::Cached(reader), Some(filter)) => return self.encoded_step(id, reader, filter),
+    fn copy_piece(&mut self, out: &mut Responder<'_>) -> Result<Step, ProxyError> {
+        match (&mut self.source, &mut self.filter) {
+            (Source::Cached(reader), None) => return cached_step(out, reader),
+            (Source::Cached(reader), Some(filter)) => return encoded_step(out, reader, filter),
             _ => {}
         }
-        let BodyStreams { piece, output, .. } = &mut self.streams;
+        let BodyStreams { piece, output, .. } = out.streams;
         let (mut piece, mut output) = (std::mem::take(piece), std::mem::take(output));
-        let step = self.copy_with(id, stream, &mut piece, &mut output);
-        (self.streams.piece, self.streams.output) = (piece, output);
-        if stream.queued() == 0 {
-            stream.consumed = 0;
-            self.io.buffers.put(&mut stream.queue);
+        let step = self.copy_with(out, &mut piece, &mut output);
+        (out.streams.piece, out.streams.output) = (piece, output);
+        if self.queued() == 0 {
+            self.consumed = 0;
+            out.client.io.buffers.put(&mut self.queue);
         }
         step
     }
 
     fn copy_with(
         &mut self,
-        id: ExchangeId,
-        stream: &mut BodyStream,
+        out: &mut Responder<'_>,
         piece: &mut Vec<u8>,
         output: &mut Vec<u8>,
     ) -> Result<Step, ProxyError> {
-        let (max, has_trailers) = (stream.step_bytes(), !stream.trailers().is_empty());
-        let from_queue = stream.queued().min(max as usize);
-        let BodyStream { source, queue, consumed, filter, is_reading, .. } = stream;
+        let (max, has_trailers) = (self.step_bytes(), !self.trailers().is_empty());
+        let from_queue = self.queued().min(max as usize);
+        let BodyStream { source, queue, consumed, filter, is_reading, .. } = self;
         let (input, rest): (&[u8], _) = match source {
             Source::Local(content, range) if from_queue == 0 => {
                 let left = range.end - range.start;
@@ -190,7 +206,7 @@ impl HttpProxy {
                         let read = file.read_cached(range.start, &mut piece[..len]);
                         let Some(len) = read.filter(|_| !needs_check) else {
                             let len = left.min(COPY_STEP_BYTES as u64) as usize;
-                            self.filters.services.files.read(id, file.clone(), range.start, len);
+                            out.services.files.read(out.id, file.clone(), range.start, len);
                             *is_reading = true;
                             return Ok(Step::Blocked);
                         };
@@ -219,19 +235,14 @@ impl HttpProxy {
             }
             None => input,
         };
-        if let Some(exchange) = self.exchanges.get(id) {
-            exchange.response.body_bytes += data.len() as u64;
-            exchange.deadlines.last_progress = self.now.mono;
-        }
+        out.exchange.deadlines.last_progress = out.now.mono;
         if !data.is_empty() {
             let is_last = step == Step::Finished && !has_trailers;
-            self.write_response_data(id, BodyData::copied(data), is_last);
+            out.write_data(BodyData::copied(data), is_last);
         }
         Ok(step)
     }
-}
 
-impl BodyStream {
     fn step_bytes(&self) -> u64 {
         (if self.filter.is_some() { FILTER_STEP_BYTES } else { COPY_STEP_BYTES }) as u64
     }

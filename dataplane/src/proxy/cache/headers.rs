@@ -52,7 +52,7 @@ impl<'a> Headers<'a> for Lines<'a> {
 
 impl<'a> Lines<'a> {
     /// The name and the whole line of each header.
-    pub(super) fn iter(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    pub(in crate::proxy) fn iter(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let lines = self.0.split_inclusive(|byte| *byte == b'\n');
         lines.map(|line| (line.split(|byte| *byte == b':').next().unwrap_or_default(), line))
     }

@@ -13,7 +13,8 @@ use super::shard::{Message, ShardCache};
 use crate::http::{self, Method};
 use crate::proxy::ActiveConfig;
 use crate::proxy::filter::FilterPlan;
-use crate::proxy::phases::{Forwarded, Incoming};
+use crate::proxy::matching::Forwarded;
+use crate::proxy::phases::Incoming;
 use crate::proxy::rule_phases::PhaseContext;
 
 /// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.

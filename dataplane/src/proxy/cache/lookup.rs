@@ -19,8 +19,9 @@ use super::views::RequestViews;
 use crate::http::{KnownHeader, Method};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
-use crate::proxy::phases::{Incoming, RequestAction};
+use crate::proxy::phases::{Incoming, Stop};
 use crate::proxy::rule_phases::{PhaseContext, PhaseResult};
+use crate::proxy::views::RequestRecord;
 
 /// Maximum number of times that one request waits after a cache miss, for the shard that owns its
 /// URL or for another request's fetch. After that it goes directly to the backend.
@@ -50,30 +51,27 @@ struct Search<'a> {
 }
 
 impl ShardCache {
-    /// Looks the request up in the response cache, if its rule has a Cache filter. Returns `None`
-    /// if the request continues to a backend.
-    pub(in crate::proxy) fn consult(
-        &mut self,
-        cx: &mut PhaseContext<'_>,
-        is_draining: bool,
-    ) -> PhaseResult {
+    /// Looks the request up in the response cache, if its rule has a Cache filter. It reads
+    /// both views of the request.
+    #[inline]
+    pub(in crate::proxy) fn consult(&mut self, cx: &mut PhaseContext<'_>) -> PhaseResult {
         let (routed, exchange) = (cx.routed, &mut *cx.exchange);
         let Incoming { id, peer, .. } = routed.incoming;
         // Purges reach neither sidecars nor a process that an upgrade has replaced.
-        let is_off = is_draining || peer.direction.is_some();
+        let is_off = cx.is_draining || peer.direction.is_some();
         let Some(mut filtering) = exchange.routing.filters.take_if(|it| it.plan.has_cache) else {
-            return Ok(None);
+            return Ok(());
         };
         let (state, edits) = (&mut filtering.state.cache, &filtering.state.request);
         let mut decision = Decision::Forward;
         if let (Some(rule), Role::None) = (filtering.plan.cache(filtering.backend), &state.role) {
             let (claim, has_permit) =
                 (exchange.holdings.take_claim(), exchange.holdings.has_permit());
+            let client = routed.client_request(cx.served, &cx.scratch.fields, exchange);
             let views = RequestViews {
-                client: &routed.for_filters(cx.served, &cx.scratch.fields, exchange),
+                record: RequestRecord::new(&client, edits),
                 forwarded_path: routed.forwarded_path(),
-                has_certificate: peer.has_certificate(),
-                edits,
+                is_caller_known: peer.has_certificate(),
                 backend_group: filtering.plan.backend_group(filtering.backend),
                 rule,
                 session_cookie: filtering.plan.session.as_ref().and_then(|it| it.cookie_name()),
@@ -94,13 +92,13 @@ impl ShardCache {
         }
         exchange.routing.filters = Some(filtering);
         match decision {
-            Decision::Serve => Ok(Some(RequestAction::Cached)),
-            Decision::Forward => Ok(None),
-            Decision::Reject(error) => Err(error),
+            Decision::Serve => Err(Stop::Cached),
+            Decision::Forward => Ok(()),
+            Decision::Reject(error) => Err(error.into()),
             Decision::Wait => {
                 // The timeouts of the request that fetches bound the wait.
                 exchange.deadlines.idle_timeout = FOREVER;
-                Ok(Some(RequestAction::Wait(Wait::Cache)))
+                Err(Stop::Wait(Wait::Cache))
             }
         }
     }
@@ -110,7 +108,7 @@ impl Search<'_> {
     /// Decides whether a request is served from the cache, waits, or goes to the backend.
     /// `is_eligible` says that the request has no body, and that the cache is in use.
     fn decide(&mut self, is_eligible: bool) -> Decision {
-        let (head, fields) = (self.views.client.head, self.views.client.fields);
+        let (head, fields) = (self.views.record.client.head, self.views.record.client.fields);
         let is_for_backend = head.upgrade.is_some()
             || fields.has(KnownHeader::IfMatch)
             || fields.has(KnownHeader::IfUnmodifiedSince);
@@ -129,7 +127,7 @@ impl Search<'_> {
 
     fn look_up(&mut self) -> Decision {
         let directives = self.state.request.directives;
-        let is_head = self.views.client.head.method == Method::Head;
+        let is_head = self.views.record.client.head.method == Method::Head;
         let awaited = match &self.state.grant {
             Some(Grant::Response(object)) => Some(object.clone()),
             Some(Grant::Validated(object)) if object.is_live() => Some(object.clone()),
@@ -242,7 +240,7 @@ impl Search<'_> {
     }
 
     fn serve(&mut self) -> Decision {
-        let fields = self.views.client.fields;
+        let fields = self.views.record.client.fields;
         if VALIDATORS.into_iter().chain(RANGE_HEADERS).any(|header| fields.has(header)) {
             self.state.request.copy_headers(self.views);
         }

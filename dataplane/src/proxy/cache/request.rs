@@ -47,7 +47,7 @@ impl CacheRequest {
         if !self.headers.is_empty() {
             return;
         }
-        let client = views.client;
+        let client = views.record.client;
         // These stand for the headers that the proxy generates for each client.
         let generated: [(&[u8], _); 4] = [
             (b"x-forwarded-for", client.client_address),
@@ -55,7 +55,7 @@ impl CacheRequest {
             (b"forwarded", client.client_address),
             (b"x-request-id", client.id),
         ];
-        push_lines(&mut self.headers, views.backend_headers().chain(generated));
+        push_lines(&mut self.headers, views.record.backend.headers().chain(generated));
         push_lines(&mut self.withheld, views.withheld_headers());
         views.write_caller(&mut self.caller);
     }

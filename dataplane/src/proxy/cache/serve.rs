@@ -20,6 +20,7 @@ use crate::proxy::filter::{
     BodyFilter, Filtering, Origin, ResponseContext, Selection, Services, push_content_range,
 };
 use crate::proxy::input::{BodyData, SPLICE_FROM_BYTES};
+use crate::proxy::responder::Responder;
 
 /// The stored headers that a 304 repeats (RFC 9110 section 15.4.5).
 const NOT_MODIFIED_HEADERS: [&str; 9] = [
@@ -49,83 +50,80 @@ struct Reply {
 impl HttpProxy {
     /// Responds with the stored response in the request's cache state.
     pub(in crate::proxy) fn serve_cached(&mut self, id: ExchangeId) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let Some(entry) = exchange.cache_state().and_then(|state| state.entry.take()) else {
-            return;
-        };
-        let (services, memory) = (&mut self.filters.services, &self.cache.shared.memory);
-        let Some(reply) = exchange.prepare_reply(&entry, services, memory) else { return };
-        exchange.deadlines.attempt = self.now.mono.after(FOREVER);
-        exchange.holdings.release_backend();
-        exchange.routing.wait = None;
-        exchange.response.status = reply.status;
-        exchange.deadlines.last_progress = self.now.mono;
-        self.write_cached_head(id, &entry, &reply);
-        if let Some(body) = reply.body {
-            self.begin_cached_body(id, body, reply.encoder);
+        if self.responder(id).as_mut().and_then(respond).is_some() {
+            self.response_sent(id);
         }
-        self.response_sent(id);
     }
+}
 
-    fn write_cached_head(&mut self, id: ExchangeId, entry: &Entry, reply: &Reply) {
-        let (Some(exchange), now) = (self.exchanges.get(id), self.now.mono) else { return };
-        let is_http10 = exchange.request.head.version == Version::Http10;
-        let framing = match reply.len {
-            Some(len) => Framing::Length(len),
-            None if is_http10 => Framing::UntilClose,
-            None => Framing::Chunked,
-        };
-        let status = exchange.cache_state().map(|state| state.status).unwrap_or_default();
-        exchange.record.cache = Some(status.outcome(entry.object.freshness.is_fresh(now)));
-        match exchange.downstream {
-            Downstream::Http1(key) => {
-                let Some(client) = self.h1.clients.get(key) else { return };
-                client.decide_reuse(exchange, self.draining || framing == Framing::UntilClose);
-                client.response.body = framing;
-                let connection: &[u8] = match (client.response.keep_alive, is_http10) {
-                    (false, _) => b"Connection: close\r\n",
-                    (true, true) => b"Connection: keep-alive\r\n",
-                    (true, false) => b"",
-                };
-                let out = client.output(&mut self.io);
-                exchange.write_stored_headers(out, entry, reply.status, now);
-                out.extend_from_slice(connection);
-                write_framing(out, reply.status, framing);
-            }
-            Downstream::Http2(key, stream) => {
-                let text = &mut self.scratch.outgoing;
-                text.clear();
-                exchange.write_stored_headers(text, entry, reply.status, now);
-                write_framing(text, reply.status, framing);
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, text.len()) {
-                    codec.send_response(out, stream, text, reply.body.is_none());
-                }
-            }
-            _ => {}
-        }
+#[inline]
+fn respond(to: &mut Responder<'_>) -> Option<()> {
+    let (exchange, now) = (&mut *to.exchange, to.now.mono);
+    let entry = exchange.cache_state()?.entry.take()?;
+    let reply = exchange.prepare_reply(&entry, to.services, &to.cache.shared.memory)?;
+    exchange.deadlines.attempt = now.after(FOREVER);
+    exchange.holdings.release_backend();
+    exchange.routing.wait = None;
+    exchange.response.status = reply.status;
+    exchange.deadlines.last_progress = now;
+    write_head(to, &entry, &reply);
+    if let Some(body) = reply.body {
+        begin_body(to, body, reply.encoder);
     }
+    Some(())
+}
 
-    fn begin_cached_body(
-        &mut self,
-        id: ExchangeId,
-        reader: CachedBodyReader,
-        encoder: Option<BodyFilter>,
-    ) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        if let Some(bytes) =
-            reader.contiguous().filter(|it| it.len() < SPLICE_FROM_BYTES && encoder.is_none())
-        {
-            exchange.response.body_bytes = bytes.len() as u64;
-            return self.write_response_data(id, BodyData::copied(bytes), true);
+fn write_head(to: &mut Responder<'_>, entry: &Entry, reply: &Reply) {
+    let (exchange, now) = (&mut *to.exchange, to.now.mono);
+    let is_http10 = exchange.request.head.version == Version::Http10;
+    let framing = match reply.len {
+        Some(len) => Framing::Length(len),
+        None if is_http10 => Framing::UntilClose,
+        None => Framing::Chunked,
+    };
+    let status = exchange.cache_state().map(|state| state.status).unwrap_or_default();
+    exchange.record.cache = Some(status.outcome(entry.object.freshness.is_fresh(now)));
+    match exchange.downstream {
+        Downstream::Http1(key) => {
+            let Some(client) = to.client.h1.clients.get(key) else { return };
+            client.decide_reuse(exchange, to.is_draining || framing == Framing::UntilClose);
+            client.response.body = framing;
+            let connection: &[u8] = match (client.response.keep_alive, is_http10) {
+                (false, _) => b"Connection: close\r\n",
+                (true, true) => b"Connection: keep-alive\r\n",
+                (true, false) => b"",
+            };
+            let out = client.output(to.client.io);
+            exchange.write_stored_headers(out, entry, reply.status, now);
+            out.extend_from_slice(connection);
+            write_framing(out, reply.status, framing);
         }
-        if let Some(progress) = reader.followed() {
-            self.cache.follow(id, progress);
+        Downstream::Http2(key, stream) => {
+            let text = &mut to.scratch.outgoing;
+            text.clear();
+            exchange.write_stored_headers(text, entry, reply.status, now);
+            write_framing(text, reply.status, framing);
+            if let Some((codec, out)) = to.client.h2.writer(to.client.io, key, text.len()) {
+                codec.send_response(out, stream, text, reply.body.is_none());
+            }
         }
-        if let Some(filtering) = &mut exchange.routing.filters {
-            filtering.stream = Some(BodyStream::new(Source::Cached(reader)).with_filter(encoder));
-        }
-        self.start_stream(id);
+        _ => {}
     }
+}
+
+fn begin_body(to: &mut Responder<'_>, reader: CachedBodyReader, encoder: Option<BodyFilter>) {
+    if let Some(bytes) =
+        reader.contiguous().filter(|it| it.len() < SPLICE_FROM_BYTES && encoder.is_none())
+    {
+        return to.write_data(BodyData::copied(bytes), true);
+    }
+    if let Some(progress) = reader.followed() {
+        to.cache.follow(to.id, progress);
+    }
+    if let Some(filtering) = &mut to.exchange.routing.filters {
+        filtering.stream = Some(BodyStream::new(Source::Cached(reader)).with_filter(encoder));
+    }
+    to.start_stream();
 }
 
 impl Exchange {

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use shards::time::Nanos;
 
 use super::body::Progress;
+use super::shard::ShardCache;
 use super::state::{Fetch, Role, State};
 use super::store::NotStored;
 use crate::proxy::HttpProxy;
@@ -63,35 +64,48 @@ impl HttpProxy {
     pub(in crate::proxy) fn keep_fetch(&mut self, id: ExchangeId) -> ExchangeId {
         let has_room = self.cache.transfers.fills < MAX_FILLS;
         let is_wanted = |fetch: &Fetch| has_room && fetch.is_claimed;
-        self.take_fetch(id, is_wanted).and_then(|role| self.split(id, role)).unwrap_or(id)
+        let role = self.exchanges.get(id).and_then(|it| it.take_fetch(is_wanted));
+        role.and_then(|role| self.split(id, role)).unwrap_or(id)
     }
 
     /// Called after a request's head has been written for the backend. If the request is a
     /// background refresh (`stale-while-revalidate`), its client gets the stale response now.
     #[inline]
     pub(in crate::proxy) fn fetch_sent(&mut self, id: ExchangeId) {
-        if let Some(role) = self.take_fetch(id, |fetch| fetch.is_background)
+        if let Some(exchange) = self.exchanges.get(id)
+            && let Some(role) = exchange.take_fetch(|fetch| fetch.is_background)
             && let Some(client) = self.split(id, role)
         {
             self.serve_cached(client);
         }
     }
 
-    fn take_fetch(&mut self, id: ExchangeId, is_wanted: impl Fn(&Fetch) -> bool) -> Option<Role> {
-        let exchange = self.exchanges.get(id).filter(|it| it.attempt.upstream.is_some())?;
-        let state = exchange.cache_state()?;
-        matches!(&state.role, Role::Fetch(fetch) if is_wanted(fetch)).then(|| take(&mut state.role))
-    }
-
-    /// Writes a chunk of a backend's response body into the cache.
-    pub(in crate::proxy) fn fill_data(&mut self, id: ExchangeId, data: &[u8]) {
+    /// Ends a backend request that was only filling the cache. Its result is reported only to the
+    /// circuit breaker, since the client's request was logged separately.
+    pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let is_old = self.now.mono.since(exchange.deadlines.started) > MAX_UNREAD_AGE;
+        self.cache.transfers.fills -= 1;
+        self.served.get().note_attempt(&exchange.attempt, self.now.mono);
+        self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
+        self.exchanges.close(id, &mut self.io.buffers);
+    }
+}
+
+impl ShardCache {
+    /// Writes a chunk of a backend's response body into the cache.
+    pub(in crate::proxy) fn fill_data(
+        &mut self,
+        id: ExchangeId,
+        exchange: &mut Exchange,
+        data: &[u8],
+        now: Nanos,
+    ) {
+        let is_old = now.since(exchange.deadlines.started) > MAX_UNREAD_AGE;
         let Some(state) = exchange.cache_state() else { return };
         let Role::Fill(writer) = &mut state.role else { return };
         let was_oversized = writer.progress.is_oversized();
         writer.write(data);
-        let transfers = &mut self.cache.transfers;
+        let transfers = &mut self.transfers;
         if !transfers.written.last().is_some_and(|last| Arc::ptr_eq(last, &writer.progress)) {
             transfers.written.push(writer.progress.clone());
         }
@@ -104,23 +118,33 @@ impl HttpProxy {
         if is_oversized && !was_oversized {
             let reason =
                 if writer.is_too_long() { NotStored::Uncacheable } else { NotStored::NoRoom };
-            self.cache.report_oversized(state, reason, self.now.mono);
+            self.report_oversized(state, reason, now);
         }
     }
 
     /// Marks the response body that an exchange writes into the cache as complete.
-    pub(in crate::proxy) fn fill_end(&mut self, id: ExchangeId) {
-        let Some(state) = self.exchanges.get(id).and_then(Exchange::cache_state) else { return };
+    pub(in crate::proxy) fn fill_end(&mut self, exchange: &mut Exchange) {
+        let Some(state) = exchange.cache_state() else { return };
         if let Role::Fill(writer) = take(&mut state.role) {
-            self.cache.transfers.written.push(writer.progress.clone());
+            self.transfers.written.push(writer.progress.clone());
             writer.finish();
-            self.cache.report_change(state.request.url_hash);
+            self.report_change(state.request.url_hash);
         }
     }
+}
 
-    /// The progress of the body that an exchange writes into the cache.
-    pub(super) fn fill_progress(&self, id: ExchangeId) -> Option<&Progress> {
-        match &self.exchanges.peek(id)?.routing.filters.as_ref()?.state.cache.role {
+impl Exchange {
+    /// Takes the role of a fetch that has been sent, if it is wanted without its client.
+    #[inline]
+    fn take_fetch(&mut self, is_wanted: impl Fn(&Fetch) -> bool) -> Option<Role> {
+        self.attempt.upstream?;
+        let state = self.cache_state()?;
+        matches!(&state.role, Role::Fetch(fetch) if is_wanted(fetch)).then(|| take(&mut state.role))
+    }
+
+    /// The progress of the body that this exchange writes into the cache.
+    pub(super) fn fill_progress(&self) -> Option<&Progress> {
+        match &self.routing.filters.as_ref()?.state.cache.role {
             Role::Fill(writer) => Some(&writer.progress),
             _ => None,
         }
@@ -128,24 +152,9 @@ impl HttpProxy {
 
     /// The backpressure on a backend whose response is being written into the cache. Non-zero only
     /// while a body that is too large to store is far ahead of all its readers.
-    pub(in crate::proxy) fn fill_backlog(&self, id: ExchangeId) -> Backlog {
-        let is_full = self.fill_progress(id).is_some_and(Progress::is_ahead);
+    pub(in crate::proxy) fn fill_backlog(&self) -> Backlog {
+        let is_full = self.fill_progress().is_some_and(Progress::is_ahead);
         Backlog { bytes: is_full.into(), is_full }
-    }
-
-    /// Ends a backend request that was only filling the cache. Its result is reported only to the
-    /// circuit breaker, since the client's request was logged separately.
-    pub(in crate::proxy) fn close_fill(&mut self, id: ExchangeId) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let attempt = &exchange.attempt;
-        self.cache.transfers.fills -= 1;
-        if let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
-            && !(has_failed && attempt.is_exempt)
-        {
-            self.served.get().note_outcome(target, has_failed, self.now.mono);
-        }
-        self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
-        self.exchanges.close(id, &mut self.io.buffers);
     }
 }
 

@@ -11,7 +11,7 @@ use super::shard::{Message, ShardCache};
 use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
@@ -26,6 +26,22 @@ fn address(progress: &Arc<Progress>) -> u64 {
 }
 
 impl ShardCache {
+    /// Whether [`HttpProxy::advance_cache`] has anything to do.
+    #[inline]
+    pub(in crate::proxy) fn has_work(&self) -> bool {
+        self.is_busy() || !self.transfers.watched.is_empty()
+    }
+
+    /// Notifies the shards that read the bodies to which this shard has written.
+    fn publish_progress(&mut self) {
+        while let Some(progress) = self.transfers.written.pop() {
+            for shard in progress.subscribers(self.shards) {
+                self.post(shard, Message::Progressed(progress.clone()));
+            }
+        }
+        self.handle_own_messages();
+    }
+
     /// Registers an exchange to be scheduled whenever the body that it reads grows or ends.
     pub(super) fn follow(&mut self, id: ExchangeId, progress: &Arc<Progress>) {
         progress.subscribe(self.id);
@@ -37,24 +53,12 @@ impl ShardCache {
 
 impl HttpProxy {
     /// Evicts and purges, and continues the requests and responses that have waited for the cache.
-    #[inline]
     pub(in crate::proxy) fn advance_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if self.cache.is_busy() || !self.cache.transfers.watched.is_empty() {
-            self.work_on_cache(cx);
-        }
-    }
-
-    fn work_on_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.cache.release_dropped_claims();
         self.cache.purge();
         self.cache.evict();
         self.watch_fills(cx);
-        while let Some(progress) = self.cache.transfers.written.pop() {
-            for shard in progress.subscribers(self.cache.shards) {
-                self.cache.post(shard, Message::Progressed(progress.clone()));
-            }
-        }
-        self.cache.handle_own_messages();
+        self.cache.publish_progress();
         while let Some(progress) = self.cache.transfers.readable.pop() {
             self.wake_followers(cx, &progress);
         }
@@ -77,13 +81,9 @@ impl HttpProxy {
         };
         let is_filling = progress.phase() == Phase::Filling;
         followers.retain(|id| {
-            match self
-                .exchanges
-                .peek(*id)
-                .and_then(|it| it.stream()?.cached())
-                .map(|it| it.is_left_behind())
-            {
-                Some(false) => self.schedule_stream(*id),
+            let Some(exchange) = self.exchanges.get(*id) else { return false };
+            match exchange.stream().and_then(|it| it.cached()).map(|it| it.is_left_behind()) {
+                Some(false) => self.streams.schedule(*id, exchange),
                 Some(true) => self.abort_exchange(cx, *id, ProxyError::SlowReader),
                 None => return false,
             }
@@ -99,7 +99,8 @@ impl HttpProxy {
     fn watch_fills<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.cache.transfers.next_poll = None;
         for id in take(&mut self.cache.transfers.watched) {
-            let progress = self.fill_progress(id).filter(|it| it.followers.load(Relaxed) > 0);
+            let progress = self.exchanges.peek(id).and_then(Exchange::fill_progress);
+            let progress = progress.filter(|it| it.followers.load(Relaxed) > 0);
             match progress.map(Progress::is_ahead) {
                 Some(true) => {
                     self.cache.transfers.next_poll = Some(self.now.mono.after(POLL_INTERVAL))

@@ -16,12 +16,11 @@ use routing::route::query;
 
 use super::directives::Directives;
 use super::freshness::Credentials;
-use super::headers::{Lines, is_any};
+use super::headers::is_any;
 use super::key::{CacheRule, push_host, push_query};
 use crate::http::KnownHeader;
 use crate::http::write::is_same_name;
-use crate::proxy::filter::{Request, RequestEdits};
-use crate::proxy::rule_phases::RequestTarget;
+use crate::proxy::views::{ClientRequest, Header, RequestRecord};
 
 /// Headers besides `X-Forwarded-*` with which some backends build URLs or choose the resource.
 const ROUTING_HEADERS: [&str; 9] = [
@@ -39,18 +38,13 @@ const ROUTING_HEADERS: [&str; 9] = [
 pub(super) const NEGOTIATION_HEADERS: [&str; 4] =
     ["accept", "accept-charset", "accept-encoding", "accept-language"];
 
-/// The name and value of a header.
-type Header<'a> = (&'a [u8], &'a [u8]);
-
-/// Both views of a request, and its caller.
+/// The record of a request, and what else decides its key.
 pub(super) struct RequestViews<'a> {
-    /// The request as the client sent it, with the result of authentication.
-    pub(super) client: &'a Request<'a>,
-    pub(super) has_certificate: bool,
-    /// The path that the backend gets, unless a filter rewrites it.
+    pub(super) record: RequestRecord<'a>,
+    /// Whether the caller is known in a way that the record does not show, as by a certificate.
+    pub(super) is_caller_known: bool,
+    /// The spelling of the path that the backend gets, unless a filter rewrites it.
     pub(super) forwarded_path: &'a [u8],
-    /// The changes that turn the client's request into the backend's.
-    pub(super) edits: &'a RequestEdits,
     /// The set of the rule's backends whose responses are interchangeable for this request.
     pub(super) backend_group: usize,
     pub(super) rule: &'a Arc<CacheRule>,
@@ -59,23 +53,12 @@ pub(super) struct RequestViews<'a> {
 }
 
 impl<'a> RequestViews<'a> {
-    /// The headers that the backend gets, except for those that the proxy generates.
-    pub(super) fn backend_headers(&self) -> impl Iterator<Item = Header<'a>> {
-        let (Request { fields, bytes, .. }, edits) = (self.client, &self.edits.headers);
-        let own = fields.iter().filter(|field| !field.hop);
-        let own = own.map(move |field| (field.name.of(bytes), field.value.of(bytes)));
-        let added = Lines(edits.added())
-            .iter()
-            .map(|(name, line)| (name, line[name.len() + 1..].trim_ascii()));
-        own.filter(move |(name, _)| !edits.removes(name)).chain(added)
-    }
-
     /// The client's headers that the backend does not get, but on which its response may depend:
     /// credentials, the inputs of templates, and any that an AuthPolicy may have read. The headers
     /// of forward authentication are among them, since filters can remove those, too.
     pub(super) fn withheld_headers(&self) -> impl Iterator<Item = Header<'a>> {
-        let (Request { fields, bytes, identity, .. }, edits) = (self.client, &self.edits.headers);
-        let rule = self.rule;
+        let ClientRequest { fields, bytes, identity, .. } = *self.record.client;
+        let (rule, backend) = (self.rule, self.record.backend);
         let own = fields.iter().filter_map(move |field| {
             let name = field.name.of(bytes);
             let is_input = || {
@@ -83,7 +66,7 @@ impl<'a> RequestViews<'a> {
                     || !field.hop && rule.copies_header(name)
                     || identity.is_authenticated() && !is_any(name, &NEGOTIATION_HEADERS)
             };
-            ((field.hop || edits.removes(name)) && is_input())
+            ((field.hop || backend.lacks_client_header(name)) && is_input())
                 .then(|| (name, field.value.of(bytes)))
         });
         own.chain(identity.headers.iter())
@@ -91,15 +74,15 @@ impl<'a> RequestViews<'a> {
 
     /// Appends the client's URL, which is the first part of the key.
     pub(super) fn write_url(&self, key: &mut Vec<u8>) {
-        let client = self.client;
+        let client = self.record.client;
         push_host(key, client.head.host.of(client.bytes));
         key.extend_from_slice(client.path);
-        push_query(key, client.query(), &self.rule.config.ignored_query);
+        push_query(key, client.query, &self.rule.config.ignored_query);
     }
 
     /// Appends the rest of the key, and returns the credentials that either view has.
     pub(super) fn write_key(&self, key: &mut Vec<u8>) -> Credentials {
-        let Request { head, bytes, fields, scheme, identity, .. } = *self.client;
+        let ClientRequest { head, bytes, fields, scheme, identity, .. } = *self.record.client;
         key.push(b'\n');
         key.extend_from_slice(&self.rule.fingerprint.to_le_bytes());
         key.extend_from_slice(&(self.backend_group as u16).to_le_bytes());
@@ -107,20 +90,20 @@ impl<'a> RequestViews<'a> {
         // The backend gets the authority as it was sent, and may not ignore its case.
         key.extend_from_slice(head.authority.of(bytes));
         key.push(b' ');
-        key.extend_from_slice(&self.edits.authority);
+        key.extend_from_slice(self.record.backend.rewritten_authority());
         key.push(b' ');
         self.write_backend_target(key);
         let mut credentials = Credentials {
             has_cookie: fields.has(KnownHeader::Cookie)
                 && !self.rule.config.ignores_removed_headers,
-            is_authenticated: self.has_certificate || identity.is_authenticated(),
+            is_authenticated: self.is_caller_known || identity.is_authenticated(),
         };
         let mut note = |name: &[u8], value: &[u8]| {
             credentials.has_cookie |=
                 name.eq_ignore_ascii_case(b"cookie") && !self.is_only_session(value);
             credentials.is_authenticated |= is_credential_header(name);
         };
-        for (name, value) in self.backend_headers() {
+        for (name, value) in self.record.backend.headers() {
             note(name, value);
             push_if_routing(key, name, value);
         }
@@ -145,17 +128,16 @@ impl<'a> RequestViews<'a> {
     /// Appends what the backend's path and query add to the client's URL. `ignoreQuery` covers the
     /// client's query, but not the values that filters add or copy from it.
     fn write_backend_target(&self, key: &mut Vec<u8>) {
-        if !self.edits.target.is_empty() {
-            let rewritten = RequestTarget::parse(&self.edits.target);
+        if let Some(rewritten) = self.record.backend.rewritten_target() {
             key.extend_from_slice(rewritten.path);
             push_query(key, rewritten.query, &self.rule.config.ignored_query);
             key.push(b' ');
-            key.extend_from_slice(&self.edits.added_query);
-        } else if self.forwarded_path != self.client.path {
+            key.extend_from_slice(self.record.backend.added_query());
+        } else if self.forwarded_path != self.record.client.path {
             key.extend_from_slice(self.forwarded_path);
         }
         for name in self.rule.copied_parameters() {
-            let mut values = query::values(self.client.query().unwrap_or_default(), name);
+            let mut values = query::values(self.record.client.query.unwrap_or_default(), name);
             key.push(b' ');
             key.extend_from_slice(values.next().unwrap_or_default());
         }
@@ -163,7 +145,7 @@ impl<'a> RequestViews<'a> {
 
     /// Appends the names that AuthPolicies and the client's certificate give the caller.
     pub(super) fn write_caller(&self, out: &mut Vec<u8>) {
-        let Request { identity, identities, .. } = *self.client;
+        let ClientRequest { identity, identities, .. } = *self.record.client;
         let consumer = Some(identity.consumer()).filter(|name| !name.is_empty());
         // A service that names no consumer may still tell the backend who the caller is.
         let headers = identity.headers.iter().filter(|_| consumer.is_none());
@@ -177,10 +159,11 @@ impl<'a> RequestViews<'a> {
     /// The `Cache-Control` of the client's request, or of the backend's with `ignoreRemovedHeaders`.
     pub(super) fn directives(&self) -> Directives {
         if self.rule.config.ignores_removed_headers {
-            let lines = self.backend_headers().filter(|(name, _)| is_any(name, &["cache-control"]));
+            let lines =
+                self.record.backend.headers().filter(|(name, _)| is_any(name, &["cache-control"]));
             return Directives::parse(lines.map(|(_, value)| value));
         }
-        let Request { fields, bytes, .. } = *self.client;
+        let ClientRequest { fields, bytes, .. } = *self.record.client;
         Directives::parse(fields.all(KnownHeader::CacheControl).map(|it| it.of(bytes)))
     }
 }

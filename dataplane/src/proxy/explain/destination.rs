@@ -1,18 +1,19 @@
 //! Explains a rule's filters and backends.
 
+use routing::config::BackendId;
 use routing::config::filters::{Filter, HeaderChange};
-use routing::config::{BackendId, RuleId};
 use routing::route::rewrite::{CapturePattern, SearchCache};
 
 use super::Walk;
+use super::rewrites::FilterRun;
 use crate::http::Method;
 use crate::proxy::ProxyError;
 
 impl Walk<'_> {
     /// Lists the rule's filters in the explanation. Returns whether the request passes them and
     /// continues to a backend.
-    pub(super) fn list_filters(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
-        let mut filters = self.served.config.rule(rule).filters().unwrap_or_default().list;
+    pub(super) fn list_filters(&mut self, run: &mut FilterRun) -> Result<bool, ProxyError> {
+        let mut filters = self.served.config.rule(run.rule).filters().unwrap_or_default().list;
         if filters.is_empty() {
             self.step("filters", "none");
         }
@@ -24,8 +25,11 @@ impl Walk<'_> {
         let is_preflight = self.head.method == Method::Options
             && has(b"origin")
             && has(b"access-control-request-method");
+        let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref();
+        let mut rewrites =
+            plan.into_iter().flat_map(|it| it.chain(None)).filter(|it| it.changes_target());
         for filter in &filters {
-            self.step("filters", self.describe(filter));
+            self.step("filters", self.describe(filter, run));
             match filter {
                 Filter::Extension(_) => return Err(ProxyError::NoFilter),
                 Filter::Cors(_) if is_preflight => self.respond(200, "from the CORS filter"),
@@ -33,8 +37,9 @@ impl Walk<'_> {
                 Filter::DirectResponse(it) => {
                     self.respond(it.status, "from the DirectResponse filter")
                 }
-                Filter::RegexRewrite(it) if matches_path(&it.pattern, self.query.path) => {
-                    let Some(status) = it.redirect else { continue };
+                Filter::Rewrite(_) | Filter::RegexRewrite(_) => {
+                    let built = rewrites.next().ok_or(ProxyError::NoFilter)?;
+                    let Some(status) = self.run_filter(built, run)? else { continue };
                     self.respond(status, "from the RegexRewrite filter");
                 }
                 Filter::StaticFiles(it) if !it.continues => {
@@ -48,8 +53,29 @@ impl Walk<'_> {
         Ok(true)
     }
 
+    /// Lists the filters of the rule's backend at `position`, and checks their rewrites.
+    fn list_backend_filters(
+        &mut self,
+        (position, filters): (usize, &[Filter]),
+        run: &mut FilterRun,
+    ) -> Result<(), ProxyError> {
+        let Some(plan) = &self.served.rule_plans[run.rule.0 as usize].filters else {
+            return Ok(());
+        };
+        let own = plan.chain(Some(position)).skip(plan.chain(None).count());
+        let mut rewrites = own.filter(|it| it.changes_target());
+        for filter in filters {
+            self.step("backend", format!("its filter {}", self.describe(filter, run)));
+            if let Filter::Rewrite(_) | Filter::RegexRewrite(_) = filter {
+                self.run_filter(rewrites.next().ok_or(ProxyError::NoFilter)?, run)?;
+            }
+        }
+        Ok(())
+    }
+
     /// A filter's type, and its effect without any header values, which may be secrets.
-    fn describe(&self, filter: &Filter) -> String {
+    fn describe(&self, filter: &Filter, run: &FilterRun) -> String {
+        let path = run.rewritten_path().unwrap_or(self.query.path);
         let changed = |changes: &[HeaderChange]| {
             let change = |change: &HeaderChange| match change {
                 HeaderChange::Set(name, _) => format!("sets {name}"),
@@ -70,17 +96,14 @@ impl Walk<'_> {
                 let host = it.hostname.as_deref().map_or(self.query.host, str::as_bytes);
                 let mut target = host.to_vec();
                 match &it.path {
-                    Some(change) => change.apply(self.query.path, &mut target),
-                    None => target.extend_from_slice(self.query.path),
+                    Some(change) => change.apply(path, &mut target),
+                    None => target.extend_from_slice(path),
                 }
                 format!("URLRewrite: to {}", target.escape_ascii())
             }
             Filter::RegexRewrite(it) => {
-                let verb = if matches_path(&it.pattern, self.query.path) {
-                    "matches"
-                } else {
-                    "does not match"
-                };
+                let verb =
+                    if matches_path(&it.pattern, path) { "matches" } else { "does not match" };
                 format!("RegexRewrite: {} {verb}", it.pattern)
             }
             Filter::Mirror(id, _) => {
@@ -94,8 +117,8 @@ impl Walk<'_> {
         }
     }
 
-    pub(super) fn list_backends(&mut self, rule: RuleId) -> Result<(), ProxyError> {
-        let (served, view) = (self.served, self.served.config.rule(rule));
+    pub(super) fn list_backends(&mut self, run: &FilterRun) -> Result<(), ProxyError> {
+        let (served, view) = (self.served, self.served.config.rule(run.rule));
         let own_filters = view.filters().unwrap_or_default().backends;
         let (mut reachable, mut error) = (Vec::new(), ProxyError::NoBackend);
         for (position, (weight, id)) in view.weights().enumerate() {
@@ -122,10 +145,14 @@ impl Walk<'_> {
                 "backend",
                 format!("{name}{share}: {ready} of {all} endpoints ready{listed}"),
             );
-            for filter in own_filters.get(position).into_iter().flatten() {
-                self.step("backend", format!("its filter {}", self.describe(filter)));
+            let filters = own_filters.get(position).map_or(&[][..], Vec::as_slice);
+            let charged = self.charged.len();
+            match self.list_backend_filters((position, filters), &mut run.branch()) {
+                Err(rejection) => error = rejection,
+                Ok(()) if all == 0 => error = served.missing_endpoint(id),
+                Ok(()) => reachable.push(name),
             }
-            if all == 0 { error = served.missing_endpoint(id) } else { reachable.push(name) }
+            self.charged.truncate(charged); // the request goes to only one of the backends
         }
         self.explanation.result = format!("the request goes to {}", reachable.join(" or "));
         self.explanation.backends = reachable.iter().map(ToString::to_string).collect();

@@ -5,17 +5,22 @@
 #![forbid(unsafe_code)]
 
 mod destination;
+mod limits;
 mod policies;
+mod rewrites;
 
 use std::net::IpAddr;
 
-use routing::config::{PortId, Protocol, RuleId};
+use routing::config::{LimitId, PortId, Protocol, RuleId};
 use routing::identity::Identity;
 use routing::route::{self, NoRoute, RouteMatch};
 use shards::limit::managed::Outcome;
 
-use super::phases::Forwarded;
+use self::rewrites::FilterRun;
+use super::matching::Forwarded;
+use super::views::RequestTarget;
 use super::{ActiveConfig, ProxyError};
+use crate::http::write::Address;
 use crate::http::{self, Fields, HeadLimits, HeadScan, ParseError, RequestHead, reason_phrase};
 
 /// A request to explain.
@@ -66,10 +71,15 @@ struct Walk<'a> {
     head: RequestHead,
     fields: Fields,
     query: route::Request<'a>,
+    client_address: Address,
     identity: Identity,
+    /// The AuthPolicies whose forward authentication service would be asked.
+    asked_services: Vec<String>,
     /// Whether the consumer's name is unknown, because it would come from a forward authentication
     /// service, which `explain` does not call.
     is_consumer_unknown: bool,
+    /// The limits that apply to the request so far. None of them is listed again.
+    charged: Vec<LimitId>,
     explanation: Explanation,
 }
 
@@ -97,8 +107,11 @@ impl ActiveConfig {
             head,
             fields,
             query,
+            client_address: Address::of(request.client),
             identity,
+            asked_services: Vec::new(),
             is_consumer_unknown,
+            charged: Vec::new(),
             explanation,
         };
         if let Err(error) = walk.run() {
@@ -108,15 +121,16 @@ impl ActiveConfig {
     }
 }
 
-impl Walk<'_> {
+impl<'a> Walk<'a> {
     fn run(&mut self) -> Result<(), ProxyError> {
         let port = self.choose_listener()?;
         let rule = self.match_rule(port)?;
         self.run_early_checks(rule)?;
-        let is_preflight = self.authenticate(rule)?;
-        self.check_access(port, rule, is_preflight)?;
+        self.authenticate(rule)?;
+        self.check_access(port, rule)?;
         self.check_limits(rule)?;
-        if self.list_filters(rule)? { self.list_backends(rule) } else { Ok(()) }
+        let mut filters = FilterRun::new(port, rule);
+        if self.list_filters(&mut filters)? { self.list_backends(&filters) } else { Ok(()) }
     }
 
     fn step(&mut self, phase: &'static str, text: impl Into<String>) {
@@ -130,9 +144,19 @@ impl Walk<'_> {
     }
 
     fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
-        let headers =
-            Forwarded { bytes: self.request.head, head: &self.head, fields: &self.fields };
-        self.served.find_rule(port, query, &headers)
+        self.served.find_rule(port, query, &self.headers())
+    }
+
+    fn headers(&self) -> Forwarded<'_> {
+        Forwarded { bytes: self.request.head, head: &self.head, fields: &self.fields }
+    }
+
+    /// The normalized path and the query that the client sends.
+    fn target(&self) -> RequestTarget<'a> {
+        RequestTarget {
+            path: self.query.path,
+            ..RequestTarget::received(self.request.head, &self.head)
+        }
     }
 
     /// Chooses the listener on the URL's port, or else any other listener, since a load balancer

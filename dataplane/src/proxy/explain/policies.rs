@@ -1,20 +1,17 @@
-//! Explains the decisions of AuthPolicies, AccessPolicies and rate limits.
+//! Explains the decisions of AuthPolicies and AccessPolicies.
 
 use routing::config::access::{Access, Caller};
-use routing::config::input::Key;
-use routing::config::limits::{Condition, LateCharge};
-use routing::config::{KeyPart, LimitId, PortId, RuleId};
-use routing::route::{self, aliases::Alias};
+use routing::config::{PortId, RuleId};
 
 use super::Walk;
-use crate::http::write::Address;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
-use crate::proxy::policy::limit_keys::{KeySource, write_bucket_name};
-use crate::proxy::policy::limit_plan::depends_on_caller;
+use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths};
 
-const DEPENDS_ON_CONSUMER: &str =
+pub(super) const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
+
+type PathCheck<'c> = dyn FnMut(JudgedPath<'_>) -> Result<(), ProxyError> + 'c;
 
 impl Walk<'_> {
     /// Explains a rejection by an AccessPolicy or a limit with `beforeAuthentication`. Those that
@@ -25,7 +22,7 @@ impl Walk<'_> {
         auth.omit_forged_headers(&mut self.fields, self.request.head);
         let policies = served.rule_plans[rule.0 as usize].filters.iter().flat_map(|it| &it.access);
         for access in policies.filter(|it| it.is_before_authentication) {
-            if let (false, text) = self.decide_access(access, self.query.path) {
+            if let (false, text) = self.decide_access(access, self.query.path, self.query.path) {
                 self.step("access", text);
                 return Err(ProxyError::Denied);
             }
@@ -33,7 +30,7 @@ impl Walk<'_> {
         for id in
             served.config.rule(rule).limits().filter(|id| served.is_before_authentication(*id))
         {
-            if let (false, text) = self.decide_limit(rule, id) {
+            if let (false, text) = self.decide_limit(rule, id, self.target()) {
                 self.step("limits", format!("{}: {text}", served.config.limit(id).name()));
                 return Err(ProxyError::Limited);
             }
@@ -41,12 +38,11 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Explains the decisions of the rule's AuthPolicies. Returns whether the request is a CORS
-    /// preflight that needs no credentials.
-    pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<bool, ProxyError> {
+    /// Explains the decisions of the rule's AuthPolicies.
+    pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<(), ProxyError> {
         let Some(auth) = self.served.auth(rule) else {
             self.step("authentication", "no AuthPolicy");
-            return Ok(false);
+            return Ok(());
         };
         auth.omit_forged_headers(&mut self.fields, self.request.head);
         if auth.exempts(self.head.method, self.request.head, &self.fields) {
@@ -54,7 +50,7 @@ impl Walk<'_> {
                 "authentication",
                 "skipped for a preflight request that a CORS filter answers",
             );
-            return Ok(true);
+            return Ok(());
         }
         for policy in &auth.policies {
             let verdict = self.try_methods(policy);
@@ -71,7 +67,7 @@ impl Walk<'_> {
         if !claims.is_empty() {
             self.step("authentication", format!("claims {}", claims.join(", ")));
         }
-        Ok(false)
+        Ok(())
     }
 
     fn try_methods(&mut self, policy: &AuthPlan) -> Result<String, (String, ProxyError)> {
@@ -88,6 +84,7 @@ impl Walk<'_> {
                     Attempt::NeedsSubrequest => {
                         let forward = policy.config.forward.clone().unwrap_or_default();
                         self.identity.authenticate(b"");
+                        self.asked_services.push(policy.config.policy.clone());
                         self.is_consumer_unknown |= forward.consumer_header.is_some()
                             && self.identity.consumer().is_empty();
                         let path = forward.target.split('?').next().unwrap_or_default();
@@ -116,59 +113,81 @@ impl Walk<'_> {
         }
     }
 
-    pub(super) fn check_access(
-        &mut self,
-        port: PortId,
-        rule: RuleId,
-        is_preflight: bool,
-    ) -> Result<(), ProxyError> {
-        let (served, query) = (self.served, self.query);
-        let policies = |rule: RuleId| {
-            let all = served.rule_plans[rule.0 as usize].filters.iter().flat_map(|it| &it.access);
-            all.filter(move |access| !(is_preflight && access.uses_identity()))
-        };
-        if policies(rule).next().is_none() {
+    /// Whether the request is a CORS preflight that needs no credentials.
+    pub(super) fn is_exempt_preflight(&self, rule: RuleId) -> bool {
+        let auth = self.served.auth(rule);
+        auth.is_some_and(|it| it.exempts(self.head.method, self.request.head, &self.fields))
+    }
+
+    pub(super) fn check_access(&mut self, port: PortId, rule: RuleId) -> Result<(), ProxyError> {
+        let (path, is_preflight) = (self.query.path, self.is_exempt_preflight(rule));
+        let all = self.served.rule_plans[rule.0 as usize].filters.iter().flat_map(|it| &it.access);
+        let mut policies = all.filter(|it| !(is_preflight && it.uses_identity())).peekable();
+        if policies.peek().is_none() {
             self.step("access", "no AccessPolicy");
         }
-        for access in policies(rule) {
-            let (is_allowed, text) = self.decide_access(access, query.path);
+        for access in policies {
+            let (is_allowed, text) = self.decide_access(access, path, path);
             self.step("access", text);
             is_allowed.then_some(()).ok_or(ProxyError::Denied)?;
         }
-        for alias in Alias::of(query.path) {
-            let mut path = Vec::new();
-            alias.write(query.path, &mut path);
-            let other = self
-                .find_rule(port, &route::Request { path: &path, ..query })
-                .map_or(rule, |it| it.rule);
-            let evaded =
-                served.auth(other).and_then(|auth| auth.first_missing_in(served.auth(rule)));
-            let decisions =
-                policies(rule).chain(policies(other)).map(|it| self.decide_access(it, &path));
-            let denial =
-                evaded.map(|it| format!("AuthPolicy {} protects it", it.config.policy)).or_else(
-                    || decisions.filter(|(is_allowed, _)| !is_allowed).map(|(_, text)| text).next(),
-                );
-            if let Some(text) = denial {
-                self.step(
-                    "access",
-                    format!("a backend may read the path as {}; {text}", path.escape_ascii()),
-                );
-                return Err(ProxyError::Denied);
-            }
+        let received = self.head.target.path(self.request.head);
+        let is_preserved = self.served.options(rule).is_some_and(|it| it.preserves_path);
+        let preserved = Some(received).filter(|_| is_preserved && received != path);
+        self.judge_paths((port, rule), false, |paths, check| {
+            paths.of_request(preserved, &mut Vec::new(), check)
+        })
+    }
+
+    /// Explains the first denial among the paths that `list` passes to its second argument.
+    pub(super) fn judge_paths(
+        &mut self,
+        (port, rule): (PortId, RuleId),
+        is_rewritten: bool,
+        list: impl FnOnce(&JudgedPaths<'_>, &mut PathCheck<'_>) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        let (served, request, headers) = (self.served, self.query, self.headers());
+        let (paths, mut denial) =
+            (JudgedPaths { served, port, rule, request, headers }, String::new());
+        let result = list(&paths, &mut |judged| {
+            let Some(reason) = self.denial_of(rule, judged, is_rewritten) else { return Ok(()) };
+            let verb = if is_rewritten && judged.path == judged.original {
+                "the path is rewritten to"
+            } else {
+                "a backend may read the path as"
+            };
+            denial = format!("{verb} {}; {reason}", judged.path.escape_ascii());
+            Err(ProxyError::Denied)
+        });
+        result.inspect_err(|_| self.step("access", denial))
+    }
+
+    /// Why the policies of a path's rule deny it to a request of the rule `own`, if they do.
+    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>, is_rewritten: bool) -> Option<String> {
+        let plan = self.served.rule_plans[judged.rule.0 as usize].filters.as_ref()?;
+        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own)) {
+            return Some(format!("AuthPolicy {} protects it", evaded.config.policy));
         }
-        Ok(())
+        let is_preflight = self.is_exempt_preflight(own);
+        let applies = |access: &&Access| {
+            judged.concerns(access)
+                && !(is_rewritten && access.is_client_path_only
+                    || is_preflight && access.uses_identity())
+        };
+        let policies = plan.access.iter().filter(applies);
+        let mut decisions = policies.map(|it| self.decide_access(it, judged.path, judged.original));
+        decisions.find(|(is_allowed, _)| !is_allowed).map(|(_, text)| text)
     }
 
     /// Whether an AccessPolicy would allow the request with `path` as its path, and a text that
     /// explains why.
-    fn decide_access(&self, access: &Access, path: &[u8]) -> (bool, String) {
+    fn decide_access(&self, access: &Access, path: &[u8], original_path: &[u8]) -> (bool, String) {
         let mut consumers = access.rules.iter().flat_map(|rule| &rule.consumers);
         if self.is_consumer_unknown && consumers.any(|name| name != "*") {
             return (true, format!("AccessPolicy {}: {DEPENDS_ON_CONSUMER}", access.policy));
         }
         let (ip, identity) = (self.request.client, &self.identity);
-        let route::Request { method, path: original_path, .. } = self.query;
+        let method = self.query.method;
         let caller = Caller { ip, identities: &[], identity, method, path, original_path };
         let is_allowed = access.allows(&caller);
         let verb = match (is_allowed, access.is_dry_run) {
@@ -185,108 +204,10 @@ impl Walk<'_> {
             format!("AccessPolicy {}: {verb} by {reason}", access.policy),
         )
     }
-
-    pub(super) fn check_limits(&mut self, rule: RuleId) -> Result<(), ProxyError> {
-        let limits = self.served.config.rule(rule).limits();
-        if limits.len() == 0 {
-            self.step("limits", "none");
-        }
-        for id in limits {
-            let (is_admitted, text) = self.decide_limit(rule, id);
-            self.step("limits", format!("{}: {text}", self.served.config.limit(id).name()));
-            is_admitted.then_some(()).ok_or(ProxyError::Limited)?;
-        }
-        Ok(())
-    }
-
-    /// Whether a rate limit would admit the request now, and why.
-    fn decide_limit(&self, rule: RuleId, id: LimitId) -> (bool, String) {
-        let (served, address) = (self.served, Address::of(self.request.client));
-        let (limit, plan) = (served.config.limit(id), served.limit_plans[id.0 as usize].as_ref());
-        let source = KeySource {
-            ip: self.request.client,
-            ip_text: address.text(),
-            path: self.query.path,
-            route: served.config.rule(rule).route_bytes(),
-            bytes: self.request.head,
-            method: self.query.method,
-            query: self.query.query,
-            peer: None,
-            identity: &self.identity,
-        };
-        let auth = served.rule_plans[rule.0 as usize].filters.as_ref().map(|plan| &plan.auth);
-        if let Some(auth) = auth
-            && auth.exempts(self.head.method, self.request.head, &self.fields)
-            && depends_on_caller((limit, plan), auth, &source, &self.fields)
-        {
-            return (true, "does not apply to a preflight, since it depends on the caller".into());
-        }
-        let uses_consumer = limit.keys().any(|part| matches!(part, KeyPart::Consumer))
-            || plan.is_some_and(|plan| plan.names_consumers());
-        if self.is_consumer_unknown && uses_consumer {
-            return (true, DEPENDS_ON_CONSUMER.into());
-        }
-        if let Some(condition) = plan.and_then(|plan| plan.unmet_condition(&source, &self.fields)) {
-            return (true, format!("does not apply, since {}", unmet(condition)));
-        }
-        let mut name = Vec::new();
-        write_bucket_name(&mut name, limit, &source, &self.fields);
-        if served.policies.managed(&name).is_some_and(|rule| rule.blocks(&name) && !rule.is_dry_run)
-        {
-            return (false, "blocks the request with the rate 0".into());
-        }
-        let cost = plan.and_then(|plan| plan.method_cost(source.method)).unwrap_or(limit.cost());
-        let late = match plan.and_then(|plan| plan.late_charge.as_deref()) {
-            None if cost == 0 => return (true, "the request costs nothing".into()),
-            None => String::new(),
-            Some(LateCharge::Header(name)) => format!(" and the response's {name}"),
-            Some(LateCharge::JsonField(path)) => format!(" and the response's {}", path.join(".")),
-        };
-
-        // A header or a parameter may be an API key.
-        let is_secret =
-            limit.keys().any(|part| matches!(part, KeyPart::Header(_) | KeyPart::Query(_)));
-        let bucket = if is_secret { format!("{}:***", limit.name()) } else { printable(&name) };
-        let (text, options) =
-            (format!("takes {cost}{late} from the bucket {bucket}"), limit.options());
-        match (self.request.read_bucket)(&name) {
-            Some(state) if state.is_enforced => {
-                let needed = if options.has_overdraft { 1 } else { cost };
-                let text =
-                    format!("{text}, which has {} of {} left", state.remaining, state.quota.burst);
-                (state.remaining >= needed, text)
-            }
-            Some(_) if options.is_dry_run => (true, format!("{text}, as a dry run")),
-            Some(_) => (true, format!("the bucket {bucket} is exempt")),
-            None => (true, text),
-        }
-    }
 }
 
-fn printable(text: &[u8]) -> String {
+pub(super) fn printable(text: &[u8]) -> String {
     let escape =
         |it: char| if it.is_control() { it.escape_debug().collect() } else { it.to_string() };
     String::from_utf8_lossy(text).chars().map(escape).collect()
-}
-
-fn unmet(condition: &Condition) -> String {
-    let Condition::OneOf(key, values) = condition else {
-        return "client.address is in none of its networks".into();
-    };
-    let name = match key {
-        // Their values may be API keys.
-        Key::Header(name) => return format!("header:{name} has none of its values"),
-        Key::Query(name) => return format!("query:{name} has none of its values"),
-        Key::Claim(name) => &format!("claim:{name}"),
-        Key::Consumer => "client.consumer",
-        Key::ClientAddress { .. } => "client.address",
-        Key::ClientIdentity => "client.identity",
-        Key::Method => "method",
-        Key::Path => "path",
-        Key::Route => "route",
-    };
-    match values.len() {
-        ..=5 => format!("{name} is not '{}'", values.join("' or '")),
-        count => format!("{name} has none of its {count} values"),
-    }
 }

@@ -1,46 +1,24 @@
 //! The views of the request, the response and the shard's resources that filter hooks receive.
 
 use routing::config::BackendId;
-use routing::identity::Identity;
 use routing::route::rewrite::SearchCache;
 use shards::time::Now;
 
 use super::compression::{self, EncoderPool};
 use super::edits::{HeaderEdits, RequestEdits};
 use super::static_files;
-use crate::http::write::Scheme;
-use crate::http::{Fields, RequestHead};
+use crate::http::Fields;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::cache::{self, Lines};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::files::Files;
 use crate::proxy::observe::request_id::Random;
 use crate::proxy::policy::session::Session;
-
-/// A request as it was received.
-pub(in crate::proxy) struct Request<'a> {
-    pub(in crate::proxy) bytes: &'a [u8],
-    pub(in crate::proxy) head: &'a RequestHead,
-    pub(in crate::proxy) fields: &'a Fields,
-    /// The normalized path.
-    pub(in crate::proxy) path: &'a [u8],
-    /// The scheme of the client's original request, as reported by a trusted proxy if there is one.
-    pub(in crate::proxy) scheme: Scheme,
-    pub(in crate::proxy) port: Option<u16>,
-    pub(in crate::proxy) client_address: &'a [u8],
-    /// The names in the client's certificate.
-    pub(in crate::proxy) identities: &'a [Box<str>],
-    /// The client's identity as established by the AuthPolicies.
-    pub(in crate::proxy) identity: &'a Identity,
-    /// The route's `namespace/name`.
-    pub(in crate::proxy) route: &'a [u8],
-    /// The value of `X-Request-Id`.
-    pub(in crate::proxy) id: &'a [u8],
-}
+use crate::proxy::views::ClientRequest;
 
 /// The context passed to a filter's request hooks.
 pub(in crate::proxy) struct RequestContext<'a> {
-    pub(in crate::proxy) request: Request<'a>,
+    pub(in crate::proxy) request: ClientRequest<'a>,
     pub(in crate::proxy) auth: &'a RuleAuth,
     pub(in crate::proxy) state: &'a mut FilterState,
     /// Header lines for the response that no filter can remove, except for those of rate limits.
@@ -103,23 +81,6 @@ pub(in crate::proxy) struct Services {
     pub(super) search: SearchCache,
     /// Scratch buffers for filters. Clear them before use.
     pub(super) scratch: [Vec<u8>; 2],
-}
-
-impl<'a> Request<'a> {
-    /// The values of a header, except for lines that the proxy does not forward.
-    pub(in crate::proxy) fn headers(&self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
-        let bytes = self.bytes;
-        self.fields.forwarded(bytes, name).map(move |value| value.of(bytes))
-    }
-
-    /// The first value of a header.
-    pub(super) fn header(&self, name: &[u8]) -> Option<&'a [u8]> {
-        self.headers(name).next()
-    }
-
-    pub(in crate::proxy) fn query(&self) -> Option<&'a [u8]> {
-        self.head.target.query.map(|query| query.of(self.bytes))
-    }
 }
 
 impl ResponseContext<'_> {

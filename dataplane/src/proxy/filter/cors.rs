@@ -2,8 +2,9 @@
 
 use routing::config::filters as config;
 
-use super::{Request, RequestContext, Verdict, matches_wildcard, push_line};
+use super::{RequestContext, Verdict, matches_wildcard, push_line};
 use crate::http::Method;
+use crate::proxy::views::ClientRequest;
 
 /// CORS response headers that the filter sets itself, and therefore removes from backend responses.
 const OWN_HEADERS: [&str; 6] = [
@@ -81,7 +82,7 @@ impl Cors {
 }
 
 /// The method that a preflight request asks about. `None` for any other request.
-fn preflight_method<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
+fn preflight_method<'a>(request: &ClientRequest<'a>) -> Option<&'a [u8]> {
     if request.head.method != Method::Options {
         return None;
     }

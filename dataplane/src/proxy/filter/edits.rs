@@ -1,6 +1,5 @@
 //! The changes that filters have made to a message. They are applied when its head is written.
 
-use super::Request;
 use crate::http::Fields;
 
 /// Request headers that the proxy generates, and that a filter may replace or remove.
@@ -157,23 +156,6 @@ pub(in crate::proxy) fn remove_lines(
 }
 
 impl RequestEdits {
-    /// Returns the request's path and query, with the rewrites of earlier filters applied.
-    pub(super) fn path_and_query<'a>(
-        &'a self,
-        request: &Request<'a>,
-    ) -> (&'a [u8], Option<&'a [u8]>) {
-        if self.target.is_empty() {
-            return (request.path, request.query());
-        }
-        let path = self.rewritten_path();
-        (path, self.target.get(path.len() + 1..))
-    }
-
-    /// The new path. Empty if it is unchanged.
-    pub(in crate::proxy) fn rewritten_path(&self) -> &[u8] {
-        self.target.split(|byte| *byte == b'?').next().unwrap_or_default()
-    }
-
     pub(super) fn clear(&mut self) {
         self.headers.clear();
         self.authority.clear();

@@ -5,8 +5,9 @@ use routing::config::filters::HeaderChange;
 use routing::config::template::Template;
 
 use super::template::{Syntax, lacks_identity, render};
-use super::{HeaderEdits, Request, RequestContext, Verdict};
+use super::{HeaderEdits, RequestContext, Verdict};
 use crate::proxy::error::ProxyError;
+use crate::proxy::views::ClientRequest;
 
 /// Changes headers to literal values.
 #[derive(Debug)]
@@ -92,7 +93,7 @@ pub(super) fn drop_underscores(cx: &mut RequestContext<'_>) -> Verdict {
 fn set(
     edits: &mut HeaderEdits,
     (name, template): &(String, Template),
-    request: &Request<'_>,
+    request: &ClientRequest<'_>,
     scratch: &mut Vec<u8>,
 ) {
     scratch.clear();

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use routing::config::filters as config;
 use shards::time::Nanos;
 
-pub(super) use context::{FilterState, Origin, Request, RequestContext, ResponseContext, Services};
+pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, Services};
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
@@ -187,6 +187,11 @@ impl Filter {
             Self::Compression(it) => it.on_response(cx).map(BodyFilter::Compress),
             _ => None,
         }
+    }
+
+    /// Whether the filter may change the path or the query.
+    pub(super) fn changes_target(&self) -> bool {
+        matches!(self, Self::UrlRewrite(_) | Self::RegexRewrite(_))
     }
 
     /// Whether the filter's result depends on the normalized path.

@@ -5,6 +5,7 @@ use routing::config::filters as config;
 use super::edits::push_query;
 use super::{RequestContext, Verdict};
 use crate::http::write::{Scheme, decimal};
+use crate::proxy::views::{BackendRequest, RequestTarget};
 
 /// Responds with a `Location` (RFC 9110 section 10.2.2) that is derived from the request's URL.
 #[derive(Debug)]
@@ -27,7 +28,8 @@ impl Redirect {
             out.push(b':');
             decimal(out, port.into());
         }
-        let (path, query) = cx.state.request.path_and_query(request);
+        let RequestTarget { path, query } =
+            BackendRequest::new(request, &cx.state.request).target();
         match &redirect.path {
             Some(change) => change.apply(path, out),
             None => out.extend_from_slice(path),

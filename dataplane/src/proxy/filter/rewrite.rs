@@ -9,6 +9,7 @@ use super::template::{Syntax, end_authority, lacks_identity, render, render_adde
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
+use crate::proxy::views::{BackendRequest, RequestTarget};
 
 /// Maximum path length when a rewrite replaces all matches, since each replacement can grow the
 /// path.
@@ -32,7 +33,7 @@ impl UrlRewrite {
             edits.authority.clear();
             edits.authority.extend_from_slice(hostname.as_bytes());
         }
-        let (path, query) = edits.path_and_query(&cx.request);
+        let RequestTarget { path, query } = BackendRequest::new(&cx.request, edits).target();
         if let Some(change) = self.0.path.as_ref().filter(|_| path.starts_with(b"/")) {
             target.clear();
             change.apply(path, target);
@@ -52,7 +53,8 @@ impl RegexRewrite {
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
         let (request, config) = (&cx.request, &self.config);
-        let (path, own_query) = cx.state.request.path_and_query(request);
+        let RequestTarget { path, query: own_query } =
+            BackendRequest::new(request, &cx.state.request).target();
         let found = self.pattern.find(path, &mut cx.services.search);
         let Some(captures) = found.filter(|_| path.starts_with(b"/")) else {
             return Verdict::Continue;

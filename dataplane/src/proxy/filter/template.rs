@@ -4,9 +4,9 @@
 use routing::config::template::{Part, Template, Variable};
 use routing::route::query;
 
-use super::Request;
 use crate::http::write::{Scheme, decimal};
 use crate::proxy::auth::RuleAuth;
+use crate::proxy::views::ClientRequest;
 
 /// The part of a message into which a template is rendered. Determines which bytes of its variables
 /// are percent-encoded.
@@ -22,7 +22,7 @@ pub(super) enum Syntax {
 /// of a regex capture group in the path.
 pub(super) fn render<'g>(
     template: &Template,
-    (request, syntax): (&Request<'_>, Syntax),
+    (request, syntax): (&ClientRequest<'_>, Syntax),
     group: impl Fn(u8) -> &'g [u8],
     out: &mut Vec<u8>,
 ) {
@@ -44,7 +44,7 @@ pub(super) fn render<'g>(
 /// Renders the parameters that a query template adds, without its copy of the client's `${query}`.
 pub(super) fn render_added_query<'g>(
     template: &Template,
-    request: &Request<'_>,
+    request: &ClientRequest<'_>,
     group: impl Fn(u8) -> &'g [u8],
     out: &mut Vec<u8>,
 ) {
@@ -62,7 +62,11 @@ pub(super) fn render_added_query<'g>(
 /// Whether a template has a part of the caller's identity that is missing or empty. In a path or a
 /// host, the client's own text would take its place, as in `/t//acme/x` for `/t/${claim:org}/`. In
 /// a query, backends take an empty value for none, or use the client's parameter of that name.
-pub(super) fn lacks_identity(template: &Template, request: &Request<'_>, auth: &RuleAuth) -> bool {
+pub(super) fn lacks_identity(
+    template: &Template,
+    request: &ClientRequest<'_>,
+    auth: &RuleAuth,
+) -> bool {
     let identity = request.identity;
     template.0.iter().any(|part| match part {
         Part::Variable(Variable::Consumer) => identity.consumer().is_empty(),
@@ -93,7 +97,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn variable(&mut self, variable: &Variable, request: &Request<'_>) {
+    fn variable(&mut self, variable: &Variable, request: &ClientRequest<'_>) {
         self.is_encoded = matches!(
             variable,
             Variable::Path | Variable::Query | Variable::Search | Variable::RequestUri
@@ -123,14 +127,13 @@ impl Writer<'_> {
                 }
             }
             Variable::QueryParameter(name) => {
-                let mut values =
-                    query::values(request.query().unwrap_or_default(), name.as_bytes());
+                let mut values = query::values(request.query.unwrap_or_default(), name.as_bytes());
                 query::decoded(values.next().unwrap_or_default()).for_each(|byte| self.push(byte));
             }
             Variable::Query if self.syntax == Syntax::Query => {
-                self.out.extend_from_slice(request.query().unwrap_or_default());
+                self.out.extend_from_slice(request.query.unwrap_or_default());
             }
-            Variable::Query => self.write(request.query().unwrap_or_default()),
+            Variable::Query => self.write(request.query.unwrap_or_default()),
             Variable::Method => self.write(request.head.name.of(request.bytes)),
             Variable::Path => self.write(request.path),
             Variable::Route => self.write(request.route),
@@ -145,15 +148,17 @@ impl Writer<'_> {
             Variable::Scheme => self.write(request.scheme.name()),
             Variable::RequestId => self.write(request.id),
             Variable::RequestUri => {
-                self.write(request.head.target.path(request.bytes));
-                self.variable(&Variable::Search, request);
+                self.write(request.uri.path);
+                self.search(request.uri.query);
             }
-            Variable::Search => {
-                if let Some(query) = request.query() {
-                    self.push(b'?');
-                    self.write(query);
-                }
-            }
+            Variable::Search => self.search(request.query),
+        }
+    }
+
+    fn search(&mut self, query: Option<&[u8]>) {
+        if let Some(query) = query {
+            self.push(b'?');
+            self.write(query);
         }
     }
 

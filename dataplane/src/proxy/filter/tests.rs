@@ -11,6 +11,7 @@ use crate::http::write::Scheme;
 use crate::http::{self, Fields, HeadLimits, HeadScan};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::observe::request_id::Random;
+use crate::proxy::views::{ClientRequest, RequestTarget};
 
 /// The verdict, the state and the extra response headers that a filter produces for a request.
 fn run(filter: &Filter, request: &str, scheme: Scheme) -> (Verdict, FilterState, String) {
@@ -20,12 +21,15 @@ fn run(filter: &Filter, request: &str, scheme: Scheme) -> (Verdict, FilterState,
     let head =
         http::request(bytes, &mut HeadScan::default(), &limits, &mut fields).unwrap().unwrap();
     let (mut state, mut extra_headers) = (FilterState::default(), Vec::new());
+    let uri = RequestTarget::received(bytes, &head);
     let mut cx = RequestContext {
-        request: Request {
+        request: ClientRequest {
             bytes,
             head: &head,
             fields: &fields,
-            path: head.target.path(bytes),
+            path: uri.path,
+            query: uri.query,
+            uri,
             scheme,
             port: head.port,
             client_address: b"192.0.2.7",

@@ -140,7 +140,7 @@ impl HttpProxy {
         event: Event,
     ) {
         match event {
-            Event::Detached(key, socket) => self.released(key, socket),
+            Event::Detached(key, socket) => self.backends.shares.detached(key, socket, &self.stats),
             Event::Sent(key, payload) => self.h1_backend_sent(cx, key, payload),
             Event::Received(key, _)
             | Event::PeerClosed(key)
@@ -148,7 +148,7 @@ impl HttpProxy {
             | Event::SendFailed(key, _)
                 if !self.h1.backends.has(key) =>
             {
-                self.share_failed(cx, key);
+                self.backends.shares.failed(cx.driver, key);
             }
             Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
                 self.h1_backend_readable(cx, key)
@@ -204,11 +204,10 @@ impl HttpProxy {
         let State::Connecting(id) = backend.state else { return };
         backend.state = State::Busy(id);
         backend.timer.set(&mut self.io.wheel, key, FOREVER);
-        if let Some(exchange) = self.exchanges.get(id) {
-            exchange.attempt.connected = self.now.mono;
-        }
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.attempt.connected = self.now.mono;
         if backend.out.pending() == 0 {
-            return self.check_request_sent(id);
+            return self.backends.checks.request_sent(id, exchange);
         }
         backend.out.send.enlist(key, &mut self.io.dirty);
     }
@@ -248,7 +247,7 @@ impl HttpProxy {
         let (pending, has_ended) = (backend.out.pending(), backend.has_ended);
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.is_health_check() {
-            return self.check_request_sent(id);
+            return self.backends.checks.request_sent(id, exchange);
         }
         if pending == 0 {
             exchange.await_client(self.now.mono);

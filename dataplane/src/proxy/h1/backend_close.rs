@@ -124,7 +124,7 @@ impl HttpProxy {
                     if backend.has_send_failed { ProxyError::UpstreamReset } else { error };
                 // A backend may close a connection that it takes for idle, or whose client is slow.
                 if (!was_reused || has_started) && !self.is_client_late(id) {
-                    self.attempt_failed(id, error);
+                    self.attempts().blame(id, error);
                 }
                 if has_started || !self.retry(cx, id, RetryReason::ConnectionLost { was_reused }) {
                     self.abort_exchange(cx, id, reported);
@@ -175,7 +175,7 @@ impl HttpProxy {
         is_clean: bool,
     ) {
         let Some(mut backend) = self.h1.backends.take(key) else { return };
-        let is_served = self.end_attempt_at(&backend.target);
+        let is_served = self.attempts().end_at(&backend.target);
         self.io.buffers.put(&mut backend.response.input);
         let ResponseState { keep_alive, .. } = std::mem::take(&mut backend.response);
         let can_send = !backend.has_send_failed && !backend.is_half_closed;

@@ -221,7 +221,8 @@ impl HttpProxy {
             key,
             is_clean || shards::fault::is_active("reuses_broken_connection"),
         );
-        self.attempt_completed(id);
+        self.attempts().complete(id);
+        self.response_sent(id);
     }
 
     /// Pauses a backend that sends faster than its client reads.

@@ -126,7 +126,7 @@ impl HttpProxy {
         let Some(mut client) = self.h1.clients.take(key) else { return };
         if let Some(id) = client.exchange().map(|id| self.keep_fetch(id)) {
             if let Some(error) = error {
-                self.note_error(id, error);
+                self.recorder().note_error(id, error);
             }
             self.abandon_upstream(cx, id);
             self.close_exchange(id);
@@ -143,7 +143,7 @@ impl HttpProxy {
                 self.admission.rejected -= 1;
                 self.admission.departed += u64::from(is_counted);
             }
-            None => self.count_departure(),
+            None => self.admission.count_departure(&self.stats),
         }
     }
 

@@ -276,7 +276,7 @@ impl HttpProxy {
         let Some(peer) = self.h1.clients.peek(key).map(|client| client.peer.clone()) else {
             return;
         };
-        self.reject_unparsed(&peer, Version::Http11, error);
+        self.recorder().reject_unparsed(&peer, Version::Http11, error);
         let Some(client) = self.h1.clients.get(key) else { return };
         client.output(&mut self.io).extend_from_slice(&self.scratch.outgoing);
         client.close_after_output(&mut self.io, self.now.mono);

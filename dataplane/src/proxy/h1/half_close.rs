@@ -6,10 +6,10 @@
 
 use shards::time::Nanos;
 
+use super::Connections;
 use super::backend::State;
 use crate::driver::Driver;
-use crate::proxy::HttpProxy;
-use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
+use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 
 /// How long a half-closed client is kept while nothing is sent to it, unless
 /// [`SIDECAR_TIMEOUT`] applies. (nginx and Envoy close immediately.)
@@ -17,11 +17,11 @@ const HALF_CLOSED_TIMEOUT: Nanos = Nanos::SECOND;
 /// How long a backend may be silent once a sidecar has forwarded a half-close, or holds it back.
 const SIDECAR_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 
-impl HttpProxy {
+impl Connections {
     /// How long the half-closed client of an exchange is kept while nothing is sent to it.
     #[cold]
-    pub(in crate::proxy) fn half_closed_timeout(&self, id: ExchangeId) -> Nanos {
-        if self.is_half_close_forwarded(id) || self.holds_tunnel_data(id) {
+    pub(in crate::proxy) fn half_closed_timeout(&self, exchange: &Exchange) -> Nanos {
+        if self.is_half_close_forwarded(exchange) || self.holds_tunnel_data(exchange) {
             SIDECAR_TIMEOUT
         } else {
             HALF_CLOSED_TIMEOUT
@@ -30,19 +30,17 @@ impl HttpProxy {
 
     /// Whether a sidecar's client has sent data after an upgrade request. The backend gets that data
     /// only after its 101, and the half-close must not overtake it.
-    fn holds_tunnel_data(&self, id: ExchangeId) -> bool {
-        let Some(exchange) = self.exchanges.peek(id) else { return false };
+    fn holds_tunnel_data(&self, exchange: &Exchange) -> bool {
         let Downstream::Http1(key) = exchange.downstream else { return false };
         exchange.peer.direction.is_some()
             && exchange.request.head.wants_upgrade
-            && self.h1.clients.peek(key).is_some_and(|client| client.has_input())
+            && self.clients.peek(key).is_some_and(|client| client.has_input())
     }
 
     /// Whether the backend of an exchange has been told of its client's half-close.
-    pub(in crate::proxy) fn is_half_close_forwarded(&self, id: ExchangeId) -> bool {
-        let upstream = self.exchanges.peek(id).and_then(|exchange| exchange.attempt.upstream);
-        let Some(Upstream::Http1(key)) = upstream else { return false };
-        self.h1.backends.peek(key).is_some_and(|backend| backend.is_half_closed)
+    pub(in crate::proxy) fn is_half_close_forwarded(&self, exchange: &Exchange) -> bool {
+        let Some(Upstream::Http1(key)) = exchange.attempt.upstream else { return false };
+        self.backends.peek(key).is_some_and(|backend| backend.is_half_closed)
     }
 
     /// In a sidecar, half-closes the HTTP/1 backend connection that has received the whole request
@@ -52,12 +50,12 @@ impl HttpProxy {
         &mut self,
         driver: &mut impl Driver,
         id: ExchangeId,
+        exchange: &Exchange,
     ) -> bool {
-        if let Some(exchange) = self.exchanges.peek(id)
-            && exchange.peer.direction.is_some()
+        if exchange.peer.direction.is_some()
             && exchange.request.is_complete
             && let Some(Upstream::Http1(key)) = exchange.attempt.upstream
-            && let Some(backend) = self.h1.backends.get(key)
+            && let Some(backend) = self.backends.get(key)
             && backend.state == State::Busy(id)
             && backend.out.pending() == 0
             && !backend.is_half_closed

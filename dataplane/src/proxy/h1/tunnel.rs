@@ -157,7 +157,7 @@ impl HttpProxy {
         if !is_orderly {
             // The client gets the data that came before the reset, and then a reset.
             tunnel.client.close.needs_reset = true;
-            self.note_error(id, ProxyError::UpstreamReset);
+            self.recorder().note_error(id, ProxyError::UpstreamReset);
             self.finish_tunnel(cx, id);
         } else if tunnel.is_finished() {
             self.finish_tunnel(cx, id);

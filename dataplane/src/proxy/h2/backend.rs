@@ -98,7 +98,8 @@ impl HttpProxy {
     ) {
         self.forward_response_end(id, trailers);
         self.detach_upstream(cx, id);
-        self.attempt_completed(id);
+        self.attempts().complete(id);
+        self.response_sent(id);
     }
 
     /// Replenishes a backend stream's flow-control window, unless the client reads too slowly.
@@ -151,7 +152,7 @@ impl HttpProxy {
             return;
         }
         if !is_cancelled && !is_routine && !self.is_client_late(id) {
-            self.attempt_failed(id, error);
+            self.attempts().blame(id, error);
         }
         let reason = RetryReason::ConnectionLost { was_reused: false };
         if error != ProxyError::UpstreamReset || !self.retry(cx, id, reason) {
@@ -184,7 +185,7 @@ impl HttpProxy {
             exchange.attempt.has_failed = Some(true);
             let error = if exchange.response.status == 0 { error } else { ProxyError::Truncated };
             if index == 0 {
-                self.attempt_failed(id, error);
+                self.attempts().blame(id, error);
             }
             if !self.retry(cx, id, RetryReason::ConnectionLost { was_reused: true }) {
                 self.abort_exchange(cx, id, error);

@@ -113,7 +113,8 @@ impl HttpProxy {
         text: &[u8],
         error: ParseError,
     ) {
-        let mut body_len = self.reject_unparsed(peer, Version::Http2, ProxyError::Malformed(error));
+        let mut body_len =
+            self.recorder().reject_unparsed(peer, Version::Http2, ProxyError::Malformed(error));
         let response = &mut self.scratch.outgoing;
         if text.starts_with(b"HEAD ") {
             response.truncate(response.len() - std::mem::take(&mut body_len) as usize);

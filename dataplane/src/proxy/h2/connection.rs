@@ -246,7 +246,7 @@ impl HttpProxy {
         conn.out.release(&mut self.io);
         cx.driver.close(key);
         match conn.side {
-            Side::Client { .. } => self.count_departure(),
+            Side::Client { .. } => self.admission.count_departure(&self.stats),
             Side::Backend(_) => self.stats.upstreams.set(self.stats.upstreams.get() - 1),
         }
     }

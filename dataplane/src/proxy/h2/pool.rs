@@ -242,7 +242,7 @@ impl HttpProxy {
         backend.waiting.retain(|other| *other != id);
         let must_retire = is_reset && backend.count_reset(now);
         let target = backend.target;
-        self.end_attempt_at(&target);
+        self.attempts().end_at(&target);
         if must_retire {
             self.retire_h2_backend(key);
         }

@@ -6,7 +6,7 @@ use shards::tap::{MAX_TEXT_BYTES, TapEvent, TapFilter, Taps, printable};
 use shards::time::{Nanos, Now};
 
 use crate::http::RequestHead;
-use crate::proxy::exchange::{Exchange, ExchangeId};
+use crate::proxy::exchange::Exchange;
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::{ActiveConfig, HttpProxy, ProxyError};
 
@@ -26,21 +26,17 @@ impl HttpProxy {
     pub(crate) fn taps(&mut self) -> &mut Taps {
         &mut self.observers.taps
     }
+}
 
-    /// Saves the request line as `METHOD HOST PATH[ QUERY]`, so that [`report`] can send it to
-    /// `corelane tap` when the request ends.
-    pub(super) fn begin_tap(&mut self, id: ExchangeId, bytes: &[u8], head: &RequestHead) {
-        self.observers.taps.expire(self.now.mono);
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let line = &mut exchange.record.tapped;
-        self.io.buffers.fill(line);
-        let parts = [head.name.of(bytes), head.authority.of(bytes), head.target.path(bytes)];
-        for part in parts.into_iter().chain(head.target.query.map(|query| query.of(bytes))) {
-            line.extend_from_slice(&part[..part.len().min(MAX_TEXT_BYTES + 1)]);
-            line.push(b' ');
-        }
-        line.pop();
+/// Saves the request line as `METHOD HOST PATH[ QUERY]`, so that [`report`] can send it to
+/// `corelane tap` when the request ends.
+pub(super) fn write_request_line(line: &mut Vec<u8>, bytes: &[u8], head: &RequestHead) {
+    let parts = [head.name.of(bytes), head.authority.of(bytes), head.target.path(bytes)];
+    for part in parts.into_iter().chain(head.target.query.map(|query| query.of(bytes))) {
+        line.extend_from_slice(&part[..part.len().min(MAX_TEXT_BYTES + 1)]);
+        line.push(b' ');
     }
+    line.pop();
 }
 
 /// Sends a finished request to the matching `corelane tap` sessions, if one was active when the

@@ -13,6 +13,7 @@ use shards::time::Nanos;
 
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::Target;
+use crate::proxy::exchange::Attempt;
 
 const LOG_TARGET: &str = "dataplane::proxy::gate";
 
@@ -78,6 +79,17 @@ impl ActiveConfig {
             let view = self.config.backend(id);
             view.trip().and(self.breaker(id)).map(|breaker| (view.name(), breaker.is_open()))
         })
+    }
+
+    /// Counts a request's last attempt for the circuit breaker, if the backend is to blame for its
+    /// outcome.
+    #[inline]
+    pub(in crate::proxy) fn note_attempt(&self, attempt: &Attempt, now: Nanos) {
+        if let (Some(target), Some(has_failed)) = (&attempt.target, attempt.has_failed)
+            && !(has_failed && attempt.is_exempt)
+        {
+            self.note_outcome(target, has_failed, now);
+        }
     }
 
     /// Counts the outcome of a whole request, after all its attempts, for the circuit breaker.

@@ -19,7 +19,8 @@ use super::managed_limits::note_outcome;
 use crate::proxy::error::ProxyError;
 use crate::proxy::peer::KnownBucket;
 use crate::proxy::phases::Incoming;
-use crate::proxy::rule_phases::{PhaseContext, RequestTarget, Stage};
+use crate::proxy::rule_phases::{PhaseContext, Stage};
+use crate::proxy::views::RequestTarget;
 use crate::proxy::{ActiveConfig, LimitResult};
 
 /// The rate limiter of a shard, as one request uses it.

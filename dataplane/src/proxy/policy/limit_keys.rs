@@ -23,8 +23,8 @@ use crate::proxy::ActiveConfig;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::peer::Peer;
 use crate::proxy::phases::Routed;
-use crate::proxy::rule_phases::RequestTarget;
 use crate::proxy::state::Scratch;
+use crate::proxy::views::RequestTarget;
 
 /// Maximum length of a key value in a bucket name. Longer values are truncated and hashed.
 const MAX_VALUE_BYTES: usize = 128;

@@ -4,6 +4,7 @@ pub(super) mod access;
 mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;
+pub(super) mod judged_paths;
 pub(super) mod late_charge;
 pub(super) mod ledger;
 pub(super) mod limit_check;

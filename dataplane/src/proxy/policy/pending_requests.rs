@@ -21,8 +21,9 @@ use super::circuit_breaker::Ticket;
 use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::ActiveConfig;
+use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::phases::Resume;
 use crate::shard::Context;
 
@@ -168,6 +169,30 @@ impl ServiceQueue {
     }
 }
 
+impl PendingRequest {
+    /// Gives the request its permit, and decides how it resumes.
+    fn end_wait(
+        &self,
+        outcome: Outcome,
+        exchange: &mut Exchange,
+        balancer: Balancer<'_>,
+    ) -> Result<Resume, ProxyError> {
+        let Outcome::Admitted(ticket) = outcome else { return Err(ProxyError::PendingTimeout) };
+        let Balancer { served, now, .. } = balancer;
+        exchange.holdings.set_permit(Some(ticket));
+        exchange.deadlines.idle_timeout = served.settings.response_timeout;
+        exchange.deadlines.last_progress = now;
+        exchange.restart_body_check(now);
+        if served.config.generation() != self.generation {
+            return Ok(Resume::Start); // its route may lead elsewhere by now
+        }
+        if served.is_circuit_open(self.to.1, now) {
+            return Err(ProxyError::CircuitOpen);
+        }
+        balancer.endpoint(self.to, self.key).map(Resume::Target)
+    }
+}
+
 impl ActiveConfig {
     /// The `maxParallelRequests` of the Service that owns `breaker`. Unlimited if its policy was
     /// removed.
@@ -196,47 +221,19 @@ impl HttpProxy {
             && let Some((request, outcome)) = self.pending_requests.next(self.served.get(), now)
         {
             left -= 1;
-            self.end_waiting(cx, request, outcome);
+            let id = request.exchange;
+            let is_queued = |it: &&mut Exchange| it.routing.wait == Some(Wait::ServiceQueue);
+            let Some(exchange) = self.exchanges.get(id).filter(is_queued) else { continue };
+            let balancer = self.backends.balancer(self.served.get(), &mut self.random, now);
+            match request.end_wait(outcome, exchange, balancer) {
+                Ok(resume) => self.resume_request(cx, id, Wait::ServiceQueue, resume),
+                Err(error) => self.respond_with_error(id, error),
+            }
         }
         self.pending_requests.plan(now, cx.node.len() == 1);
         if left == 0 && self.pending_requests.next_poll.is_some() {
             self.pending_requests.next_poll = Some(now);
         }
         self.stats.pending_requests.set(self.pending_requests.len() as u64);
-    }
-
-    /// Decides how a queued request resumes once it has a `maxParallelRequests` permit.
-    fn next_step(&mut self, request: &PendingRequest) -> Result<Resume, ProxyError> {
-        let served = self.served.get();
-        if served.config.generation() != request.generation {
-            return Ok(Resume::Start); // its route may lead elsewhere by now
-        }
-        if served.is_circuit_open(request.to.1, self.now.mono) {
-            return Err(ProxyError::CircuitOpen);
-        }
-        self.choose_endpoint(request.to.0, request.to.1, request.key).map(Resume::Target)
-    }
-
-    fn end_waiting<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        request: PendingRequest,
-        outcome: Outcome,
-    ) {
-        let id = request.exchange;
-        let exchange =
-            self.exchanges.get(id).filter(|it| it.routing.wait == Some(Wait::ServiceQueue));
-        let Some(exchange) = exchange else { return };
-        let Outcome::Admitted(ticket) = outcome else {
-            return self.respond_with_error(id, ProxyError::PendingTimeout);
-        };
-        exchange.holdings.set_permit(Some(ticket));
-        exchange.deadlines.idle_timeout = self.settings.response_timeout;
-        exchange.deadlines.last_progress = self.now.mono;
-        exchange.restart_body_check(self.now.mono);
-        match self.next_step(&request) {
-            Ok(resume) => self.resume_request(cx, id, Wait::ServiceQueue, resume),
-            Err(error) => self.respond_with_error(id, error),
-        }
     }
 }

@@ -18,8 +18,9 @@ use crate::http::write::{Scheme, decimal};
 use crate::net::endpoint::EndpointAddress;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::{AddressText, Target};
-use crate::proxy::filter::{PlanInputs, Request};
+use crate::proxy::filter::PlanInputs;
 use crate::proxy::observe::request_id::digits;
+use crate::proxy::views::ClientRequest;
 
 /// Number of times that a session token is renewed per idle timeout: it is renewed once its age
 /// exceeds the timeout divided by this number.
@@ -110,7 +111,7 @@ impl SessionPlan {
     /// also returns the index of that endpoint's backend in the rule.
     pub(in crate::proxy) fn resume(
         &self,
-        request: &Request<'_>,
+        request: &ClientRequest<'_>,
         (served, rule): (&ActiveConfig, RuleId),
         now: Now,
     ) -> (Session, Option<usize>) {

@@ -4,18 +4,22 @@
 
 use routing::config::LimitView;
 use shards::command::Shard;
+use shards::ids::ShardId;
 use shards::limit::managed::{Operation, Outcome, Waiter};
 use shards::limit::{Limiter, Verdict};
+use shards::time::Nanos;
 
 use super::messages::{
     Descriptor, DescriptorStatus, Duration, Header, OK, OVER_LIMIT, RateLimit, RateLimitRequest,
     RateLimitResponse,
 };
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, Wait};
+use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::policy::limit_headers::{LimitStatus, ceil_seconds};
-use crate::proxy::policy::limits::{Buckets, LimitReply};
-use crate::proxy::{ActiveConfig, HttpProxy, LimitResult};
+use crate::proxy::policy::limits::{Buckets, LimitReply, PendingLimitChecks};
+use crate::proxy::state::Observers;
+use crate::proxy::{ActiveConfig, LimitResult};
+use crate::telemetry::ProxyStats;
 
 const LOG_TARGET: &str = "dataplane::proxy::rls";
 
@@ -24,6 +28,17 @@ const LOG_TARGET: &str = "dataplane::proxy::rls";
 pub(in crate::proxy) struct RlsCall {
     request: RateLimitRequest,
     response: RateLimitResponse,
+}
+
+/// The limits of a shard, as one `--rls` call uses them.
+pub(super) struct DescriptorCheck<'a> {
+    pub(super) exchange: &'a mut Exchange,
+    pub(super) served: &'a ActiveConfig,
+    pub(super) limit_checks: &'a mut PendingLimitChecks,
+    pub(super) observers: &'a mut Observers,
+    pub(super) stats: &'a ProxyStats,
+    pub(super) shard: ShardId,
+    pub(super) now: Nanos,
 }
 
 enum Check {
@@ -70,16 +85,16 @@ impl RlsCall {
     }
 }
 
-impl HttpProxy {
-    /// Checks the remaining descriptors and responds, unless the call has to wait. `reply` is the
-    /// limit decision that the call last waited for.
-    pub(in crate::proxy) fn check_descriptors(
+impl DescriptorCheck<'_> {
+    /// Checks the remaining descriptors and returns the response, unless the call has to wait.
+    /// `reply` is the limit decision that the call last waited for.
+    pub(super) fn run(
         &mut self,
         shard: &mut Shard,
         id: ExchangeId,
         mut call: Box<RlsCall>,
         mut reply: Option<Result<LimitReply, ProxyError>>,
-    ) {
+    ) -> Option<RateLimitResponse> {
         while let Some(descriptor) = call.next_descriptor() {
             let check = match reply.take() {
                 Some(reply) => reply.map(Check::Decided),
@@ -98,10 +113,9 @@ impl HttpProxy {
                 }
                 Ok(Check::Unknown) => self.unknown_descriptor(descriptor),
                 Ok(Check::Pending) => {
-                    if let Some(routing) = self.exchanges.get(id).map(|it| &mut it.routing) {
-                        (routing.wait, routing.rls_call) = (Some(Wait::LimitCheck), Some(call));
-                    }
-                    return;
+                    let routing = &mut self.exchange.routing;
+                    (routing.wait, routing.rls_call) = (Some(Wait::LimitCheck), Some(call));
+                    return None;
                 }
                 Err(error) => self.undecided_descriptor(error),
             };
@@ -115,15 +129,14 @@ impl HttpProxy {
             call.add_status(status, retry_after);
         }
         // Envoy does not report the end of its request, so concurrency slots have to expire.
-        if let Some(exchange) = self.exchanges.get(id).filter(|_| call.response.overall_code == OK)
-        {
-            exchange.holdings.limits.forfeit();
+        if call.response.overall_code == OK {
+            self.exchange.holdings.limits.forfeit();
         }
-        self.respond_to_rls_call(id, &call.response);
+        Some(call.response)
     }
 
     fn count_descriptor(&self, descriptor: &Descriptor, result: LimitResult) {
-        let served = self.served.get();
+        let served = self.served;
         if let Some(id) =
             descriptor.entries.first().and_then(|it| served.config.limit_named(&it.value))
         {
@@ -135,7 +148,7 @@ impl HttpProxy {
     /// may go into debt. Envoy sends several hits to account for the cost of a response that it has
     /// already delivered.
     fn charge_overdraft(&self, limiter: &mut Limiter, descriptor: &Descriptor, hits: u64) {
-        let served = self.served.get();
+        let served = self.served;
         if hits > 1
             && let Some(limit) = limit_of(served, descriptor)
             && served.policies.managed(limit.name_bytes()).is_some_and(|rule| rule.has_overdraft)
@@ -152,7 +165,7 @@ impl HttpProxy {
         descriptor: &Descriptor,
         hits: u64,
     ) -> Result<Check, ProxyError> {
-        let (served, now) = (self.served.get(), self.now.mono);
+        let (served, now) = (self.served, self.now);
         let Some(limit) = limit_of(served, descriptor) else { return Ok(Check::Unknown) };
         let Some(name) = bucket_of(served, limit, descriptor) else { return Ok(Check::Unknown) };
         let cost = cost_of(limit, hits);
@@ -184,7 +197,7 @@ impl HttpProxy {
         reply: LimitReply,
         is_probe: bool,
     ) -> (DescriptorStatus, Option<u64>) {
-        let Some(limit) = limit_of(self.served.get(), descriptor) else {
+        let Some(limit) = limit_of(self.served, descriptor) else {
             return self.unknown_descriptor(descriptor); // it has just been removed
         };
         let (mut status, rate) = match reply {
@@ -224,7 +237,7 @@ impl HttpProxy {
     #[cold]
     fn unknown_descriptor(&mut self, descriptor: &Descriptor) -> (DescriptorStatus, Option<u64>) {
         self.stats.rls_unknown.add(1);
-        if self.observers.may_warn(self.now.mono) {
+        if self.observers.may_warn(self.now) {
             // The values are not logged, since they can be API keys.
             let values = descriptor.entries.len();
             tracing::warn!(

@@ -7,14 +7,18 @@ mod check;
 mod messages;
 
 use prost::Message;
+use shards::command::Shard;
 use shards::time::Nanos;
 
+use self::check::DescriptorCheck;
 pub(super) use self::check::RlsCall;
 use self::messages::{HealthCheckRequest, HealthCheckResponse, RateLimitRequest};
 use super::HttpProxy;
 use super::error::ProxyError;
-use super::exchange::{Downstream, ExchangeId, Wait};
+use super::exchange::{Downstream, Exchange, ExchangeId, Wait};
 use super::grpc::GrpcStatus;
+use super::policy::limits::LimitReply;
+use super::responder::Responder;
 use crate::driver::Driver;
 use crate::http::{Method, RequestHead};
 use crate::shard::Context;
@@ -38,25 +42,60 @@ const MAX_REQUEST_BYTES: usize = 60 << 10;
 const MAX_DESCRIPTORS: usize = 64;
 const CALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
-impl HttpProxy {
+/// What a call needs once its request is complete.
+enum Request {
+    RateLimit(Box<RlsCall>),
+    HealthCheck { is_known: bool },
+}
+
+impl Exchange {
     /// Begins a request that has come to the `--rls` listener.
-    pub(super) fn begin_rls_call(&mut self, id: ExchangeId, bytes: &[u8], head: &RequestHead) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let is_call = exchange.request.head.is_grpc && head.method == Method::Post;
+    pub(super) fn begin_rls_call(
+        &mut self,
+        bytes: &[u8],
+        head: &RequestHead,
+        now: Nanos,
+    ) -> Result<(), ProxyError> {
+        let is_call = self.request.head.is_grpc && head.method == Method::Post;
         let is_health_check = match head.target.path(bytes) {
             SHOULD_RATE_LIMIT if is_call => false,
             HEALTH_CHECK if is_call => true,
-            _ => return self.respond_with_error(id, ProxyError::RlsMethod),
+            _ => return Err(ProxyError::RlsMethod),
         };
-        if exchange.request.is_complete {
-            return self.respond_with_error(id, ProxyError::RlsMessage);
+        if self.request.is_complete {
+            return Err(ProxyError::RlsMessage);
         }
-        exchange.routing.wait = Some(Wait::RlsRequest { is_health_check });
-        let deadline = &mut exchange.deadlines.request;
-        *deadline = self.now.mono.after(CALL_TIMEOUT).min(*deadline);
-        self.arm_exchange(id);
+        self.routing.wait = Some(Wait::RlsRequest { is_health_check });
+        self.deadlines.request = now.after(CALL_TIMEOUT).min(self.deadlines.request);
+        Ok(())
     }
 
+    /// Decodes the request of an `--rls` call. `None` for an incomplete one, and for other exchanges.
+    #[inline]
+    fn read_rls_request(&mut self) -> Result<Option<Request>, ProxyError> {
+        let Some(Wait::RlsRequest { is_health_check }) = self.routing.wait else { return Ok(None) };
+        let body = &self.request.early_body;
+        self.request.body_bytes = body.data.len() as u64;
+        if body.data.len() > MAX_REQUEST_BYTES {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        if !body.has_ended {
+            return Ok(None);
+        }
+        self.request.is_complete = true;
+        let request = if is_health_check {
+            messages::from_body::<HealthCheckRequest>(&body.data)
+                .map(|it| Request::HealthCheck { is_known: SERVICES.contains(&&*it.service) })
+        } else {
+            messages::from_body::<RateLimitRequest>(&body.data)
+                .filter(|it| it.descriptors.len() <= MAX_DESCRIPTORS)
+                .map(|it| Request::RateLimit(RlsCall::new(it)))
+        };
+        request.map(Some).ok_or(ProxyError::RlsMessage)
+    }
+}
+
+impl HttpProxy {
     /// Handles a chunk of a request body, and processes the call if that completes a request to the
     /// rate limit service (`--rls`).
     #[inline]
@@ -65,56 +104,59 @@ impl HttpProxy {
         cx: &mut Context<'_, D>,
         id: ExchangeId,
     ) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let Some(Wait::RlsRequest { is_health_check }) = exchange.routing.wait else { return };
-        let body = &exchange.request.early_body;
-        exchange.request.body_bytes = body.data.len() as u64;
-        if body.data.len() > MAX_REQUEST_BYTES {
-            return self.respond_with_error(id, ProxyError::BodyTooLarge);
-        }
-        if !body.has_ended {
-            return;
-        }
-        exchange.request.is_complete = true;
-        if is_health_check {
-            return match messages::from_body::<HealthCheckRequest>(&body.data) {
-                Some(request) if SERVICES.contains(&request.service.as_str()) => {
-                    self.respond_to_rls_call(id, &HealthCheckResponse { is_serving: true })
-                }
-                Some(_) => self.respond_not_found(id),
-                None => self.respond_with_error(id, ProxyError::RlsMessage),
-            };
-        }
-        match messages::from_body::<RateLimitRequest>(&body.data) {
-            Some(request) if request.descriptors.len() <= MAX_DESCRIPTORS => {
-                self.check_descriptors(cx.shard, id, RlsCall::new(request), None)
+        match self.exchanges.get(id).map_or(Ok(None), Exchange::read_rls_request) {
+            Ok(None) => {}
+            Ok(Some(Request::RateLimit(call))) => self.check_rls_call(cx.shard, id, call, None),
+            Ok(Some(Request::HealthCheck { is_known })) => {
+                let Some(responder) = self.responder(id) else { return };
+                respond(responder, is_known.then_some(&HealthCheckResponse { is_serving: true }));
+                self.finish_exchange(id);
             }
-            _ => self.respond_with_error(id, ProxyError::RlsMessage),
+            Err(error) => self.respond_with_error(id, error),
         }
     }
 
-    fn respond_not_found(&mut self, id: ExchangeId) {
+    /// Checks the remaining descriptors of a call and responds, unless the call has to wait.
+    /// `reply` is the limit decision that it last waited for.
+    pub(super) fn check_rls_call(
+        &mut self,
+        shard: &mut Shard,
+        id: ExchangeId,
+        call: Box<RlsCall>,
+        reply: Option<Result<LimitReply, ProxyError>>,
+    ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let response = &mut exchange.response;
-        (response.status, response.grpc_status) = (200, Some(GrpcStatus::NOT_FOUND));
-        if let Downstream::Http2(key, stream) = exchange.downstream {
-            self.h2.send_whole_response(&mut self.io, (key, stream), NOT_FOUND_HEAD, 0);
-        }
-        self.finish_exchange(id);
-    }
-
-    fn respond_to_rls_call(&mut self, id: ExchangeId, message: &impl Message) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let (body, response) = (messages::to_body(message), &mut exchange.response);
-        (response.status, response.grpc_status) = (200, Some(GrpcStatus::OK));
-        response.body_bytes = body.len() as u64;
-        if let Downstream::Http2(key, stream) = exchange.downstream
-            && let Some((codec, out)) = self.h2.writer(&mut self.io, key, body.len())
+        let mut check = DescriptorCheck {
+            exchange,
+            served: self.served.get(),
+            limit_checks: &mut self.limit_checks,
+            observers: &mut self.observers,
+            stats: &self.stats,
+            shard: self.shard,
+            now: self.now.mono,
+        };
+        if let Some(response) = check.run(shard, id, call, reply)
+            && let Some(responder) = self.responder(id)
         {
-            codec.send_response(out, stream, RESPONSE_HEAD, false);
-            codec.send_data(out, stream, &body, false);
-            codec.send_end(out, stream, b"grpc-status: 0\r\n");
+            respond(responder, Some(&response));
+            self.finish_exchange(id);
         }
-        self.finish_exchange(id);
+    }
+}
+
+/// Responds to a call with a message, or else with NOT_FOUND.
+fn respond(Responder { exchange, client, .. }: Responder<'_>, message: Option<&impl Message>) {
+    let Downstream::Http2(key, stream) = exchange.downstream else { return };
+    let response = &mut exchange.response;
+    let Some(body) = message.map(messages::to_body) else {
+        (response.status, response.grpc_status) = (200, Some(GrpcStatus::NOT_FOUND));
+        return client.h2.send_whole_response(client.io, (key, stream), NOT_FOUND_HEAD, 0);
+    };
+    (response.status, response.grpc_status) = (200, Some(GrpcStatus::OK));
+    response.body_bytes = body.len() as u64;
+    if let Some((codec, out)) = client.h2.writer(client.io, key, body.len()) {
+        codec.send_response(out, stream, RESPONSE_HEAD, false);
+        codec.send_data(out, stream, &body, false);
+        codec.send_end(out, stream, b"grpc-status: 0\r\n");
     }
 }

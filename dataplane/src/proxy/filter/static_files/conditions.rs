@@ -5,8 +5,8 @@ use std::ops::Range;
 use crate::http::Method;
 use crate::proxy::date;
 use crate::proxy::files::Representation;
-use crate::proxy::filter::Request;
 use crate::proxy::filter::context::list_members;
+use crate::proxy::views::ClientRequest;
 
 /// The part of a file or cached response that a request gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(in crate::proxy) enum Selection {
 }
 
 /// Evaluates the preconditions in the order of RFC 9110 section 13.2.2.
-pub(super) fn select(request: &Request<'_>, file: &Representation) -> Selection {
+pub(super) fn select(request: &ClientRequest<'_>, file: &Representation) -> Selection {
     let etag = file.etag.as_bytes();
     let lists_etag = |name: &[u8], is_weak: bool| {
         request.header(name)?;

@@ -16,6 +16,7 @@ use crate::http::write::decimal;
 use crate::proxy::body_stream::Source;
 use crate::proxy::error::ProxyError;
 use crate::proxy::files::{Asset, Lookup, Root, extension};
+use crate::proxy::views::BackendRequest;
 pub(in crate::proxy) use conditions::{Selection, parse_range};
 
 /// Serves the files of a directory.
@@ -101,7 +102,7 @@ impl StaticFiles {
         if let Some(fallback) = self.config.fallback.as_ref().filter(|_| is_fallback) {
             name.extend_from_slice(fallback.trim_start_matches('/').as_bytes());
         } else {
-            let (path, _) = cx.state.request.path_and_query(&cx.request);
+            let path = BackendRequest::new(&cx.request, &cx.state.request).target().path;
             if let Err(lookup) = file_name(path, self.config.strip_prefix.as_bytes(), name) {
                 return Some(lookup);
             }
@@ -170,7 +171,7 @@ fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Looku
 /// content: a directory's index file, or the uncompressed original of a precompressed file. Returns
 /// `false` if there is none.
 fn write_file_path(cx: &mut RequestContext<'_>, asset: &Asset) -> bool {
-    let (path, _) = cx.state.request.path_and_query(&cx.request);
+    let path = BackendRequest::new(&cx.request, &cx.state.request).target().path;
     let original = || Encoding::ALL.into_iter().find_map(|it| path.strip_suffix(extension(it)));
     let parts: [&[u8]; 3] = match &asset.index {
         Some(name) => [path.strip_suffix(b"/").unwrap_or(path), b"/", name.as_bytes()],
@@ -188,7 +189,7 @@ fn merge_slashes(cx: &mut RequestContext<'_>) -> Verdict {
     target.clear();
     target.extend_from_slice(cx.request.path);
     target.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
-    push_query(target, cx.request.query());
+    push_query(target, cx.request.query);
     push_line(cx.extra_headers, "Location", local_path(target));
     Verdict::Respond(301, None)
 }
@@ -198,7 +199,7 @@ fn redirect_to_directory(cx: &mut RequestContext<'_>) -> Verdict {
     out.extend_from_slice(b"Location: ");
     out.extend_from_slice(local_path(cx.request.path));
     out.push(b'/');
-    push_query(out, cx.request.query());
+    push_query(out, cx.request.query);
     out.extend_from_slice(b"\r\n");
     Verdict::Respond(301, None)
 }
