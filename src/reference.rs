@@ -189,10 +189,22 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),
     ("path_not_allowed", "start the node with --allow-path for the directory, or use another path"),
     ("no_filter", "create the HTTPFilter that the route names, or correct its `spec`"),
-    ("bad_rewrite", "correct the client, or the RegexRewrite of the route"),
+    ("bad_rewrite", "correct the client, or the filter of the route that builds the path"),
     (
         "missing_identity",
         "give the caller the claim or name that the route's rewrite or `Host` template uses",
+    ),
+    (
+        "reroute_loop",
+        "follow the steps with `corelane explain request`, and end the [loop](../proxy/reroute.md)",
+    ),
+    (
+        "no_reroute_target",
+        "add the [target](../proxy/reroute.md) to a route with the same listener, host and namespace",
+    ),
+    (
+        "bad_accel_redirect",
+        "let the backend send one `X-Accel-Redirect`, with a path without `..` or with `@NAME`",
     ),
     (
         "no_file",

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use routing::config::CompiledConfig;
 use routing::config::input::{ConfigInput, Match, Path, Protocol, Route, Rule};
+use routing::config::reroute_filters::Visibility;
 use routing::route::{self, Patterns, Request};
 
 /// Maximum number of rules to search.
@@ -27,11 +28,14 @@ impl Example {
         config: &CompiledConfig,
     ) -> Option<Self> {
         let rules = routes.iter().flat_map(|it| it.rules.iter().map(move |rule| (*it, rule)));
-        rules.take(MAX_RULES).filter(|(_, rule)| has_servers(input, rule)).find_map(|(it, rule)| {
-            let all = [Match::default()];
-            let matches = if rule.matches.is_empty() { &all[..] } else { &rule.matches };
-            matches.iter().find_map(|one| Self::to(input, config, it, one))
-        })
+        rules
+            .take(MAX_RULES)
+            .filter(|(_, rule)| rule.visibility() == Visibility::Public && has_servers(input, rule))
+            .find_map(|(it, rule)| {
+                let all = [Match::default()];
+                let matches = if rule.matches.is_empty() { &all[..] } else { &rule.matches };
+                matches.iter().find_map(|one| Self::to(input, config, it, one))
+            })
     }
 
     fn to(input: &ConfigInput, config: &CompiledConfig, it: &Route, one: &Match) -> Option<Self> {

@@ -62,6 +62,8 @@ const FILTER_OPTIONS: Feature = Feature { name: "this filter, or an option of it
 const MATCH_SELECTORS: Feature =
     Feature { name: "a header match whose name begins with a colon", level: 5 };
 
+const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
+
 /// A version-gated feature, and the kind of configuration document that can use it.
 struct DocumentFeature {
     feature: Feature,
@@ -181,6 +183,12 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     }),
     gateway_feature("HTTPRoute", |route| route_filters(route).any(has_cache_options)),
     gateway_feature("HTTPFilter", |filter| has_cache_options(&filter["spec"])),
+    DocumentFeature {
+        feature: REROUTES,
+        kind: "HTTPRoute",
+        is_used: |route| route_filters(route).any(reroutes),
+    },
+    DocumentFeature { feature: REROUTES, kind: "HTTPFilter", is_used: |it| reroutes(&it["spec"]) },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),
@@ -312,6 +320,11 @@ fn has_filter_options(route: &Value) -> bool {
 
 fn has_cache_options(filter: &Value) -> bool {
     has_any(&filter["cache"], &["ignoreRemovedHeaders", "shareSMaxAge"])
+}
+
+fn reroutes(filter: &Value) -> bool {
+    has_any(filter, &["reroute", "tryFiles", "errorRoutes"])
+        || has_any(&filter["requestOptions"], &["visibility", "accelRedirect"])
 }
 
 fn is_level_4_filter(filter: &Value) -> bool {

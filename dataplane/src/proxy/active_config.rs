@@ -111,7 +111,7 @@ pub struct ActiveConfig {
     /// index in `endpoints`.
     places: Box<[u32]>,
     pub(super) rule_plans: Vec<RulePlan>,
-    /// Whether any rule has an AccessPolicy or an AuthPolicy.
+    /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
     /// Whether any rule has a Cache filter.
     pub(super) has_caches: bool,

@@ -83,6 +83,9 @@ causes! {
     NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";
     BadRewrite 400 "bad_rewrite": "The path is not valid after the rewrite of its route.";
     MissingIdentity 403 "missing_identity": "The route builds the URL from a claim, consumer or certificate name that the request lacks.";
+    RerouteLoop 500 "reroute_loop": "The request was routed again more than ten times.";
+    NoRerouteTarget 500 "no_reroute_target": "The request was routed again, to a rule that its host and namespace do not have.";
+    BadAccelRedirect 404 "bad_accel_redirect": "The backend has redirected the request internally, to a path that is not valid.";
     NoFile 404 "no_file": "No file has this path.";
     FileMethod 405 "file_method": "Files can only be requested with GET and HEAD.";
     FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";

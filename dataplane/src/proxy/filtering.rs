@@ -1,5 +1,7 @@
 //! Calls the hooks of a request's filters, and acts on their verdicts.
 
+use std::sync::Arc;
+
 use shards::time::Nanos;
 
 use super::HttpProxy;
@@ -15,9 +17,10 @@ use super::grpc::GrpcStatus;
 use super::phases::{Resume, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::limit_keys::balancing_key;
+use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
 use crate::driver::Driver;
-use crate::http::{Framing, Method, ResponseHead};
+use crate::http::{Framing, Method, ResponseHead, Span};
 use crate::shard::Context;
 use crate::telemetry::ProxyStats;
 
@@ -34,13 +37,20 @@ pub(super) struct FilterRuntime {
     pub(super) services: Services,
     #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
     spare: Vec<Box<Filtering>>,
+    /// The plan of a rerouted request whose rule has none, since its response may inherit headers.
+    empty_plan: Arc<FilterPlan>,
     /// When unused filter resources are next released. `None` while none are held.
     pub(super) next_sweep: Option<Nanos>,
 }
 
 impl FilterRuntime {
     pub(super) fn new(descriptors: u64) -> Self {
-        Self { services: Services::new(descriptors), spare: Vec::new(), next_sweep: None }
+        Self {
+            services: Services::new(descriptors),
+            spare: Vec::new(),
+            empty_plan: Arc::default(),
+            next_sweep: None,
+        }
     }
 
     /// Frees the pooled per-request filter states after a configuration change, since they keep the
@@ -53,10 +63,16 @@ impl FilterRuntime {
     /// exists.
     pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) {
         let (served, rule) = (cx.served, cx.routed.rule);
-        let Some(plan) = cx.plan().filter(|plan| plan.has_filters) else { return };
-        if cx.exchange.routing.filters.is_some() {
-            return;
-        }
+        let empty_plan;
+        let plan = match cx.plan() {
+            _ if cx.exchange.routing.filters.is_some() => return,
+            Some(plan) if plan.has_filters || cx.routed.is_rerouted => plan,
+            None if cx.routed.is_rerouted => {
+                empty_plan = self.empty_plan.clone();
+                &empty_plan
+            }
+            _ => return,
+        };
         let mut filtering = match self.spare.pop() {
             Some(mut spare) => {
                 spare.reuse_for(plan);
@@ -102,6 +118,7 @@ impl FilterRuntime {
             Verdict::Continue | Verdict::CheckFile => return Ok(None),
             Verdict::CheckPath => return Ok(Some(filtering.lend_target())),
             Verdict::Fail(error) => Stop::Fail(error),
+            Verdict::Reroute => Stop::Reroute,
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
                 Stop::Respond(status)
@@ -222,15 +239,23 @@ impl HttpProxy {
             let out = &mut exchange.response.extra_headers;
             session.write_header(&state.session, &target, self.now, out);
         }
-        if plan.has_cache && !self.cache_response(id, bytes, &head) {
+        let is_redirect = plan.is_accel_redirect(&self.scratch.fields, bytes);
+        let is_opaque = head.status == 101 || exchange.request.head.is_grpc;
+        let may_reroute = plan.may_reroute && !is_opaque;
+        if plan.has_cache && !self.cache_response(id, bytes, &head, is_redirect)
+            || may_reroute && self.reroute_response(id, bytes, &head)
+        {
             return None;
+        }
+        if is_opaque {
+            if is_redirect {
+                self.scratch.fields.omit(bytes, ACCEL_REDIRECT);
+            }
+            return Some(head);
         }
         let exchange = self.exchanges.get(id)?;
         let Filtering { plan, backend, state, stream, .. } =
             exchange.routing.filters.as_deref_mut()?;
-        if head.status == 101 || exchange.request.head.is_grpc {
-            return Some(head);
-        }
         let mut cx = ResponseContext {
             status: head.status,
             origin: Origin::Backend(&self.scratch.fields, bytes),
@@ -242,7 +267,16 @@ impl HttpProxy {
             state,
             services: &mut self.filters.services,
         };
-        if let Some(page) = plan.replace_response(*backend, &mut cx) {
+        let page = plan.replace_response(*backend, &mut cx);
+        if let Some(reroute) = &mut exchange.routing.reroute {
+            let origin = if page.is_some() { FinalResponse::Error } else { FinalResponse::Backend };
+            let status = reroute.adjust_response(&mut cx.state.response, head.status, origin);
+            if status != head.status {
+                (head.status, head.reason, exchange.response.status) =
+                    (status, Span::default(), status);
+            }
+        }
+        if let Some(page) = page {
             self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;
         }

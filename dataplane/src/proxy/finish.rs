@@ -14,6 +14,11 @@ impl HttpProxy {
         if self.cache_error(id, error) {
             return;
         }
+        if let Some(exchange) = self.exchanges.get(id)
+            && self.reroutes.follow_error((id, exchange), Err(error), self.now.mono)
+        {
+            return self.observers.errors.add(error);
+        }
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
         }
@@ -155,6 +160,7 @@ impl HttpProxy {
         self.recorder().finish(id);
         if let Some(exchange) = self.exchanges.get(id) {
             self.auth.end(exchange, &mut self.subrequests);
+            self.reroutes.end(exchange);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
         }
         self.exchanges.close(id, &mut self.io.buffers);

@@ -9,6 +9,7 @@ use super::ActiveConfig;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::phases::{Incoming, Routed};
+use super::reroute::Trail;
 use super::state::Scratch;
 use crate::http::{self, Fields, KnownHeader, Method, RequestHead};
 
@@ -30,6 +31,8 @@ pub(super) struct Forwarded<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) head: &'a RequestHead,
     pub(super) fields: &'a Fields,
+    /// The path and query that the client has sent, if the request was routed again.
+    pub(super) client_target: Option<&'a [u8]>,
 }
 
 impl Headers for Forwarded<'_> {
@@ -46,6 +49,9 @@ impl Headers for Forwarded<'_> {
     }
 
     fn target(&self) -> Option<&[u8]> {
+        if self.client_target.is_some() {
+            return self.client_target;
+        }
         let target = &self.head.target;
         let Some(query) = target.query else { return Some(target.path(self.bytes)) };
         self.bytes.get(target.path.start as usize..(query.start + query.len) as usize)
@@ -129,9 +135,14 @@ impl Matcher<'_> {
         }) {
             return Err(ProxyError::Misdirected);
         }
-        let found = served
-            .find_rule(port, &query, &Forwarded { bytes, head, fields: &self.scratch.fields })
-            .map_err(|it| ProxyError::of_no_route(it, &served.config))?;
+        let trail = self.exchange.trail();
+        let (client_target, is_rerouted) = (trail.and_then(Trail::client_target), trail.is_some());
+        let headers = Forwarded { bytes, head, fields: &self.scratch.fields, client_target };
+        let found = match trail {
+            Some(trail) => trail.find_rule(served, port, &query, &headers)?,
+            None => (served.find_rule(port, &query, &headers))
+                .map_err(|reason| ProxyError::of_no_route(reason, &served.config))?,
+        };
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
             || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
@@ -142,6 +153,14 @@ impl Matcher<'_> {
         if is_path_normalized {
             normalized.map_err(ProxyError::Malformed)?;
         }
-        Ok(Some(Routed { incoming, port, query, path, is_path_normalized, rule: found.rule }))
+        Ok(Some(Routed {
+            incoming,
+            port,
+            query,
+            path,
+            is_path_normalized,
+            rule: found.rule,
+            is_rerouted,
+        }))
     }
 }

@@ -48,6 +48,7 @@ mod phases;
 mod policy;
 mod protocol;
 mod request;
+mod reroute;
 mod responder;
 mod response;
 mod rls;
@@ -150,6 +151,7 @@ pub struct HttpProxy {
     streams: body_stream::BodyStreams,
     pub(crate) cache: ShardCache,
     mirrors: mirrored_requests::Mirrors,
+    reroutes: reroute::Reroutes,
     auth: auth::AuthRuntime,
     subrequests: subrequest::Subrequests,
     scratch: Scratch,
@@ -195,6 +197,7 @@ impl HttpProxy {
             streams: body_stream::BodyStreams::default(),
             cache,
             mirrors: mirrored_requests::Mirrors::default(),
+            reroutes: reroute::Reroutes::default(),
             auth,
             subrequests: subrequest::Subrequests::default(),
             scratch: Scratch::new(&limits),
@@ -290,6 +293,9 @@ impl HttpProxy {
         if self.cache.has_work() {
             self.advance_cache(cx);
         }
+        if self.reroutes.has_planned() {
+            self.run_reroutes(cx);
+        }
         self.advance_streams(cx);
         self.send_mirrors(cx);
         self.send_subrequests(cx);
@@ -329,6 +335,7 @@ impl HttpProxy {
             || !self.h2.resumed.is_empty()
             || self.streams.has_ready()
             || self.cache.is_busy()
+            || self.reroutes.has_planned()
             || self.has_file_completions()
             || self.has_verified_credentials()
             || self.subrequests.has_work()

@@ -43,6 +43,8 @@ pub(super) struct Routed<'a> {
     /// Whether the backend gets `path` instead of the received path.
     pub(super) is_path_normalized: bool,
     pub(super) rule: RuleId,
+    /// Whether the request comes from another rule.
+    pub(super) is_rerouted: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +65,8 @@ pub(super) enum Stop {
     /// The request waits for a subrequest to this backend, with this timeout. The head is in the
     /// buffer of [`super::subrequest::Subrequests::begin_head`].
     Subrequest(BackendId, Nanos),
+    /// A filter routes the request again.
+    Reroute,
     Wait(Wait),
 }
 
@@ -107,13 +111,14 @@ impl<'a> Routed<'a> {
         if self.is_path_normalized { self.path } else { head.target.path(bytes) }
     }
 
-    /// Rejects a request whose `Content-Length` exceeds the limit of its rule.
+    /// Rejects a request whose `Content-Length` exceeds the result of `max_bytes`.
     #[inline]
-    pub(super) fn check_body_length(&self, served: &ActiveConfig) -> Result<(), ProxyError> {
+    pub(super) fn check_body_length(
+        &self,
+        max_bytes: impl FnOnce() -> u64,
+    ) -> Result<(), ProxyError> {
         let Framing::Length(len) = self.incoming.head.body else { return Ok(()) };
-        let own = served.options(self.rule).and_then(|options| options.max_body_bytes);
-        let is_allowed = len <= own.unwrap_or(served.settings.max_body_bytes);
-        is_allowed.then_some(()).ok_or(ProxyError::BodyTooLarge)
+        (len <= max_bytes()).then_some(()).ok_or(ProxyError::BodyTooLarge)
     }
 }
 
@@ -138,11 +143,11 @@ impl HttpProxy {
         let rule = routed.rule;
         // The policies and caches of other rules concern this one, too.
         let shortcut = served.rule_plans[rule.0 as usize].shortcut.as_ref().filter(|_| {
-            !served.has_access_policies
+            !(served.has_access_policies || routed.is_rerouted)
                 && (!served.has_caches || incoming.head.method == Method::Get)
         });
         if shortcut.is_some() {
-            routed.check_body_length(served)?;
+            routed.check_body_length(|| served.max_body_bytes(rule))?;
         }
         let target = match shortcut {
             Some(PreselectedBackend::Endpoint(target)) => *target,

@@ -137,13 +137,21 @@ impl HttpProxy {
     /// Responds to a request that a phase has stopped, or suspends it with a copy of its head to
     /// resume from.
     fn stop_request(&mut self, id: ExchangeId, head: &[u8], stop: Stop) {
+        let (Some(exchange), now) = (self.exchanges.get(id), self.now.mono) else { return };
         let wait = match stop {
             Stop::Fail(error) => return self.respond_with_error(id, error),
+            Stop::Respond(status)
+                if self.reroutes.follow_error((id, exchange), Ok(status), now) =>
+            {
+                return;
+            }
             Stop::Respond(status) => return self.respond_locally(id, Ok(status)),
+            Stop::Reroute if self.reroutes.follow_filter(id, exchange, now) => return,
+            Stop::Reroute => return self.respond_with_error(id, ProxyError::NoFilter),
             Stop::Cached => return self.serve_cached(id),
             Stop::Subrequest(backend, timeout) => {
                 let to = (backend, self.served.get().config.generation());
-                let deadlines = Deadlines::new(self.now.mono, timeout, FOREVER);
+                let deadlines = Deadlines::new(now, timeout, FOREVER);
                 self.subrequests.open(
                     (id, &mut self.exchanges),
                     to,
@@ -288,7 +296,8 @@ impl HttpProxy {
                 filters.request.headers.remove_generated(out, start, rewrite.extra);
             }
         };
-        if filters.is_some_and(|filters| filters.mirror.is_some()) {
+        let kept_body = exchange.routing.reroute.as_ref().map_or(&[][..], |it| it.kept_body());
+        if filters.is_some_and(|filters| filters.mirror.is_some()) && kept_body.is_empty() {
             write(&mut self.mirrors.head);
             self.mirrors.is_chunked = head.body == Framing::Chunked;
         }
@@ -296,11 +305,15 @@ impl HttpProxy {
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
+            replay.push_body(&mut io.buffers, kept_body);
             text.clear();
             return self.open_h2_stream(id);
         };
         if let Some(backend) = self.h1.backends.get(key) {
-            backend.write_head(io, keeps_replay.then_some(replay), write);
+            backend.write_head(io, keeps_replay.then_some(&mut *replay), write);
+            if exchange.routing.reroute.is_some() {
+                backend.write_kept_body(io, replay, kept_body, request);
+            }
         }
         text.clear();
     }
@@ -317,6 +330,7 @@ impl HttpProxy {
             self.mirroring().push_data(copy, data.bytes);
         }
         let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        exchange.keep_body_data(data.bytes);
         let (max_body_bytes, is_responding) =
             (exchange.max_body_bytes(&self.settings), exchange.stream().is_some());
         let (request, len) = (&mut exchange.request, data.bytes.len() as u64);
@@ -348,6 +362,7 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         if !trailers.is_empty() {
             exchange.forbid_identity_trailers();
+            exchange.keep_body_end(trailers);
         }
         exchange.request.is_complete = true;
         exchange.deadlines.client_has_sent(self.now.mono);

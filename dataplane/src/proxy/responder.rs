@@ -16,6 +16,7 @@ use super::error_response;
 use super::exchange::{Downstream, Exchange, ExchangeId};
 use super::filter::{Filtering, Origin, ResponseContext, Services};
 use super::input::BodyData;
+use super::reroute::FinalResponse;
 use super::state::Scratch;
 use crate::http::{Method, Version};
 
@@ -101,6 +102,14 @@ impl Responder<'_> {
             services: &mut *self.services,
         };
         let page = plan.replace_response(*backend, &mut cx);
+        if let Some(reroute) = &mut exchange.routing.reroute {
+            let origin = match is_error || page.is_some() {
+                true => FinalResponse::Error,
+                false => FinalResponse::Filter { has_body: cx.length != Some(0) },
+            };
+            exchange.response.status =
+                reroute.adjust_response(&mut cx.state.response, cx.status, origin);
+        }
         if is_error && page.is_none() {
             return false;
         }

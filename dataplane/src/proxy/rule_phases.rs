@@ -25,6 +25,7 @@ use super::policy::access::AccessCheck;
 use super::policy::limit_check::LimitCheck;
 use super::policy::limit_headers;
 use super::policy::limits::Buckets;
+use super::reroute::Reroutes;
 use super::state::Scratch;
 use super::views::{ClientRequest, RequestTarget};
 use super::{ActiveConfig, HttpProxy};
@@ -64,6 +65,7 @@ impl Stage {
 /// The phases of a shard, borrowed for one request.
 pub(super) struct RulePhases<'a> {
     cx: PhaseContext<'a>,
+    reroutes: &'a mut Reroutes,
     auth: Authenticator<'a>,
     limits: LimitCheck<'a>,
     filters: &'a mut FilterRuntime,
@@ -93,6 +95,7 @@ impl HttpProxy {
                 now: self.now,
                 is_draining: self.draining,
             },
+            reroutes: &mut self.reroutes,
             auth: Authenticator::new(&mut self.auth, &mut self.subrequests, is_logged),
             limits: LimitCheck::new(Buckets::of(shard), &mut self.limit_checks),
             filters: &mut self.filters,
@@ -107,6 +110,7 @@ impl RulePhases<'_> {
     #[inline]
     fn run_in_order(&mut self) -> Result<Target, Stop> {
         let client_target = self.cx.routed.target();
+        self.reroutes.enter(&mut self.cx)?;
         if self.auth.prepare_early_checks(&mut self.cx) {
             AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
             self.charge_limits(client_target, Stage::BeforeAuthentication)?;
@@ -114,7 +118,7 @@ impl RulePhases<'_> {
         self.auth.authenticate(&mut self.cx, self.filters)?;
         AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
         self.cache.prepare_invalidation(&mut self.cx);
-        self.cx.routed.check_body_length(self.cx.served)?;
+        self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
         self.cache.consult(&mut self.cx)?;
@@ -180,6 +184,12 @@ impl<'a> PhaseContext<'a> {
     /// The request as the client sent it, with the caller.
     pub(super) fn client_request(&self) -> ClientRequest<'_> {
         self.routed.client_request(self.served, &self.scratch.fields, self.exchange)
+    }
+
+    #[inline]
+    fn check_body_length(&self) -> Result<(), ProxyError> {
+        let own = || self.served.max_body_bytes(self.routed.rule);
+        self.routed.check_body_length(|| self.exchange.inherited_body_limit().unwrap_or_else(own))
     }
 
     /// Starts the timeouts of the request's rule.

@@ -17,6 +17,7 @@ use super::cache::Lines;
 use super::exchange::Exchange;
 use super::filter::RequestEdits;
 use super::phases::{Incoming, Routed};
+use super::reroute::Trail;
 use crate::http::write::Scheme;
 use crate::http::{Fields, KnownHeader, RequestHead};
 
@@ -30,7 +31,8 @@ pub(super) struct RequestRecord<'a> {
     pub(super) backend: BackendRequest<'a>,
 }
 
-/// A request as its client sent it, with the caller.
+/// A request as its client sent it, with the caller. After it was routed again, its new rule sees it
+/// as if the client had sent the new path.
 #[derive(Clone, Copy)]
 pub(super) struct ClientRequest<'a> {
     pub(super) bytes: &'a [u8],
@@ -39,7 +41,7 @@ pub(super) struct ClientRequest<'a> {
     /// The normalized path.
     pub(super) path: &'a [u8],
     pub(super) query: Option<&'a [u8]>,
-    /// The path and query in the client's spelling.
+    /// The path and query in the client's spelling, even after the request was routed again.
     pub(super) uri: RequestTarget<'a>,
     /// The scheme of the client's original request, as reported by a trusted proxy if there is one.
     pub(super) scheme: Scheme,
@@ -184,7 +186,7 @@ impl<'a> Routed<'a> {
             fields,
             path: self.path,
             query: uri.query,
-            uri,
+            uri: exchange.trail().and_then(Trail::client_target).map_or(uri, RequestTarget::parse),
             scheme,
             port: port.or(head.port),
             client_address: exchange.client_address.text(),

@@ -88,6 +88,7 @@ files!(
     odd_answers,
     old,
     policies,
+    reroute,
     responses,
     retry,
     routing,

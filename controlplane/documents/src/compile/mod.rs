@@ -20,6 +20,7 @@ mod limits;
 mod listeners;
 mod mesh;
 mod mesh_warnings;
+mod named_rules;
 mod overlaps;
 mod resolved;
 mod rewrite_warnings;
@@ -95,6 +96,7 @@ pub(crate) fn compile(
         routes::resolve(route, &context, &[], &mut faults);
     }
     check_size(model, &routes, &mut faults);
+    named_rules::check((model, partial), &routes, &mut faults);
     mesh::check(model, known, &mut faults);
     auth_gaps::check(model, &mut faults);
     early_limits::check(model, &mut faults);

@@ -13,6 +13,7 @@ use std::sync::atomic::AtomicBool;
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
 use routing::config::limits::{Plan, refill_rate};
+use routing::config::reroute_filters::Visibility;
 use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
 use routing::route::Patterns;
 use shards::limit::{Policies, Rate};
@@ -334,8 +335,11 @@ impl EndpointRegistry {
         let rule_plans: Vec<RulePlan> = rule_plans.collect();
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
-        let has_access_policies =
-            filters.any(|it| !it.access.is_empty() || !it.auth.policies.is_empty());
+        let has_access_policies = filters.any(|it| {
+            !it.access.is_empty()
+                || !it.auth.policies.is_empty()
+                || it.options.visibility == Visibility::Internal
+        });
         let breakers = self.breakers(&config);
         let counts = self.counts.follow(&config, self.shards);
         let sockets = Vec::new();

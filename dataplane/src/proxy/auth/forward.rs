@@ -93,11 +93,8 @@ impl RuleAuth {
                 is_same_name(name, own) && !name.eq_ignore_ascii_case(own)
             });
         }
-        for forward in self.policies.iter().filter_map(|policy| policy.config.forward.as_ref()) {
-            let names = forward.response_headers.iter().chain(&forward.consumer_header);
-            fields.omit_where(bytes, |name| {
-                names.clone().any(|own| is_same_name(name, own.as_bytes()))
-            });
+        if self.has_forward() {
+            fields.omit_where(bytes, |name| self.is_reserved_for_service(name));
         }
     }
 }

@@ -11,6 +11,7 @@ use routing::config::template::{Part, Variable};
 use routing::config::{BackendId, CompiledConfig, KeyPart, RuleView};
 
 use super::Rejection;
+use crate::http::write::is_same_name;
 use crate::proxy::filter::push_line;
 
 /// The `realm` parameter for authentication methods without a configurable realm.
@@ -101,6 +102,15 @@ impl RuleAuth {
         let services = self.policies.iter().filter_map(|policy| policy.config.forward.as_ref());
         let mut names = services.flat_map(|it| &it.response_headers);
         names.any(|own| own.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    /// Whether a client's header with this name is dropped, because a forward authentication service
+    /// sets it in any spelling.
+    pub(in crate::proxy) fn is_reserved_for_service(&self, name: &[u8]) -> bool {
+        let services = self.policies.iter().filter_map(|policy| policy.config.forward.as_ref());
+        let mut names =
+            services.flat_map(|it| it.response_headers.iter().chain(&it.consumer_header));
+        names.any(|own| is_same_name(name, own.as_bytes()))
     }
 
     /// Whether `other` has the same AuthPolicies, credentials and templated headers, so that a

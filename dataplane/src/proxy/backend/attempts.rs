@@ -153,7 +153,7 @@ impl Attempts<'_> {
     pub(in crate::proxy) fn complete(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         exchange.attempt.upstream = None;
-        let (status, grpc_status) = (exchange.response.status, exchange.response.grpc_status);
+        let (status, grpc_status) = (exchange.backend_status(), exchange.response.grpc_status);
         let is_error = status >= 500 || grpc_status.is_some_and(GrpcStatus::is_server_error);
         exchange.attempt.has_failed = Some(is_error);
         let Some(target) = exchange.attempt.target.filter(|_| !exchange.is_health_check()) else {

@@ -109,6 +109,10 @@ impl BodyStream {
         }
     }
 
+    pub(super) fn has_content(&self) -> bool {
+        self.source.remaining() != Some(0)
+    }
+
     fn queued(&self) -> usize {
         self.queue.len() - self.consumed
     }

@@ -16,12 +16,14 @@ const REFRESH_INTERVAL: Nanos = Nanos::SECOND;
 
 impl HttpProxy {
     /// Passes a backend's final response head to the cache. Returns `false` if the cache has taken
-    /// over the response, so that the exchange no longer has a client.
+    /// over the response, so that the exchange no longer has a client. `is_redirect` says that
+    /// the response has an `X-Accel-Redirect` that counts.
     pub(in crate::proxy) fn cache_response(
         &mut self,
         id: ExchangeId,
         bytes: &[u8],
         head: &ResponseHead,
+        is_redirect: bool,
     ) -> bool {
         let Some(exchange) = self.exchanges.get(id) else { return true };
         let Some(filtering) = exchange.routing.filters.as_mut().filter(|it| it.plan.has_cache)
@@ -34,7 +36,8 @@ impl HttpProxy {
         let target = exchange.attempt.target;
         let is_from_other_backend = pinned.is_some() && pinned != target.map(|it| it.backend);
         let date = self.date.at(now.unix_seconds());
-        let response = Response { head, headers, date, is_replaced, is_from_other_backend };
+        let response =
+            Response { head, headers, date, is_replaced, is_redirect, is_from_other_backend };
         let (state, extra) = (&mut filtering.state, &mut exchange.response.extra_headers);
         let disposal = match std::mem::take(&mut state.cache.role) {
             Role::None => return true,

@@ -72,7 +72,7 @@ impl ShardCache {
         let (routed, served, exchange) = (cx.routed, cx.served, &mut *cx.exchange);
         let Incoming { bytes, head, .. } = routed.incoming;
         let as_get = route::Request { method: b"GET", ..routed.query };
-        let headers = Forwarded { bytes, head, fields: &cx.scratch.fields };
+        let headers = Forwarded { bytes, head, fields: &cx.scratch.fields, client_target: None };
         let get_rule = served.find_rule(routed.port, &as_get, &headers).ok().map(|it| it.rule);
         let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
         let spare = exchange.routing.invalidation.take().or_else(|| self.spare.pop());

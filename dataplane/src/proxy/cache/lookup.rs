@@ -71,7 +71,7 @@ impl ShardCache {
             let views = RequestViews {
                 record: RequestRecord::new(&client, edits),
                 forwarded_path: routed.forwarded_path(),
-                is_caller_known: peer.has_certificate(),
+                is_caller_known: peer.has_certificate() || exchange.was_authenticated(),
                 backend_group: filtering.plan.backend_group(filtering.backend),
                 rule,
                 session_cookie: filtering.plan.session.as_ref().and_then(|it| it.cookie_name()),

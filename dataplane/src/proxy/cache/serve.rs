@@ -20,6 +20,7 @@ use crate::proxy::filter::{
     BodyFilter, Filtering, Origin, ResponseContext, Selection, Services, push_content_range,
 };
 use crate::proxy::input::{BodyData, SPLICE_FROM_BYTES};
+use crate::proxy::reroute::FinalResponse;
 use crate::proxy::responder::Responder;
 
 /// The stored headers that a 304 repeats (RFC 9110 section 15.4.5).
@@ -153,8 +154,10 @@ impl Exchange {
                     (416, None)
                 }
             };
+        let adjusted = (self.routing.reroute.as_mut())
+            .map(|it| it.adjust_response(&mut state.response, status, FinalResponse::Backend));
         let mut reply = Reply {
-            status,
+            status: adjusted.unwrap_or(status),
             len: body.as_ref().map_or(Some(0), CachedBodyReader::remaining),
             body,
             encoder: None,

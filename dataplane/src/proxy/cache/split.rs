@@ -58,6 +58,12 @@ impl HttpProxy {
         Some(new)
     }
 
+    /// Detaches a backend's response that nobody wants. Its connection stays usable if the response
+    /// ends in this turn. Returns the client's new exchange.
+    pub(in crate::proxy) fn discard_response(&mut self, id: ExchangeId) -> Option<ExchangeId> {
+        self.split(id, Role::Discard)
+    }
+
     /// When a client disconnects, keeps its backend fetch running for the other requests that wait
     /// for the same response. Returns the exchange that the caller must end.
     #[inline]
@@ -163,7 +169,8 @@ impl Exchange {
 fn move_attempt(client: &mut Exchange, fill: &mut Exchange, role: Role) {
     fill.attempt = take(&mut client.attempt);
     client.holdings.hand_over_fetch(&mut fill.holdings);
-    (fill.request.head, fill.request.is_complete) = (client.request.head, true);
+    (fill.request.head, fill.request.is_complete) =
+        (client.request.head, client.request.is_complete);
     fill.response.status = take(&mut client.response.status);
     fill.deadlines = Deadlines { ..client.deadlines };
 

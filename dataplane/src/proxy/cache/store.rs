@@ -73,8 +73,10 @@ pub(super) struct Response<'a> {
     pub(super) head: &'a ResponseHead,
     pub(super) headers: ParsedHeaders<'a>,
     pub(super) date: &'a [u8],
-    /// Whether an ErrorPages filter replaces the response.
+    /// Whether an ErrorPages or ErrorRoutes filter replaces the response.
     pub(super) is_replaced: bool,
+    /// Whether the response routes its request again, by `X-Accel-Redirect`.
+    pub(super) is_redirect: bool,
     /// Whether a retry has left the backend that the key names.
     pub(super) is_from_other_backend: bool,
 }
@@ -101,9 +103,12 @@ impl ShardCache {
             requested: fetch.started,
             now,
         };
-        let new = self
-            .prepare(state, fetch, response, arrival)
-            .or_else(|reason| self.prepare_unstored_range(state, fetch, response, reason));
+        let new = match response.is_redirect {
+            true => Err(NotStored::Uncacheable),
+            false => self
+                .prepare(state, fetch, response, arrival)
+                .or_else(|reason| self.prepare_unstored_range(state, fetch, response, reason)),
+        };
         let NewResponse { head, freshness, content, role } = match new {
             Ok(new) => new,
             Err(reason) => {
@@ -146,7 +151,7 @@ impl ShardCache {
         &mut self,
         state: &State,
         fetch: &Fetch,
-        Response { head, headers, date, is_replaced, is_from_other_backend }: Response<'_>,
+        Response { head, headers, date, is_replaced, is_from_other_backend, .. }: Response<'_>,
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
         let new_head = || NewHead::new(headers.1, head, headers.0, date);

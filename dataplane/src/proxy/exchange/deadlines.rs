@@ -20,6 +20,8 @@ pub(in crate::proxy) struct RuleTimeouts {
 pub(in crate::proxy) struct Deadlines {
     /// When the request's head was complete.
     pub(in crate::proxy) started: Nanos,
+    /// When the request reached its rule, from which that rule's timeout counts.
+    pub(in crate::proxy) routed: Nanos,
     /// Deadline of the whole request, including retries.
     pub(in crate::proxy) request: Nanos,
     /// The client's own deadline, from `grpc-timeout`.
@@ -58,6 +60,7 @@ impl Deadlines {
     pub(in crate::proxy) fn new(now: Nanos, client_timeout: Nanos, idle_timeout: Nanos) -> Self {
         Self {
             started: now,
+            routed: now,
             request: now.after(client_timeout),
             client: now.after(client_timeout),
             attempt: now.after(FOREVER),
@@ -69,10 +72,16 @@ impl Deadlines {
         }
     }
 
-    /// Applies a rule's timeouts, which count from the start of the request.
+    /// Ends the timeouts of a rule that the request leaves. The client's own deadline stays.
+    pub(in crate::proxy) fn restart(&mut self, now: Nanos) {
+        let Self { started, client, .. } = *self;
+        *self = Self { started, client, request: client, ..Self::new(now, FOREVER, FOREVER) };
+    }
+
+    /// Applies a rule's timeouts.
     #[inline]
     pub(in crate::proxy) fn apply(&mut self, timeouts: RuleTimeouts) {
-        self.request = self.started.after(timeouts.request).min(self.client);
+        self.request = self.routed.after(timeouts.request).min(self.client);
         (self.attempt_timeout, self.idle_timeout) = (timeouts.attempt, timeouts.idle);
     }
 

@@ -29,6 +29,7 @@ use super::holdings::Holdings;
 use super::observe::record::Record;
 use super::observe::request_id::RequestId;
 use super::peer::Peer;
+use super::reroute::Rerouting;
 use super::rls::RlsCall;
 use crate::driver::ConnKey;
 use crate::http::h2::StreamId;
@@ -130,6 +131,7 @@ pub(super) struct Routing {
     pub(super) matched: Option<(u64, RuleId)>,
     pub(super) auth: Option<Box<Authentication>>,
     pub(super) filters: Option<Box<Filtering>>,
+    pub(super) reroute: Option<Box<Rerouting>>,
     /// The cached URL that a successful response to this unsafe request invalidates.
     pub(super) invalidation: Option<Box<super::cache::Invalidation>>,
     /// The event that the request waits for. Its head is in `held_head` meanwhile.
@@ -160,6 +162,8 @@ pub(super) enum Wait {
     Filter,
     /// Waiting for the shard that owns the URL's cache entries, or for another request's response.
     Cache,
+    /// Waiting for the planned step to the next rule. The head is not in `held_head` yet.
+    Reroute,
     /// Waiting for the retry backoff to end. Meanwhile the request is kept in the retry buffer, not
     /// in `held_head`.
     Backoff(Nanos),
@@ -268,7 +272,7 @@ impl Exchange {
     #[inline]
     pub(super) fn max_body_bytes(&self, settings: &ProxySettings) -> u64 {
         let own = self.routing.filters.as_ref().and_then(|it| it.plan.options.max_body_bytes);
-        own.unwrap_or(settings.max_body_bytes)
+        self.inherited_body_limit().or(own).unwrap_or(settings.max_body_bytes)
     }
 
     pub(super) fn is_health_check(&self) -> bool {

@@ -5,14 +5,19 @@ use routing::config::filters::{Filter, HeaderChange};
 use routing::route::rewrite::{CapturePattern, SearchCache};
 
 use super::Walk;
+use super::reroutes::RuleEnd;
 use super::rewrites::FilterRun;
 use crate::http::Method;
 use crate::proxy::ProxyError;
+use crate::proxy::filter::Verdict;
 
 impl Walk<'_> {
-    /// Lists the rule's filters in the explanation. Returns whether the request passes them and
-    /// continues to a backend.
-    pub(super) fn list_filters(&mut self, run: &mut FilterRun) -> Result<bool, ProxyError> {
+    /// Lists the rule's filters in the explanation. Returns `None` if the request passes them
+    /// and continues to a backend.
+    pub(super) fn list_filters(
+        &mut self,
+        run: &mut FilterRun,
+    ) -> Result<Option<RuleEnd>, ProxyError> {
         let mut filters = self.served.config.rule(run.rule).filters().unwrap_or_default().list;
         if filters.is_empty() {
             self.step("filters", "none");
@@ -30,27 +35,46 @@ impl Walk<'_> {
             plan.into_iter().flat_map(|it| it.chain(None)).filter(|it| it.changes_target());
         for filter in &filters {
             self.step("filters", self.describe(filter, run));
-            match filter {
+            let (status, source) = match filter {
                 Filter::Extension(_) => return Err(ProxyError::NoFilter),
-                Filter::Cors(_) if is_preflight => self.respond(200, "from the CORS filter"),
-                Filter::Redirect(it) => self.respond(it.status, "from the RequestRedirect filter"),
-                Filter::DirectResponse(it) => {
-                    self.respond(it.status, "from the DirectResponse filter")
-                }
-                Filter::Rewrite(_) | Filter::RegexRewrite(_) => {
-                    let built = rewrites.next().ok_or(ProxyError::NoFilter)?;
-                    let Some(status) = self.run_filter(built, run)? else { continue };
-                    self.respond(status, "from the RegexRewrite filter");
+                Filter::Cors(_) if is_preflight => (200, "from the CORS filter"),
+                Filter::Redirect(it) => (it.status, "from the RequestRedirect filter"),
+                Filter::DirectResponse(it) => (it.status, "from the DirectResponse filter"),
+                Filter::Rewrite(_)
+                | Filter::RegexRewrite(_)
+                | Filter::Reroute(_)
+                | Filter::TryFiles(_) => {
+                    let is_try_files = matches!(filter, Filter::TryFiles(_));
+                    let missing = if is_try_files {
+                        ProxyError::PathNotAllowed
+                    } else {
+                        ProxyError::NoFilter
+                    };
+                    match self.run_filter(rewrites.next().ok_or(missing)?, run)? {
+                        Verdict::Reroute => return Ok(Some(RuleEnd::Reroute)),
+                        Verdict::Respond(status, _) if is_try_files => {
+                            (status, "from the TryFiles filter")
+                        }
+                        Verdict::Respond(status, _) => (status, "from the RegexRewrite filter"),
+                        _ => continue,
+                    }
                 }
                 Filter::StaticFiles(it) if !it.continues => {
-                    self.explanation.result =
+                    self.history.explanation.result =
                         format!("the request is answered with a file of {}", it.root);
+                    return Ok(Some(RuleEnd::Served));
                 }
                 _ => continue,
-            }
-            return Ok(false);
+            };
+            self.respond(status, source);
+            let has_body = matches!(filter, Filter::DirectResponse(it) if !it.body.is_empty());
+            return Ok(Some(if has_body || status < 300 {
+                RuleEnd::Served
+            } else {
+                RuleEnd::Status(status)
+            }));
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Lists the filters of the rule's backend at `position`, and checks their rewrites.
@@ -106,6 +130,18 @@ impl Walk<'_> {
                     if matches_path(&it.pattern, path) { "matches" } else { "does not match" };
                 format!("RegexRewrite: {} {verb}", it.pattern)
             }
+            Filter::TryFiles(it) => format!("TryFiles: in {}", it.root),
+            Filter::ErrorRoutes(it) => {
+                let statuses = it.routes.iter().flat_map(|route| &route.statuses);
+                format!(
+                    "ErrorRoutes: for {}",
+                    statuses.map(u16::to_string).collect::<Vec<_>>().join(", ")
+                )
+            }
+            Filter::RequestOptions(it) if it.follows_accel_redirect => {
+                "RequestOptions: the backend may route the request again with X-Accel-Redirect"
+                    .into()
+            }
             Filter::Mirror(id, _) => {
                 format!("RequestMirror: to {}", self.served.config.backend(BackendId(*id)).name())
             }
@@ -146,16 +182,16 @@ impl Walk<'_> {
                 format!("{name}{share}: {ready} of {all} endpoints ready{listed}"),
             );
             let filters = own_filters.get(position).map_or(&[][..], Vec::as_slice);
-            let charged = self.charged.len();
+            let charged = self.history.charged.len();
             match self.list_backend_filters((position, filters), &mut run.branch()) {
                 Err(rejection) => error = rejection,
                 Ok(()) if all == 0 => error = served.missing_endpoint(id),
                 Ok(()) => reachable.push(name),
             }
-            self.charged.truncate(charged); // the request goes to only one of the backends
+            self.history.charged.truncate(charged); // the request goes to only one of the backends
         }
-        self.explanation.result = format!("the request goes to {}", reachable.join(" or "));
-        self.explanation.backends = reachable.iter().map(ToString::to_string).collect();
+        self.history.explanation.result = format!("the request goes to {}", reachable.join(" or "));
+        self.history.explanation.backends = reachable.iter().map(ToString::to_string).collect();
         if reachable.is_empty() { Err(error) } else { Ok(()) }
     }
 }

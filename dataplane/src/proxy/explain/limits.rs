@@ -27,7 +27,7 @@ impl Walk<'_> {
         target: RequestTarget<'_>,
     ) -> Result<(), ProxyError> {
         for id in self.served.config.rule(rule).limits() {
-            if !self.charged.contains(&id) && self.meets_conditions(rule, id, target) {
+            if !self.history.charged.contains(&id) && self.meets_conditions(rule, id, target) {
                 self.check_limit(rule, id, target)?;
             }
         }
@@ -43,7 +43,7 @@ impl Walk<'_> {
         let (is_admitted, text) = self.decide_limit(rule, id, target);
         self.step("limits", format!("{}: {text}", self.served.config.limit(id).name()));
         if self.meets_conditions(rule, id, target) {
-            self.charged.push(id);
+            self.history.charged.push(id);
         }
         is_admitted.then_some(()).ok_or(ProxyError::Limited)
     }
@@ -77,6 +77,9 @@ impl Walk<'_> {
     ) -> (bool, String) {
         let (served, source) = (self.served, self.key_source(rule, target));
         let (limit, plan) = (served.config.limit(id), served.limit_plans[id.0 as usize].as_ref());
+        if self.history.charged.contains(&id) {
+            return (true, "has counted the request already".into());
+        }
         let auth = served.rule_plans[rule.0 as usize].filters.as_ref().map(|plan| &plan.auth);
         if let Some(auth) = auth
             && auth.exempts(self.head.method, self.request.head, &self.fields)

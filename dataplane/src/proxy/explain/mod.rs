@@ -7,6 +7,7 @@
 mod destination;
 mod limits;
 mod policies;
+mod reroutes;
 mod rewrites;
 
 use std::net::IpAddr;
@@ -16,8 +17,10 @@ use routing::identity::Identity;
 use routing::route::{self, NoRoute, RouteMatch};
 use shards::limit::managed::Outcome;
 
+use self::reroutes::RuleEnd;
 use self::rewrites::FilterRun;
 use super::matching::Forwarded;
+use super::reroute::Trail;
 use super::views::RequestTarget;
 use super::{ActiveConfig, ProxyError};
 use crate::http::write::Address;
@@ -78,7 +81,15 @@ struct Walk<'a> {
     /// Whether the consumer's name is unknown, because it would come from a forward authentication
     /// service, which `explain` does not call.
     is_consumer_unknown: bool,
-    /// The limits that apply to the request so far. None of them is listed again.
+    history: &'a mut History,
+}
+
+/// What a simulated request keeps when it is routed again.
+#[derive(Default)]
+struct History {
+    port: Option<PortId>,
+    trail: Trail,
+    /// The limits that apply to the request so far. None of them takes tokens again.
     charged: Vec<LimitId>,
     explanation: Explanation,
 }
@@ -89,58 +100,84 @@ impl ActiveConfig {
     /// # Errors
     /// The request is malformed.
     pub fn explain(&self, request: &ExplainedRequest<'_>) -> Result<Explanation, ExplainError> {
-        let (bytes, limits) = (request.head, HeadLimits::of(self.settings.max_head_bytes as usize));
-        let (mut fields, mut normalized) = (Fields::new(&limits), Vec::new());
+        let (mut history, mut head) = (History::default(), request.head.to_vec());
+        loop {
+            let (request, mut path) = (ExplainedRequest { head: &head, ..*request }, Vec::new());
+            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run();
+            let Some(next_head) = next_head else { return Ok(history.explanation) };
+            head = next_head;
+        }
+    }
+}
+
+impl<'a> Walk<'a> {
+    /// Parses a request. `path` receives its normalized path.
+    fn new(
+        served: &'a ActiveConfig,
+        request: &'a ExplainedRequest<'a>,
+        path: &'a mut Vec<u8>,
+        history: &'a mut History,
+    ) -> Result<Self, ExplainError> {
+        let (bytes, limits) =
+            (request.head, HeadLimits::of(served.settings.max_head_bytes as usize));
+        let mut fields = Fields::new(&limits);
         let head = http::request(bytes, &mut HeadScan::default(), &limits, &mut fields)?;
         let head = head.ok_or(ExplainError::Incomplete)?;
         fields.omit_forwarding_headers(bytes);
         let query = route::Request {
             host: head.host.of(bytes),
-            path: http::path::routable(head.target.path(bytes), &mut normalized)?,
+            path: http::path::routable(head.target.path(bytes), path)?,
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };
-        let (identity, is_consumer_unknown, explanation) = Default::default();
-        let mut walk = Walk {
-            served: self,
+        Ok(Self {
+            served,
             request,
             head,
             fields,
             query,
             client_address: Address::of(request.client),
-            identity,
+            identity: Identity::default(),
             asked_services: Vec::new(),
-            is_consumer_unknown,
-            charged: Vec::new(),
-            explanation,
-        };
-        if let Err(error) = walk.run() {
-            walk.respond(error.status(), &format!("({}): {}", error.label(), error.detail()));
-        }
-        Ok(walk.explanation)
+            is_consumer_unknown: false,
+            history,
+        })
     }
-}
 
-impl<'a> Walk<'a> {
-    fn run(&mut self) -> Result<(), ProxyError> {
-        let port = self.choose_listener()?;
-        let rule = self.match_rule(port)?;
+    /// Takes the request through one rule. Returns its new head if it is routed again.
+    fn run(&mut self) -> Option<Vec<u8>> {
+        let matched = self.choose_listener().and_then(|port| Ok((port, self.match_rule(port)?)));
+        let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
+        let mut filters = FilterRun::new(port, rule);
+        let end = self.run_phases(port, &mut filters);
+        self.conclude(&mut filters, end)
+    }
+
+    fn run_phases(&mut self, port: PortId, filters: &mut FilterRun) -> Result<RuleEnd, ProxyError> {
+        let rule = filters.rule;
+        self.enter(rule)?;
         self.run_early_checks(rule)?;
         self.authenticate(rule)?;
         self.check_access(port, rule)?;
         self.check_limits(rule)?;
-        let mut filters = FilterRun::new(port, rule);
-        if self.list_filters(&mut filters)? { self.list_backends(&filters) } else { Ok(()) }
+        match self.list_filters(filters)? {
+            Some(end) => Ok(end),
+            None => self.list_backends(filters).map(|()| RuleEnd::Served),
+        }
+    }
+
+    fn fail(&mut self, error: ProxyError) {
+        self.respond(error.status(), &format!("({}): {}", error.label(), error.detail()));
     }
 
     fn step(&mut self, phase: &'static str, text: impl Into<String>) {
-        self.explanation.steps.push((phase, text.into()));
+        self.history.explanation.steps.push((phase, text.into()));
     }
 
     fn respond(&mut self, status: u16, reason: &str) {
         let phrase = String::from_utf8_lossy(reason_phrase(status));
-        self.explanation.status = Some(status);
-        self.explanation.result = format!("{status} {phrase} {reason}");
+        self.history.explanation.status = Some(status);
+        self.history.explanation.result = format!("{status} {phrase} {reason}");
     }
 
     fn find_rule(&self, port: PortId, query: &route::Request<'_>) -> Result<RouteMatch, NoRoute> {
@@ -148,7 +185,12 @@ impl<'a> Walk<'a> {
     }
 
     fn headers(&self) -> Forwarded<'_> {
-        Forwarded { bytes: self.request.head, head: &self.head, fields: &self.fields }
+        Forwarded {
+            bytes: self.request.head,
+            head: &self.head,
+            fields: &self.fields,
+            client_target: self.history.trail.client_target(),
+        }
     }
 
     /// The normalized path and the query that the client sends.
@@ -162,6 +204,9 @@ impl<'a> Walk<'a> {
     /// Chooses the listener on the URL's port, or else any other listener, since a load balancer
     /// may map ports.
     fn choose_listener(&mut self) -> Result<PortId, ProxyError> {
+        if let Some(port) = self.history.port {
+            return Ok(port);
+        }
         let (served, request) = (self.served, self.request);
         let all = served
             .listener_details()
@@ -177,25 +222,31 @@ impl<'a> Walk<'a> {
             format!(", since none has the port {}", request.port)
         };
         self.step("listener", format!("{address}{remark}"));
-        Ok(port)
+        Ok(*self.history.port.insert(port))
     }
 
     fn match_rule(&mut self, port: PortId) -> Result<RuleId, ProxyError> {
         let config = &self.served.config;
-        let found = self
-            .find_rule(port, &self.query)
-            .map_err(|reason| ProxyError::of_no_route(reason, config));
+        let trail = &self.history.trail;
+        let (found, is_named) = match trail.is_rerouted() {
+            true => (
+                trail.find_rule(self.served, port, &self.query, &self.headers()),
+                trail.is_at_named_rule(),
+            ),
+            false => (
+                self.find_rule(port, &self.query).map_err(|it| ProxyError::of_no_route(it, config)),
+                false,
+            ),
+        };
         let found = found.inspect_err(|_| self.step("route", "none"))?;
         let rule = config.rule(found.rule);
         let kind = if rule.is_grpc() { "GRPCRoute" } else { "HTTPRoute" };
         let (host, path) = (self.query.host.escape_ascii(), self.query.path.escape_ascii());
-        let text = format!(
-            "{kind} {}, rule {}: its path {} is the most specific match for {host}{path}",
-            rule.route(),
-            rule.name(),
-            found.path(config).escape_ascii(),
-        );
-        self.step("route", text);
+        let reason = match found.path(config).escape_ascii() {
+            _ if is_named => "the request is routed to its name".into(),
+            own => format!("its path {own} is the most specific match for {host}{path}"),
+        };
+        self.step("route", format!("{kind} {}, rule {}: {reason}", rule.route(), rule.name()));
         Ok(found.rule)
     }
 }

@@ -6,10 +6,17 @@ use routing::config::{PortId, RuleId};
 use super::Walk;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
-use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths};
+use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths, Scope};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
+
+/// Where a path that the policies judge comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PathSource {
+    Client,
+    Rewrite { is_literal: bool },
+}
 
 type PathCheck<'c> = dyn FnMut(JudgedPath<'_>) -> Result<(), ProxyError> + 'c;
 
@@ -134,8 +141,14 @@ impl Walk<'_> {
         let received = self.head.target.path(self.request.head);
         let is_preserved = self.served.options(rule).is_some_and(|it| it.preserves_path);
         let preserved = Some(received).filter(|_| is_preserved && received != path);
-        self.judge_paths((port, rule), false, |paths, check| {
+        self.judge_paths((port, rule), PathSource::Client, |paths, check| {
             paths.of_request(preserved, &mut Vec::new(), check)
+        })?;
+        if !self.history.trail.has_unmatched_path() {
+            return Ok(());
+        }
+        self.judge_paths((port, rule), PathSource::Rewrite { is_literal: true }, |paths, check| {
+            paths.of_other_path(path, Scope::All, &mut Vec::new(), check)
         })
     }
 
@@ -143,21 +156,28 @@ impl Walk<'_> {
     pub(super) fn judge_paths(
         &mut self,
         (port, rule): (PortId, RuleId),
-        is_rewritten: bool,
+        source: PathSource,
         list: impl FnOnce(&JudgedPaths<'_>, &mut PathCheck<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         let (served, request, headers) = (self.served, self.query, self.headers());
         let (paths, mut denial) =
             (JudgedPaths { served, port, rule, request, headers }, String::new());
+        let is_rewritten = source != PathSource::Client;
         let result = list(&paths, &mut |judged| {
-            let Some(reason) = self.denial_of(rule, judged, is_rewritten) else { return Ok(()) };
+            let is_hidden = source != PathSource::Rewrite { is_literal: true }
+                && served.hides(judged.rule, rule);
+            let (error, reason) = match self.denial_of(rule, judged, is_rewritten) {
+                _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
+                Some(reason) => (ProxyError::Denied, reason),
+                None => return Ok(()),
+            };
             let verb = if is_rewritten && judged.path == judged.original {
                 "the path is rewritten to"
             } else {
                 "a backend may read the path as"
             };
             denial = format!("{verb} {}; {reason}", judged.path.escape_ascii());
-            Err(ProxyError::Denied)
+            Err(error)
         });
         result.inspect_err(|_| self.step("access", denial))
     }

@@ -4,8 +4,10 @@ use routing::config::{PortId, RuleId};
 use shards::time::{Nanos, Now};
 
 use super::Walk;
+use super::policies::PathSource;
 use crate::http::write::Scheme;
 use crate::proxy::ProxyError;
+use crate::proxy::auth::RuleAuth;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Filter, FilterState, RequestContext, Services, Verdict};
 use crate::proxy::observe::request_id::Random;
@@ -38,16 +40,29 @@ impl FilterRun {
 }
 
 impl Walk<'_> {
-    /// Runs a filter that may change the path, and the checks of the new path. Returns the status if
-    /// the filter responds.
+    /// Runs a filter that may change the path, and the checks of the new path.
     pub(super) fn run_filter(
         &mut self,
         filter: &Filter,
         run: &mut FilterRun,
-    ) -> Result<Option<u16>, ProxyError> {
-        match self.call_hook(filter, run) {
-            Verdict::CheckPath => self.check_rewrite(run)?,
-            Verdict::Respond(status, _) => return Ok(Some(status)),
+    ) -> Result<Verdict, ProxyError> {
+        let verdict = self.call_hook(run, |cx| {
+            loop {
+                match filter.on_request(cx) {
+                    Verdict::Wait => {
+                        cx.state.files.lookup = cx.services.files.finish_lookup_blocking()
+                    }
+                    verdict => return verdict,
+                }
+            }
+        });
+        match verdict {
+            Verdict::CheckPath => {
+                if let (Filter::TryFiles(_), Some(path)) = (filter, run.rewritten_path()) {
+                    self.step("filters", format!("{} exists", path.escape_ascii()));
+                }
+                self.check_rewrite(run)?;
+            }
             Verdict::Fail(ProxyError::MissingIdentity) if !self.asked_services.is_empty() => {
                 self.step(
                     "filters",
@@ -57,16 +72,17 @@ impl Walk<'_> {
             Verdict::Fail(error) => return Err(error),
             _ => {}
         }
-        Ok(None)
+        Ok(verdict)
     }
 
-    fn call_hook(&self, filter: &Filter, run: &mut FilterRun) -> Verdict {
-        let Some(plan) = &self.served.rule_plans[run.rule.0 as usize].filters else {
-            return Verdict::Continue;
-        };
-        filter.on_request(&mut RequestContext {
+    pub(super) fn call_hook<T>(
+        &self,
+        run: &mut FilterRun,
+        hook: impl FnOnce(&mut RequestContext<'_>) -> T,
+    ) -> T {
+        hook(&mut RequestContext {
             request: self.client_request(run.rule),
-            auth: &plan.auth,
+            auth: self.served.auth(run.rule).unwrap_or(&RuleAuth::default()),
             state: &mut run.state,
             extra_headers: &mut Vec::new(),
             services: &mut Services::new(0),
@@ -85,7 +101,8 @@ impl Walk<'_> {
             fields: &self.fields,
             path,
             query,
-            uri: RequestTarget::received(bytes, &self.head),
+            uri: (self.history.trail.client_target())
+                .map_or(RequestTarget::received(bytes, &self.head), RequestTarget::parse),
             scheme: if self.request.uses_tls { Scheme::Https } else { Scheme::Http },
             port: Some(self.request.port),
             client_address: self.client_address.text(),
@@ -98,9 +115,11 @@ impl Walk<'_> {
 
     fn check_rewrite(&mut self, run: &FilterRun) -> Result<(), ProxyError> {
         let target = RequestTarget::parse(&run.state.request.target);
-        self.judge_paths((run.port, run.rule), true, |paths, check| {
-            paths.of_other_path(target.path, Scope::All, &mut Vec::new(), check)
-        })?;
+        self.judge_paths(
+            (run.port, run.rule),
+            PathSource::Rewrite { is_literal: run.state.request.is_literal_path },
+            |paths, check| paths.of_other_path(target.path, Scope::All, &mut Vec::new(), check),
+        )?;
         let policies = self.served.auth(run.rule).into_iter().flat_map(|auth| &auth.policies);
         for config in policies.map(|policy| &policy.config) {
             if target != self.target()

@@ -151,6 +151,13 @@ impl Files {
         None
     }
 
+    /// Runs the lookup that [`Self::look_up`] has just started, on the current thread. It blocks, so
+    /// a shard must not call it.
+    pub(super) fn finish_lookup_blocking(&mut self) -> Option<Lookup> {
+        let Done::LookUp(_, result) = self.workers.queue.pop_back()?.run() else { return None };
+        Some(result.map_or_else(|other| other, |asset| Lookup::File(asset.into())))
+    }
+
     /// Starts reading a file on a file thread. The result is delivered to `exchange`.
     pub(super) fn read(
         &mut self,

@@ -77,7 +77,7 @@ struct Signal {
 }
 
 impl Job {
-    fn run(self) -> Done {
+    pub(super) fn run(self) -> Done {
         match self {
             Self::LookUp(request) => {
                 let result = request.root.look_up(&request.key[size_of::<u64>()..]);

@@ -6,7 +6,7 @@ use shards::time::Now;
 
 use super::compression::{self, EncoderPool};
 use super::edits::{HeaderEdits, RequestEdits};
-use super::static_files;
+use super::{reroute, static_files};
 use crate::http::Fields;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::cache::{self, Lines};
@@ -70,6 +70,7 @@ pub(in crate::proxy) struct FilterState {
     /// An alternative path of the file that StaticFiles is about to serve, such as the path of a
     /// directory's index file.
     pub(in crate::proxy) file_path: Vec<u8>,
+    pub(in crate::proxy) reroute: reroute::State,
     pub(super) compression: compression::State,
 }
 
@@ -105,8 +106,9 @@ impl ResponseContext<'_> {
 impl FilterState {
     /// Prepares the state for another request.
     pub(in crate::proxy) fn reset(&mut self) {
-        let Self { mut request, mut response, file_path, cache, .. } = std::mem::take(self);
-        self.cache = cache.recycled();
+        let Self { mut request, mut response, file_path, cache, reroute, .. } =
+            std::mem::take(self);
+        (self.cache, self.reroute) = (cache.recycled(), reroute.recycled());
         request.clear();
         response.clear();
         (self.request, self.response, self.file_path) = (request, response, file_path);

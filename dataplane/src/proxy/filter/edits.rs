@@ -32,6 +32,8 @@ pub(in crate::proxy) struct RequestEdits {
     pub(in crate::proxy) target: Vec<u8>,
     /// The query parameters that rewrites have added to `target`, each list after a `&`.
     pub(in crate::proxy) added_query: Vec<u8>,
+    /// Whether the path in `target` has no text of the client.
+    pub(in crate::proxy) is_literal_path: bool,
 }
 
 /// Appends a header line.
@@ -67,6 +69,20 @@ impl HeaderEdits {
         let name = str::from_utf8(name).unwrap_or_default();
         self.remove_original(name);
         self.add(name, value);
+    }
+
+    /// Replaces a header with the values from an earlier rule, if there are any, unless a filter has
+    /// set or removed that header.
+    pub(in crate::proxy) fn inherit<'v>(
+        &mut self,
+        name: &str,
+        values: impl Iterator<Item = &'v [u8]>,
+    ) {
+        let mut values = values.peekable();
+        if values.peek().is_some() && !self.removes(name.as_bytes()) {
+            self.remove(name);
+            values.for_each(|value| self.add(name, value));
+        }
     }
 
     pub(super) fn set(&mut self, name: &str, value: &[u8]) {
@@ -161,6 +177,7 @@ impl RequestEdits {
         self.authority.clear();
         self.target.clear();
         self.added_query.clear();
+        self.is_literal_path = false;
     }
 }
 

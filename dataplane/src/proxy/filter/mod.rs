@@ -26,6 +26,7 @@ mod headers;
 mod mirror;
 mod plan;
 mod redirect;
+mod reroute;
 mod rewrite;
 mod static_files;
 mod template;
@@ -41,6 +42,7 @@ pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, S
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
+pub(super) use rewrite::normal_form;
 pub(super) use static_files::{Selection, parse_range, push_content_range};
 
 use super::body_stream::Source;
@@ -60,14 +62,17 @@ pub(super) enum Filter {
     DirectResponse(direct_response::DirectResponse),
     DropUnderscores,
     ErrorPages(error_pages::ErrorPages),
+    ErrorRoutes(reroute::ErrorRoutes),
     Fault(faults::Fault),
     HeaderTemplate(headers::HeaderTemplate),
     Mirror(mirror::Mirror),
     Redirect(redirect::Redirect),
     RegexRewrite(rewrite::RegexRewrite),
     RequestHeaders(headers::HeaderModifier),
+    Reroute(reroute::Reroute),
     ResponseHeaders(headers::HeaderModifier),
     StaticFiles(static_files::StaticFiles),
+    TryFiles(reroute::TryFiles),
     UrlRewrite(rewrite::UrlRewrite),
 }
 
@@ -81,6 +86,9 @@ pub(super) enum Verdict {
     /// Checks the AccessPolicies for a static file's alternative path ([`FilterState::file_path`]),
     /// such as that of an index file, and calls the filter again if they allow it.
     CheckFile,
+    /// Routes the request again, with the path and query of the backend's view, and to the rule
+    /// that [`FilterState::reroute`] names.
+    Reroute,
     /// Responds with a status and a body. The headers are in [`FilterState::response`].
     Respond(u16, Option<Source>),
     /// Responds with an error of the proxy.
@@ -127,6 +135,9 @@ impl Filter {
             Config::ErrorPages(it) => {
                 error_pages::ErrorPages::new(it, inputs).map(Self::ErrorPages)
             }
+            Config::ErrorRoutes(it) => Ok(Self::ErrorRoutes(reroute::ErrorRoutes(it))),
+            Config::Reroute(it) => reroute::Reroute::new(it).map(Self::Reroute),
+            Config::TryFiles(it) => reroute::TryFiles::new(it, inputs).map(Self::TryFiles),
             Config::HeaderTemplate(it) => Ok(Self::HeaderTemplate(headers::HeaderTemplate(it))),
             Config::Mirror(backend, share) => Ok(Self::Mirror(mirror::Mirror { backend, share })),
             Config::Redirect(it) => Ok(Self::Redirect(redirect::Redirect(it))),
@@ -147,6 +158,7 @@ impl Filter {
         match self {
             Self::Compression(it) => it.prepare(cx),
             Self::Cors(it) => it.prepare(cx),
+            Self::ErrorRoutes(it) => it.prepare(cx),
             Self::HeaderTemplate(it) => it.prepare(cx),
             Self::ResponseHeaders(it) => it.apply(&mut cx.state.response),
             _ => {}
@@ -167,7 +179,9 @@ impl Filter {
             Self::Redirect(it) => it.on_request(cx),
             Self::RegexRewrite(it) => it.on_request(cx),
             Self::RequestHeaders(it) => it.on_request(cx),
+            Self::Reroute(it) => it.on_request(cx),
             Self::StaticFiles(it) => it.on_request(cx),
+            Self::TryFiles(it) => it.on_request(cx),
             Self::UrlRewrite(it) => it.on_request(cx),
             _ => Verdict::Continue,
         }
@@ -191,14 +205,17 @@ impl Filter {
 
     /// Whether the filter may change the path or the query.
     pub(super) fn changes_target(&self) -> bool {
-        matches!(self, Self::UrlRewrite(_) | Self::RegexRewrite(_))
+        matches!(
+            self,
+            Self::UrlRewrite(_) | Self::RegexRewrite(_) | Self::Reroute(_) | Self::TryFiles(_)
+        )
     }
 
     /// Whether the filter's result depends on the normalized path.
     fn uses_path(&self) -> bool {
         match self {
             Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
-            other => matches!(other, Self::RegexRewrite(_) | Self::StaticFiles(_)),
+            other => other.changes_target() || matches!(other, Self::StaticFiles(_)),
         }
     }
 }

@@ -10,6 +10,7 @@ use routing::config::filters::{self as config, Filters, RuleRetry};
 use routing::config::{BackendId, RuleView};
 
 use super::compression::Compression;
+use super::reroute::ErrorRoutes;
 use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
 use crate::path_policy::PathPolicy;
 use crate::proxy::active_config::Endpoint;
@@ -21,7 +22,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::policy::session::{SessionKey, SessionPlan};
 
 /// The precomputed filters and policies of one rule.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct FilterPlan {
     pub(crate) access: Vec<Access>,
     pub(in crate::proxy) auth: RuleAuth,
@@ -30,6 +31,8 @@ pub(crate) struct FilterPlan {
     pub(in crate::proxy) has_filters: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(in crate::proxy) has_cache: bool,
+    /// Whether a filter or a backend of the rule may route its requests again.
+    pub(in crate::proxy) may_reroute: bool,
     pub(in crate::proxy) options: RequestOptions,
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
@@ -116,6 +119,8 @@ impl FilterPlan {
         Self {
             access,
             has_cache,
+            may_reroute: list.iter().any(config::Filter::reroutes)
+                || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
             has_filters: !list.is_empty()
                 || !backends.is_empty()
                 || retry.is_some()
@@ -169,15 +174,23 @@ impl FilterPlan {
             .find_map(|it| if let Filter::Compression(it) = it { Some(it) } else { None })
     }
 
-    /// Whether an ErrorPages filter replaces a backend's response with this status.
+    /// Whether an ErrorPages or ErrorRoutes filter replaces a backend's response with this status.
     pub(in crate::proxy) fn replaces_status(&self, backend: Option<usize>, status: u16) -> bool {
         self.chain(backend)
             .any(|it| matches!(it, Filter::ErrorPages(it) if it.replaces_status(status)))
+            || self.error_routes().is_some_and(|it| it.takes_backend_status(status))
+    }
+
+    /// The rule's first ErrorRoutes filter.
+    pub(in crate::proxy) fn error_routes(&self) -> Option<&ErrorRoutes> {
+        self.filters
+            .iter()
+            .find_map(|it| if let Filter::ErrorRoutes(it) = it { Some(it) } else { None })
     }
 
     /// Whether the result of any filter depends on the normalized path.
     pub(in crate::proxy) fn uses_path(&self) -> bool {
-        self.auth.has_forward() || self.all_filters().any(Filter::uses_path)
+        self.auth.has_forward() || self.may_reroute || self.all_filters().any(Filter::uses_path)
     }
 
     pub(in crate::proxy) fn serves_files(&self) -> bool {

@@ -39,6 +39,7 @@ impl UrlRewrite {
             change.apply(path, target);
             push_query(target, query);
             edits.target.clone_from(target);
+            edits.is_literal_path = matches!(change, filters::PathChange::Full(_));
             return Verdict::CheckPath;
         }
         Verdict::Continue
@@ -106,6 +107,8 @@ impl RegexRewrite {
         }
         push_query(target, own_query);
         let Some(status) = config.redirect else {
+            let is_literal = config.replacement.is_literal() && matched.len() == path.len();
+            cx.state.request.is_literal_path = is_literal;
             cx.state.request.target.clone_from(target);
             cx.state.request.added_query.extend_from_slice(added_query);
             return Verdict::CheckPath;
@@ -115,17 +118,22 @@ impl RegexRewrite {
     }
 }
 
-/// Normalizes a rewritten path in place. Returns `false` if it is invalid, or if the rewrite has
-/// produced a dot segment, which could escape the directory that the replacement names.
-fn normalize(path: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
+/// The normal form of a path that was built from parts. `None` if it is invalid, or if it has a dot
+/// segment, which could escape the directory that its first part names.
+pub(in crate::proxy) fn normal_form<'a>(
+    path: &'a [u8],
+    scratch: &'a mut Vec<u8>,
+) -> Option<&'a [u8]> {
     let segments = |path: &[u8]| path.iter().filter(|byte| **byte == b'/').count();
-    let normalized = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
-    match normalized {
-        Ok(normal) if normal == &path[..] => true,
-        Ok(normal) if segments(normal) == segments(path) => {
-            path.clone_from(scratch);
-            true
-        }
-        _ => false,
+    let normal = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
+    normal.ok().filter(|normal| segments(normal) == segments(path))
+}
+
+/// Replaces a rewritten path with its [`normal_form`]. Returns `false` if it has none.
+pub(super) fn normalize(path: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
+    let is_changed = normal_form(path, scratch).map(|normal| normal != &path[..]);
+    if is_changed == Some(true) {
+        path.clone_from(scratch);
     }
+    is_changed.is_some()
 }

@@ -4,6 +4,7 @@
 use routing::config::template::{Part, Template, Variable};
 use routing::route::query;
 
+use super::edits::push_query;
 use crate::http::write::{Scheme, decimal};
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::views::ClientRequest;
@@ -15,6 +16,8 @@ pub(super) enum Syntax {
     HeaderValue,
     Authority,
     Path,
+    /// A path in which `${search}` and `${request.uri}` begin the query.
+    Target,
     Query,
 }
 
@@ -156,9 +159,13 @@ impl Writer<'_> {
     }
 
     fn search(&mut self, query: Option<&[u8]>) {
-        if let Some(query) = query {
-            self.push(b'?');
-            self.write(query);
+        match query {
+            Some(_) if self.syntax == Syntax::Target => push_query(self.out, query),
+            Some(query) => {
+                self.push(b'?');
+                self.write(query);
+            }
+            None => {}
         }
     }
 
@@ -175,7 +182,7 @@ impl Writer<'_> {
         let is_literal = match self.syntax {
             Syntax::HeaderValue => byte == b'\t' || !byte.is_ascii_control(),
             Syntax::Authority => byte.is_ascii_alphanumeric() || b"-._~:[]".contains(&byte),
-            Syntax::Path => is_url_byte(b"?#\\"),
+            Syntax::Path | Syntax::Target => is_url_byte(b"?#\\"),
             Syntax::Query => is_url_byte(b"&+;#\\"),
         };
         if is_literal {

@@ -9,12 +9,13 @@ use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::{ConnKey, Driver, Event, Payload};
-use crate::http::{Body, HeadScan};
+use crate::http::{self, Body, HeadScan};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, FOREVER, Replay};
+use crate::proxy::exchange::{ExchangeId, FOREVER, Replay, Request};
+use crate::proxy::input::BodyData;
 use crate::proxy::output::Output;
 use crate::proxy::state::Io;
 use crate::shard::Context;
@@ -115,6 +116,25 @@ impl BackendConn {
         if let Some(replay) = replay {
             replay.start(&mut io.buffers, |copy| copy.extend_from_slice(out));
         }
+    }
+
+    /// Appends the start of a body that was read for an earlier rule, and its end if `request` is
+    /// complete.
+    pub(in crate::proxy) fn write_kept_body(
+        &mut self,
+        io: &mut Io,
+        replay: &mut Replay,
+        data: &[u8],
+        request: &Request,
+    ) {
+        self.write_body(io, replay, |out, buffers| {
+            if !data.is_empty() {
+                out.push_body(buffers, BodyData::copied(data), request.head.is_chunked);
+            }
+            if request.is_complete && request.head.is_chunked {
+                http::write::last_chunk(&mut out.bytes, &[], &[]);
+            }
+        });
     }
 
     /// Appends the body bytes that `write` produces to the connection's output, and copies them to

@@ -171,6 +171,12 @@ impl ClientConn {
         self.response.keep_alive &= !(must_close || stays_unread || self.is_last());
     }
 
+    /// Leaves the rest of the request's body unread. The connection closes after the response, since
+    /// the start of the next request is unknown.
+    pub(in crate::proxy) fn abandon_body(&mut self) {
+        (self.body, self.response.keep_alive) = (Body::Length(0), false);
+    }
+
     /// Reassigns this client connection's current request to the exchange `id`.
     pub(in crate::proxy) fn move_to(&mut self, id: ExchangeId) {
         self.stage = Stage::Exchange(id);

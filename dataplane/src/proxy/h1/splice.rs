@@ -35,12 +35,14 @@ impl HttpProxy {
     }
 
     /// The backend connection to which the rest of the request body can be spliced. `None` if the
-    /// body must be copied for a retry or a mirror.
+    /// body must be copied for a retry, a mirror or an error route.
     fn upload_target(&self, driver: &impl Driver, id: ExchangeId) -> Option<ConnKey> {
         let (_, key) = self.splice_ends(driver, id)?;
         let (exchange, backend) = (self.exchanges.peek(id)?, self.h1.backends.peek(key)?);
         let is_open = backend.state == State::Busy(id) && !backend.has_send_failed;
-        let is_copied = exchange.attempt.replay.is_kept() || exchange.routing.mirror.is_some();
+        let is_copied = exchange.attempt.replay.is_kept()
+            || exchange.routing.mirror.is_some()
+            || exchange.keeps_body();
         (is_open && !is_copied).then_some(key)
     }
 

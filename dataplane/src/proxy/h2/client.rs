@@ -133,7 +133,9 @@ impl HttpProxy {
         data: &[u8],
         trailers: Option<&[u8]>,
     ) -> Result<(), ProxyError> {
-        let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
+        // A request that was routed again without its body is complete before its stream ends.
+        let exchange = self.exchanges.get(id).filter(|it| !it.request.is_complete);
+        let Some(exchange) = exchange else { return Ok(()) };
         let is_waiting = exchange.is_waiting();
         let early = &mut exchange.request.early_body;
         if !is_waiting && early.data.is_empty() {

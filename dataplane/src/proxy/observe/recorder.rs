@@ -134,10 +134,13 @@ impl Recorder<'_> {
         if record.line.is_empty() && record.span.is_empty() {
             return;
         }
-        let address = exchange.attempt.target.as_ref().map(|target| served.address_text(target));
+        let earlier = exchange.routing.reroute.as_ref().map(|state| &state.log);
+        let target =
+            exchange.attempt.target.as_ref().or(earlier.and_then(|it| it.endpoint.as_ref()));
+        let address = target.map(|target| served.address_text(target));
         let endpoint = address.as_ref().map_or(&b""[..], AddressText::get);
-        let (us, cause) =
-            (duration.0 / 1_000, record.cause.or(response.error.map(ProxyError::label)));
+        let cause = record.cause.or(response.error.map(ProxyError::label));
+        let (us, cause) = (duration.0 / 1_000, cause.or(earlier.and_then(|it| it.cause)));
         let grpc_status = response.grpc_status;
         if !record.span.is_empty() {
             let end =
@@ -148,9 +151,11 @@ impl Recorder<'_> {
         if record.line.is_empty() {
             return;
         }
-        if let Some(auth) = &exchange.routing.auth {
-            record.line.extend_from_slice(auth.log_fields());
-        }
+        earlier.iter().for_each(|it| it.write_steps(&mut record.line));
+        let auth_fields = exchange.routing.auth.as_ref().map(|auth| auth.log_fields());
+        let auth_fields =
+            auth_fields.filter(|it| !it.is_empty()).or(earlier.map(|it| &*it.auth_fields));
+        record.line.extend_from_slice(auth_fields.unwrap_or_default());
         record.write_decisions();
         let fields = ResponseFields {
             status,
@@ -161,7 +166,7 @@ impl Recorder<'_> {
             first_us: response
                 .head_received
                 .map(|at| at.since(exchange.deadlines.started).0 / 1_000),
-            tries: exchange.attempt.count,
+            tries: exchange.attempt.count.saturating_add(earlier.map_or(0, |it| it.attempts)),
             endpoint,
             cause: cause.unwrap_or("-"),
         };

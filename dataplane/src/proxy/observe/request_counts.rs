@@ -196,6 +196,20 @@ impl ActiveConfig {
         }
     }
 
+    /// Counts the attempt of a request that is routed again, for its Service. The request's final
+    /// status says nothing about that Service.
+    pub(in crate::proxy) fn count_rerouted(
+        &self,
+        exchange: &Exchange,
+        shard: ShardId,
+        took: Nanos,
+    ) {
+        let backend = exchange.attempt.target.and_then(|_| self.backend_of(exchange));
+        if let Some(Some(counts)) = backend.and_then(|it| self.counts.backends.get(it.0 as usize)) {
+            counts[usize::from(shard.0)].add(exchange.backend_status(), Some(took));
+        }
+    }
+
     /// Routes that have had requests, by name.
     pub fn counted_routes(&self) -> impl Iterator<Item = (&str, RequestMetrics)> {
         let names = (0..self.config.rules()).map(|n| self.config.rule(RuleId(n)).route());

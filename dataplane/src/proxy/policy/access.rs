@@ -15,6 +15,7 @@ use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::Exchange;
 use crate::proxy::matching::Forwarded;
 use crate::proxy::phases::{Incoming, Routed};
+use crate::proxy::reroute::Trail;
 use crate::proxy::rule_phases::{PhaseContext, Stage};
 use crate::proxy::state::Scratch;
 use crate::telemetry::ProxyStats;
@@ -35,6 +36,8 @@ struct Enforcer<'a> {
     stage: Stage,
     /// Whether the path comes from a rewrite, which policies with `clientPathOnly` do not judge.
     is_rewritten: bool,
+    /// Whether the path may belong to an internal rule, because the client has not chosen it.
+    may_be_internal: bool,
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
@@ -45,11 +48,18 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// Rejects a request if a policy denies the path in the client's view.
     #[inline]
     pub(in crate::proxy) fn check_request(self, stage: Stage) -> Result<(), ProxyError> {
+        let has_unmatched_path = self.cx.exchange.trail().is_some_and(Trail::has_unmatched_path);
         self.judge(stage, false, |paths, alias, enforcer| {
             let routed = enforcer.routed;
             let preserved = Some(routed.forwarded_path())
                 .filter(|path| routed.incoming.peer.direction.is_none() && *path != routed.path);
-            paths.of_request(preserved, alias, |path| enforcer.enforce(path))
+            paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
+            if stage == Stage::All && has_unmatched_path {
+                (enforcer.is_rewritten, enforcer.may_be_internal) = (true, true);
+                paths
+                    .of_other_path(routed.path, Scope::All, alias, |path| enforcer.enforce(path))?;
+            }
+            Ok(())
         })
     }
 
@@ -57,6 +67,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// client could not have requested that path from the backend directly.
     pub(in crate::proxy) fn check_rewrite(self, path: &[u8]) -> Result<(), ProxyError> {
         self.judge(Stage::All, true, |paths, alias, enforcer| {
+            let filters = enforcer.exchange.routing.filters.as_ref();
+            enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
             paths.of_other_path(path, Scope::All, alias, |path| enforcer.enforce(path))
         })
     }
@@ -69,6 +81,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         is_rewritten: bool,
     ) -> Result<(), ProxyError> {
         self.judge(Stage::All, is_rewritten, |paths, alias, enforcer| {
+            // The configuration names the index file of a directory.
+            enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
             paths.of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path))
         })
     }
@@ -86,12 +100,26 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         }
         let (Incoming { bytes, head, .. }, Scratch { fields, text, .. }) =
             (routed.incoming, &mut *self.cx.scratch);
-        let (port, rule, headers) = (routed.port, routed.rule, Forwarded { bytes, head, fields });
+        // The trail is borrowed apart from the exchange, in which the checks record their denials.
+        let reroute = self.cx.exchange.routing.reroute.take();
+        let trail = reroute.as_ref().map(|state| &state.trail);
+        let client_target = trail.and_then(Trail::client_target);
+        let headers = Forwarded { bytes, head, fields, client_target };
+        let (port, rule) = (routed.port, routed.rule);
         let paths = JudgedPaths { served, port, rule, request: routed.query, headers };
         let exchange = &mut *self.cx.exchange;
-        let mut enforcer = Enforcer { served, routed, exchange, stats, stage, is_rewritten };
+        let mut enforcer = Enforcer {
+            served,
+            routed,
+            exchange,
+            stats,
+            stage,
+            is_rewritten,
+            may_be_internal: false,
+        };
         let verdict = check(&paths, text, &mut enforcer);
         text.clear();
+        self.cx.exchange.routing.reroute = reroute;
         verdict
     }
 }
@@ -102,6 +130,9 @@ impl Enforcer<'_> {
         let (served, routed, exchange) = (self.served, self.routed, &mut *self.exchange);
         let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };
         let method = routed.query.method;
+        if !self.may_be_internal && served.hides(rule, routed.rule) {
+            return Err(ProxyError::NoPath);
+        }
         // A path that belongs to another rule must not be a way around that rule's authentication.
         if rule != routed.rule
             && self.stage == Stage::All

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 use routing::config::access::Access;
+use routing::config::reroute_filters::Visibility;
 use routing::config::{PortId, RuleId};
 use routing::route::{self, aliases::Alias, aliases::escaped};
 
@@ -121,6 +122,13 @@ fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
 }
 
 impl ActiveConfig {
+    /// Whether the paths of `rule` are internal, and hidden from the requests of the rule `from`.
+    pub(in crate::proxy) fn hides(&self, rule: RuleId, from: RuleId) -> bool {
+        let is_internal =
+            |rule| self.options(rule).is_some_and(|it| it.visibility == Visibility::Internal);
+        is_internal(rule) && !is_internal(from)
+    }
+
     /// Whether two rules may serve the same resources, so that one could be used to bypass the
     /// other's policies: they share a backend or a backend's first endpoint, or both serve files.
     fn share_backend(&self, one: RuleId, other: RuleId) -> bool {

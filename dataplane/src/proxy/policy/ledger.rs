@@ -103,6 +103,18 @@ impl LimitLedger {
         to.late_charges = self.late_charges.take();
     }
 
+    /// Prepares the account for the request's next rule, whose limits of the same name are not asked
+    /// again. A rejected request returns what it has reserved. `was_served` says that a backend has
+    /// had the request, so that a later rejection returns no tokens.
+    pub(in crate::proxy) fn leave_rule(&mut self, was_served: bool) {
+        self.rejection = None;
+        if !self.is_admitted {
+            (self.reservation, self.late_charges) = (None, None);
+        } else if was_served {
+            self.reservation.iter_mut().for_each(|reservation| reservation.commit());
+        }
+    }
+
     /// Closes the account: frees concurrency slots, pays the late charges whose cost is known, and
     /// returns the `allOrNothing` tokens of a request that was not admitted.
     #[inline]

@@ -72,6 +72,12 @@ impl ActiveConfig {
         self.rule_plans[rule.0 as usize].filters.as_ref().map(|filters| &filters.options)
     }
 
+    /// The body limit of a rule.
+    #[inline]
+    pub(in crate::proxy) fn max_body_bytes(&self, rule: RuleId) -> u64 {
+        self.options(rule).and_then(|it| it.max_body_bytes).unwrap_or(self.settings.max_body_bytes)
+    }
+
     /// Precomputes the fixed backend or endpoint of each rule that has one. The rest of the
     /// configuration must be complete.
     pub(crate) fn with_shortcuts(mut self) -> Self {

@@ -5,6 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::reroute_filters::Visibility;
 use super::template::Template;
 
 /// A content coding (RFC 9110 section 8.4.1).
@@ -174,6 +175,10 @@ pub struct RequestOptions {
     pub drops_underscore_headers: bool,
     /// The query parameters whose values are not logged.
     pub redacted_query: Vec<String>,
+    /// Which requests can reach the rule.
+    pub visibility: Visibility,
+    /// Whether a backend's response with `X-Accel-Redirect` routes the request again.
+    pub follows_accel_redirect: bool,
 }
 
 /// Serves the files of a directory.

@@ -13,6 +13,7 @@ use super::extension_filters::{
     Cache, Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
 };
+use super::reroute_filters::{ErrorRoutes, Reroute, TryFiles};
 
 /// The filters and policies of one rule.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -70,6 +71,12 @@ pub enum Filter {
     StaticFiles(StaticFiles),
     /// Stores responses in the node's response cache.
     Cache(Cache),
+    /// Routes the request again.
+    Reroute(Reroute),
+    /// Changes the path to one that exists below a directory.
+    TryFiles(TryFiles),
+    /// Routes the request again after an error.
+    ErrorRoutes(ErrorRoutes),
 }
 
 impl Filters {

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 pub use super::filters::Filters;
 pub use super::key::Key;
+use super::reroute_filters::Visibility;
 pub use super::tables::{Announcement, Balance, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
@@ -88,6 +89,14 @@ pub struct Rule {
     pub is_grpc: bool,
     /// The rule's filters and policies, if any.
     pub filters: Option<Filters>,
+}
+
+impl Rule {
+    /// Which requests can reach the rule.
+    #[must_use]
+    pub fn visibility(&self) -> Visibility {
+        self.filters.as_ref().map(Filters::visibility).unwrap_or_default()
+    }
 }
 
 /// Conditions that a request must all meet.

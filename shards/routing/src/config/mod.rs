@@ -26,6 +26,7 @@ pub mod limits;
 mod path;
 mod proxy_settings;
 mod read;
+pub mod reroute_filters;
 mod route_rows;
 mod tables;
 pub mod template;

@@ -112,6 +112,12 @@ impl Template {
         }
     }
 
+    /// Whether the template has only literal text.
+    #[must_use]
+    pub fn is_literal(&self) -> bool {
+        self.0.iter().all(|part| matches!(part, Part::Text(_)))
+    }
+
     fn push_text(&mut self, text: &str) {
         match self.0.last_mut() {
             Some(Part::Text(last)) => last.push_str(text),

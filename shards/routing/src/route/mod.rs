@@ -158,6 +158,18 @@ pub fn find_match<H: Headers + ?Sized>(
     search::find(config, patterns, port, request, headers)
 }
 
+/// Finds the named rule with this [key](crate::config::reroute_filters::write_rule_key) among the
+/// routes of `host` at `port`. The most specific hostname wins.
+#[must_use]
+pub fn find_named(
+    config: &ArchivedConfig,
+    port: PortId,
+    host: &[u8],
+    key: &[u8],
+) -> Option<RouteMatch> {
+    search::find_named(config, port, host, key)
+}
+
 /// Whether a request is misdirected (HTTP 421): `host` belongs to a different listener of the port
 /// than the TLS server name does.
 #[must_use]

@@ -41,6 +41,26 @@ pub(super) fn find<H: Headers + ?Sized>(
     Err(failed)
 }
 
+pub(super) fn find_named(
+    config: &ArchivedConfig,
+    port: PortId,
+    name: &[u8],
+    key: &[u8],
+) -> Option<RouteMatch> {
+    let name = name.strip_suffix(b".").unwrap_or(name);
+    let (row, listener) = listener(config, port, name)?;
+    let mut hosts = std::iter::successors(host(config, row, listener, name), |(_, host)| {
+        let wider = host.parent.to_native();
+        config.host(wider).map(|host| (wider, host))
+    });
+    let place = hosts.find_map(|(number, host)| exact(config, number, host, key))?;
+    Some(RouteMatch {
+        rule: RuleId(place.matches.of(&config.matches).first()?.rule.to_native()),
+        path_start: place.path.start.to_native(),
+        path_len: place.path.len.to_native(),
+    })
+}
+
 /// The most specific listener of a port that matches `host`.
 pub(super) fn listener<'a>(
     config: &'a ArchivedConfig,

@@ -1,11 +1,12 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
+use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
 use crate::resources::schema::{
     Field, FieldType, Format, Kind, one_of, optional, required, with_default,
 };
 
-static FILE_PATH: Format = Format {
+pub(super) static FILE_PATH: Format = Format {
     expect: "a path of the file system, as in /srv/shop",
     accepts: |text| (1..4_096).contains(&text.len()) && !text.contains(char::is_control),
 };
@@ -227,6 +228,18 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         FieldType::List { of: &FieldType::Text(&ANY), least: 0 },
         "Query parameters whose values are not logged.",
     ),
+    with_default(
+        "visibility",
+        "Public",
+        one_of(&["Public", "Internal", "Named"]),
+        "An Internal rule takes only requests that were routed again, and clients get 404. A Named rule is reached only by its name, and its matches do not count.",
+    ),
+    with_default(
+        "accelRedirect",
+        "false",
+        FieldType::Bool,
+        "Whether a response of the rule's backends with X-Accel-Redirect routes the request again.",
+    ),
 ];
 
 pub(super) const REQUEST_OPTIONS: Field = optional(
@@ -288,10 +301,13 @@ pub(super) static KIND: Kind = Kind {
                     "Compression",
                     "DirectResponse",
                     "ErrorPages",
+                    "ErrorRoutes",
                     "HeaderTemplate",
                     "RegexRewrite",
                     "RequestOptions",
+                    "Reroute",
                     "StaticFiles",
+                    "TryFiles",
                 ]),
                 "Type of the filter.",
             ),
@@ -299,10 +315,13 @@ pub(super) static KIND: Kind = Kind {
             COMPRESSION,
             DIRECT_RESPONSE,
             ERROR_PAGES,
+            ERROR_ROUTES,
             HEADER_TEMPLATE,
             REGEX_REWRITE,
             REQUEST_OPTIONS,
+            REROUTE,
             STATIC_FILES,
+            TRY_FILES,
         ]),
         "The specification.",
     )],

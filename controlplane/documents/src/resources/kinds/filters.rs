@@ -4,6 +4,7 @@ use super::extension_filters::{
     CACHE, COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE,
     REQUEST_OPTIONS, STATIC_FILES,
 };
+use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
 };
@@ -202,14 +203,17 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "Compression",
                 "DirectResponse",
                 "ErrorPages",
+                "ErrorRoutes",
                 "HeaderTemplate",
                 "RegexRewrite",
                 "RequestOptions",
+                "Reroute",
                 "StaticFiles",
+                "TryFiles",
             ],
             unsupported: &["ExternalAuth"],
         },
-        "Type of the filter. A list can have each type once, except for ExtensionRef and RegexRewrite.",
+        "Type of the filter. A list can have each type once, except for ExtensionRef, RegexRewrite, Reroute and TryFiles.",
     ),
     optional(
         "requestHeaderModifier",
@@ -242,9 +246,12 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     COMPRESSION,
     DIRECT_RESPONSE,
     ERROR_PAGES,
+    ERROR_ROUTES,
     HEADER_TEMPLATE,
     REGEX_REWRITE,
     REQUEST_OPTIONS,
+    REROUTE,
     STATIC_FILES,
+    TRY_FILES,
     unsupported("externalAuth", "remove it"),
 ]);

@@ -16,6 +16,7 @@ mod policy_target;
 mod proxy_settings;
 mod rate_limit_policy;
 mod reference_grant;
+mod reroute_filters;
 mod rule_options;
 mod scheduled_job;
 mod secret;

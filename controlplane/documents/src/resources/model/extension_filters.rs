@@ -5,12 +5,13 @@ use routing::config::extension_filters::{
     IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
 };
 use routing::config::filters::Filter;
+use routing::config::reroute_filters::Visibility;
 use routing::config::route_path;
 use routing::config::template::Template;
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
-use super::{Id, ModelReader, Value};
+use super::{Id, ModelReader, Value, reroute_filters};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, shortened};
 
@@ -56,7 +57,16 @@ pub(super) fn read(
             preserves_path: is_true(node, "preservePath"),
             drops_underscore_headers: is_true(node, "dropUnderscoreHeaders"),
             redacted_query: texts(node, "redactQuery"),
+            visibility: match node.get("visibility").and_then(Node::text) {
+                Some("Internal") => Visibility::Internal,
+                Some("Named") => Visibility::Named,
+                _ => Visibility::Public,
+            },
+            follows_accel_redirect: is_true(node, "accelRedirect"),
         }),
+        "reroute" => Filter::Reroute(reroute_filters::reroute(path, node, reader)?),
+        "tryFiles" => Filter::TryFiles(reroute_filters::try_files(path, node, reader)?),
+        "errorRoutes" => Filter::ErrorRoutes(reroute_filters::error_routes(path, node, reader)),
         "staticFiles" => Filter::StaticFiles(static_files(path, node, reader)?),
         other => unreachable!("{other} has a schema and no reader"),
     })

@@ -10,7 +10,7 @@ use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 15] = [
+const FIELDS: [(&str, &str); 18] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -26,10 +26,15 @@ const FIELDS: [(&str, &str); 15] = [
     ("RegexRewrite", "regexRewrite"),
     ("RequestOptions", "requestOptions"),
     ("StaticFiles", "staticFiles"),
+    ("Reroute", "reroute"),
+    ("TryFiles", "tryFiles"),
+    ("ErrorRoutes", "errorRoutes"),
 ];
 
 /// The filter types that may appear more than once in a list.
-const REPEATABLE: [&str; 2] = ["ExtensionRef", "RegexRewrite"];
+const REPEATABLE: [&str; 4] = ["ExtensionRef", "RegexRewrite", "Reroute", "TryFiles"];
+/// The filter types that a `backendRef` cannot have.
+const ONLY_FOR_RULES: [&str; 4] = ["RequestOptions", "Reroute", "TryFiles", "ErrorRoutes"];
 /// The filter types whose settings all have defaults, and may be left out.
 const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.
@@ -146,7 +151,7 @@ pub(super) fn of_backend(
     let (path, nodes) = (&backend.path, node.get("filters").map_or(&[][..], Node::items));
     for (n, node) in nodes.iter().enumerate() {
         let Some(name) = node.get("type").and_then(Node::text) else { continue };
-        if name == "RequestOptions" || kind == RouteKind::Grpc && !FOR_GRPC.contains(&name) {
+        if ONLY_FOR_RULES.contains(&name) || kind == RouteKind::Grpc && !FOR_GRPC.contains(&name) {
             let text = format!("{path}.filters[{n}].type: this backend cannot have {name}");
             reader.error(node.at, text);
         }

@@ -22,6 +22,7 @@ mod mesh;
 mod policy;
 mod proxy_settings;
 mod reference_grant;
+mod reroute_filters;
 mod rule_options;
 mod scheduled_job;
 mod secret;

@@ -150,7 +150,7 @@ impl StaticFiles {
 
 /// Converts a normalized request path to a file name below the root, keeping a trailing slash.
 /// Fails if no file can have that path.
-fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Lookup> {
+pub(super) fn file_name(path: &[u8], prefix: &[u8], name: &mut Vec<u8>) -> Result<(), Lookup> {
     let below = path.strip_prefix(prefix).filter(|rest| matches!(rest, [] | [b'/', ..]));
     let mut rest = below.ok_or(Lookup::Missing)?;
     while let [first, ..] = rest {

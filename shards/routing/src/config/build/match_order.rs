@@ -14,8 +14,9 @@ use std::ops;
 use super::texts::Texts;
 use super::{BuildError, Builder, pattern, rows};
 use crate::config::hash_table::{self, hash_exact};
-use crate::config::input::{Match, Path, Route};
+use crate::config::input::{Match, Path, Route, Rule};
 use crate::config::path::route_path;
+use crate::config::reroute_filters::{Visibility, namespace_of, write_rule_key};
 use crate::config::tables::{Host, HostKind, NONE, PathEntry, PathKind, Range, RouteMatch};
 use crate::route::{host_hash, path_hash};
 
@@ -121,11 +122,19 @@ impl OrderedMatches {
         let every = [Match::default()];
         let hosts = hosts(builder, route, listeners)?;
         for (rule, rule_at) in route.rules.iter().zip(0..) {
-            let matches = if rule.matches.is_empty() { &every[..] } else { &rule.matches };
+            let name_key = name_key(builder, route, rule);
+            let matches = if rule.matches.is_empty() || name_key.is_some() {
+                &every[..]
+            } else {
+                &rule.matches
+            };
             for (one, match_at) in matches.iter().zip(0..) {
                 let headers = one.headers.len() + one.header_patterns.len();
                 let (headers, params) = (headers as u32, one.params.len() as u32);
-                let (path, string_prefix) = path_key(builder, &one.path)?;
+                let (path, string_prefix) = match name_key {
+                    Some(key) => (key, Range::default()),
+                    None => path_key(builder, &one.path)?,
+                };
                 let (row, length) = (self.rows.len() as u32, Reverse(string_prefix.len));
                 self.rows.push(route_match(builder, one, string_prefix, first_rule + rule_at));
                 self.candidates.extend(hosts.iter().map(|host| Candidate {
@@ -223,6 +232,16 @@ fn wider(builder: &Builder, host: &HostKey, general: ops::Range<usize>) -> u32 {
         rest = suffix;
     }
     if hosts[0].kind == HostKind::Any { first as u32 } else { NONE }
+}
+
+/// The key of a named rule, which takes the place of its matches.
+fn name_key(builder: &mut Builder, route: &Route, rule: &Rule) -> Option<PathKey> {
+    (rule.visibility() == Visibility::Named).then(|| {
+        let (name, mut key) = (rule.name.as_deref().unwrap_or_default(), Vec::new());
+        write_rule_key(namespace_of(route.name.as_bytes()), name.as_bytes(), &mut key);
+        let text = builder.text(&String::from_utf8_lossy(&key));
+        PathKey { kind: PathKind::Exact, text, is_fallback: false }
+    })
 }
 
 /// Normalizes a route path. Prefixes lose their trailing slash. A string prefix gets the key of its

@@ -1,0 +1,112 @@
+//! Explains the steps of a request from one rule to the next.
+
+use routing::config::RuleId;
+use routing::config::reroute_filters::Visibility;
+
+use super::Walk;
+use super::rewrites::FilterRun;
+use crate::proxy::ProxyError;
+use crate::proxy::auth::RuleAuth;
+use crate::proxy::reroute::{Payload, RoutedError};
+
+/// How the phases of a rule end, unless they fail.
+pub(super) enum RuleEnd {
+    /// A backend, a file or a filter has the response.
+    Served,
+    /// A filter responds with only this status, for which the rule may have an error route.
+    Status(u16),
+    /// A filter routes the request again.
+    Reroute,
+}
+
+impl Walk<'_> {
+    pub(super) fn enter(&mut self, rule: RuleId) -> Result<(), ProxyError> {
+        self.history.trail.enter(self.served.config.rule(rule).route_bytes());
+        let is_hidden =
+            self.served.options(rule).is_some_and(|it| it.visibility != Visibility::Public);
+        if is_hidden && !self.history.trail.is_rerouted() {
+            self.step("route", "the rule is internal");
+            return Err(ProxyError::NoPath);
+        }
+        Ok(())
+    }
+
+    /// Writes the result of the request, or returns the head with which it is routed again.
+    pub(super) fn conclude(
+        &mut self,
+        run: &mut FilterRun,
+        mut end: Result<RuleEnd, ProxyError>,
+    ) -> Option<Vec<u8>> {
+        loop {
+            let cause = match end {
+                Ok(RuleEnd::Served) => {
+                    self.replace_status();
+                    return None;
+                }
+                Ok(RuleEnd::Status(status)) => self.plan_error_step(run, Ok(status))?,
+                Ok(RuleEnd::Reroute) => {
+                    let (target, rule) = (&run.state.request.target, &run.state.reroute.rule);
+                    self.history.trail.plan_filter_step(target, rule);
+                    String::new()
+                }
+                Err(error) => {
+                    self.fail(error);
+                    self.plan_error_step(run, Err(error))?
+                }
+            };
+            match self.take_step(run.rule, &cause) {
+                Ok(head) => return Some(head),
+                Err(error) => end = Err(error),
+            }
+        }
+    }
+
+    /// Plans the step for an error, if the rule has a route for it. Returns the error as text.
+    fn plan_error_step(
+        &mut self,
+        run: &mut FilterRun,
+        outcome: Result<u16, ProxyError>,
+    ) -> Option<String> {
+        let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref()?;
+        let routes = plan.error_routes().filter(|_| self.history.trail.takes_error_routes())?;
+        self.call_hook(run, |cx| plan.chain(None).for_each(|filter| filter.prepare(cx)));
+        let status = outcome.unwrap_or_else(ProxyError::status);
+        let (route, target) = routes.find(status, &run.state.reroute)?;
+        let (denial, is_recursive) = (ProxyError::denial(outcome), routes.0.is_recursive);
+        self.history.trail.plan_error_step(&RoutedError {
+            status,
+            denial,
+            route,
+            target,
+            is_recursive,
+        });
+        Some(match outcome {
+            Ok(_) => format!("after {status}, "),
+            Err(error) => format!("after {status} ({}), ", error.label()),
+        })
+    }
+
+    fn take_step(&mut self, rule: RuleId, cause: &str) -> Result<Vec<u8>, ProxyError> {
+        let (trail, no_auth, mut head) = (&mut self.history.trail, RuleAuth::default(), Vec::new());
+        let auth = self.served.auth(rule).unwrap_or(&no_auth);
+        trail.take_step((self.request.head, &self.head, &self.fields), auth, &mut head)?;
+        let mut words = head.split(|byte| b" ?".contains(byte)).map(<[u8]>::escape_ascii);
+        let (method, path) = words.next().zip(words.next()).ok_or(ProxyError::BadRewrite)?;
+        let rule = trail.next_rule().map(|name| format!(" to the rule {}", name.escape_ascii()));
+        let body = if trail.next_payload() == Payload::Kept { "" } else { ", without a body" };
+        let text =
+            format!("{cause}{method} {path} is routed again{}{body}", rule.unwrap_or_default());
+        self.step("reroute", text);
+        self.history.explanation.status = None;
+        Ok(head)
+    }
+
+    /// Shows the status that an error route gives the response.
+    fn replace_status(&mut self) {
+        if let Some(status) = self.history.trail.status() {
+            let explanation = &mut self.history.explanation;
+            explanation.status = Some(status);
+            explanation.result += &format!(", and the client gets the status {status}");
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The rules that a request has passed, and its step to the next one.
+//!
+//! It knows no connection and no exchange, so `corelane explain request` takes the same steps.
+
+use routing::config::PortId;
+use routing::config::reroute_filters::{ErrorRoute, ErrorStatus, namespace_of, write_rule_key};
+use routing::route::{self, RouteMatch};
+
+use super::head::{HeadChange, Payload};
+use crate::http::{Fields, RequestHead};
+use crate::proxy::ActiveConfig;
+use crate::proxy::auth::RuleAuth;
+use crate::proxy::error::ProxyError;
+use crate::proxy::filter::normal_form;
+use crate::proxy::matching::Forwarded;
+use crate::proxy::views::RequestTarget;
+
+/// How often a request can be routed again, as in nginx.
+const MAX_STEPS: u8 = 10;
+
+/// The way of one request through its rules. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(in crate::proxy) struct Trail {
+    steps: u8,
+    /// The namespace of the request's first rule, which it cannot leave.
+    namespace: Vec<u8>,
+    /// The path and query that the client has sent. Empty before the first step.
+    client_target: Vec<u8>,
+    /// The key of the named rule that the request is routed to. Empty if its path selects the rule.
+    rule_key: Vec<u8>,
+    /// Whether the request has a path by which no rule was selected.
+    has_unmatched_path: bool,
+    /// The rejection by a policy that has led to an error route. The request goes no further.
+    denial: Option<ProxyError>,
+    /// Whether the request has taken an error route that is not recursive.
+    ignores_errors: bool,
+    /// The status that replaces that of the last rule's response.
+    status: Option<u16>,
+    next: Step,
+}
+
+/// A step that is planned and not yet taken.
+#[derive(Debug, Default)]
+struct Step {
+    cause: Cause,
+    /// The new path and query. Empty if they stay.
+    target: Vec<u8>,
+    /// The name of the next rule. Empty if the path selects it.
+    rule: Vec<u8>,
+    payload: Payload,
+}
+
+/// What routes a request again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Cause {
+    #[default]
+    Filter,
+    Error,
+    AccelRedirect,
+}
+
+/// An error for which a request's rule has a route.
+pub(in crate::proxy) struct RoutedError<'a> {
+    pub(in crate::proxy) status: u16,
+    /// The error, if it says that a policy has rejected the request.
+    pub(in crate::proxy) denial: Option<ProxyError>,
+    pub(in crate::proxy) route: &'a ErrorRoute,
+    /// The rendered path and query of `route`.
+    pub(in crate::proxy) target: &'a [u8],
+    pub(in crate::proxy) is_recursive: bool,
+}
+
+impl ProxyError {
+    /// The denial that the outcome of a rule stands for, if any. Configurations also deny with the
+    /// status of a filter.
+    pub(in crate::proxy) fn denial(outcome: Result<u16, Self>) -> Option<Self> {
+        match outcome {
+            // A rule that has matched gives `NoPath` only because it is internal.
+            Err(error @ (Self::NoBucket | Self::NoPath)) => Some(error),
+            Err(error) => matches!(error.status(), 401 | 403 | 413 | 429).then_some(error),
+            Ok(status) => matches!(status, 401 | 403 | 413 | 429).then_some(Self::Denied),
+        }
+    }
+}
+
+impl Trail {
+    /// Resets this state for another request, keeping its buffers.
+    pub(super) fn recycled(self) -> Self {
+        let Self { namespace, mut client_target, mut rule_key, next, .. } = self;
+        client_target.clear();
+        rule_key.clear();
+        Self { namespace, client_target, rule_key, next, ..Self::default() }
+    }
+
+    /// Whether the request has left its first rule.
+    #[inline]
+    pub(in crate::proxy) fn is_rerouted(&self) -> bool {
+        !self.client_target.is_empty()
+    }
+
+    pub(in crate::proxy) fn client_target(&self) -> Option<&[u8]> {
+        self.is_rerouted().then_some(&self.client_target)
+    }
+
+    pub(in crate::proxy) fn is_at_named_rule(&self) -> bool {
+        !self.rule_key.is_empty()
+    }
+
+    /// Whether a named rule has the request with a new path, which the policies must judge like the
+    /// result of a rewrite.
+    pub(in crate::proxy) fn has_unmatched_path(&self) -> bool {
+        self.has_unmatched_path
+    }
+
+    pub(in crate::proxy) fn status(&self) -> Option<u16> {
+        self.status
+    }
+
+    pub(super) fn denial(&self) -> Option<ProxyError> {
+        self.denial
+    }
+
+    pub(in crate::proxy) fn takes_error_routes(&self) -> bool {
+        !self.ignores_errors && self.denial.is_none()
+    }
+
+    /// The name of the rule in the planned step, if it has one.
+    pub(in crate::proxy) fn next_rule(&self) -> Option<&[u8]> {
+        Some(&self.next.rule[..]).filter(|name| !name.is_empty())
+    }
+
+    pub(in crate::proxy) fn next_payload(&self) -> Payload {
+        self.next.payload
+    }
+
+    /// Records that the request has reached a rule of this route.
+    pub(in crate::proxy) fn enter(&mut self, route: &[u8]) {
+        if !self.is_rerouted() {
+            namespace_of(route).clone_into(&mut self.namespace);
+        }
+    }
+
+    /// Plans the step that a filter asks for. The request keeps its body, which is still unread.
+    pub(in crate::proxy) fn plan_filter_step(&mut self, target: &[u8], rule: &[u8]) {
+        self.next.set(Cause::Filter, target, rule, Payload::Kept);
+    }
+
+    pub(in crate::proxy) fn plan_error_step(&mut self, error: &RoutedError<'_>) {
+        let payload = match (error.route.keeps_method, error.denial) {
+            (false, _) => Payload::Get,
+            (true, Some(_)) => Payload::WithoutBody,
+            (true, None) => Payload::Kept,
+        };
+        let rule = error.route.target.rule.as_deref().unwrap_or_default();
+        self.next.set(Cause::Error, error.target, rule.as_bytes(), payload);
+        (self.denial, self.ignores_errors) = (error.denial, !error.is_recursive);
+        self.status = match error.route.status {
+            ErrorStatus::Original => Some(error.status),
+            ErrorStatus::Target => None,
+            ErrorStatus::Fixed(status) => Some(status),
+        };
+    }
+
+    /// Plans the step for a value of `X-Accel-Redirect`: `@NAME`, or a path with a query.
+    /// Applications put file names there without encoding them.
+    pub(super) fn plan_accel_step(&mut self, value: &[u8]) {
+        if let [b'@', name @ ..] = value
+            && !name.is_empty()
+        {
+            return self.next.set(Cause::AccelRedirect, b"", name, Payload::Get);
+        }
+        // No valid path begins with a question mark.
+        let start: &[u8] = if value.starts_with(b"/") { b"" } else { b"?" };
+        self.next.set(Cause::AccelRedirect, start, b"", Payload::Get);
+        for (at, byte) in value.iter().copied().enumerate() {
+            let is_stray = byte == b'%' && route::aliases::escaped(&value[at..]).is_none();
+            if byte.is_ascii_graphic() && !is_stray && !b"\"#<>\\^`{|}".contains(&byte) {
+                self.next.target.push(byte);
+            } else {
+                let digit = |value: u8| b"0123456789ABCDEF"[usize::from(value)];
+                self.next.target.extend([b'%', digit(byte >> 4), digit(byte & 15)]);
+            }
+        }
+    }
+
+    /// Takes the planned step: appends the head with which the request is matched again to `out`.
+    /// `auth` belongs to the rule that the request leaves.
+    pub(in crate::proxy) fn take_step(
+        &mut self,
+        (bytes, head, fields): (&[u8], &RequestHead, &Fields),
+        auth: &RuleAuth,
+        out: &mut Vec<u8>,
+    ) -> Result<(), ProxyError> {
+        let Step { cause, target, rule, payload } = &self.next;
+        if let Some(denial) = self.denial.filter(|_| *cause != Cause::Error) {
+            return Err(denial);
+        }
+        if self.steps == MAX_STEPS {
+            self.ignores_errors = true;
+            return Err(ProxyError::RerouteLoop);
+        }
+        self.steps += 1;
+        let (old, new) = (RequestTarget::received(bytes, head), RequestTarget::parse(target));
+        let is_valid =
+            target.is_empty() || new.path.starts_with(b"/") && normal_form(new.path, out).is_some();
+        out.clear();
+        match cause {
+            _ if is_valid => {}
+            Cause::AccelRedirect => return Err(ProxyError::BadAccelRedirect),
+            Cause::Filter | Cause::Error => return Err(ProxyError::BadRewrite),
+        }
+        if !self.is_rerouted() {
+            old.write(&mut self.client_target);
+        }
+        self.rule_key.clear();
+        if !rule.is_empty() {
+            write_rule_key(&self.namespace, rule, &mut self.rule_key);
+        }
+        self.has_unmatched_path =
+            !rule.is_empty() && (self.has_unmatched_path || !target.is_empty());
+        let target = if target.is_empty() { old } else { new };
+        let change =
+            HeadChange { target, payload: *payload, is_unconditional: self.status.is_some() };
+        change.write((bytes, head, fields), auth, out);
+        Ok(())
+    }
+
+    /// Finds the rule of a request that was routed again.
+    pub(in crate::proxy) fn find_rule(
+        &self,
+        served: &ActiveConfig,
+        port: PortId,
+        request: &route::Request<'_>,
+        headers: &Forwarded<'_>,
+    ) -> Result<RouteMatch, ProxyError> {
+        let config = &served.config;
+        let found = if self.is_at_named_rule() {
+            route::find_named(config, port, request.host, &self.rule_key)
+        } else {
+            let found = served.find_rule(port, request, headers);
+            Some(found.map_err(|reason| ProxyError::of_no_route(reason, config))?)
+        };
+        found
+            .filter(|it| namespace_of(config.rule(it.rule).route_bytes()) == self.namespace)
+            .ok_or(ProxyError::NoRerouteTarget)
+    }
+}
+
+impl Step {
+    fn set(&mut self, cause: Cause, target: &[u8], rule: &[u8], payload: Payload) {
+        (self.cause, self.payload) = (cause, payload);
+        target.clone_into(&mut self.target);
+        rule.clone_into(&mut self.rule);
+    }
+}

@@ -1,0 +1,184 @@
+//! Requests that are routed again, with files, the response cache, authentication and HTTP/2. The
+//! scripted cases in `reroute.http` cover the rest.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+use support::commands::must;
+use support::http_node::Folder;
+use support::http_server::Upstream;
+use support::{Node, Options, http, tools};
+
+use super::{LIMIT, Mock, await_log, policy, response, routes, send, start};
+
+const INTERNAL: &str = "{type: RequestOptions, requestOptions: {visibility: Internal}}";
+const NAMED: &str = "{type: RequestOptions, requestOptions: {visibility: Named}}";
+
+fn at(prefix: &str) -> String {
+    format!("matches: [{{path: {{value: {prefix}}}}}]")
+}
+
+fn to(backend: &Mock) -> String {
+    format!("backendRefs: [{{url: '{}'}}]", backend.url())
+}
+
+/// A directory with files that contain their own names, and the filter that serves it.
+fn site(names: &[&str]) -> (Folder, String) {
+    let dir = Folder::new();
+    for name in names {
+        fs::create_dir_all(dir.path(name).parent().expect("a parent")).expect("mkdir");
+        dir.write(name, name);
+    }
+    let filter = format!("{{type: StaticFiles, staticFiles: {{root: '{}'}}}}", dir.0.display());
+    (dir, filter)
+}
+
+/// The status of the response to a GET, and the first line of its body.
+fn summary(node: &Node, path: &str, headers: &[&str]) -> String {
+    let response = send(node.http[0], &format!("GET {path}"), headers);
+    format!("{} {}", response.status, response.text().lines().next().unwrap_or_default())
+}
+
+fn explain(node: &Node, path: &str) -> String {
+    must(node.admin, &["explain", "request", "GET", &format!("http://{}{path}", node.http[0])])
+}
+
+#[test]
+fn try_files_serves_what_exists_and_routes_the_rest() {
+    let (files, serve) = site(&["a.css", "about.html", "docs/index.html", "admin/key.html"]);
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let try_files = format!(
+        "{{type: TryFiles, tryFiles: {{root: '{}', paths: ['${{path}}', '${{path}}.html', '${{path}}/'], \
+         otherwise: {{path: '/app/index.php?${{query}}'}}}}}}",
+        files.0.display()
+    );
+    let rules = format!(
+        "{{filters: [{try_files}, {serve}]}}, {{{}, filters: [{INTERNAL}], {}}}",
+        at("/app"),
+        to(&app)
+    );
+    let access = "defaultAction: Allow, rules: [{action: Deny, paths: [/admin/key.html]}]";
+    let node = start(&dir, Options::default(), &(routes(&rules) + &policy("AccessPolicy", access)));
+    for (path, expected) in [
+        ("/a.css", "200 a.css"),
+        ("/about?x=1", "200 about.html"),
+        ("/docs/", "200 docs/index.html"),
+        ("/docs", "301"),
+        ("/admin/key", "403"),
+        ("/app/index.php", "404"),
+        ("/post/1?secret=2", "200 GET /app/index.php?secret=2 HTTP/1.1"),
+    ] {
+        let summary = summary(&node, path, &[]);
+        assert!(summary.starts_with(expected), "{path}: {summary}");
+    }
+    let log = await_log(&dir, "/post/1");
+    let lines: Vec<Value> =
+        log.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let rerouted: Vec<_> = lines.iter().filter_map(|line| line.get("reroutes")).collect();
+    assert_eq!(rerouted, [&serde_json::json!(["/app/index.php"])], "{log}");
+    assert_eq!(log.matches("/post/1").count(), 1, "{log}");
+    let text = explain(&node, "/post/1");
+    assert!(
+        text.contains("GET /app/index.php is routed again") && text.contains("goes to"),
+        "{text}"
+    );
+    assert!(explain(&node, "/about").contains("/about.html exists"));
+    assert!(explain(&node, "/app/index.php").contains("the rule is internal"));
+}
+
+#[test]
+fn the_result_of_an_accel_redirect_is_not_cached_under_the_first_url() {
+    let (_files, serve) = site(&["files/report"]);
+    let app = Mock::start(|head| match http::header(head, "x-pass") {
+        Some(_) => response(
+            200,
+            "X-Accel-Redirect: /files/report\r\nCache-Control: public, max-age=99\r\nContent-Type: text/csv\r\n",
+            "unused",
+        ),
+        None => response(403, "", "no"),
+    });
+    let filters = "{type: RequestOptions, requestOptions: {accelRedirect: true}}, {type: Cache}";
+    let rules = format!(
+        "{{filters: [{filters}], {}}}, {{{}, filters: [{INTERNAL}, {serve}]}}",
+        to(&app),
+        at("/files")
+    );
+    let dir = Folder::new();
+    let node = start(&dir, Options::default(), &routes(&rules));
+    let response = send(node.http[0], "GET /report", &["X-Pass: 1"]);
+    assert_eq!(response.text(), "files/report");
+    assert_eq!(response.field("content-type"), Some("text/csv"));
+    assert_eq!(response.field("x-accel-redirect"), None);
+    assert_eq!(summary(&node, "/report", &["X-Pass: 1", "Range: bytes=6-"]), "206 report");
+    assert_eq!(summary(&node, "/report", &[]), "403 no");
+    assert_eq!(send(node.http[0], "GET /files/report", &[]).status, 404);
+}
+
+#[test]
+fn a_rejection_by_the_login_service_leads_to_its_page() {
+    let service = Mock::start(|head| match http::header(head, "x-pass") {
+        Some(_) => response(200, "", ""),
+        None => response(401, "WWW-Authenticate: Basic\r\n", "who?"),
+    });
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [401], rule: login, path: '/login?next=${path}'}]}}";
+    let rules = [
+        format!("{{{}, filters: [{{type: Reroute, reroute: {{path: /own}}}}]}}", at("/short")),
+        format!("{{name: own, {}, filters: [{errors}], {}}}", at("/own"), to(&app)),
+        format!("{{name: login, filters: [{NAMED}], {}}}", to(&app)),
+    ];
+    let auth = policy("AuthPolicy", &format!("forward: {{url: '{}'}}", service.url()));
+    let auth = auth.replace("name: shop}", "name: shop, sectionName: own}");
+    let node = start(&dir, Options::default(), &(routes(&rules.join(", ")) + &auth));
+    assert_eq!(summary(&node, "/short", &["X-Pass: 1"]), "200 GET /own HTTP/1.1");
+    let response = send(node.http[0], "GET /short", &[]);
+    assert_eq!((response.status, response.field("www-authenticate")), (401, Some("Basic")));
+    assert!(response.text().starts_with("GET /login?next="), "{}", response.text());
+    await_log(&dir, r#""reroutes":["/own","@login"]"#);
+}
+
+#[test]
+fn an_http2_request_takes_its_body_along() {
+    let (dir, app) = (Folder::new(), Upstream::start());
+    let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [502], rule: app, status: Target, keepMethod: true}]}}";
+    let down = format!("backendRefs: [{{url: 'unix:{}'}}]", dir.path("missing").display());
+    let rules = [
+        "{filters: [{type: Reroute, reroute: {rule: down}}]}".into(),
+        format!("{{name: down, filters: [{NAMED}, {errors}], {down}}}"),
+        format!("{{name: app, filters: [{NAMED}], backendRefs: [{{url: 'http://{}'}}]}}", app.addr),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    for len in [1, 50_000] {
+        let (body, mut command) = ("0123456789".repeat(5_000), Command::new("nghttp"));
+        command.arg("-d").arg(dir.write("body", &body[..len]));
+        let echo = tools::must(command.arg(format!("http://{}/echo", node.http[0])), LIMIT);
+        assert!(echo == body[..len], "{len} bytes came back as {}", echo.len());
+    }
+}
+
+#[test]
+fn validate_reports_wrong_targets() {
+    for (filter, error) in [
+        ("Reroute, reroute: {rule: app}", "has a rule app with visibility: Named"),
+        ("Reroute, reroute: {}", "expected path or rule"),
+        ("Reroute, reroute: {path: '$uri'}", "not $uri"),
+        ("RequestOptions, requestOptions: {visibility: Named}", "name is required"),
+        ("TryFiles, tryFiles: {root: /srv, paths: ['/a?b']}", "has no query"),
+        (
+            "ErrorRoutes, errorRoutes: {routes: [{statuses: [404], path: /, status: 204}]}",
+            "with a body",
+        ),
+        (
+            "ErrorRoutes, errorRoutes: {routes: [{statuses: [404], path: /, resendBody: true}]}",
+            "keepMethod",
+        ),
+    ] {
+        let dir = Folder::new();
+        let file = dir.write("a.yaml", &routes(&format!("{{filters: [{{type: {filter}}}]}}")));
+        let output =
+            tools::run(Command::new(support::node::binary()).arg("validate").arg(file), LIMIT);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(!output.status.success() && text.contains(error), "{filter}: {text}");
+    }
+}
