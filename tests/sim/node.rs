@@ -18,6 +18,7 @@ use dataplane::shard::{
 use dataplane::telemetry::{PROXY_METRICS, TLS_METRICS};
 use dataplane::tls::{TlsConfigs, TlsProfile};
 use shards::command::NodeInfo;
+use shards::limit::managed::{Operation, Outcome};
 use shards::memory_budget::MemoryBudget;
 use shards::session::ServerMode;
 use shards::settings::Settings;
@@ -238,6 +239,13 @@ impl Node {
                 "has a turn"
             }
             State::Ended => "has ended",
+        }
+    }
+
+    /// Decides a shard's queued operations on managed rate limits; see [`EventLoop::decide_limits`].
+    pub fn decide_limits(&mut self, shard: usize, decide: impl FnMut(&[u8], Operation) -> Outcome) {
+        if self.shards[shard].server.decide_limits(decide) {
+            self.shards[shard].waker.wake();
         }
     }
 

@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use shards::limit::managed::{Operation, Outcome};
+
 use super::EventLoop;
 use crate::driver::Driver;
 
@@ -59,6 +61,19 @@ impl<D: Driver> EventLoop<D> {
     /// Memory used by the shard's data, in bytes.
     pub fn memory_used(&self) -> usize {
         self.shard.store.memory_used()
+    }
+
+    /// Decides the queued operations of the proxy on managed rate limits with `decide`. It stands in
+    /// for the buckets in a simulation, which must wake the shard if this returns `true`.
+    pub fn decide_limits(&mut self, mut decide: impl FnMut(&[u8], Operation) -> Outcome) -> bool {
+        let (cx, protocols, _) = self.split();
+        let Some(batch) = cx.shard.limiter.take_unsent() else { return false };
+        for (name, caller) in batch.iter() {
+            let outcome = decide(name, caller.operation);
+            let outcome = cx.shard.limiter.complete(name, caller, outcome, cx.now.mono);
+            protocols.http_limit_decided(name, caller, outcome);
+        }
+        true
     }
 
     /// Injects failures into the next `requests` allocations. Returns how many earlier injected

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
-use shards::limit::managed::Waiter;
+use shards::limit::managed::{Caller, Outcome, Waiter};
 use shards::multi_shard::SendReply;
 use shards::replication::SlotPlan;
 use shards::reply_queue::EncodedReply;
@@ -553,6 +553,13 @@ impl Protocols {
             Waiter::Resp(id) => resp.throttle_decided(cx, id, bucket, &outcome),
             _ => with(http, (), |http| http.limit_decided(bucket, caller, outcome)),
         });
+    }
+
+    /// Passes the outcome of an operation on a managed rate limit to the request that waits for it.
+    pub(super) fn http_limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
+        if let Waiter::Http(_) = caller.waiter {
+            with(&mut self.http, (), |http| http.limit_decided(bucket, caller, outcome));
+        }
     }
 
     /// Combines [`Protocol::wait`] of the protocols.

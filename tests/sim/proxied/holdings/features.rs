@@ -1,4 +1,4 @@
-//! A random set of features on one rule, and its documents.
+//! A random set of features on one route, and its documents.
 
 use dataplane::driver::sim::Rng;
 
@@ -10,6 +10,10 @@ pub(super) const SERVICE_PORTS: [u16; 2] = [9_000, 9_001];
 pub(super) struct Features {
     pub(super) has_cache: bool,
     pub(super) has_forward: bool,
+    pub(super) has_slots: bool,
+    pub(super) has_late_charge: bool,
+    /// Whether the route has the rules that route requests again.
+    pub(super) has_reroutes: bool,
     has_retry: bool,
     /// Whether a filter renames `X-Api-Key` to `X-Caller` for the backend.
     renames_key: bool,
@@ -33,6 +37,9 @@ impl Features {
         Self {
             has_cache: rng.below(4) > 0,
             has_forward: rng.below(2) == 0,
+            has_slots: rng.below(2) == 0,
+            has_late_charge: rng.below(2) == 0,
+            has_reroutes: rng.below(3) > 0,
             has_retry: rng.below(2) == 0,
             renames_key: rng.below(2) == 0,
             services: 1 + rng.below(2),
@@ -42,16 +49,15 @@ impl Features {
 
     /// The same features, or sometimes others with the same policies.
     pub(super) fn changed(self, rng: &mut Rng) -> Self {
-        let other =
-            Self { has_forward: self.has_forward, permits: self.permits, ..Self::draw(rng) };
+        let Self { has_cache, has_retry, renames_key, services, .. } = Self::draw(rng);
+        let other = Self { has_cache, has_retry, renames_key, services, ..self };
         if rng.below(4) == 0 { other } else { self }
     }
 
-    /// The documents. Each request has its own buckets of one token, so a second charge gets 429.
-    /// `/en/` is rewritten to `/`. An AccessPolicy denies `/closed`, and a limit counts `/public`.
-    pub(super) fn documents(&self) -> String {
+    /// A rule with backends, which has `fields`, and the filter `first` before the drawn ones.
+    fn serving_rule(&self, fields: &str, first: &str) -> String {
         let filters = [
-            (true, "{type: RegexRewrite, regexRewrite: {pattern: '^/en/', replacement: /}}"),
+            (true, first),
             (
                 self.renames_key,
                 "{type: HeaderTemplate, headerTemplate: {request: [{name: X-Caller, value: '${header:X-Api-Key}'}]}}",
@@ -67,23 +73,73 @@ impl Features {
             (0..self.services).map(|n| format!("{{name: s{n}, port: 80}}")).collect();
         let retry =
             if self.has_retry { ", retry: {codes: [503], attempts: 2, backoff: 1ms}" } else { "" };
-        let rule = format!(
-            "filters: [{}], backendRefs: [{}]{retry}",
+        format!(
+            "{{{fields}filters: [{}], backendRefs: [{}]{retry}}}",
             filters.join(", "),
             backends.join(", ")
+        )
+    }
+
+    /// The rules for each [`Way`](super::model::Way). All lead to the path without their prefix.
+    fn rules(&self) -> Vec<String> {
+        let rewrite = "{type: RegexRewrite, regexRewrite: {pattern: '^/en/', replacement: /}}";
+        let mut rules = vec![self.serving_rule("", rewrite)];
+        if !self.has_reroutes {
+            return rules;
+        }
+        let at = |prefix: &str| format!("matches: [{{path: {{value: /{prefix}}}}}], ");
+        let options = |it: &str| format!("{{type: RequestOptions, requestOptions: {{{it}}}}}");
+        let reroute = |prefix: &str, visibility: &str, rule: &str| {
+            let target = format!("pattern: '^/{prefix}(.*)', path: '$1'{rule}");
+            let options = options(&format!("visibility: {visibility}"));
+            format!(
+                "{{{}filters: [{options}, {{type: Reroute, reroute: {{{target}}}}}]}}",
+                at(prefix)
+            )
+        };
+        let route = "{statuses: [418], path: '/internal${header:X-Path}', status: Target}";
+        let errors = format!(
+            "{{type: ErrorRoutes, errorRoutes: {{backendErrors: true, routes: [{route}]}}}}"
         );
+        rules.extend([
+            reroute("go", "Public", ""),
+            reroute("named", "Public", ", rule: app"),
+            reroute("internal", "Internal", ""),
+            self.serving_rule("name: app, ", &options("visibility: Named")),
+            self.serving_rule(&at("accel"), &options("accelRedirect: true")),
+            self.serving_rule(&at("error"), &errors),
+        ]);
+        rules
+    }
+
+    /// Each request has its own buckets. Those of `all` and `public` have one token, so a second
+    /// charge gets 429.
+    fn limits(&self) -> String {
+        let limits = [
+            (true, "name: all, rate: 1, period: 1000h"),
+            (self.has_slots, "name: slots, algorithm: concurrency, rate: 100"),
+            (
+                self.has_late_charge,
+                "name: budget, rate: 100, period: 1000h, chargeAfter: {header: X-Cost}",
+            ),
+            (true, "name: public, rate: 1, period: 1000h, when: {path: /public}"),
+        ];
+        let limits = limits.iter().filter(|it| it.0);
+        let limits: Vec<_> =
+            limits.map(|it| format!("{{{}, key: ['header:X-Request']}}", it.1)).collect();
+        format!("limits: [{}]", limits.join(", "))
+    }
+
+    /// The documents. An AccessPolicy denies `/closed`.
+    pub(super) fn documents(&self) -> String {
         let route = ("HTTPRoute", "site");
         let mut yaml = document(
             "gateway.networking.k8s.io/v1",
             route.0,
             "name: site",
-            &format!("spec: {{rules: [{{{rule}}}]}}"),
+            &format!("spec: {{rules: [{}]}}", self.rules().join(", ")),
         );
-        let bucket = "rate: 1, period: 1000h, key: ['header:X-Request']";
-        let limits = format!(
-            "limits: [{{name: all, {bucket}}}, {{name: public, {bucket}, when: {{path: /public}}}}]"
-        );
-        yaml += &policy("RateLimitPolicy", route, &limits);
+        yaml += &policy("RateLimitPolicy", route, &self.limits());
         yaml += &policy(
             "AccessPolicy",
             route,

@@ -1,8 +1,10 @@
 //! Seeded runs of random sets of features with several users, slow servers, reloads and aborts.
 //!
 //! Each client gets only what it may see, no denied request reaches a backend, an admitted one is
-//! charged and sent once, and no permit or claim stays held. Timeouts are too long to end a stall.
+//! charged and sent once, also if it is routed again, and no permit, claim or concurrency slot stays
+//! held. Timeouts are too long to end a stall.
 
+mod buckets;
 mod features;
 mod model;
 
@@ -16,7 +18,7 @@ use crate::node::{HTTP, Node};
 use crate::seeds;
 use crate::trace::Trace;
 use features::{Features, LOGIN_PORT, SERVICE_PORTS};
-use model::{Model, PATHS, Request, USERS};
+use model::{Model, PATHS, Request, USERS, Way, ways};
 
 const CLIENTS: usize = 14;
 const REQUESTS: usize = 120;
@@ -116,7 +118,12 @@ impl World {
             0..45 if self.node.is_runnable(pick % self.node.len()) => {
                 _ = self.node.step(pick % self.node.len())
             }
-            45..75 => {
+            45..50 => {
+                let buckets = &mut self.model.buckets;
+                self.node
+                    .decide_limits(pick % self.node.len(), |name, it| buckets.decide(name, it));
+            }
+            50..75 => {
                 let moving: Vec<_> = net.borrow().moving().collect();
                 if let Some((link, direction)) = moving.get(pick % moving.len().max(1)) {
                     net.borrow_mut().deliver(*link, *direction, usize::MAX);
@@ -178,7 +185,7 @@ impl World {
         while self.model.requests.len() < REQUESTS {
             match self.rng.below(1_000) {
                 0..60 if self.clients.len() < CLIENTS => {
-                    let request = Request::draw(&mut self.rng);
+                    let request = Request::draw(&mut self.rng, &self.features);
                     self.send(request);
                 }
                 60..62 if !self.clients.is_empty() => {
@@ -202,8 +209,8 @@ impl World {
     /// exactly its permits.
     fn check_nothing_is_held(&mut self) {
         for (path, user) in PATHS.iter().flat_map(|path| (0..USERS).map(move |user| (path, user))) {
-            for is_rewritten in [false, true] {
-                self.send(Request { is_rewritten, ..Request::new(path, user) });
+            for way in ways(&self.features) {
+                self.send(Request::new(path, user, way));
             }
             self.finish_requests();
         }
@@ -217,17 +224,19 @@ impl World {
         };
         while ports.iter().any(|port| waiting(self, port) < self.features.permits) {
             if self.idle_steps.is_multiple_of(200) {
-                self.send(Request::new(&format!("/{}", self.model.requests.len()), 0));
+                self.send(Request::new(&format!("/{}", self.model.requests.len()), 0, Way::Direct));
             }
             self.step(|_| false);
         }
-        self.send(Request::new("/surplus", 0));
+        self.send(Request::new("/surplus", 0, Way::Direct));
         (0..1_000).for_each(|_| self.step(|_| false));
         assert!(
             ports.iter().all(|port| waiting(self, port) == self.features.permits),
             "too many permits"
         );
         self.finish_requests();
+        (0..2_000).for_each(|_| self.step(|_| true));
+        self.model.check_accounts(&self.features);
     }
 }
 
