@@ -221,7 +221,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_endpoint", "check `endpoints` and `conditions.ready` in the EndpointSlice"),
     (
         "overloaded",
-        "add endpoints, or raise `circuitBreaker.maxParallelRequests` of the TrafficPolicy",
+        "add endpoints, or raise `circuitBreaker.maxParallelRequests` of the TrafficPolicy, unless its [adaptive limit](../proxy/adaptive-concurrency.md) was reached",
     ),
     (
         "pending_timeout",

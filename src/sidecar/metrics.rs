@@ -13,7 +13,7 @@ use dataplane::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
 use documents::light_member::MemberName;
 
 use super::proxy::MeshProxy;
-use crate::node::observe::metrics::{family, show_limits, show_requests};
+use crate::node::observe::metrics::{family, show_breakers, show_limits, show_requests};
 use crate::node::observe::process;
 
 /// The sidecar state that its admin port exposes.
@@ -167,11 +167,7 @@ impl SidecarStatus for Status {
         }
         self.show_pairs(&mut page, served.get());
         show_requests(&mut page, "route", served.get().counted_routes());
-        let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
-        family(&mut page, "service_circuit_breaker_open", false, help);
-        for (service, is_open) in served.get().circuits() {
-            page.sample("", &[("service", service)], u8::from(is_open));
-        }
+        show_breakers(&mut page, served.get());
         let help = "Requests that the proxy answered with an error or aborted, by cause.";
         family(&mut page, "http_errors", true, help);
         for (cause, status, count) in self.shard.protocols.http_errors.all().filter(|it| it.2 > 0) {

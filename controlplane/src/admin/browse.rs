@@ -45,6 +45,9 @@ pub struct RoutePage {
     pub routes: Vec<Route>,
     /// Whether the circuit breaker is open, for the page's backends that have one.
     pub circuit_breakers: BTreeMap<String, bool>,
+    /// The limit of parallel requests, for the page's backends with `adaptiveConcurrency`. It is null
+    /// while the backend keeps up.
+    pub adaptive_limits: BTreeMap<String, Option<u32>>,
 }
 
 /// Response of `GET /api/v1/user`.

@@ -189,6 +189,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |route| route_filters(route).any(reroutes),
     },
     DocumentFeature { feature: REROUTES, kind: "HTTPFilter", is_used: |it| reroutes(&it["spec"]) },
+    DocumentFeature {
+        feature: Feature { name: "adaptive concurrency", level: 5 },
+        kind: "TrafficPolicy",
+        is_used: |policy| has_any(&policy["spec"]["circuitBreaker"], &["adaptiveConcurrency"]),
+    },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),

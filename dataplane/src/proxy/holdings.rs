@@ -3,7 +3,7 @@
 //! An exchange has one [`Holdings`]. It outlives retries and restarts of the request phases, so
 //! nothing is taken twice. Each part is released when it is dropped, so nothing is released twice.
 //!
-//! The order is tokens, claim, permit. A request with a permit never waits for another's claim, whose
+//! The order is tokens, claim, permit, slot. A request with a permit never waits for another's claim, whose
 //! owner may be queued for that permit.
 
 #![forbid(unsafe_code)]
@@ -12,10 +12,12 @@ use std::sync::Arc;
 
 use routing::breaker::Breaker;
 use routing::config::{BackendId, RuleId};
+use shards::time::Nanos;
 
 use super::ActiveConfig;
 use super::backend::target::Target;
 use super::cache::Claim;
+use super::policy::adaptive_concurrency::AdaptiveSlot;
 use super::policy::circuit_breaker::Ticket;
 use super::policy::ledger::LimitLedger;
 
@@ -25,6 +27,8 @@ pub(super) struct Holdings {
     pub(super) limits: LimitLedger,
     /// The permit under the `maxParallelRequests` of the request's Service.
     permit: Option<Ticket>,
+    /// The place under the adaptive limit of that Service, until the response begins.
+    slot: Option<AdaptiveSlot>,
     /// The claim on a fetch for the response cache, for which other requests may wait.
     claim: Option<Claim>,
 }
@@ -58,6 +62,24 @@ impl Holdings {
         self.permit = permit;
     }
 
+    #[inline]
+    pub(super) fn slot(&self) -> Option<&AdaptiveSlot> {
+        self.slot.as_ref()
+    }
+
+    /// Replaces the request's place under an adaptive limit, and releases the previous one.
+    pub(super) fn set_slot(&mut self, slot: Option<AdaptiveSlot>) {
+        self.slot = slot;
+    }
+
+    /// Ends the request's place under an adaptive limit; see [`AdaptiveSlot::finish`].
+    #[inline]
+    pub(super) fn finish_slot(&mut self, is_served: impl FnOnce() -> bool, now: Nanos) {
+        if let Some(slot) = self.slot.take() {
+            slot.finish(is_served(), now);
+        }
+    }
+
     /// Replaces the request's claim, and releases the previous one.
     pub(super) fn set_claim(&mut self, claim: Option<Claim>) {
         self.claim = claim;
@@ -83,13 +105,14 @@ impl Holdings {
     /// Releases what only a request to a backend needs, since the response has another source.
     #[inline]
     pub(super) fn release_backend(&mut self) {
-        (self.permit, self.claim) = (None, None);
+        (self.permit, self.slot, self.claim) = (None, None, None);
     }
 
     /// Moves the parts that belong to the backend request to `fill`, which continues that request
     /// without a client. Tokens and concurrency slots stay with the client.
     pub(super) fn hand_over_fetch(&mut self, fill: &mut Self) {
         (fill.permit, fill.claim) = (self.permit.take(), self.claim.take());
+        fill.slot = self.slot.take();
         self.limits.hand_over_late_charges(&mut fill.limits);
     }
 

@@ -62,6 +62,7 @@ impl Responder<'_> {
             Err(_) if exchange.request.head.is_grpc => 200,
             Err(error) => error.status(),
         };
+        exchange.holdings.finish_slot(|| false, self.now.mono);
         exchange.holdings.release_backend();
         exchange.routing.wait = None;
         if !self.filter_local_response(outcome.is_err()) {

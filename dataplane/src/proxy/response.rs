@@ -153,6 +153,11 @@ impl HttpProxy {
             let status = fields.named(bytes, b"grpc-status").next();
             response.grpc_status = status.map(|value| GrpcStatus::parse(value.of(bytes)));
         }
+        let is_served = || {
+            !matches!(head.status, 429 | 500..)
+                && !response.grpc_status.is_some_and(GrpcStatus::is_server_error)
+        };
+        exchange.holdings.finish_slot(is_served, now);
         if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
             charges.read_head(fields, bytes);
         }

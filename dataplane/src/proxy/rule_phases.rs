@@ -23,8 +23,8 @@ use super::observe::request_id::Random;
 use super::phases::{Resume, Routed, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::limit_check::LimitCheck;
-use super::policy::limit_headers;
 use super::policy::limits::Buckets;
+use super::policy::{adaptive_concurrency, limit_headers};
 use super::reroute::Reroutes;
 use super::state::Scratch;
 use super::views::{ClientRequest, RequestTarget};
@@ -122,7 +122,9 @@ impl RulePhases<'_> {
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
         self.cache.consult(&mut self.cx)?;
-        self.endpoints.select(&mut self.cx)
+        let target = self.endpoints.select(&mut self.cx)?;
+        adaptive_concurrency::admit(&mut self.cx, target.backend)?;
+        Ok(target)
     }
 
     /// The phases that judge the backend's view after each rewrite, so that no rewrite leads past a

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use base::time::Nanos;
 
+use crate::adaptive::AdaptiveLimit;
 use crate::retry_budget::RetryBudget;
 
 /// Length of the window in which the circuit breaker measures the error rate.
@@ -62,6 +63,8 @@ pub struct Breaker {
     pending: AtomicU32,
     /// The Service's node-wide retry budget.
     pub retry_budget: RetryBudget,
+    /// The limit that follows the capacity of the Service, if its policy asks for one.
+    pub adaptive: AdaptiveLimit,
     /// Start of the window in which the error rate is currently measured.
     counted_since: AtomicU64,
     /// The failures and requests of the current error rate window, packed into one word.

@@ -3,6 +3,7 @@
 //!
 //! No I/O, clock or randomness: the time and random numbers are arguments.
 
+pub mod adaptive;
 pub mod balance;
 pub mod breaker;
 pub mod config;

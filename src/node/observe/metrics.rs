@@ -157,11 +157,7 @@ impl Source for NodeView {
         show_requests(&mut page, "route", served.get().counted_routes());
         show_requests(&mut page, "service", served.get().counted_services());
         response_cache::show_metrics(&mut page, self.node[0].response_cache.usage(), served.get());
-        let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
-        family(&mut page, "service_circuit_breaker_open", false, help);
-        for (service, is_open) in served.get().circuits() {
-            page.sample("", &[("service", service)], u8::from(is_open));
-        }
+        show_breakers(&mut page, served.get());
         show_limits(&mut page, served.get());
         show_resources(&mut page, self.source.resources());
         process::show_metrics(&mut page);
@@ -349,6 +345,21 @@ fn show_jobs(page: &mut Page, JobMetrics { jobs, running, waiting, workers, coun
     page.sample("_bucket", &[("le", "+Inf")], lateness.count);
     page.sample("_sum", &[], lateness.sum_ms as f64 / 1e3);
     page.sample("_count", &[], lateness.count);
+}
+
+/// Writes the state of the circuit breakers and adaptive limits of the services.
+pub(crate) fn show_breakers(page: &mut Page, served: &ActiveConfig) {
+    let help = "1 while the circuit breaker of a service rejects requests, otherwise 0.";
+    family(page, "service_circuit_breaker_open", false, help);
+    for (service, is_open) in served.circuits() {
+        page.sample("", &[("service", service)], u8::from(is_open));
+    }
+    let help =
+        "The adaptive limit of parallel requests to a service. +Inf while the service keeps up.";
+    family(page, "service_concurrency_limit", false, help);
+    for (service, limit) in served.adaptive_limits() {
+        page.sample("", &[("service", service)], limit.map_or("+Inf".into(), |it| it.to_string()));
+    }
 }
 
 /// Writes the request metrics of each route or service, summed over all shards.

@@ -48,7 +48,9 @@ pub(crate) fn search(served: &ActiveConfig, search: &Search) -> RoutePage {
         .collect();
     let breakers = served.circuits().filter(|(name, _)| displayed.contains(name));
     let circuit_breakers = breakers.map(|(name, is_open)| (name.to_owned(), is_open)).collect();
-    RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers }
+    let limits = served.adaptive_limits().filter(|(name, _)| displayed.contains(name));
+    let adaptive_limits = limits.map(|(name, limit)| (name.to_owned(), limit)).collect();
+    RoutePage { total, unhealthy: unhealthy_count, routes, circuit_breakers, adaptive_limits }
 }
 
 /// Returns, by ID, the routed backends that have an open circuit breaker, no endpoints, or failing

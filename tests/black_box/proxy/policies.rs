@@ -3,14 +3,16 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use serde_json::Value;
 
 use super::tls::{LIMIT, indented, path, secret};
 use support::certificates::Authority;
 use support::http_client::HttpClient;
-use support::http_node::{Folder, configured, counter, manifests};
+use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::tcp_server::Server;
@@ -138,6 +140,38 @@ fn an_open_circuit_has_a_metric() {
     assert_eq!(open(), 0);
     assert_eq!(HttpClient::connect(node.http[0]).get("/").status, 500);
     eventually("the circuit is open", LIMIT, || open() == 1);
+}
+
+/// The simulation in `routing::adaptive` checks the rates. This backend has one worker.
+#[test]
+fn an_adaptive_limit_rejects_the_excess_and_is_lifted_again() {
+    let worker = Mutex::new(());
+    let backend = Server::start(move |mut stream| {
+        while stream.read(&mut [0; 4_096]).is_ok_and(|len| len > 0) {
+            let turn = worker.lock().expect("the worker");
+            thread::sleep(Duration::from_millis(5));
+            drop(turn);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
+    let spec = "{targetRefs: [{name: test}], circuitBreaker: {adaptiveConcurrency: {}}}";
+    let dir = Folder::new();
+    let file =
+        dir.write("a.yaml", &manifests(&[backend.at], "", &document("TrafficPolicy", "p", spec)));
+    let node = Node::start_with(configured(Options::default(), &file));
+    let is_limited = || counter(&node, "corelane_service_concurrency_limit", &[]) < u64::MAX;
+    let mut clients: Vec<_> = (0..40).map(|_| HttpClient::connect(node.http[0])).collect();
+    assert!((0..40).all(|_| clients[0].get("/").status == 200) && !is_limited());
+    eventually("the excess is rejected", LIMIT, || {
+        clients.iter_mut().for_each(|client| client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n"));
+        clients.iter_mut().for_each(|client| drop(client.response()));
+        errors(&node, "overloaded") > 0
+    });
+    assert!(is_limited());
+    eventually("the limit is lifted", LIMIT, || {
+        (0..40).for_each(|_| assert_eq!(clients[0].get("/").status, 200));
+        !is_limited()
+    });
 }
 
 #[test]

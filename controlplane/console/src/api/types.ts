@@ -176,6 +176,7 @@ export interface RoutePage {
   unhealthy: number;
   routes: Route[];
   circuitBreakers: Record<string, boolean>;
+  adaptiveLimits: Record<string, number | null>;
 }
 
 export interface Route {

@@ -57,7 +57,9 @@ function Match({ route }: { route: Route }) {
   );
 }
 
-function BackendCells({ backend, share, isOpen }: { backend: Backend; share?: number; isOpen?: boolean }) {
+function BackendCells({ backend, share, page }: { backend: Backend; share?: number; page: RoutePage }) {
+  const isOpen = page.circuitBreakers[backend.name ?? ""];
+  const limit = page.adaptiveLimits[backend.name ?? ""];
   return (
     <>
       <td>
@@ -67,16 +69,20 @@ function BackendCells({ backend, share, isOpen }: { backend: Backend; share?: nu
       <td>
         <Endpoints endpoints={backend.endpoints} />
       </td>
-      <td>{isOpen === undefined ? UNKNOWN : <Badge tone={isOpen ? "bad" : "good"}>{isOpen ? "Open" : "Closed"}</Badge>}</td>
+      <td>
+        {isOpen === undefined && limit === undefined && UNKNOWN}
+        {isOpen !== undefined && <Badge tone={isOpen ? "bad" : "good"}>{isOpen ? "Open" : "Closed"}</Badge>}
+        {limit !== undefined && <small class="muted">Adaptive limit: {limit === null ? "not needed" : `${count(limit)} requests`}</small>}
+      </td>
     </>
   );
 }
 
-function RouteRows({ route, breakers }: { route: Route; breakers: RoutePage["circuitBreakers"] }) {
+function RouteRows({ route, page }: { route: Route; page: RoutePage }) {
   const { backends } = route;
   const totalWeight = sum(backends, (backend) => backend.weight) || 1;
   const [first, ...others] = backends.map((backend, index) => (
-    <BackendCells key={index} backend={backend} share={backends.length > 1 ? backend.weight / totalWeight : undefined} isOpen={breakers[backend.name ?? ""]} />
+    <BackendCells key={index} backend={backend} share={backends.length > 1 ? backend.weight / totalWeight : undefined} page={page} />
   ));
   const rowSpan = others.length + 1;
   return (
@@ -158,7 +164,8 @@ export function Routes({ cluster }: { cluster: Cluster }) {
       <Traffic />
       <Card title="Routing table" aside={summary}>
         <Loaded query={page}>
-          {({ total, routes, circuitBreakers }) => {
+          {(routePage) => {
+            const { total, routes } = routePage;
             if (total === 0 && q) return <Empty title="No route matches the search" />;
             return total === 0 ? (
               <Empty title="No routes yet">
@@ -168,7 +175,7 @@ export function Routes({ cluster }: { cluster: Cluster }) {
               <>
                 <Table columns={["Route", "Match", "Backend", "Endpoints", "Breaker", "Limits"]}>
                   {routes.map((route, index) => (
-                    <RouteRows key={index} route={route} breakers={circuitBreakers} />
+                    <RouteRows key={index} route={route} page={routePage} />
                   ))}
                 </Table>
                 <Pager total={total} />

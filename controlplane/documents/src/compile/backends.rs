@@ -47,6 +47,7 @@ pub fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
     Backend {
         name,
         health_check: policy.and_then(|policy| policy.health_check.clone()),
+        has_adaptive_limit: policy.is_some_and(|policy| policy.has_adaptive_limit),
         max_requests: policy.and_then(|policy| policy.max_requests),
         queue: policy.and_then(|policy| policy.queue),
         retry: policy.and_then(|policy| policy.retry.clone()),

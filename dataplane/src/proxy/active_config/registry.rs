@@ -258,6 +258,7 @@ impl EndpointRegistry {
         let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
         let breaker = |view: BackendView<'_>| {
             let limits = view.max_requests().is_some()
+                || view.has_adaptive_limit()
                 || view.retry_attempts().is_some()
                 || view.trip().is_some();
             limits.then(|| self.breakers.entry(view.name().to_owned()).or_default().clone())

@@ -3,6 +3,7 @@
 use super::attempts::Attempts;
 use super::target::Target;
 use crate::proxy::exchange::ExchangeId;
+use crate::proxy::policy::adaptive_concurrency::AdaptiveSlot;
 
 impl Attempts<'_> {
     /// Selects the endpoint for the next attempt. Once all endpoints of its backend have failed, a
@@ -40,9 +41,13 @@ impl Attempts<'_> {
         }
         let (served, now) = (self.served, self.now);
         let ticket = served.enter(backend, now).ok()?;
+        let slot = AdaptiveSlot::take(served, backend, now).ok()?;
         // The request's final outcome counts for the new backend's circuit breaker.
         served.note_outcome(&failed, true, now);
-        self.exchanges.get(id)?.holdings.set_permit(ticket);
+        let holdings = &mut self.exchanges.get(id)?.holdings;
+        holdings.finish_slot(|| false, now);
+        holdings.set_permit(ticket);
+        holdings.set_slot(slot);
         Some(next)
     }
 }

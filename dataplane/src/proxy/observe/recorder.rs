@@ -126,6 +126,7 @@ impl Recorder<'_> {
                 self.observers.latency.record(duration);
             }
             served.note_attempt(&exchange.attempt, now);
+            exchange.holdings.finish_slot(|| false, now);
         }
         if !exchange.record.tapped.is_empty() {
             super::tap::report(&mut self.observers.taps, served, exchange, self.now);

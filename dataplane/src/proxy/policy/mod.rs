@@ -1,6 +1,7 @@
 //! Per-request policies: access control, filters, rate limits and concurrency limits.
 
 pub(super) mod access;
+pub(super) mod adaptive_concurrency;
 mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;

@@ -127,6 +127,7 @@ impl Reroutes {
     fn schedule(&mut self, id: ExchangeId, exchange: &mut Exchange, now: Nanos) {
         exchange.routing.filters.iter_mut().for_each(|filters| filters.stream = None);
         exchange.routing.wait = Some(Wait::Reroute);
+        exchange.holdings.finish_slot(|| false, now);
         exchange.holdings.release_backend();
         // The error may be that the timeout of the old rule has expired.
         exchange.deadlines.restart(now);

@@ -160,6 +160,7 @@ impl Builder {
             names,
             health_check,
             max_requests: backend.max_requests,
+            has_adaptive_limit: backend.has_adaptive_limit,
             max_pending: backend.queue.map_or(0, |queue| queue.max),
             pending_timeout_ns: backend.queue.map_or(0, |queue| queue.timeout.0),
             retry_attempts: retry.map_or(0, |retry| retry.attempts),

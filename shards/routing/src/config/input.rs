@@ -155,6 +155,8 @@ pub struct Backend {
     pub health_check: Option<HealthCheck>,
     /// Node-wide limit of parallel requests, if any.
     pub max_requests: Option<u32>,
+    /// Whether a further limit of parallel requests follows the latency.
+    pub has_adaptive_limit: bool,
     /// The queue for requests above `max_requests`, if any.
     pub queue: Option<RequestQueue>,
     /// The backend's configured retry policy, if any. The proxy's built-in retries apply in

@@ -391,6 +391,12 @@ impl<'a> BackendView<'a> {
         self.row.max_requests.as_ref().map(|max| max.to_native())
     }
 
+    /// Whether a further limit of parallel requests follows the latency.
+    #[must_use]
+    pub fn has_adaptive_limit(self) -> bool {
+        self.row.has_adaptive_limit
+    }
+
     /// The queue for requests above the concurrency limit, if any.
     #[must_use]
     pub fn queue(self) -> Option<RequestQueue> {

@@ -250,6 +250,7 @@ pub(crate) struct Backend {
     /// [`NONE`].
     pub(crate) health_check: u32,
     pub(crate) max_requests: Option<u32>,
+    pub(crate) has_adaptive_limit: bool,
     /// Maximum number of queued requests.
     pub(crate) max_pending: u32,
     pub(crate) pending_timeout_ns: u64,

@@ -75,6 +75,12 @@ static CIRCUIT_BREAKER: &[Field] = &[
         "Time limit for a waiting request, which then gets 503.",
     ),
     optional(
+        "adaptiveConcurrency",
+        FieldType::Object(&[]),
+        "With {}, the node finds the capacity of the Service from its latency. While the Service is \
+         overloaded, the HTTP requests above that capacity get 503 at once.",
+    ),
+    optional(
         "errorPercent",
         FieldType::Whole { least: 1, max: 100 },
         "Percentage of failed requests within 10 s that opens the circuit breaker. A request fails \

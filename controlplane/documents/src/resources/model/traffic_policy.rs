@@ -19,6 +19,8 @@ pub struct TrafficPolicy {
     pub health_check: Option<HealthCheck>,
     /// Maximum concurrent requests from this node to one Service port.
     pub max_requests: Option<u32>,
+    /// Whether a further concurrency limit follows the latency.
+    pub has_adaptive_limit: bool,
     /// Queue for requests beyond the concurrency limit.
     pub queue: Option<RequestQueue>,
     /// Retry policy.
@@ -61,6 +63,8 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Tra
         fault: part("faultInjection").map(|node| fault(node, reader)),
         health_check: part("healthCheck").map(|node| health_check(node, reader)),
         max_requests: max.map(|max| max.value),
+        has_adaptive_limit: part("circuitBreaker")
+            .is_some_and(|it| it.get("adaptiveConcurrency").is_some()),
         queue: part("circuitBreaker").and_then(|node| queue(node, reader)),
         trip: part("circuitBreaker").and_then(|node| trip(node, reader)),
         slow_start: part("slowStart").and_then(Node::text).and_then(duration),
