@@ -3,7 +3,9 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::sync::{Mutex, mpsc};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
@@ -142,15 +144,14 @@ fn an_open_circuit_has_a_metric() {
     eventually("the circuit is open", LIMIT, || open() == 1);
 }
 
-/// The simulation in `routing::adaptive` checks the rates. This backend has one worker.
+/// The simulation in `routing::adaptive` checks the rates. The requests of this backend share its time.
 #[test]
 fn an_adaptive_limit_rejects_the_excess_and_is_lifted_again() {
-    let worker = Mutex::new(());
+    let active = AtomicU64::new(0);
     let backend = Server::start(move |mut stream| {
         while stream.read(&mut [0; 4_096]).is_ok_and(|len| len > 0) {
-            let turn = worker.lock().expect("the worker");
-            thread::sleep(Duration::from_millis(5));
-            drop(turn);
+            thread::sleep(Duration::from_millis(10 * (1 + active.fetch_add(1, Relaxed))));
+            active.fetch_sub(1, Relaxed);
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
@@ -160,16 +161,23 @@ fn an_adaptive_limit_rejects_the_excess_and_is_lifted_again() {
         dir.write("a.yaml", &manifests(&[backend.at], "", &document("TrafficPolicy", "p", spec)));
     let node = Node::start_with(configured(Options::default(), &file));
     let is_limited = || counter(&node, "corelane_service_concurrency_limit", &[]) < u64::MAX;
-    let mut clients: Vec<_> = (0..40).map(|_| HttpClient::connect(node.http[0])).collect();
-    assert!((0..40).all(|_| clients[0].get("/").status == 200) && !is_limited());
-    eventually("the excess is rejected", LIMIT, || {
-        clients.iter_mut().for_each(|client| client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n"));
-        clients.iter_mut().for_each(|client| drop(client.response()));
-        errors(&node, "overloaded") > 0
+    let (address, has_rejected) = (node.http[0], AtomicBool::new(false));
+    let mut client = HttpClient::connect(address);
+    assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
+    thread::scope(|scope| {
+        for _ in 0..30 {
+            scope.spawn(|| {
+                let mut client = HttpClient::connect(address);
+                eventually("the excess is rejected", LIMIT, || {
+                    let is_rejected = client.get("/").status == 503;
+                    has_rejected.fetch_or(is_rejected, Relaxed) || is_rejected
+                });
+            });
+        }
     });
-    assert!(is_limited());
+    assert!(errors(&node, "overloaded") > 0 && is_limited());
     eventually("the limit is lifted", LIMIT, || {
-        (0..40).for_each(|_| assert_eq!(clients[0].get("/").status, 200));
+        (0..10).for_each(|_| assert_eq!(client.get("/").status, 200));
         !is_limited()
     });
 }

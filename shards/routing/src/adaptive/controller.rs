@@ -22,15 +22,17 @@ const TARGET: f64 = 3.0;
 const SLOW: f64 = 2.0;
 /// Nanoseconds of delay that are never slow, since scheduling alone causes them.
 const TOLERANCE: f64 = 1e6;
-/// How long a growing queue is tolerated, and how long a Service must be fast to lose its limit.
-const PATIENCE: Nanos = Nanos::SECOND;
+/// How long a growing queue is tolerated.
+const MIN_GROWTH_DURATION: Nanos = Nanos::SECOND;
+/// How long a Service must be fast to lose its limit.
+const MIN_FAST_DURATION: Nanos = Nanos::SECOND;
 /// How long a queue that does not grow is tolerated. Chance causes those below the capacity, too.
-const LONG_PATIENCE: Nanos = Nanos(3 * Nanos::SECOND.0);
+const MIN_QUEUE_DURATION: Nanos = Nanos(3 * Nanos::SECOND.0);
 /// The growth of a queue, in requests, that chance may cause.
 const RANDOM_GROWTH: u64 = 50;
-/// The least time between two series of probes.
+/// The minimum time between two series of probes.
 const PROBE_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// The number of windows far above the target after which the idle latency is in doubt.
+/// The number of windows above the target after which the idle latency is in doubt.
 const MAX_MISSES: u64 = 4;
 /// Nanoseconds in which the idle latency follows a gradual rise, and a gradual fall.
 const RISE_TIME: f64 = 30e9;
@@ -74,7 +76,7 @@ pub(super) struct Controller {
     /// The responses since then, and the fast ones among them.
     responses: u64,
     fast: u64,
-    /// The number of windows in a row that were far above the target.
+    /// The number of windows in a row that were above the target.
     misses: u64,
 }
 
@@ -111,6 +113,11 @@ impl Controller {
             fast,
             misses,
         ]
+    }
+
+    /// The same Service without a queue.
+    pub(super) fn opened(self) -> Self {
+        Self { mode: Mode::Open, ..self }
     }
 
     /// The latency above which a response is slow.
@@ -152,9 +159,10 @@ impl Controller {
         }
     }
 
+    /// Lets the idle latency follow a Service that keeps up.
     fn follow(&mut self, window: &Window) -> Mode {
         let time = if window.latency > self.idle { RISE_TIME } else { FALL_TIME };
-        self.idle += (window.latency - self.idle) * (window.duration.0 as f64 / time).min(0.1);
+        self.idle += (window.latency - self.idle) * (window.duration.0 as f64 / time).min(0.5);
         Mode::Open
     }
 
@@ -164,9 +172,10 @@ impl Controller {
         let growth = u64::from(window.in_flight).saturating_sub(self.first_in_flight);
         let duration = window.end.since(self.since);
         let steep_growth =
-            if duration >= PATIENCE { self.responses / 4 } else { 2 * self.responses };
-        let is_growing = duration.0 >= PATIENCE.0 / 3 && growth > steep_growth + RANDOM_GROWTH;
-        let is_lasting = duration >= LONG_PATIENCE;
+            if duration >= MIN_GROWTH_DURATION { self.responses / 4 } else { 2 * self.responses };
+        let is_growing =
+            duration.0 >= MIN_GROWTH_DURATION.0 / 3 && growth > steep_growth + RANDOM_GROWTH;
+        let is_lasting = duration >= MIN_QUEUE_DURATION;
         if is_lasting && !is_growing && self.fast > self.responses / 16 {
             self.idle += (window.latency - self.idle) / 2.0;
             Mode::Open
@@ -179,16 +188,14 @@ impl Controller {
         }
     }
 
+    /// Lifts a limit that is no longer needed, or starts a probe.
     fn limit(&mut self, window: &Window, is_slow: bool) -> Mode {
         let is_miss = is_slow && window.latency > 1.1 * self.target_latency();
         self.misses = if is_miss { self.misses + 1 } else { 0 };
         if !is_slow && window.rejections <= window.responses / 8 {
-            let patience = PATIENCE.after(Nanos((4.0 * self.slow_latency()) as u64));
-            return if window.end.since(self.since) >= patience {
-                Mode::Open
-            } else {
-                Mode::Limiting
-            };
+            let min_duration = MIN_FAST_DURATION.after(Nanos((4.0 * self.slow_latency()) as u64));
+            let is_over = window.end.since(self.since) >= min_duration;
+            return if is_over { Mode::Open } else { Mode::Limiting };
         }
         self.since = window.end;
         if self.misses == MAX_MISSES {
@@ -202,10 +209,12 @@ impl Controller {
         }
     }
 
+    /// Takes the idle latency from a probe. If the old value was not in doubt, it keeps half its weight.
     fn probe(&mut self, window: &Window) -> Mode {
-        // The slowest requests of the probe are still in flight. Little's law accounts for them.
-        let latency =
-            window.latency.max(f64::from(window.in_flight.saturating_sub(1)) / window.throughput());
+        // The slowest requests of the probe are still in flight. Little's law accounts for them,
+        // but would also count a pause of the clients.
+        let residence = f64::from(window.in_flight.saturating_sub(1)) / window.throughput();
+        let latency = residence.clamp(window.latency, 8.0 * window.latency);
         let (ratio, previous) = (latency / self.idle, std::mem::replace(&mut self.idle, latency));
         if ratio < 0.75 {
             return Mode::Probing; // even this limit may have left a queue
@@ -213,8 +222,8 @@ impl Controller {
         if ratio < SLOW && self.misses < MAX_MISSES {
             self.idle = previous.midpoint(latency);
         }
-        // Probes take at most a tenth of the time.
-        let pause = PROBE_INTERVAL.max(Nanos(10 * window.end.since(self.since).0));
+        // Probes take at most a sixth of the time.
+        let pause = PROBE_INTERVAL.max(Nanos(5 * window.end.since(self.since).0));
         (self.since, self.next_probe, self.misses) = (window.end, window.end.after(pause), 0);
         Mode::Limiting
     }

@@ -21,7 +21,7 @@ use controller::{Controller, MIN_LIMIT, UNLIMITED, Window};
 const WINDOWS: [(u64, i64); 3] = [(100, 128), (400, 32), (2_000, 8)];
 /// The responses in the first window. It is short, since a queue may be forming from the start.
 const FIRST_WINDOW: i64 = 32;
-/// The least time without an admitted request after which the limit is raised.
+/// The minimum time without an admitted request after which the limit is raised.
 const STALL: Nanos = Nanos::SECOND;
 
 /// The node-wide adaptive concurrency limit of one Service.
@@ -41,7 +41,7 @@ pub struct AdaptiveLimit {
     fast_responses: AtomicU64,
     latency_sum: AtomicU64,
     rejections: AtomicU64,
-    /// The [`Controller`]. Only the shard that ends a window uses it.
+    /// The [`Controller`]. Only the shard that ends a window or a pause uses it.
     controller: [AtomicU64; 8],
 }
 
@@ -73,14 +73,17 @@ impl AdaptiveLimit {
     pub fn enter(&self, now: Nanos) -> bool {
         let limit = self.limit.load(Relaxed);
         let one_more = |in_flight: u32| (in_flight < limit).then(|| in_flight + 1);
-        let is_admitted = self.in_flight.fetch_update(Relaxed, Relaxed, one_more).is_ok();
-        if !is_admitted {
+        let earlier = self.in_flight.fetch_update(Relaxed, Relaxed, one_more);
+        if earlier.is_err() {
             self.rejections.fetch_add(1, Relaxed);
             self.end_stall(now);
         } else if limit != UNLIMITED {
-            self.next_admission.store(self.stall_after(now).0, Relaxed);
+            let due = self.next_admission.swap(self.stall_after(now).0, Relaxed);
+            if earlier == Ok(0) && now.0 >= due {
+                self.end_pause(now);
+            }
         }
-        is_admitted
+        earlier.is_ok()
     }
 
     /// Releases the place of an admitted request.
@@ -114,8 +117,8 @@ impl AdaptiveLimit {
         }
         let start = self.window_start.load(Acquire);
         let duration = now.since(Nanos(start));
-        let is_full = |(ms, least): &(u64, i64)| {
-            responses >= *least && duration.0 >= (ms * Nanos::MILLISECOND.0).max(slow / 2)
+        let is_full = |(ms, min_responses): &(u64, i64)| {
+            responses >= *min_responses && duration.0 >= (ms * Nanos::MILLISECOND.0).max(slow / 2)
         };
         let is_first_full = slow == 0 && responses >= FIRST_WINDOW;
         if (is_first_full || WINDOWS.iter().any(is_full))
@@ -139,13 +142,9 @@ impl AdaptiveLimit {
             limit: self.limit.load(Relaxed),
             rejections: self.rejections.swap(0, Relaxed),
         };
-        let mut controller =
-            Controller::from_words(self.controller.each_ref().map(|it| it.load(Relaxed)));
+        let mut controller = self.load_controller();
         let limit = controller.update(&window);
-        self.controller
-            .iter()
-            .zip(controller.to_words())
-            .for_each(|(it, word)| it.store(word, Relaxed));
+        self.store_controller(controller);
         self.slow_latency.store(controller.slow_latency() as u64, Relaxed);
         let drain = 2.0 * f64::from(in_flight.saturating_sub(limit)) / window.throughput();
         self.next_admission.store(self.stall_after(now).after(Nanos(drain as u64)).0, Relaxed);
@@ -154,6 +153,28 @@ impl AdaptiveLimit {
             self.lowered.store(now.0, Relaxed);
             self.responses.store(-i64::from(in_flight), Relaxed);
         }
+    }
+
+    fn load_controller(&self) -> Controller {
+        Controller::from_words(self.controller.each_ref().map(|word| word.load(Relaxed)))
+    }
+
+    fn store_controller(&self, controller: Controller) {
+        self.controller
+            .iter()
+            .zip(controller.to_words())
+            .for_each(|(it, word)| it.store(word, Relaxed));
+    }
+
+    /// Lifts the limit after a time without requests. The window would take that for low throughput.
+    fn end_pause(&self, now: Nanos) {
+        self.window_start.store(now.0, Relaxed);
+        self.responses.store(0, Relaxed);
+        [&self.fast_responses, &self.latency_sum, &self.rejections]
+            .iter()
+            .for_each(|it| it.store(0, Relaxed));
+        self.store_controller(self.load_controller().opened());
+        self.limit.store(UNLIMITED, Relaxed);
     }
 
     fn stall_after(&self, now: Nanos) -> Nanos {

@@ -76,11 +76,12 @@ impl Simulation {
         for period in periods {
             let second = Second { capacity: period.capacity() * 1e9, ..Second::default() };
             it.seconds.extend((0..period.seconds).map(|_| second));
-            while now < it.seconds.len() as u64 * Nanos::SECOND.0 {
+            let end = it.seconds.len() as u64 * Nanos::SECOND.0;
+            while now < end {
                 it.respond_until(now, period);
                 it.arrive(now, period);
                 let rate = period.load * period.capacity() / (1.0 - period.bypass.0);
-                now += (-(1.0 - it.fraction()).ln() / rate) as u64;
+                now = end.min(now + (-(1.0 - it.fraction()).ln() / rate) as u64);
             }
         }
         it.respond_until(u64::MAX, &periods[periods.len() - 1]);
@@ -246,6 +247,16 @@ fn the_limit_follows_a_lasting_change_of_latency_within_thirty_seconds() {
         |period| vec![period(10, 2.0), slower(period(50, 2.0)), period(50, 2.0)],
         |run| run.goodput(40..60) > 0.85 && run.goodput(90..110) > 0.85,
     );
+}
+
+#[test]
+fn a_pause_of_the_clients_leaves_no_low_limit_behind() {
+    for seconds in [2, 3, 6] {
+        for_each_backend(
+            |period| vec![period(seconds, 1.6), period(100, 0.0002), period(10, 0.7)],
+            |run| run.rejected(run.seconds.len() - 10..run.seconds.len()) == 0.0,
+        );
+    }
 }
 
 #[test]
