@@ -109,7 +109,7 @@ impl Holdings {
     }
 
     /// Moves the parts that belong to the backend request to `fill`, which continues that request
-    /// without a client. Tokens and concurrency slots stay with the client.
+    /// without a client. The account with the rate limits stays with the client.
     pub(super) fn hand_over_fetch(&mut self, fill: &mut Self) {
         (fill.permit, fill.claim) = (self.permit.take(), self.claim.take());
         fill.slot = self.slot.take();

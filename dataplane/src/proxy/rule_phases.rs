@@ -144,7 +144,7 @@ impl RulePhases<'_> {
         let result = self.run_in_order();
         match result {
             // A rejected request gets the response headers and error pages of its rule.
-            Err(Stop::Fail(_)) => self.filters.begin(&mut self.cx),
+            Err(Stop::Fail(_)) if !self.cx.is_rule_hidden() => self.filters.begin(&mut self.cx),
             Err(Stop::Cached) => _ = self.endpoints.pin_cache_hit(&mut self.cx),
             _ => {}
         }
@@ -165,8 +165,10 @@ impl RulePhases<'_> {
 
     #[inline]
     fn run_filters(&mut self) -> PhaseResult {
+        self.cx.exchange.set_policies_passed(true);
         while let Some(target) = self.filters.run(&mut self.cx)? {
             let result = self.check_rewrite(RequestTarget::parse(&target));
+            self.cx.exchange.set_policies_passed(result.is_ok());
             if let Some(filtering) = &mut self.cx.exchange.routing.filters {
                 filtering.return_target(target, result.is_ok());
             }
@@ -191,7 +193,12 @@ impl<'a> PhaseContext<'a> {
     #[inline]
     fn check_body_length(&self) -> Result<(), ProxyError> {
         let own = || self.served.max_body_bytes(self.routed.rule);
-        self.routed.check_body_length(|| self.exchange.inherited_body_limit().unwrap_or_else(own))
+        let limit = || self.exchange.inherited_body_limit().unwrap_or_else(own);
+        // A chunked body may have been read for an earlier rule.
+        if self.routed.is_rerouted && self.exchange.kept_body_len() > limit() {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        self.routed.check_body_length(limit)
     }
 
     /// Starts the timeouts of the request's rule.

@@ -116,6 +116,42 @@ fn the_result_of_an_accel_redirect_is_not_cached_under_the_first_url() {
 }
 
 #[test]
+fn the_cache_tells_apart_the_urls_that_a_backend_gets_in_a_header() {
+    let app = Mock::start(|head| {
+        response(200, "Cache-Control: max-age=99\r\n", http::header(head, "x-url").expect("a URL"))
+    });
+    let header = "{type: HeaderTemplate, headerTemplate: {request: [{name: X-Url, value: '${request.uri}'}]}}";
+    let front = "{filters: [{type: Reroute, reroute: {path: /index}}]}";
+    let rules = format!(
+        "{front}, {{{}, filters: [{header}, {{type: Cache}}], {}}}",
+        at("/index"),
+        to(&app)
+    );
+    let dir = Folder::new();
+    let node = start(&dir, Options::default(), &routes(&rules));
+    for path in ["/a", "/b", "/a", "/a?q", "/index"] {
+        assert_eq!(summary(&node, path, &[]), format!("200 {path}"));
+    }
+    assert_eq!(app.heads().len(), 4);
+}
+
+#[test]
+fn a_request_that_could_not_be_authenticated_goes_no_further_than_its_error_target() {
+    let (dir, app, service) = (Folder::new(), Mock::echo(), Mock::start(|_| String::new()));
+    let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [500, 502, 503], path: /on, status: Target}]}}";
+    let rules = [
+        format!("{{name: own, filters: [{errors}], {}}}", to(&app)),
+        format!("{{{}, filters: [{{type: Reroute, reroute: {{rule: app}}}}]}}", at("/on")),
+        format!("{{name: app, filters: [{NAMED}], {}}}", to(&app)),
+    ];
+    let auth = policy("AuthPolicy", &format!("forward: {{url: '{}'}}", service.url()));
+    let auth = auth.replace("name: shop}", "name: shop, sectionName: own}");
+    let node = start(&dir, Options::default(), &(routes(&rules.join(", ")) + &auth));
+    assert!(send(node.http[0], "GET /", &[]).status >= 500 && app.heads().is_empty());
+    await_log(&dir, r#""reroutes":["/on"]"#);
+}
+
+#[test]
 fn a_rejection_by_the_login_service_leads_to_its_page() {
     let service = Mock::start(|head| match http::header(head, "x-pass") {
         Some(_) => response(200, "", ""),

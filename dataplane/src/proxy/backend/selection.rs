@@ -1,4 +1,4 @@
-//! The last phase: selects one of the rule's backends, takes a permit of its Service, and selects an
+//! The phase that selects one of the rule's backends, takes a permit of its Service, and selects an
 //! endpoint. Hash keys come from the client's view of the request.
 
 #![forbid(unsafe_code)]

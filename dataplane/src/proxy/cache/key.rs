@@ -40,6 +40,11 @@ impl CacheRule {
         })
     }
 
+    /// Whether a filter copies the client's whole path and query into the backend's request.
+    pub(super) fn copies_uri(&self) -> bool {
+        self.variables.contains(&Variable::RequestUri)
+    }
+
     /// The query parameters of the client that filters copy into the backend's request.
     pub(super) fn copied_parameters(&self) -> impl Iterator<Item = &[u8]> {
         self.variables.iter().filter_map(|variable| match variable {

@@ -20,6 +20,7 @@ use super::headers::is_any;
 use super::key::{CacheRule, push_host, push_query};
 use crate::http::KnownHeader;
 use crate::http::write::is_same_name;
+use crate::proxy::views::RequestTarget;
 use crate::proxy::views::{ClientRequest, Header, RequestRecord};
 
 /// Headers besides `X-Forwarded-*` with which some backends build URLs or choose the resource.
@@ -135,6 +136,14 @@ impl<'a> RequestViews<'a> {
             key.extend_from_slice(self.record.backend.added_query());
         } else if self.forwarded_path != self.record.client.path {
             key.extend_from_slice(self.forwarded_path);
+        }
+        // After routing again, the URL in the key is no longer the one that the client has sent.
+        let ClientRequest { uri, bytes, head, .. } = *self.record.client;
+        let routed = RequestTarget::received(bytes, head);
+        if self.rule.copies_uri() && (uri.path, uri.query) != (routed.path, routed.query) {
+            key.push(b' ');
+            key.extend_from_slice(uri.path);
+            push_query(key, uri.query, &self.rule.config.ignored_query);
         }
         for name in self.rule.copied_parameters() {
             let mut values = query::values(self.record.client.query.unwrap_or_default(), name);

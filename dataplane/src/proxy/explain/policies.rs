@@ -147,9 +147,11 @@ impl Walk<'_> {
         if !self.history.trail.has_unmatched_path() {
             return Ok(());
         }
-        self.judge_paths((port, rule), PathSource::Rewrite { is_literal: true }, |paths, check| {
-            paths.of_other_path(path, Scope::All, &mut Vec::new(), check)
-        })
+        self.judge_paths(
+            (port, rule),
+            PathSource::Rewrite { is_literal: self.history.trail.is_path_literal() },
+            |paths, check| paths.of_other_path(path, Scope::All, &mut Vec::new(), check),
+        )
     }
 
     /// Explains the first denial among the paths that `list` passes to its second argument.

@@ -22,13 +22,16 @@ pub(super) enum RuleEnd {
 impl Walk<'_> {
     pub(super) fn enter(&mut self, rule: RuleId) -> Result<(), ProxyError> {
         self.history.trail.enter(self.served.config.rule(rule).route_bytes());
-        let is_hidden =
-            self.served.options(rule).is_some_and(|it| it.visibility != Visibility::Public);
-        if is_hidden && !self.history.trail.is_rerouted() {
+        if self.is_hidden(rule) {
             self.step("route", "the rule is internal");
             return Err(ProxyError::NoPath);
         }
         Ok(())
+    }
+
+    fn is_hidden(&self, rule: RuleId) -> bool {
+        !self.history.trail.is_rerouted()
+            && self.served.options(rule).is_some_and(|it| it.visibility != Visibility::Public)
     }
 
     /// Writes the result of the request, or returns the head with which it is routed again.
@@ -45,8 +48,7 @@ impl Walk<'_> {
                 }
                 Ok(RuleEnd::Status(status)) => self.plan_error_step(run, Ok(status))?,
                 Ok(RuleEnd::Reroute) => {
-                    let (target, rule) = (&run.state.request.target, &run.state.reroute.rule);
-                    self.history.trail.plan_filter_step(target, rule);
+                    self.history.trail.plan_filter_step(&run.state);
                     String::new()
                 }
                 Err(error) => {
@@ -68,7 +70,9 @@ impl Walk<'_> {
         outcome: Result<u16, ProxyError>,
     ) -> Option<String> {
         let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref()?;
-        let routes = plan.error_routes().filter(|_| self.history.trail.takes_error_routes())?;
+        let routes = plan
+            .error_routes()
+            .filter(|_| self.history.trail.takes_error_routes() && !self.is_hidden(run.rule))?;
         self.call_hook(run, |cx| plan.chain(None).for_each(|filter| filter.prepare(cx)));
         let status = outcome.unwrap_or_else(ProxyError::status);
         let (route, target) = routes.find(status, &run.state.reroute)?;

@@ -85,8 +85,9 @@ fn reroute(
     if let Err(error) = variables.write_target(target, text) {
         return Verdict::Fail(error);
     }
-    if target.path.is_some() {
+    if let Some(path) = &target.path {
         cx.state.request.target.clone_from(text);
+        cx.state.request.is_literal_path = path.is_literal();
     }
     cx.state.reroute.rule.extend_from_slice(target.rule.as_deref().unwrap_or_default().as_bytes());
     Verdict::Reroute

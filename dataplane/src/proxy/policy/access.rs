@@ -48,14 +48,15 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// Rejects a request if a policy denies the path in the client's view.
     #[inline]
     pub(in crate::proxy) fn check_request(self, stage: Stage) -> Result<(), ProxyError> {
-        let has_unmatched_path = self.cx.exchange.trail().is_some_and(Trail::has_unmatched_path);
+        let unmatched = self.cx.exchange.trail().filter(|trail| trail.has_unmatched_path());
+        let is_unmatched_literal = unmatched.map(Trail::is_path_literal);
         self.judge(stage, false, |paths, alias, enforcer| {
             let routed = enforcer.routed;
             let preserved = Some(routed.forwarded_path())
                 .filter(|path| routed.incoming.peer.direction.is_none() && *path != routed.path);
             paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
-            if stage == Stage::All && has_unmatched_path {
-                (enforcer.is_rewritten, enforcer.may_be_internal) = (true, true);
+            if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
+                (enforcer.is_rewritten, enforcer.may_be_internal) = (true, is_literal);
                 paths
                     .of_other_path(routed.path, Scope::All, alias, |path| enforcer.enforce(path))?;
             }

@@ -4,7 +4,7 @@
 //! (`routing::breaker`). A request that is cancelled or times out stays listed until its turn.
 //!
 //! ```text
-//! balance: full --> pending --its turn--> an endpoint is chosen, and routing resumes
+//! Service: full --> pending --its turn--> an endpoint is chosen, and routing resumes
 //!                      \--timeout--> 503
 //! ```
 
@@ -69,6 +69,8 @@ pub(crate) struct PendingRequests {
 enum Outcome {
     Admitted(Ticket),
     TooLate,
+    /// The turn of a request that was too late. By now it may be waiting for another Service.
+    Skipped,
 }
 
 impl PendingRequests {
@@ -156,11 +158,13 @@ impl ServiceQueue {
         }
         if self.has_turn() {
             let request = self.requests.pop_front()?;
-            match self.expired {
-                0 => self.breaker.end_wait(),
-                _ => self.expired -= 1,
+            let ticket = Ticket::of(&self.breaker);
+            if self.expired > 0 {
+                self.expired -= 1;
+                return Some((request, Outcome::Skipped));
             }
-            return Some((request, Outcome::Admitted(Ticket::of(&self.breaker))));
+            self.breaker.end_wait();
+            return Some((request, Outcome::Admitted(ticket)));
         }
         let late = *self.requests.get(self.expired).filter(|request| request.until <= now)?;
         self.expired += 1;
@@ -221,13 +225,19 @@ impl HttpProxy {
             && let Some((request, outcome)) = self.pending_requests.next(self.served.get(), now)
         {
             left -= 1;
+            if let Outcome::Skipped = outcome {
+                continue;
+            }
             let id = request.exchange;
             let is_queued = |it: &&mut Exchange| it.routing.wait == Some(Wait::ServiceQueue);
             let Some(exchange) = self.exchanges.get(id).filter(is_queued) else { continue };
             let balancer = self.backends.balancer(self.served.get(), &mut self.random, now);
             match request.end_wait(outcome, exchange, balancer) {
                 Ok(resume) => self.resume_request(cx, id, Wait::ServiceQueue, resume),
-                Err(error) => self.respond_with_error(id, error),
+                Err(error) => {
+                    exchange.routing.wait = None;
+                    self.respond_with_error(id, error);
+                }
             }
         }
         self.pending_requests.plan(now, cx.node.len() == 1);

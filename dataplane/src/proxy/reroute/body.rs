@@ -51,6 +51,11 @@ impl Exchange {
         body.is_some_and(|body| body.is_wanted && body.is_whole(&self.request))
     }
 
+    /// The bytes of the body that were read for an earlier rule, and that the next one gets.
+    pub(in crate::proxy) fn kept_body_len(&self) -> u64 {
+        self.routing.reroute.as_ref().map_or(0, |state| state.body.data.len() as u64)
+    }
+
     /// Copies a chunk of the body, before it is counted.
     #[inline]
     pub(in crate::proxy) fn keep_body_data(&mut self, data: &[u8]) {

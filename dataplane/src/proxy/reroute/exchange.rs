@@ -14,7 +14,7 @@ impl Exchange {
         self.routing.reroute.as_ref().map(|state| &state.trail).filter(|it| it.is_rerouted())
     }
 
-    /// The body limit that a named rule takes over from the rule before it.
+    /// The body limit that a named rule takes over from the request's first rule.
     #[inline]
     pub(in crate::proxy) fn inherited_body_limit(&self) -> Option<u64> {
         let state = self.routing.reroute.as_ref().filter(|it| it.trail.is_at_named_rule())?;
@@ -29,6 +29,12 @@ impl Exchange {
             .as_ref()
             .and_then(|it| it.backend_status)
             .unwrap_or(self.response.status)
+    }
+
+    /// Records whether the policies of the current rule have admitted the request as it is now.
+    #[inline]
+    pub(in crate::proxy) fn set_policies_passed(&mut self, has_passed: bool) {
+        self.routing.reroute.iter_mut().for_each(|state| state.has_passed_policies = has_passed);
     }
 
     /// Whether a rule before the current one has authenticated the caller.

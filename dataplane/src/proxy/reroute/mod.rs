@@ -57,14 +57,26 @@ pub(super) struct Rerouting {
     /// The head with which the request has reached its rule.
     head: Vec<u8>,
     body: KeptBody,
-    /// The body limit of the latest rule that a path has selected.
+    /// The body limit of the request's first rule.
     max_body_bytes: u64,
     /// The header lines that the final response inherits.
     headers: Vec<u8>,
     /// The status of the latest attempt, which is not always the one that the client gets.
     backend_status: Option<u16>,
+    /// Whether the policies of the current rule have admitted the request. Any error before that, such
+    /// as that of an authentication service, counts as a denial.
+    has_passed_policies: bool,
     /// Whether an earlier rule has authenticated the caller.
     was_authenticated: bool,
+}
+
+impl PhaseContext<'_> {
+    /// Whether a client has asked for an internal rule. Nothing of that rule may apply.
+    #[inline]
+    pub(super) fn is_rule_hidden(&self) -> bool {
+        !self.routed.is_rerouted
+            && self.plan().is_some_and(|it| it.options.visibility != Visibility::Public)
+    }
 }
 
 impl Reroutes {
@@ -72,6 +84,9 @@ impl Reroutes {
     /// request that may be routed again.
     #[inline]
     pub(super) fn enter(&mut self, cx: &mut PhaseContext<'_>) -> Result<(), ProxyError> {
+        if cx.is_rule_hidden() {
+            return Err(ProxyError::NoPath);
+        }
         let (plan, slot) = (cx.plan(), &mut cx.exchange.routing.reroute);
         if plan.is_some_and(|plan| plan.may_reroute) && slot.is_none() {
             *slot = Some(self.spare.pop().unwrap_or_default());
@@ -83,12 +98,12 @@ impl Reroutes {
             let routes = plan.and_then(|plan| plan.error_routes());
             state.body.is_wanted =
                 routes.is_some_and(|it| it.0.routes.iter().any(|it| it.keeps_method));
-            if !state.trail.is_at_named_rule() {
+            state.has_passed_policies = false;
+            if !state.trail.is_rerouted() {
                 state.max_body_bytes = cx.served.max_body_bytes(cx.routed.rule);
             }
         }
-        let is_hidden = plan.is_some_and(|plan| plan.options.visibility != Visibility::Public);
-        if is_hidden && !cx.routed.is_rerouted { Err(ProxyError::NoPath) } else { Ok(()) }
+        Ok(())
     }
 
     /// Plans the step that a filter of the request has asked for.
@@ -102,7 +117,7 @@ impl Reroutes {
         let Some((state, filters)) = routing.reroute.as_mut().zip(routing.filters.as_ref()) else {
             return false;
         };
-        state.trail.plan_filter_step(&filters.state.request.target, &filters.state.reroute.rule);
+        state.trail.plan_filter_step(&filters.state);
         self.schedule(id, exchange, now);
         true
     }

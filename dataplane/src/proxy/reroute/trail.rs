@@ -4,6 +4,7 @@
 
 use routing::config::PortId;
 use routing::config::reroute_filters::{ErrorRoute, ErrorStatus, namespace_of, write_rule_key};
+use routing::config::template::Template;
 use routing::route::{self, RouteMatch};
 
 use super::head::{HeadChange, Payload};
@@ -11,7 +12,7 @@ use crate::http::{Fields, RequestHead};
 use crate::proxy::ActiveConfig;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::error::ProxyError;
-use crate::proxy::filter::normal_form;
+use crate::proxy::filter::{FilterState, normal_form};
 use crate::proxy::matching::Forwarded;
 use crate::proxy::views::RequestTarget;
 
@@ -30,6 +31,8 @@ pub(in crate::proxy) struct Trail {
     rule_key: Vec<u8>,
     /// Whether the request has a path by which no rule was selected.
     has_unmatched_path: bool,
+    /// Whether the latest new path has no text of the client.
+    is_path_literal: bool,
     /// The rejection by a policy that has led to an error route. The request goes no further.
     denial: Option<ProxyError>,
     /// Whether the request has taken an error route that is not recursive.
@@ -45,6 +48,8 @@ struct Step {
     cause: Cause,
     /// The new path and query. Empty if they stay.
     target: Vec<u8>,
+    /// Whether the new path has no text of the client.
+    is_literal: bool,
     /// The name of the next rule. Empty if the path selects it.
     rule: Vec<u8>,
     payload: Payload,
@@ -75,7 +80,7 @@ impl ProxyError {
     /// status of a filter.
     pub(in crate::proxy) fn denial(outcome: Result<u16, Self>) -> Option<Self> {
         match outcome {
-            // A rule that has matched gives `NoPath` only because it is internal.
+            // A rule that has matched gives `NoPath` only for the path of an internal rule.
             Err(error @ (Self::NoBucket | Self::NoPath)) => Some(error),
             Err(error) => matches!(error.status(), 401 | 403 | 413 | 429).then_some(error),
             Ok(status) => matches!(status, 401 | 403 | 413 | 429).then_some(Self::Denied),
@@ -112,6 +117,10 @@ impl Trail {
         self.has_unmatched_path
     }
 
+    pub(in crate::proxy) fn is_path_literal(&self) -> bool {
+        self.is_path_literal
+    }
+
     pub(in crate::proxy) fn status(&self) -> Option<u16> {
         self.status
     }
@@ -141,8 +150,9 @@ impl Trail {
     }
 
     /// Plans the step that a filter asks for. The request keeps its body, which is still unread.
-    pub(in crate::proxy) fn plan_filter_step(&mut self, target: &[u8], rule: &[u8]) {
-        self.next.set(Cause::Filter, target, rule, Payload::Kept);
+    pub(in crate::proxy) fn plan_filter_step(&mut self, filters: &FilterState) {
+        self.next.set(Cause::Filter, &filters.request.target, &filters.reroute.rule, Payload::Kept);
+        self.next.is_literal = filters.request.is_literal_path;
     }
 
     pub(in crate::proxy) fn plan_error_step(&mut self, error: &RoutedError<'_>) {
@@ -153,6 +163,7 @@ impl Trail {
         };
         let rule = error.route.target.rule.as_deref().unwrap_or_default();
         self.next.set(Cause::Error, error.target, rule.as_bytes(), payload);
+        self.next.is_literal = error.route.target.path.as_ref().is_some_and(Template::is_literal);
         (self.denial, self.ignores_errors) = (error.denial, !error.is_recursive);
         self.status = match error.route.status {
             ErrorStatus::Original => Some(error.status),
@@ -191,7 +202,7 @@ impl Trail {
         auth: &RuleAuth,
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
-        let Step { cause, target, rule, payload } = &self.next;
+        let Step { cause, target, is_literal, rule, payload } = &self.next;
         if let Some(denial) = self.denial.filter(|_| *cause != Cause::Error) {
             return Err(denial);
         }
@@ -218,6 +229,7 @@ impl Trail {
         }
         self.has_unmatched_path =
             !rule.is_empty() && (self.has_unmatched_path || !target.is_empty());
+        self.is_path_literal = if target.is_empty() { self.is_path_literal } else { *is_literal };
         let target = if target.is_empty() { old } else { new };
         let change =
             HeadChange { target, payload: *payload, is_unconditional: self.status.is_some() };
@@ -248,7 +260,7 @@ impl Trail {
 
 impl Step {
     fn set(&mut self, cause: Cause, target: &[u8], rule: &[u8], payload: Payload) {
-        (self.cause, self.payload) = (cause, payload);
+        (self.cause, self.payload, self.is_literal) = (cause, payload, true);
         target.clone_into(&mut self.target);
         rule.clone_into(&mut self.rule);
     }
