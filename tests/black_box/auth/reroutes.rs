@@ -138,7 +138,7 @@ fn the_cache_tells_apart_the_urls_that_a_backend_gets_in_a_header() {
 #[test]
 fn a_request_that_could_not_be_authenticated_goes_no_further_than_its_error_target() {
     let (dir, app, service) = (Folder::new(), Mock::echo(), Mock::start(|_| String::new()));
-    let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [500, 502, 503], path: /on, status: Target}]}}";
+    let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [403], path: /on, status: Target}]}}";
     let rules = [
         format!("{{name: own, filters: [{errors}], {}}}", to(&app)),
         format!("{{{}, filters: [{{type: Reroute, reroute: {{rule: app}}}}]}}", at("/on")),
@@ -147,7 +147,7 @@ fn a_request_that_could_not_be_authenticated_goes_no_further_than_its_error_targ
     let auth = policy("AuthPolicy", &format!("forward: {{url: '{}'}}", service.url()));
     let auth = auth.replace("name: shop}", "name: shop, sectionName: own}");
     let node = start(&dir, Options::default(), &(routes(&rules.join(", ")) + &auth));
-    assert!(send(node.http[0], "GET /", &[]).status >= 500 && app.heads().is_empty());
+    assert!(send(node.http[0], "GET /", &[]).status == 403 && app.heads().is_empty());
     await_log(&dir, r#""reroutes":["/on"]"#);
 }
 
