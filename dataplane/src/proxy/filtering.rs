@@ -1,26 +1,26 @@
 //! Calls the hooks of a request's filters, and acts on their verdicts.
 
+use std::sync::Arc;
+
 use shards::time::Nanos;
 
+use super::HttpProxy;
 use super::body_stream::{BodyStream, Source};
 use super::buffers::Buffers;
 use super::cache::ShardCache;
-use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
 use super::files::Completion;
 use super::filter::{
-    FilterPlan, FilterState, Filtering, Origin, Request, RequestContext, ResponseContext, Services,
-    Verdict,
+    FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services, Verdict,
 };
 use super::grpc::GrpcStatus;
-use super::phases::{Incoming, RequestAction, Resume, Routed};
+use super::phases::{Resume, Stop};
 use super::policy::access::AccessCheck;
 use super::policy::limit_keys::balancing_key;
+use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
-use super::{ActiveConfig, HttpProxy};
 use crate::driver::Driver;
-use crate::http::write::Scheme;
-use crate::http::{Fields, Framing, KnownHeader, Method, ResponseHead};
+use crate::http::{Framing, Method, ResponseHead, Span};
 use crate::shard::Context;
 use crate::telemetry::ProxyStats;
 
@@ -37,22 +37,20 @@ pub(super) struct FilterRuntime {
     pub(super) services: Services,
     #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
     spare: Vec<Box<Filtering>>,
+    /// The plan of a rerouted request whose rule has none, since its response may inherit headers.
+    empty_plan: Arc<FilterPlan>,
     /// When unused filter resources are next released. `None` while none are held.
     pub(super) next_sweep: Option<Nanos>,
 }
 
-/// Where the request filters have stopped.
-pub(super) enum FilterStep {
-    /// A filter has rewritten the request to this path and query, which the policies must allow
-    /// before the next filter runs. The buffer goes back with [`Filtering::return_target`].
-    Rewritten(Vec<u8>),
-    /// The request has passed all filters if `None`.
-    Done(Option<RequestAction>),
-}
-
 impl FilterRuntime {
     pub(super) fn new(descriptors: u64) -> Self {
-        Self { services: Services::new(descriptors), spare: Vec::new(), next_sweep: None }
+        Self {
+            services: Services::new(descriptors),
+            spare: Vec::new(),
+            empty_plan: Arc::default(),
+            next_sweep: None,
+        }
     }
 
     /// Frees the pooled per-request filter states after a configuration change, since they keep the
@@ -65,10 +63,16 @@ impl FilterRuntime {
     /// exists.
     pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) {
         let (served, rule) = (cx.served, cx.routed.rule);
-        let Some(plan) = cx.plan().filter(|plan| plan.has_filters) else { return };
-        if cx.exchange.routing.filters.is_some() {
-            return;
-        }
+        let empty_plan;
+        let plan = match cx.plan() {
+            _ if cx.exchange.routing.filters.is_some() => return,
+            Some(plan) if plan.has_filters || cx.routed.is_rerouted => plan,
+            None if cx.routed.is_rerouted => {
+                empty_plan = self.empty_plan.clone();
+                &empty_plan
+            }
+            _ => return,
+        };
         let mut filtering = match self.spare.pop() {
             Some(mut spare) => {
                 spare.reuse_for(plan);
@@ -96,39 +100,37 @@ impl FilterRuntime {
         cx.exchange.routing.filters = Some(filtering);
     }
 
-    /// Runs the remaining request filters of the request's rule and backend, up to the next rewrite.
-    pub(super) fn run(
-        &mut self,
-        cx: &mut PhaseContext<'_>,
-        is_delayed: bool,
-    ) -> Result<FilterStep, ProxyError> {
+    /// Runs the remaining request filters of the request's rule and backend. If one rewrites the
+    /// request, returns the new path and query, which the policies must allow before the next filter
+    /// runs. That buffer goes back with [`Filtering::return_target`].
+    #[inline]
+    pub(super) fn run(&mut self, cx: &mut PhaseContext<'_>) -> Result<Option<Vec<u8>>, Stop> {
         self.begin(cx);
-        let Some(mut filtering) = cx.exchange.routing.filters.take() else {
-            return Ok(FilterStep::Done(None));
-        };
-        let verdict = self.call_request_hooks(cx, &mut filtering, is_delayed);
+        let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
+        let verdict = self.call_request_hooks(cx, &mut filtering);
         if let Some((backend, key)) = &mut filtering.state.mirror {
             *key = balancing_key(cx.served, (cx.exchange, cx.routed), *backend, cx.scratch);
         }
         cx.apply_timeouts();
         let exchange = &mut *cx.exchange;
         let filtering = exchange.routing.filters.insert(filtering);
-        Ok(FilterStep::Done(Some(match verdict {
-            Verdict::Continue | Verdict::CheckFile => return Ok(FilterStep::Done(None)),
-            Verdict::CheckPath => return Ok(FilterStep::Rewritten(filtering.lend_target())),
-            Verdict::Fail(error) => return Err(error),
+        Err(match verdict {
+            Verdict::Continue | Verdict::CheckFile => return Ok(None),
+            Verdict::CheckPath => return Ok(Some(filtering.lend_target())),
+            Verdict::Fail(error) => Stop::Fail(error),
+            Verdict::Reroute => Stop::Reroute,
             Verdict::Respond(status, body) => {
                 filtering.stream = body.map(BodyStream::new);
-                RequestAction::Respond(status)
+                Stop::Respond(status)
             }
-            Verdict::Abort(status) => RequestAction::Respond(exchange.inject_abort(status)),
+            Verdict::Abort(status) => Stop::Respond(exchange.inject_abort(status)),
             Verdict::Delay(delay) => {
                 // The route's timeout runs during the delay, but no backend is late.
                 exchange.deadlines.idle_timeout = FOREVER;
-                RequestAction::Wait(Wait::Delay(cx.now.mono.after(delay)))
+                Stop::Wait(Wait::Delay(cx.now.mono.after(delay)))
             }
-            Verdict::Wait => RequestAction::Wait(Wait::Filter),
-        })))
+            Verdict::Wait => Stop::Wait(Wait::Filter),
+        })
     }
 
     /// Runs the request hooks of the remaining filters in order, until one rewrites the path,
@@ -137,11 +139,11 @@ impl FilterRuntime {
         &mut self,
         cx: &mut PhaseContext<'_>,
         filtering: &mut Filtering,
-        is_delayed: bool,
     ) -> Verdict {
         if filtering.has_unchecked_rewrite() {
             return Verdict::CheckPath;
         }
+        let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
         for filter in plan.chain(*backend).skip(*passed) {
             let mut verdict =
@@ -172,7 +174,7 @@ impl FilterRuntime {
     ) -> T {
         let mut extra_headers = std::mem::take(&mut cx.exchange.response.extra_headers);
         let result = hook(&mut RequestContext {
-            request: cx.routed.for_filters(cx.served, &cx.scratch.fields, cx.exchange),
+            request: cx.routed.client_request(cx.served, &cx.scratch.fields, cx.exchange),
             auth: &plan.auth,
             state,
             extra_headers: &mut extra_headers,
@@ -237,15 +239,23 @@ impl HttpProxy {
             let out = &mut exchange.response.extra_headers;
             session.write_header(&state.session, &target, self.now, out);
         }
-        if plan.has_cache && !self.cache_response(id, bytes, &head) {
+        let is_redirect = plan.is_accel_redirect(&self.scratch.fields, bytes);
+        let is_opaque = head.status == 101 || exchange.request.head.is_grpc;
+        let may_reroute = plan.may_reroute && !is_opaque;
+        if plan.has_cache && !self.cache_response(id, bytes, &head, is_redirect)
+            || may_reroute && self.reroute_response(id, bytes, &head)
+        {
             return None;
+        }
+        if is_opaque {
+            if is_redirect {
+                self.scratch.fields.omit(bytes, ACCEL_REDIRECT);
+            }
+            return Some(head);
         }
         let exchange = self.exchanges.get(id)?;
         let Filtering { plan, backend, state, stream, .. } =
             exchange.routing.filters.as_deref_mut()?;
-        if head.status == 101 || exchange.request.head.is_grpc {
-            return Some(head);
-        }
         let mut cx = ResponseContext {
             status: head.status,
             origin: Origin::Backend(&self.scratch.fields, bytes),
@@ -257,8 +267,17 @@ impl HttpProxy {
             state,
             services: &mut self.filters.services,
         };
-        if let Some(page) = plan.replace_response(*backend, &mut cx) {
-            self.write_filter_response(id, Some(Source::whole(page)));
+        let page = plan.replace_response(*backend, &mut cx);
+        if let Some(reroute) = &mut exchange.routing.reroute {
+            let origin = if page.is_some() { FinalResponse::Error } else { FinalResponse::Backend };
+            let status = reroute.adjust_response(&mut cx.state.response, head.status, origin);
+            if status != head.status {
+                (head.status, head.reason, exchange.response.status) =
+                    (status, Span::default(), status);
+            }
+        }
+        if let Some(page) = page {
+            self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;
         }
         if let Some(filter) = plan.on_response(*backend, &mut cx) {
@@ -266,38 +285,6 @@ impl HttpProxy {
             head.body = Framing::Chunked;
         }
         Some(head)
-    }
-
-    /// Runs the response filters on a proxy-generated response, and writes it. Returns `false` if
-    /// the caller must write the response itself, as for an error that no filter replaces.
-    pub(super) fn filter_local_response(&mut self, id: ExchangeId, is_error: bool) -> bool {
-        let Some(exchange) = self.exchanges.get(id) else { return false };
-        let filtering = exchange.routing.filters.as_deref_mut();
-        let Some(Filtering { plan, backend, state, stream, .. }) =
-            filtering.filter(|_| exchange.response.grpc_status.is_none())
-        else {
-            return false;
-        };
-        if let Some(session) = &plan.session
-            && let Some(ProxyError::ConnectFailed | ProxyError::ConnectTimeout) =
-                exchange.response.error
-        {
-            session.write_expiry(&state.session, &mut exchange.response.extra_headers);
-        }
-        let body = stream.take().map(BodyStream::into_source);
-        let mut cx = ResponseContext {
-            status: exchange.response.status,
-            origin: if is_error { Origin::Proxy } else { Origin::Filter },
-            length: body.as_ref().map_or(Some(0), Source::remaining),
-            state,
-            services: &mut self.filters.services,
-        };
-        let page = plan.replace_response(*backend, &mut cx);
-        if is_error && page.is_none() {
-            return false;
-        }
-        self.write_filter_response(id, page.map(Source::whole).or(body));
-        true
     }
 
     /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
@@ -310,14 +297,16 @@ impl HttpProxy {
     /// Continues the requests and responses that have waited for a file thread.
     pub(super) fn complete_file_jobs<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some((id, completion)) = self.filters.services.files.next_completion() {
-            let filtering = self.exchanges.get(id).and_then(|it| it.routing.filters.as_mut());
-            match (filtering, completion) {
+            let Some(exchange) = self.exchanges.get(id) else { continue };
+            match (&mut exchange.routing.filters, completion) {
                 (None, _) => {}
                 (Some(filtering), Completion::Lookup(lookup)) => {
                     filtering.state.files.lookup = Some(lookup);
                     self.resume_request(cx, id, Wait::Filter, Resume::Start);
                 }
-                (Some(_), Completion::Read(Ok(bytes))) => self.file_piece_read(id, bytes),
+                (Some(_), Completion::Read(Ok(bytes))) => {
+                    self.streams.file_piece_read(id, exchange, bytes)
+                }
                 (Some(_), Completion::Read(Err(error))) => self.abort_exchange(cx, id, error),
             }
         }
@@ -335,44 +324,5 @@ impl Exchange {
         }
         self.response.grpc_status = Some(GrpcStatus::of_http_status(status));
         200
-    }
-}
-
-impl<'a> Routed<'a> {
-    /// Builds the filters' view of the request, with the client's original scheme and port as a
-    /// trusted proxy reports them. A Gateway listener uses its configured port. The `--http`
-    /// listener uses the port in `Host`, since its own port may be remapped.
-    pub(super) fn for_filters(
-        &self,
-        served: &'a ActiveConfig,
-        fields: &'a Fields,
-        exchange: &'a Exchange,
-    ) -> Request<'a> {
-        let Incoming { peer, bytes, head, .. } = self.incoming;
-        let reported =
-            |name| fields.all(name).next().filter(|_| peer.is_trusted).map(|it| it.of(bytes));
-        let reported_port =
-            || std::str::from_utf8(reported(KnownHeader::XForwardedPort)?).ok()?.parse().ok();
-        let (scheme, port) = match reported(KnownHeader::XForwardedProto) {
-            Some(b"https") => (Scheme::Https, reported_port()),
-            Some(b"http") => (Scheme::Http, reported_port()),
-            _ if peer.direction.is_some() => (Scheme::Http, None),
-            // With --acme, HTTPS may share the routes of a Gateway's HTTP port.
-            _ if served.acme.is_some() && peer.scheme == Scheme::Https => (Scheme::Https, None),
-            _ => (peer.scheme, served.config.number(self.port)),
-        };
-        Request {
-            bytes,
-            head,
-            fields,
-            path: self.path,
-            scheme,
-            port: port.or(head.port),
-            client_address: exchange.client_address.text(),
-            identities: peer.identities(),
-            identity: exchange.identity(),
-            route: served.config.rule(self.rule).route_bytes(),
-            id: exchange.request.id_text(),
-        }
     }
 }

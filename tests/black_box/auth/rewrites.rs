@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use serde_json::json;
-use support::commands::run_with;
+use support::commands::{must, run_with};
 use support::http_node::{Folder, errors, reload};
 use support::upgrade::Installation;
 use support::{Node, Options, http, tools};
@@ -56,6 +56,20 @@ fn the_service_judges_both_paths() {
 }
 
 #[test]
+fn the_service_judges_a_rewritten_query() {
+    let service = Mock::start(|head| {
+        let uri = http::header(head, "x-forwarded-uri").expect("a URI");
+        response(if uri.contains("role=admin") { 403 } else { 200 }, "", "")
+    });
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let documents = routes(&rule("/", &regex("^/a$", "/a?role=${query:as}"), &backend.url()))
+        + &policy("AuthPolicy", &format!("forward: {{url: '{}'}}", service.url()));
+    let node = start(&dir, Options::default(), &documents);
+    assert_eq!(statuses(&node, ["/a?as=admin", "/a?as=guest"]), [403, 200]);
+    assert_eq!((service.heads().len(), backend.heads().len()), (4, 1));
+}
+
+#[test]
 fn a_limit_for_a_path_counts_its_rewritten_requests_once() {
     for algorithm in ["tokenBucket", "slidingLog"] {
         let (dir, backend) = (Folder::new(), Mock::echo());
@@ -74,22 +88,54 @@ fn a_limit_for_a_path_counts_its_rewritten_requests_once() {
 }
 
 #[test]
+fn explain_shows_the_checks_of_a_rewritten_path() {
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let filters = [regex("^/en/", "/"), regex("^/old$", "/admin")].join(", ");
+    let limits = "limits: [{name: search, rate: 1, period: 1000h, when: {path: /search}}]";
+    let documents = routes(&rule("/", &filters, &backend.url()))
+        + &policy("AccessPolicy", "defaultAction: Allow, rules: [{action: Deny, paths: [/admin]}]")
+        + &policy("RateLimitPolicy", limits)
+        + &policy("AuthPolicy", &format!("forward: {{url: '{}'}}", backend.url()));
+    let node = start(&dir, Options::default(), &documents);
+    assert_eq!(statuses(&node, ["/en/search", "/en/search", "/en/old"]), [200, 429, 403]);
+    for (path, step, result) in [
+        ("/en/old", "the path is rewritten to /admin; AccessPolicy", "403 Forbidden"),
+        ("/en/search", "which has 0 of 1 left", "429 Too Many Requests"),
+        ("/en/a", "forward would ask again for /a", "the request goes to"),
+    ] {
+        let url = format!("http://{}{path}", node.http[0]);
+        let text = must(node.admin, &["explain", "request", "GET", &url]);
+        assert!(text.contains(step) && text.contains(result), "{text}");
+    }
+}
+
+#[test]
 fn a_missing_claim_selects_no_other_tenant() {
     let issuer = Issuer::start(&json!({"own": {"org": "own"}, "none": {}, "empty": {"org": ""}}));
     let (dir, backend) = (Folder::new(), Mock::echo());
     let host =
         "{type: HeaderTemplate, headerTemplate: {request: [{name: Host, value: '${claim:org}'}]}}";
-    let rules = [("/", &*regex("^/", "/t/${claim:org}/")), ("/host", host)]
-        .map(|(prefix, filter)| rule(prefix, filter, &backend.url()));
+    let redirect = regex("^/away", "/t/${claim:org}/").replace("'}}", "', redirect: 302}}");
+    let query = regex("^/query", "/q?org=${claim:org}");
+    let rules = [
+        ("/", &*regex("^/", "/t/${claim:org}/")),
+        ("/host", host),
+        ("/query", &query),
+        ("/away", &redirect),
+    ]
+    .map(|(prefix, filter)| rule(prefix, filter, &backend.url()));
     let documents = routes(&rules.join(", ")) + &policy("AuthPolicy", &issuer.method());
     let node = start(&dir, Options::default(), &documents);
     let get = |request, token| send(node.http[0], request, &[&issuer.bearer(token)]);
     assert!(get("GET /acme/x", "own").text().starts_with("GET /t/own/acme/x "));
     assert!(get("GET /host", "own").text().contains("Host: own\r\n"));
+    assert!(get("GET /query", "own").text().starts_with("GET /q?org=own "));
+    assert_eq!(get("GET /away", "own").field("location"), Some("/t/own/"));
     for token in ["none", "empty"] {
-        assert_eq!(["GET /acme/x", "GET /host"].map(|it| get(it, token).status), [403; 2]);
+        let requests = ["GET /acme/x", "GET /host", "GET /query?org=acme", "GET /away/acme"];
+        assert_eq!(requests.map(|it| get(it, token).status), [403; 4]);
     }
-    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (2, 4));
+    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (3, 8));
 }
 
 #[test]

@@ -3,14 +3,18 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use serde_json::Value;
 
 use super::tls::{LIMIT, indented, path, secret};
 use support::certificates::Authority;
 use support::http_client::HttpClient;
-use support::http_node::{Folder, configured, counter, manifests};
+use support::http_node::{Folder, configured, counter, errors, manifests};
 use support::http_server::{Line, ScriptRequest, Upstream};
 use support::peer::free_address;
 use support::tcp_server::Server;
@@ -138,6 +142,44 @@ fn an_open_circuit_has_a_metric() {
     assert_eq!(open(), 0);
     assert_eq!(HttpClient::connect(node.http[0]).get("/").status, 500);
     eventually("the circuit is open", LIMIT, || open() == 1);
+}
+
+/// The simulation in `routing::adaptive` checks the rates. The requests of this backend share its time.
+#[test]
+fn an_adaptive_limit_rejects_the_excess_and_is_lifted_again() {
+    let active = AtomicU64::new(0);
+    let backend = Server::start(move |mut stream| {
+        while stream.read(&mut [0; 4_096]).is_ok_and(|len| len > 0) {
+            thread::sleep(Duration::from_millis(10 * (1 + active.fetch_add(1, Relaxed))));
+            active.fetch_sub(1, Relaxed);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
+    let spec = "{targetRefs: [{name: test}], circuitBreaker: {adaptiveConcurrency: {}}}";
+    let dir = Folder::new();
+    let file =
+        dir.write("a.yaml", &manifests(&[backend.at], "", &document("TrafficPolicy", "p", spec)));
+    let node = Node::start_with(configured(Options::default(), &file));
+    let is_limited = || counter(&node, "corelane_service_concurrency_limit", &[]) < u64::MAX;
+    let (address, has_rejected) = (node.http[0], AtomicBool::new(false));
+    let mut client = HttpClient::connect(address);
+    assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
+    thread::scope(|scope| {
+        for _ in 0..30 {
+            scope.spawn(|| {
+                let mut client = HttpClient::connect(address);
+                eventually("the excess is rejected", LIMIT, || {
+                    let is_rejected = client.get("/").status == 503;
+                    has_rejected.fetch_or(is_rejected, Relaxed) || is_rejected
+                });
+            });
+        }
+    });
+    assert!(errors(&node, "overloaded") > 0 && is_limited());
+    eventually("the limit is lifted", LIMIT, || {
+        (0..10).for_each(|_| assert_eq!(client.get("/").status, 200));
+        !is_limited()
+    });
 }
 
 #[test]

@@ -13,7 +13,8 @@ use super::shard::{Message, ShardCache};
 use crate::http::{self, Method};
 use crate::proxy::ActiveConfig;
 use crate::proxy::filter::FilterPlan;
-use crate::proxy::phases::{Forwarded, Incoming};
+use crate::proxy::matching::Forwarded;
+use crate::proxy::phases::Incoming;
 use crate::proxy::rule_phases::PhaseContext;
 
 /// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.
@@ -71,7 +72,7 @@ impl ShardCache {
         let (routed, served, exchange) = (cx.routed, cx.served, &mut *cx.exchange);
         let Incoming { bytes, head, .. } = routed.incoming;
         let as_get = route::Request { method: b"GET", ..routed.query };
-        let headers = Forwarded { bytes, head, fields: &cx.scratch.fields };
+        let headers = Forwarded { bytes, head, fields: &cx.scratch.fields, client_target: None };
         let get_rule = served.find_rule(routed.port, &as_get, &headers).ok().map(|it| it.rule);
         let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
         let spare = exchange.routing.invalidation.take().or_else(|| self.spare.pop());

@@ -1,6 +1,5 @@
 //! The changes that filters have made to a message. They are applied when its head is written.
 
-use super::Request;
 use crate::http::Fields;
 
 /// Request headers that the proxy generates, and that a filter may replace or remove.
@@ -33,6 +32,8 @@ pub(in crate::proxy) struct RequestEdits {
     pub(in crate::proxy) target: Vec<u8>,
     /// The query parameters that rewrites have added to `target`, each list after a `&`.
     pub(in crate::proxy) added_query: Vec<u8>,
+    /// Whether the path in `target` has no text of the client.
+    pub(in crate::proxy) is_literal_path: bool,
 }
 
 /// Appends a header line.
@@ -68,6 +69,20 @@ impl HeaderEdits {
         let name = str::from_utf8(name).unwrap_or_default();
         self.remove_original(name);
         self.add(name, value);
+    }
+
+    /// Replaces a header with the values from an earlier rule, if there are any, unless a filter has
+    /// set or removed that header.
+    pub(in crate::proxy) fn inherit<'v>(
+        &mut self,
+        name: &str,
+        values: impl Iterator<Item = &'v [u8]>,
+    ) {
+        let mut values = values.peekable();
+        if values.peek().is_some() && !self.removes(name.as_bytes()) {
+            self.remove(name);
+            values.for_each(|value| self.add(name, value));
+        }
     }
 
     pub(super) fn set(&mut self, name: &str, value: &[u8]) {
@@ -157,28 +172,12 @@ pub(in crate::proxy) fn remove_lines(
 }
 
 impl RequestEdits {
-    /// Returns the request's path and query, with the rewrites of earlier filters applied.
-    pub(super) fn path_and_query<'a>(
-        &'a self,
-        request: &Request<'a>,
-    ) -> (&'a [u8], Option<&'a [u8]>) {
-        if self.target.is_empty() {
-            return (request.path, request.query());
-        }
-        let path = self.rewritten_path();
-        (path, self.target.get(path.len() + 1..))
-    }
-
-    /// The new path. Empty if it is unchanged.
-    pub(in crate::proxy) fn rewritten_path(&self) -> &[u8] {
-        self.target.split(|byte| *byte == b'?').next().unwrap_or_default()
-    }
-
     pub(super) fn clear(&mut self) {
         self.headers.clear();
         self.authority.clear();
         self.target.clear();
         self.added_query.clear();
+        self.is_literal_path = false;
     }
 }
 

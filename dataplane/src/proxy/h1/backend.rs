@@ -9,12 +9,13 @@ use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed, ReceivePath};
 use crate::driver::{ConnKey, Driver, Event, Payload};
-use crate::http::{Body, HeadScan};
+use crate::http::{self, Body, HeadScan};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{ExchangeId, FOREVER, Replay};
+use crate::proxy::exchange::{ExchangeId, FOREVER, Replay, Request};
+use crate::proxy::input::BodyData;
 use crate::proxy::output::Output;
 use crate::proxy::state::Io;
 use crate::shard::Context;
@@ -117,6 +118,25 @@ impl BackendConn {
         }
     }
 
+    /// Appends the start of a body that was read for an earlier rule, and its end if `request` is
+    /// complete.
+    pub(in crate::proxy) fn write_kept_body(
+        &mut self,
+        io: &mut Io,
+        replay: &mut Replay,
+        data: &[u8],
+        request: &Request,
+    ) {
+        self.write_body(io, replay, |out, buffers| {
+            if !data.is_empty() {
+                out.push_body(buffers, BodyData::copied(data), request.head.is_chunked);
+            }
+            if request.is_complete && request.head.is_chunked {
+                http::write::last_chunk(&mut out.bytes, &[], &[]);
+            }
+        });
+    }
+
     /// Appends the body bytes that `write` produces to the connection's output, and copies them to
     /// the retry buffer `replay`.
     pub(in crate::proxy) fn write_body(
@@ -140,7 +160,7 @@ impl HttpProxy {
         event: Event,
     ) {
         match event {
-            Event::Detached(key, socket) => self.released(key, socket),
+            Event::Detached(key, socket) => self.backends.shares.detached(key, socket, &self.stats),
             Event::Sent(key, payload) => self.h1_backend_sent(cx, key, payload),
             Event::Received(key, _)
             | Event::PeerClosed(key)
@@ -148,7 +168,7 @@ impl HttpProxy {
             | Event::SendFailed(key, _)
                 if !self.h1.backends.has(key) =>
             {
-                self.share_failed(cx, key);
+                self.backends.shares.failed(cx.driver, key);
             }
             Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
                 self.h1_backend_readable(cx, key)
@@ -204,11 +224,10 @@ impl HttpProxy {
         let State::Connecting(id) = backend.state else { return };
         backend.state = State::Busy(id);
         backend.timer.set(&mut self.io.wheel, key, FOREVER);
-        if let Some(exchange) = self.exchanges.get(id) {
-            exchange.attempt.connected = self.now.mono;
-        }
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        exchange.attempt.connected = self.now.mono;
         if backend.out.pending() == 0 {
-            return self.check_request_sent(id);
+            return self.backends.checks.request_sent(id, exchange);
         }
         backend.out.send.enlist(key, &mut self.io.dirty);
     }
@@ -248,7 +267,7 @@ impl HttpProxy {
         let (pending, has_ended) = (backend.out.pending(), backend.has_ended);
         let Some(exchange) = self.exchanges.get(id) else { return };
         if exchange.is_health_check() {
-            return self.check_request_sent(id);
+            return self.backends.checks.request_sent(id, exchange);
         }
         if pending == 0 {
             exchange.await_client(self.now.mono);

@@ -1,9 +1,11 @@
 //! Per-request policies: access control, filters, rate limits and concurrency limits.
 
 pub(super) mod access;
+pub(super) mod adaptive_concurrency;
 mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;
+pub(super) mod judged_paths;
 pub(super) mod late_charge;
 pub(super) mod ledger;
 pub(super) mod limit_check;

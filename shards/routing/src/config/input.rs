@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 pub use super::filters::Filters;
 pub use super::key::Key;
+use super::reroute_filters::Visibility;
 pub use super::tables::{Announcement, Balance, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
@@ -90,6 +91,14 @@ pub struct Rule {
     pub filters: Option<Filters>,
 }
 
+impl Rule {
+    /// Which requests can reach the rule.
+    #[must_use]
+    pub fn visibility(&self) -> Visibility {
+        self.filters.as_ref().map(Filters::visibility).unwrap_or_default()
+    }
+}
+
 /// Conditions that a request must all meet.
 #[derive(Clone, Debug, Default)]
 pub struct Match {
@@ -146,6 +155,8 @@ pub struct Backend {
     pub health_check: Option<HealthCheck>,
     /// Node-wide limit of parallel requests, if any.
     pub max_requests: Option<u32>,
+    /// Whether a further limit of parallel requests follows the latency.
+    pub has_adaptive_limit: bool,
     /// The queue for requests above `max_requests`, if any.
     pub queue: Option<RequestQueue>,
     /// The backend's configured retry policy, if any. The proxy's built-in retries apply in
