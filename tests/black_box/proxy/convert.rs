@@ -228,6 +228,16 @@ fn directives_that_protect_files_are_not_dropped() {
             "all paths that it could match are denied",
             "status: 403",
         ),
+        (
+            "location / { try_files $uri /app.html; } location = /app.html { deny all; }",
+            "a missing file can lead",
+            "StaticFiles",
+        ),
+        (
+            "location / { try_files $uri /app.html; } location = /app.html { deny 10.0.0.1; }",
+            "the fallback has its own address list",
+            "AccessPolicy",
+        ),
         ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
         (
             "if (-f /srv/down.html) { return 503; }",

@@ -75,6 +75,9 @@ pub(super) struct State<'a> {
     /// Whether a `uri` directive has changed the paths of only some of the requests, so that no
     /// matcher can test the result.
     pub(super) is_path_unknown: bool,
+    /// Whether a match of the current path matcher can lead to a rejection. It then also covers the
+    /// other spellings of its paths.
+    pub(super) is_guarding: bool,
     /// The proxies that can name the client for `client_ip`.
     pub(super) trust: Result<Option<Trust>, Unsupported>,
 }
@@ -134,6 +137,7 @@ impl Converter<'_> {
             skips_directories: false,
             captures: None,
             is_path_unknown: false,
+            is_guarding: false,
             trust: self.trust(address),
         };
         for block in site.children("handle_errors") {
@@ -229,7 +233,13 @@ impl Converter<'_> {
         };
         let mut next = state.clone();
         let (token, args) = split_matcher(directive);
+        let is_merged = |it: &&Step<'a>| it.shares_matcher && std::ptr::eq(it.block, block);
+        let (merged, unmatched) = rest.split_at(rest.iter().take_while(is_merged).count());
+        let is_guarding =
+            order::may_reject(directive) || merged.iter().any(|it| order::may_reject(it.directive));
+        next.is_guarding = is_guarding;
         let condition = next.condition(if shares_matcher { "*" } else { token });
+        next.is_guarding = false;
         let own_group = group(directive).filter(|it| block.name != "route" || *it == "handle");
         let is_excluded = |other: &&Step<'a>| {
             std::ptr::eq(other.block, block)
@@ -241,6 +251,10 @@ impl Converter<'_> {
             let mut next = next.clone();
             if !matches!(&*directive.name, "handle" | "handle_path" | "route") {
                 return self.run_directive((directive, &args), &after, next, matcher);
+            }
+            // Caddy does not run the block for these requests, so they must not reach its open parts.
+            if is_guarding && token != "*" && state.lacks_first_slash(matcher) {
+                return matcher.reject(403);
             }
             if directive.name == "handle_path" {
                 let from = encode(token.trim_end_matches('*').trim_end_matches('/'));
@@ -255,8 +269,6 @@ impl Converter<'_> {
             let Some(inner) = self.ordered(directive, &next) else { return matcher.reject(403) };
             self.run(&[inner, after.clone()].concat(), &next, matcher)
         };
-        let is_skipped = |it: &&Step<'a>| it.shares_matcher && std::ptr::eq(it.block, block);
-        let unmatched = &rest[rest.iter().take_while(is_skipped).count()..];
         let otherwise = |matcher: &Matcher| self.run(unmatched, state, matcher);
         branch((self.report, directive), condition, within, &then, &otherwise)
     }

@@ -3,7 +3,7 @@
 use super::directives::State;
 use crate::conditions::Condition;
 use crate::encoded::{Unit, any_case, literal};
-use crate::model::{HeaderChange, PathChange, Piece, Text};
+use crate::model::{HeaderChange, Matcher, PathChange, Piece, Text};
 use crate::path_set::{PathSet, encode, escape};
 use crate::regex::{
     anchored, for_path, group_number, has_end_anchor, has_start_anchor, with_slash_aliases,
@@ -134,7 +134,13 @@ impl State<'_> {
         args: &[&str],
     ) -> Result<Condition, Unsupported> {
         match (name, args) {
-            ("not", _) => Ok(self.matcher_set(directive, args)?.negated_if(true)),
+            ("not", _) => {
+                // More spellings would make the negation reject fewer requests.
+                let was_guarding = std::mem::take(&mut self.is_guarding);
+                let inner = self.matcher_set(directive, args);
+                self.is_guarding = was_guarding;
+                Ok(inner?.negated_if(true))
+            }
             ("path", _) => self.paths(args),
             ("path_regexp", [.., regex]) => {
                 let regex = for_path(regex, false, Unit::Char)?;
@@ -187,14 +193,31 @@ impl State<'_> {
         if let Some(path) = paths.iter().find(|it| it.contains('{')) {
             return unsupported(format!("{path} has a placeholder"));
         }
-        let regex = paths.iter().map(|it| path_regex(it)).collect::<Result<Vec<_>, _>>()?.join("|");
-        match paths {
-            ["*" | "/*"] => Ok(Condition::Constant(true)),
+        let regexes = paths.iter().map(|it| path_regex(it)).collect::<Result<Vec<_>, _>>()?;
+        let on_any = |regexes: &[String]| self.on_path(&format!("(?i:{})", regexes.join("|")));
+        let written = match paths {
+            ["*" | "/*"] => return Ok(Condition::Constant(true)),
             ["/"] if self.action.path == PathChange::Unchanged => {
-                PathSet::exact("/").map(Condition::path)
+                return PathSet::exact("/").map(Condition::path);
             }
-            _ => self.on_path(&format!("(?i:{regex})")),
-        }
+            _ => on_any(&regexes)?,
+        };
+        // Caddy 2.6 ignores dots and blanks at the end of a path, as Windows does in file names.
+        let with_end = regexes.iter().filter(|it| self.is_guarding && !it.ends_with(".*"));
+        let dotted: Vec<_> = with_end.map(|regex| format!(r"{regex}(?:\.|%20)+")).collect();
+        Ok(if dotted.is_empty() {
+            written
+        } else {
+            Condition::any(vec![written, on_any(&dotted)?])
+        })
+    }
+
+    /// Whether all paths of `matcher` have lost their first slash with a stripped prefix, as
+    /// `/v1admin` has with `/v1`.
+    pub(super) fn lacks_first_slash(&self, matcher: &Matcher) -> bool {
+        let PathChange::Prefix { from, to } = &self.action.path else { return false };
+        let glued = PathSet::pattern(format!("(?i:{})[^/].*", literal(from)));
+        to.is_empty() && glued.is_ok_and(|glued| matcher.path.is_subset(&glued))
     }
 
     /// Builds a condition that tests the current request path against `regex`.
@@ -204,8 +227,9 @@ impl State<'_> {
             change @ PathChange::Constant(_) => Condition::path_after(change, regex),
             _ if self.is_path_unknown => unsupported("it tests a path that may be rewritten"),
             PathChange::Prefix { from, to } if to.is_empty() && !has_start_anchor(regex) => {
-                // The rest of `/v1admin` reaches the backend as `/admin`.
-                let mut glued = without_first_slash(regex);
+                // Caddy's matchers see the rest of `/v1admin` as `admin`, but the backend gets `/admin`.
+                let mut glued =
+                    if self.is_guarding { without_first_slash(regex) } else { Vec::new() };
                 glued.retain(|it| {
                     PathSet::pattern(it.clone()).is_ok_and(|it| !it.overlaps(&PathSet::all()))
                 });

@@ -63,7 +63,7 @@ impl Converter<'_> {
                 (pass, self.proxy(scope, pass, path).map(|action| within.rule(action)))
             }
             // A condition that holds turns `try_files` off.
-            (None, Some(tries)) if own.name != "if" => {
+            (None, Some(tries)) if own.name != "if" && !scope.is_fallback => {
                 (tries, self.try_files(scope, tries, within, path))
             }
             (None, _) if scope.own(|name| name == "empty_gif").is_some() => {
@@ -180,7 +180,7 @@ impl Converter<'_> {
         if !has_own_file {
             return Ok(missing);
         }
-        Ok(self.files_before(tries, &own_files()?, missing))
+        Ok(self.files_before(scope, tries, &own_files()?, missing))
     }
 
     /// Builds the rules for a fallback to `target`, a named location or a path.
@@ -202,8 +202,16 @@ impl Converter<'_> {
         }
         let change = path.then(PathChange::to(scope.captures.as_deref(), &scope.text(target)?)?)?;
         let location = self.location_after(scope, &change)?;
-        // The file is expected to exist, so the location's own `try_files` has no effect.
+        // The requests have passed the conditions of their own location, but with another path.
+        let own = location.levels[location.levels.len() - 1];
+        let tests_path = |it: &Directive| it.args.iter().any(|arg| arg.contains("uri"));
+        let is_passed = scope.levels.last().is_some_and(|it| std::ptr::eq(*it, own))
+            && !own.children("if").any(tests_path);
         match location.own(|name| name.ends_with("_pass") || name == "return") {
+            None if !is_passed => {
+                let location = Scope { is_fallback: true, ..location };
+                Ok(self.redirect_internally(cause, Ok(location), within, &change))
+            }
             None => {
                 let Some(list) = self.access(&location).filter(|_| !is_guarded(&location)) else {
                     return Ok(within.reject(403));
@@ -216,11 +224,23 @@ impl Converter<'_> {
         }
     }
 
-    fn files_before(&self, cause: &Directive, files: &Action, mut missing: Vec<Rule>) -> Vec<Rule> {
+    fn files_before(
+        &self,
+        scope: &Scope<'_>,
+        cause: &Directive,
+        files: &Action,
+        mut missing: Vec<Rule>,
+    ) -> Vec<Rule> {
         if !matches!(files.handler, Handler::Files(_)) {
             return missing; // without a root, no file exists
         }
+        let own_list = self.access(scope);
         for rule in &mut missing {
+            if rule.action.access.iter().any(|list| Some(list) != own_list.as_ref()) {
+                let reason = "the fallback has its own address list, which now also applies to the \
+                    files of this location";
+                self.report.error(cause, reason);
+            }
             let mut files = files.clone();
             let of_fallback = &rule.action.response_headers;
             if matches!(rule.action.handler, Handler::Files(_))
@@ -252,10 +272,10 @@ impl Converter<'_> {
             ["404", "=" | "=200", target] => Some((*it, target)),
             _ => None,
         });
-        let rules = page.and_then(|(page, target)| {
+        let rules = page.filter(|_| !scope.is_fallback).and_then(|(page, target)| {
             let missing =
                 self.report.check(page, self.fallback(scope, page, target, within, path))?;
-            Some(self.files_before(page, &files, missing))
+            Some(self.files_before(scope, page, &files, missing))
         });
         rules.unwrap_or_else(|| within.rule(files))
     }

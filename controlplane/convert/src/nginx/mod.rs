@@ -203,6 +203,7 @@ impl Converter<'_> {
                 variables: HashMap::new(),
                 captures: None,
                 redirects: 0,
+                is_fallback: false,
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {

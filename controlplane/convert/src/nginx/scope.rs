@@ -23,6 +23,9 @@ pub(super) struct Scope<'a> {
     pub(super) captures: Option<String>,
     /// Number of internal redirects taken to reach this scope.
     pub(super) redirects: usize,
+    /// Whether a fallback has led here. Its file is expected to exist, so that no further fallback
+    /// applies.
+    pub(super) is_fallback: bool,
 }
 
 impl<'a> Scope<'a> {

@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 pub mod aliases;
+pub mod encoded;
 pub mod path;
 mod patterns;
 pub mod query;

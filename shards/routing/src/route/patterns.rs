@@ -47,10 +47,14 @@ impl Patterns {
 
     /// Whether the regular expression at index `number` matches all of `text`.
     pub(super) fn matches(&self, number: u32, text: &[u8]) -> bool {
-        let Some(dfa) = self.0.get(number as usize) else { return false };
-        let input = Input::new(text).anchored(Anchored::Yes);
-        matches!(dfa.try_search_fwd(&input), Ok(Some(_)))
+        self.0.get(number as usize).is_some_and(|dfa| is_match(dfa, text))
     }
+}
+
+#[inline]
+pub(super) fn is_match(dfa: &Dfa, text: &[u8]) -> bool {
+    let input = Input::new(text).anchored(Anchored::Yes);
+    matches!(dfa.try_search_fwd(&input), Ok(Some(_)))
 }
 
 /// Validates a regular expression.
@@ -67,7 +71,7 @@ pub fn needs_re2_syntax(text: &str) -> bool {
     build(text).is_err()
 }
 
-fn compile(text: &str) -> Result<Dfa, PatternError> {
+pub(super) fn compile(text: &str) -> Result<Dfa, PatternError> {
     // Stored documents may use syntax that only `regex-syntax` has.
     build(&re2::translate(text)).or_else(|error| build(text).map_err(|_| error))
 }
