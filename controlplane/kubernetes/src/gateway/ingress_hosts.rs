@@ -4,7 +4,7 @@
 //! must not be able to take a hostname from a Gateway's listener, or from a route of another
 //! namespace.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use documents::compile::common_hostname;
 use documents::resources::model::Id;
@@ -232,13 +232,14 @@ pub(super) fn closed_hosts<'s>(
 
 /// The hosts that deny all requests because of an unsupported restriction for the whole host, each
 /// with the Ingress and the annotation that set it. Only the namespace of a host's oldest Ingress
-/// can close it, so that no tenant can shut down the host of another.
+/// can close it, so that no tenant can shut down the host of another. The aliases of a closed host
+/// are closed, too, unless they are hosts of another namespace.
 pub(super) fn denied_hosts<'s>(
     ingresses: &[IngressState<'s>],
-) -> HashMap<Option<&'s str>, (&'s Id, &'s str)> {
-    let (mut owners, mut denied) = (HashMap::new(), HashMap::new());
-    for &IngressState { object, spec, .. } in ingresses.iter().filter(|it| it.spec.canary.is_none())
-    {
+) -> BTreeMap<Option<&'s str>, (&'s Id, &'s str)> {
+    let (mut owners, mut denied) = (HashMap::new(), BTreeMap::new());
+    let mains = || ingresses.iter().filter(|it| it.spec.canary.is_none());
+    for &IngressState { object, spec, .. } in mains() {
         for host in spec.hosts.iter().map(Option::as_deref) {
             let owner = *owners.entry(host).or_insert(&object.id.namespace);
             if let Some(key) = &spec.host_restriction
@@ -248,7 +249,19 @@ pub(super) fn denied_hosts<'s>(
             }
         }
     }
-    denied
+    let mut aliases = BTreeMap::new();
+    for &IngressState { object, spec, .. } in mains() {
+        let Some(cause) = spec.hosts.iter().find_map(|host| denied.get(&host.as_deref())) else {
+            continue;
+        };
+        for alias in spec.aliases.iter().map(|alias| Some(alias.as_str())) {
+            if owners.get(&alias).is_none_or(|owner| **owner == object.id.namespace) {
+                aliases.entry(alias).or_insert(*cause);
+            }
+        }
+    }
+    aliases.extend(denied);
+    aliases
 }
 
 /// Whether `hosts` contains `host` or a wildcard that matches it.

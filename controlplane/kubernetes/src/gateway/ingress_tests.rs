@@ -483,6 +483,37 @@ fn a_restriction_for_the_whole_host_denies_the_paths_of_all_its_ingresses() {
 }
 
 #[test]
+fn the_aliases_of_a_closed_host_are_closed() {
+    let mut fixture = fixture();
+    fixture.ingress("all", &[], spec("", &["/ c"]));
+    let aliases = ("server-alias", "api.test, WWW.test,foreign.test");
+    fixture.ingress("web", &[aliases], spec("shop.test", &["/ a"]));
+    fixture.ingress("api", &[], spec("api.test", &["/v1 b"]));
+    fixture.ingress("other/x", &[], spec("foreign.test", &["/ a"]));
+    fixture.expect(&[("http://api.test/v1", "b"), ("http://www.test/", "c")]);
+    fixture.ingress("guard", &[("server-snippet", "deny all;")], spec("shop.test", &["/x a"]));
+    assert_eq!(fixture.accepted(Kind::Ingress, "api"), ["AccessDenied"]);
+    fixture.expect(&[
+        ("http://api.test/v1", "403"),
+        ("http://www.test/", "403"),
+        ("http://foreign.test/", "other/a"),
+        ("http://blog.test/", "c"),
+    ]);
+}
+
+#[test]
+fn expressions_rank_by_their_written_length() {
+    let mut fixture = fixture();
+    let paths = ["/api/v. a", "/api/.*/admin b", "/api/v1/x c"];
+    fixture.ingress("api", &[("use-regex", "true")], spec("shop.test", &paths));
+    fixture.expect(&[
+        ("http://shop.test/api/v%20/y", "a"),
+        ("http://shop.test/api/v%20/admin", "b"),
+        ("http://shop.test/api/v1/x", "c"),
+    ]);
+}
+
+#[test]
 fn exact_paths_are_expressions_on_a_host_with_expressions() {
     let mut fixture = fixture();
     let office = ("allowlist-source-range", "192.0.2.0/24");
@@ -513,6 +544,10 @@ fn expressions_match_the_escapes_of_blanks_and_of_characters_beyond_ascii() {
         (r"/a\s+b", "/a%20%09b", "/ab"),
         (r"/u/[]\w ]+/admin", "/u/a%20b/admin", "/u/a%21b/admin"),
         (r"/u/[^ ]x", "/u/ax", "/u/%20x"),
+        ("/pay.roll", "/pay%20roll", "/pay%20%20roll"),
+        (r"/a[^/]\Wb.{2}$", "/a%22%09b%C3%A9", "/a%22%09b%20"),
+        (r"/\[old\]:", "/%5Bold%5D%3A", "/old:"),
+        ("/a%20[a-z%0-9]+$", "/a%20b%20c", "/a%20b-c"),
         ("/café/", "/caf%C3%A9/x", "/cafe/x"),
     ] {
         let mut staff = spec("shop.test", &["/staff b"]);

@@ -69,11 +69,13 @@ struct IngressLayout<'r, 'a, 's> {
     listeners: SharedListeners<'s>,
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
+    /// The largest [`IngressPath::growth`] of each host.
+    max_growths: HashMap<Option<&'s str>, usize>,
     /// Hosts whose unmatched requests get 404, instead of the default backend of an Ingress that is
     /// meant for other hosts.
     closed_hosts: HashSet<&'s str>,
     /// Hosts that deny all requests, each with the Ingress and the annotation that cause it.
-    denied_hosts: HashMap<Option<&'s str>, (&'s Id, &'s str)>,
+    denied_hosts: BTreeMap<Option<&'s str>, (&'s Id, &'s str)>,
     /// The host and text of each path whose type is not `Exact`.
     prefixes: HashSet<(Option<&'s str>, &'s str)>,
     main_paths: HashSet<PathKey<'s>>,
@@ -99,6 +101,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             routes,
             listeners,
             hosts_with_patterns: HashSet::new(),
+            max_growths: HashMap::new(),
             closed_hosts: closed_hosts(ingresses, claims),
             denied_hosts: denied_hosts(ingresses),
             prefixes: HashSet::new(),
@@ -112,6 +115,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                     continue;
                 }
                 layout.main_paths.insert(path_key(object, path));
+                let max_growth = layout.max_growths.entry(path.host.as_deref()).or_default();
+                *max_growth = path.growth.max(*max_growth);
                 layout
                     .prefixes
                     .extend((!path.is_exact).then(|| (path.host.as_deref(), &*path.text)));
@@ -148,8 +153,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                     // As expressions, an exact path and an equal prefix would hide each other.
                     let exact =
                         path.exact_match().filter(|_| self.prefixes.contains(&(host, &*path.text)));
+                    let max_growth = self.max_growths.get(&host).copied().unwrap_or(0);
                     let matches = exact.map_or_else(
-                        || path.to_matches(self.hosts_with_patterns.contains(&host)),
+                        || path.to_matches(self.hosts_with_patterns.contains(&host), max_growth),
                         |exact| vec![exact],
                     );
                     self.add_path(ingress, (host, path), matches, hosts.entry(host).or_default());
@@ -192,9 +198,10 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
     /// otherwise reach the paths of wildcard hosts, or those without a host.
     fn deny_unmatched(&mut self, ingress: &mut IngressState<'s>, claims: &Claims<'_>) {
         let IngressState { object, spec, .. } = *ingress;
-        for host in spec.hosts.iter().filter_map(Option::as_deref) {
-            let Some(&(cause, key)) = self.denied_hosts.get(&Some(host)) else { continue };
-            if *cause == object.id && claims.routes_of(Some(host)).is_empty() {
+        let own = self.denied_hosts.iter().filter(|(_, (cause, _))| **cause == object.id);
+        let own: Vec<_> = own.filter_map(|(host, denial)| Some(((*host)?, *denial))).collect();
+        for (host, (cause, key)) in own {
+            if claims.routes_of(Some(host)).is_empty() {
                 let message = format!("{key} holds for all paths of {host}; they get 403");
                 // An Ingress with paths has an Event for the annotation already.
                 if spec.paths.is_empty() {

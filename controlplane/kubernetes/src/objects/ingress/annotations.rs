@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use documents::resources::formats::{HEADER, HEADER_VALUE, REPLACED_PATH};
+use documents::resources::formats::{HEADER, HEADER_VALUE, HOSTNAME, REPLACED_PATH};
 use routing::config::input::Match;
 use routing::route::check_pattern;
 
@@ -144,6 +144,13 @@ impl<'a> Annotations<'a> {
             (_, Some(false)) => HttpsRedirect::Never,
             _ => HttpsRedirect::WithTls,
         }
+    }
+
+    /// The valid hostnames in `server-alias`, which still counts as unsupported.
+    pub(super) fn aliases(&self) -> Vec<String> {
+        let (_, names) = self.peek("server-alias").unwrap_or_default();
+        let names = names.split(',').flat_map(str::split_whitespace).map(str::to_ascii_lowercase);
+        names.filter(|name| (HOSTNAME.accepts)(name)).collect()
     }
 
     pub(super) fn app_root(&self) -> Option<String> {

@@ -1,63 +1,56 @@
 //! Adapts the expressions of Ingress paths to the percent-encoded paths that routes match. nginx
-//! matches decoded paths, so an expression can name blanks and characters beyond ASCII.
+//! matches decoded paths, so `.` and classes also match escapes, and an expression can name blanks
+//! and characters beyond ASCII.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use routing::route::encoded::{Unit, class, token_len};
 
-const WHITESPACE: &str = "%20|%0[9A-D]";
-/// Any byte beyond ASCII. In a class, nginx takes such a character for several bytes, too.
-const HIGH_BYTE: &str = "%[89A-F][0-9A-F]";
-
-/// Makes `regex` match the escapes of its whitespace and of its characters beyond ASCII. Capture
-/// groups keep their numbers, and an expression without such characters stays as it is.
+/// Makes `regex` match the escapes of the characters that it accepts. Capture groups keep their
+/// numbers, and an escape that is written out, such as `%20`, still matches itself.
 pub(super) fn translate(regex: &str) -> String {
     let (mut out, mut rest) = (String::new(), regex);
     while !rest.is_empty() {
         let token;
         (token, rest) = rest.split_at(token_len(rest));
         let symbol = token.strip_prefix('\\').unwrap_or(token);
-        if token.starts_with('[') {
-            out += &class(token);
-        } else if token == r"\s" {
-            out.extend(["(?:", WHITESPACE, ")"]);
-        } else if symbol == " " || !symbol.is_ascii() {
-            let is_repeated = rest.starts_with(['*', '+', '?', '{']);
-            out += if is_repeated { "(?:" } else { "" };
-            out.extend(utf8_percent_encode(symbol, NON_ALPHANUMERIC));
-            out += if is_repeated { ")" } else { "" };
-        } else {
-            out += token;
+        let is_repeated = rest.starts_with(['*', '+', '?', '{']);
+        match token.as_bytes() {
+            [b'.' | b'[', ..] | [b'\\', b's' | b'S' | b'W' | b'D' | b'x', ..] => {
+                // The check of the whole expression reports an invalid class.
+                let translated = class(token, Unit::Byte, rest.starts_with(['*', '+']));
+                let translated = translated.unwrap_or_else(|_| token.into());
+                match token.contains('%') && translated != token {
+                    true => out.extend(["(?:", token, "|", &translated, ")"]),
+                    false => out += &translated,
+                }
+            }
+            [b'(', ..] => out += token,
+            _ if symbol == " " || !symbol.is_ascii() => {
+                out += if is_repeated { "(?:" } else { "" };
+                out.extend(utf8_percent_encode(symbol, NON_ALPHANUMERIC));
+                out += if is_repeated { ")" } else { "" };
+            }
+            // A client may send other punctuation plain or escaped.
+            &[byte] if b"!\"&',:;<=>@`".contains(&byte) => out += &either(token, byte),
+            &[b'\\', byte] if b"!\"$&'()*+,:;=?@[\\]^`{|}".contains(&byte) => {
+                out += &either(token, byte);
+            }
+            _ => out += token,
         }
     }
     out
 }
 
-/// The length of the first character, escape or class of `regex`.
-fn token_len(regex: &str) -> usize {
-    let char_len = |at: usize| regex[at..].chars().next().map_or(0, char::len_utf8);
-    let atom_len =
-        |at: usize| if regex[at..].starts_with('\\') { 1 + char_len(at + 1) } else { char_len(at) };
-    if !regex.starts_with('[') {
-        return atom_len(0);
-    }
-    let first = if regex.starts_with("[^") { 2 } else { 1 };
-    let mut at = first;
-    while at < regex.len() && (at == first || !regex[at..].starts_with(']')) {
-        let named = regex[at..].strip_prefix("[:").and_then(|rest| rest.find(":]"));
-        at += named.map_or_else(|| atom_len(at), |len| len + 4);
-    }
-    regex.len().min(at + 1)
+fn either(token: &str, byte: u8) -> String {
+    format!("(?:{token}|%{byte:02X})")
 }
 
-fn class(token: &str) -> String {
-    let has_whitespace = [r"\s", "[:space:]", "[:blank:]"].iter().any(|it| token.contains(it));
-    let escapes = [
-        (token.contains(' '), "%20"),
-        (has_whitespace, WHITESPACE),
-        (!token.is_ascii(), HIGH_BYTE),
-    ];
-    let escapes: Vec<_> = escapes.iter().filter(|it| it.0).map(|it| it.1).collect();
-    if escapes.is_empty() || token.starts_with("[^") {
-        return token.into();
-    }
-    format!("(?:{token}|{})", escapes.join("|"))
+/// The number of bytes that [`translate`] adds to `regex`.
+pub(super) fn growth(regex: &str) -> usize {
+    translate(regex).len().saturating_sub(regex.len())
+}
+
+/// A suffix for an expression that changes only its length, by 4 + `blanks` bytes.
+pub(super) fn padding(blanks: usize) -> String {
+    format!("(?x){}", " ".repeat(blanks))
 }

@@ -40,6 +40,8 @@ pub(crate) struct Ingress {
     pub(crate) class: String,
     /// The hosts of all rules, including rules without paths. `None` stands for all hosts.
     pub(crate) hosts: Vec<Option<String>>,
+    /// The names in `server-alias`. They are not served, but share the denial of a closed host.
+    pub(crate) aliases: Vec<String>,
     /// The key of an unsupported access restriction that covers all paths of these hosts, also
     /// those of other Ingresses.
     pub(crate) host_restriction: Option<String>,
@@ -70,6 +72,8 @@ pub(crate) struct IngressPath {
     pub(crate) text: String,
     /// An exact path, a prefix of segments, a string prefix or a regular expression.
     pub(crate) path: Path,
+    /// The number of bytes by which `text` grows as an expression for percent-encoded paths.
+    pub(crate) growth: usize,
     /// Whether `pathType` is `Exact`, even if `path` is a regular expression.
     pub(crate) is_exact: bool,
     /// The name and port of the Service; `None` for another kind of backend.
@@ -98,8 +102,18 @@ impl IngressPath {
     /// Builds the route matches for this path. As in ingress-nginx, if the host has regex paths, its
     /// other paths become regexes too, so that the longest wins. On a host shared with Gateway API
     /// routes, regexes rank after those routes' prefixes instead.
-    pub(crate) fn to_matches(&self, host_has_patterns: bool) -> Vec<Match> {
-        let to_match = |path| Match { path, ..Match::default() };
+    ///
+    /// `max_growth` is the largest [`Self::growth`] on the host. All regexes grow by that much, so
+    /// that their order is that of the written paths.
+    pub(crate) fn to_matches(&self, host_has_patterns: bool, max_growth: usize) -> Vec<Match> {
+        let to_match = |mut path| {
+            if let (Path::Pattern(regex) | Path::FallbackPattern(regex), 1..) =
+                (&mut path, max_growth)
+            {
+                *regex += &encoded::padding(max_growth.saturating_sub(self.growth));
+            }
+            Match { path, ..Match::default() }
+        };
         let path = match &self.path {
             Path::Exact(_) if self.is_challenge() => self.path.clone(),
             Path::Exact(prefix) | Path::Prefix(prefix) | Path::StringPrefix(prefix)
@@ -168,6 +182,7 @@ impl Ingress {
             uid,
             class,
             hosts,
+            aliases: annotations.aliases(),
             host_restriction: access::host_restriction(&annotations),
             tls: items(&spec["tls"]).map(tls).collect(),
             paths,
@@ -229,6 +244,7 @@ fn read_path(
         text: text(&entry["path"]).into(),
         rule: rule.filter(|_| path.is_ok()),
         path: path.unwrap_or_else(|_| literal_start(given)),
+        growth: encoded::growth(given),
         is_exact,
         service: service["name"].as_str().map(|name| (name.into(), port)),
         access: access::policy(id, annotations, auth.as_ref().err().cloned(), is_challenge),
