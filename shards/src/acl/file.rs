@@ -54,6 +54,15 @@ pub(crate) fn join_selectors<'a>(
     open.map_or(Ok(rules), Err)
 }
 
+/// Splits the result of [`User::file_args`] into words without blanks. `None` if they would be read
+/// as other rules, as with a `)` at the end of a pattern within a selector.
+pub(crate) fn plain_words(args: &[Vec<u8>]) -> Option<Vec<Vec<u8>>> {
+    let (name, rules) = args.split_first()?;
+    let words = || rules.iter().flat_map(|rule| rule.split(u8::is_ascii_whitespace));
+    let is_exact = !name.is_empty() && join_selectors(words()).is_ok_and(|read| read == rules);
+    is_exact.then(|| [name.clone()].into_iter().chain(words().map(Vec::from)).collect())
+}
+
 impl ConfiguredUsers {
     /// Parses an ACL file.
     ///

@@ -213,6 +213,15 @@ impl User {
         [&b"user "[..], &self.name, b" ", &self.rules(Selector::rules).join(&b' ')].concat()
     }
 
+    /// The name and the rules for the user's line in a file. A selector is one rule. `alldbs` is
+    /// omitted, since it is the default and Redis rejects it.
+    pub(crate) fn file_args(&self) -> Vec<Vec<u8>> {
+        let rules = self.rules(|selector| {
+            selector.stored_rules().into_iter().filter(|rule| rule != b"alldbs").collect()
+        });
+        [self.name.to_vec()].into_iter().chain(rules).collect()
+    }
+
     /// Encodes the user for storage, as described in docs/internals/storage-format.md.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();

@@ -256,6 +256,30 @@ fn config_rewrite_writes_users_to_the_file() {
 }
 
 #[test]
+fn rules_with_parentheses_never_give_a_file_that_does_not_load() {
+    let dir = Folder::new();
+    dir.write("redis.conf", "");
+    let mut server = Server::corelane(&dir, &["redis.conf"]);
+    let user = ["ACL", "SETUSER", "app", "%R~*", "%W~*", "~x", "(~f(x) +select|0) +get)"];
+    assert_eq!(server.client.command(&user), Value::ok());
+    server.run(&["CONFIG REWRITE"]);
+    let users = server.client.call("ACL LIST");
+    drop(server);
+    remove_data(&dir);
+    assert_eq!(Server::corelane(&dir, &["redis.conf"]).client.call("ACL LIST"), users);
+
+    remove_data(&dir);
+    let file = dir.write("users.acl", "");
+    let mut server = Server::corelane(&dir, &["--aclfile", "users.acl"]);
+    assert_eq!(server.client.command(&user[..6]), Value::ok());
+    server.run(&["ACL SAVE", "ACL LOAD"]);
+    let saved = fs::read(&file).expect("the file");
+    assert_eq!(server.client.command(&user), Value::ok());
+    assert!(server.client.call("ACL SAVE").text().contains("has no quotes, which user 'app'"));
+    assert_eq!(fs::read(&file).expect("the file"), saved);
+}
+
+#[test]
 fn config_rewrite_keeps_the_owner_of_the_file() {
     let dir = Folder::new();
     let file = dir.write("redis.conf", "timeout 1\n");

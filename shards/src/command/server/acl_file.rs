@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 
 use crate::acl::DEFAULT_USER;
-use crate::acl::file::ConfiguredUsers;
+use crate::acl::file::{ConfiguredUsers, plain_words};
 use crate::command::{CommandError, Context, Shard};
 use crate::store::Section;
 
@@ -45,19 +45,22 @@ pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// A user's line in an ACL file. It omits `alldbs`, which is the default and which Redis rejects.
-pub(super) fn file_line(description: &[u8]) -> Vec<u8> {
-    let words = description.split(|byte| *byte == b' ').enumerate();
-    let kept = words.filter(|(number, word)| *number < 2 || *word != b"alldbs");
-    [Vec::from_iter(kept.map(|(_, word)| word)).join(&b' '), vec![b'\n']].concat()
-}
-
 pub(crate) fn save(c: &mut Context<'_>) -> Result<(), CommandError> {
     let path = acl_file(c)?;
-    let lines = c.shard.users.all().into_iter().map(|user| file_line(&user.describe()));
-    c.node.replace_file(&path, &lines.collect::<Vec<_>>().concat()).map_err(|error| {
-        CommandError::Other(format!("ERR There was an error trying to save the ACLs: {error}"))
-    })?;
+    let failed = |reason: String| {
+        CommandError::Other(format!("ERR There was an error trying to save the ACLs: {reason}"))
+    };
+    let mut text = Vec::new();
+    for user in c.shard.users.all() {
+        let words = plain_words(&user.file_args()).ok_or_else(|| {
+            failed(format!(
+                "an ACL file has no quotes, which user '{}' needs for a blank in a rule, or for a ')' within a selector",
+                user.name.escape_ascii()
+            ))
+        })?;
+        text.extend([&b"user "[..], &words.join(&b' '), b"\n"].concat());
+    }
+    c.node.replace_file(&path, &text).map_err(|error| failed(error.to_string()))?;
     c.reply.ok();
     Ok(())
 }

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use super::acl_file::{CONFIGURED, file_line};
+use super::acl_file::CONFIGURED;
 use super::stored_settings::{RewriteError, can_store};
-use crate::acl::file::ConfiguredUsers;
+use crate::acl::file::{ConfiguredUsers, plain_words};
 use crate::acl::{DEFAULT_USER, User};
 use crate::command::{Context, Shard};
 use crate::settings::config_file::{Edits, UNWRITABLE, defines_user};
@@ -101,10 +101,10 @@ fn changed_users(shard: &Shard) -> impl Iterator<Item = (Vec<u8>, Vec<Vec<u8>>)>
     names.into_iter().filter_map(|name| {
         let is_default = name == DEFAULT_USER;
         let old = is_default.then(|| configured_default(shard)).or_else(|| configured(shard, name));
-        let new = shard.users.get(name).map(|user| user.describe());
-        let line = new.as_deref().map(file_line).unwrap_or_default();
-        let args = line.trim_ascii_end().split(|byte| *byte == b' ').skip(1).map(Vec::from);
-        (new != old.map(|user| user.describe())).then(|| (name.to_vec(), args.collect()))
+        let args = shard.users.get(name).map(|user| user.file_args()).unwrap_or_default();
+        let has_changed = args != old.map(|user| user.file_args()).unwrap_or_default();
+        // The file quotes an argument with blanks.
+        has_changed.then(|| (name.to_vec(), plain_words(&args).unwrap_or(args)))
     })
 }
 
