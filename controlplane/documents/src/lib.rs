@@ -12,6 +12,7 @@ mod job_compression;
 pub mod job_context;
 pub mod job_index;
 pub mod light_member;
+pub mod nginx;
 pub mod packed_map;
 pub mod resources;
 pub mod schedule;

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use documents::nginx;
+
 use crate::model::{Piece, Text};
 use crate::regex::group_number;
 use crate::report::{Directive, Unsupported, unsupported};
@@ -85,14 +87,7 @@ impl<'a> Scope<'a> {
         let mut parts = argument.split('$');
         let mut pieces = vec![Piece::Literal(parts.next().unwrap_or_default().into())];
         for part in parts {
-            let (name, rest) = match part.strip_prefix('{').and_then(|it| it.split_once('}')) {
-                Some(braced) => braced,
-                None if part.starts_with(|c: char| c.is_ascii_digit()) => part.split_at(1),
-                None => part.split_at(
-                    part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-                        .unwrap_or(part.len()),
-                ),
-            };
+            let (name, rest) = nginx::split_variable(part);
             pieces.extend(self.variable(name)?);
             pieces.push(Piece::Literal(rest.into()));
         }
@@ -170,12 +165,7 @@ impl<'a> Scope<'a> {
 
 /// A size such as `10m`, in bytes.
 pub(super) fn size(text: &str) -> Result<u64, Unsupported> {
-    let units = [("k", 10), ("m", 20), ("g", 30), ("", 0)];
-    let lower = text.to_ascii_lowercase();
-    let parsed = units.iter().find_map(|(unit, bits)| {
-        lower.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << bits)
-    });
-    parsed.ok_or_else(|| Unsupported(format!("{text} is no size")))
+    nginx::size(text).ok_or_else(|| Unsupported(format!("{text} is no size")))
 }
 
 /// A time such as `90` or `1h30m`, rounded up to whole seconds.

@@ -1,6 +1,7 @@
 //! Translates the annotations of an Ingress into the filters of an HTTPRoute's rule.
 
 use base::time::Nanos;
+use documents::nginx::size;
 use hyper::Uri;
 use routing::route::rewrite::CapturePattern;
 use serde_json::{Value, json};
@@ -169,17 +170,4 @@ fn seconds(annotations: &Annotations<'_>, name: &str) -> Option<u32> {
 /// Formats seconds as a Gateway API duration, whose components have at most five digits.
 fn duration(seconds: u32) -> String {
     format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600)
-}
-
-/// Parses a size in nginx syntax, such as `8m`, into bytes.
-fn size(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let shift = match &*text[digits.len()..].to_ascii_lowercase() {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }

@@ -1,5 +1,6 @@
 //! Translates the directives of a snippet that set or remove headers.
 
+use documents::nginx::split_variable;
 use std::collections::BTreeMap;
 
 use documents::resources::formats::{HEADER, HEADER_VALUE};
@@ -9,7 +10,6 @@ use serde_json::{Value, json};
 use super::annotations::Annotations;
 use super::rule::filter;
 use super::snippets::{self, SNIPPETS};
-use super::variables::split_name;
 
 /// The changes to the headers of an Ingress path.
 #[derive(Default)]
@@ -157,7 +157,7 @@ fn template(value: &str) -> Option<String> {
     let value = value.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     let mut pieces = value.trim().split('$');
     let mut template = pieces.next().unwrap_or_default().to_owned();
-    for (name, text) in pieces.map(split_name) {
+    for (name, text) in pieces.map(split_variable) {
         let variable = match name {
             "scheme" | "pass_access_scheme" => "scheme".into(),
             "host" => "host".into(),

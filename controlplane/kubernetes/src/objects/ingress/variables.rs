@@ -1,5 +1,6 @@
 //! Translates the variables of nginx in the values of annotations.
 
+use documents::nginx::split_variable;
 use routing::config::auth::UrlPart;
 
 const HOST_VARIABLES: [&str; 3] = ["host", "http_host", "best_http_host"];
@@ -12,7 +13,7 @@ pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
     let mut pieces = url.split('$');
     let mut parts = vec![UrlPart::Text(pieces.next().unwrap_or_default().into())];
     for piece in pieces {
-        let (name, text) = split_name(piece);
+        let (name, text) = split_variable(piece);
         let value = match name {
             "scheme" | "pass_access_scheme" => UrlPart::Scheme,
             _ if HOST_VARIABLES.contains(&name) => UrlPart::Host,
@@ -34,13 +35,6 @@ pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {
 /// The parts of a URL before the text that starts its query.
 pub(super) fn before_query(parts: &[UrlPart]) -> impl Iterator<Item = &UrlPart> {
     parts.iter().take_while(|part| !matches!(part, UrlPart::Text(text) if text.contains('?')))
-}
-
-/// Splits the text after a dollar sign into the variable's name and the rest.
-pub(super) fn split_name(piece: &str) -> (&str, &str) {
-    let in_braces = piece.strip_prefix('{').and_then(|rest| rest.split_once('}'));
-    let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-    in_braces.unwrap_or_else(|| piece.split_at(end.unwrap_or(piece.len())))
 }
 
 /// Translates the URL of a redirect into the `replacement` of a RegexRewrite filter. Like nginx, the
@@ -87,7 +81,7 @@ pub(super) fn redirect_replacement(url: &str) -> Result<String, String> {
 pub(super) fn host_template(host: &str, constants: &[(&str, &str)]) -> Result<String, String> {
     let mut pieces = host.split('$');
     let mut template = pieces.next().unwrap_or_default().to_owned();
-    for (name, text) in pieces.map(split_name) {
+    for (name, text) in pieces.map(split_variable) {
         template += match constants.iter().find(|(own, _)| *own == name) {
             Some((_, value)) => *value,
             None if HOST_VARIABLES.contains(&name) => "${host}",
