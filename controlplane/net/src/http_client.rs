@@ -19,8 +19,12 @@ use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use crate::https_proxy::{Proxy, ProxyError};
+
 /// Timeout for connecting, over all addresses of a name, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a tunnel through `HTTPS_PROXY`. It leaves callers time for a direct connection.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the currently trusted CAs, or the error from reading them.
 pub type Trusted = Arc<dyn Fn() -> Result<Arc<RootCertStore>, String> + Send + Sync>;
@@ -33,6 +37,8 @@ pub enum HttpError {
     ConnectTimeout,
     #[error("no agreement on TLS within {CONNECT_TIMEOUT:?}")]
     HandshakeTimeout,
+    #[error("HTTPS_PROXY: {proxy}; without it: {direct}")]
+    Proxy { proxy: ProxyError, direct: Box<HttpError> },
     #[error(transparent)]
     ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
     #[error(transparent)]
@@ -65,6 +71,25 @@ impl Connection {
         let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
         raft::peer::enable_keepalive(&stream)?;
         Ok(Self { stream, options: http1::Builder::new() })
+    }
+
+    /// Opens a connection to the server of a URL. With `is_tls`, it goes through `HTTPS_PROXY`.
+    pub async fn open_url(host: &str, port: u16, is_tls: bool) -> Result<Self, HttpError> {
+        let proxy = is_tls.then(|| Proxy::for_host(host, port, &|name| std::env::var(name).ok()));
+        Self::open_through(proxy.flatten(), host, port).await
+    }
+
+    /// Connects directly if the proxy fails, so that an internal server which `NO_PROXY` omits
+    /// stays reachable.
+    async fn open_through(proxy: Option<Proxy>, host: &str, port: u16) -> Result<Self, HttpError> {
+        let Some(proxy) = proxy else { return Self::open((host, port)).await };
+        let tunnel = timeout(PROXY_TIMEOUT, proxy.tunnel(host, port)).await;
+        match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
+            Ok(stream) => Ok(Self { stream, options: http1::Builder::new() }),
+            Err(proxy) => Self::open((host, port))
+                .await
+                .map_err(|direct| HttpError::Proxy { proxy, direct: direct.into() }),
+        }
     }
 
     /// Writes header names as `Content-Length` instead of in lower case.
@@ -111,6 +136,42 @@ mod tests {
     use rustix::net::sockopt;
 
     use super::*;
+
+    #[test]
+    fn a_tunnel_carries_the_request_and_a_rejection_is_named() {
+        use std::io::{BufRead, BufReader, Write};
+
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let server = std::thread::spawn(move || {
+            [&["200 OK", "204 No Content"][..], &["407 Denied"]].map(|statuses| {
+                let (stream, _) = listener.accept().unwrap();
+                let (mut lines, mut seen) = (BufReader::new(&stream).lines(), Vec::new());
+                for status in statuses {
+                    seen.extend(lines.by_ref().map(Result::unwrap).take_while(|it| !it.is_empty()));
+                    write!(&stream, "HTTP/1.1 {status}\r\n\r\n").unwrap();
+                }
+                seen.join("|")
+            })
+        });
+        let proxy = || Some(Proxy(format!("http://me:p%40ss@{address}/")));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let status = runtime.block_on(async {
+            let connection = Connection::open_through(proxy(), "ca.invalid", 443).await.unwrap();
+            connection.send(None, Request::default()).await.unwrap().status()
+        });
+        assert_eq!(status, 204);
+        // Nothing can listen on port 0.
+        let error = runtime.block_on(Connection::open_through(proxy(), "::1", 0)).err().unwrap();
+        assert!(error.to_string().starts_with("HTTPS_PROXY: status 407; without it: "), "{error}");
+        let [tunneled, rejected] = server.join().unwrap();
+        assert_eq!(
+            tunneled,
+            "CONNECT ca.invalid:443 HTTP/1.1|Host: ca.invalid:443|\
+             Proxy-Authorization: Basic bWU6cEBzcw==|GET / HTTP/1.1"
+        );
+        assert!(rejected.starts_with("CONNECT [::1]:0 "), "{rejected}");
+    }
 
     #[test]
     fn a_vanished_server_is_detected_by_tcp_keepalive() {

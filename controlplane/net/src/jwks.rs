@@ -175,8 +175,9 @@ async fn get(url: &str, trusted: &Trusted) -> Result<(Bytes, Option<Duration>), 
         .map_err(|_| invalid())?;
     let roots = uses_tls.then(&**trusted).transpose().map_err(FetchError::Authorities)?;
     let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
-    let send =
-        async { Connection::open((host, port)).await?.with_title_case().send(tls, request).await };
+    let send = async {
+        Connection::open_url(host, port, uses_tls).await?.with_title_case().send(tls, request).await
+    };
     let response = send.await.map_err(|error| FetchError::Http(uri.clone(), error))?;
     if response.status() != StatusCode::OK {
         return Err(FetchError::Status(uri.clone(), response.status()));

@@ -118,7 +118,7 @@ impl Exporter {
             headers: headers(&env)?,
             resource: resource(service, &env).to_string(),
             trusted,
-            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+            runtime: crate::runtime::build_intermittent_runtime()?,
             is_failing: false,
         })
     }
@@ -176,8 +176,11 @@ impl Exporter {
         let host = host.trim_matches(['[', ']']);
         let roots = is_tls.then(&*self.trusted).transpose().map_err(ExportError::Transport)?;
         let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
-        let response =
-            Connection::open((host, *port)).await?.with_title_case().send(tls, request).await?;
+        let response = Connection::open_url(host, *port, *is_tls)
+            .await?
+            .with_title_case()
+            .send(tls, request)
+            .await?;
         let status = response.status();
         let retry_after = response.headers().get(header::RETRY_AFTER);
         let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
@@ -228,7 +231,7 @@ fn headers(env: Environment<'_>) -> Result<HeaderMap, ExportError> {
 }
 
 fn resource(service: &str, env: Environment<'_>) -> Value {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = host_info::hostname();
     let defaults = [
         ("service.name", service.to_owned()),
         ("service.version", env!("CARGO_PKG_VERSION").to_owned()),

@@ -15,17 +15,28 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// At the host's limit of threads, tokio queues a blocking task or a name lookup only if the pool
 /// has a thread. Otherwise it panics, which ends the process.
 pub fn build_runtime() -> io::Result<Runtime> {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_all().thread_keep_alive(KEEP_ALIVE).build()?;
-    // If the limit is already reached, this gives an error instead of the panic.
-    let _ = std::thread::Builder::new().spawn(|| ())?.join();
-    runtime.spawn_blocking(|| ());
+    let runtime = with_pool_thread(KEEP_ALIVE)?;
     runtime.spawn(async {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             let _ = tokio::task::spawn_blocking(|| ()).await;
         }
     });
+    Ok(runtime)
+}
+
+/// Like [`build_runtime`], for a runtime that only runs now and then. No task could refresh the
+/// threads of its blocking pool, so they never end.
+pub fn build_intermittent_runtime() -> io::Result<Runtime> {
+    with_pool_thread(Duration::from_secs(u32::MAX.into()))
+}
+
+fn with_pool_thread(keep_alive: Duration) -> io::Result<Runtime> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_all().thread_keep_alive(keep_alive).build()?;
+    // If the limit is already reached, this gives an error instead of the panic.
+    let _ = std::thread::Builder::new().spawn(|| ())?.join();
+    runtime.spawn_blocking(|| ());
     Ok(runtime)
 }
 

@@ -69,7 +69,8 @@ pub(crate) fn start_for(
         exporter.map(SpanSink).map_err(io::Error::other)
     };
     // A malformed environment variable stops the start, not only the thread.
-    open().map_err(&failed)?;
+    let mut first = Some(open().map_err(&failed)?);
+    let open = move || first.take().map_or_else(&open, Ok);
     let (senders, writer, handle) = access_log(shards).map_err(&failed)?;
     let thread = LogThread::start("traces", writer.named("spans of traces"), handle, open);
     Ok((Some(thread.map_err(failed)?), senders))

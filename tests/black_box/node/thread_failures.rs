@@ -102,11 +102,11 @@ fn sidecars_and_workers_end_with_their_threads() {
 fn the_limit_of_threads_does_not_end_the_node() {
     let dir = Folder::new();
     let node = member(&dir);
-    let fault = FailingWaits::refuse_new_threads(node.pid());
+    let fault = FailingWaits::refuse_new_threads(node.pid(), "admin");
     must(node.admin, &["status"]);
     drop(fault);
     worker_token(&node, &[]); // founds the cluster, whose status needs a further thread
-    let fault = FailingWaits::refuse_new_threads(node.pid());
+    let fault = FailingWaits::refuse_new_threads(node.pid(), "admin");
     eventually("the start of a thread fails", LIMIT, || {
         must(node.admin, &["status"]);
         fault.count() > 0

@@ -10,6 +10,7 @@ use serde_json::Value;
 use support::http_client::HttpClient;
 use support::http_node::{counter, flags};
 use support::http_server::{Line, ScriptRequest, Upstream};
+use support::threads::FailingWaits;
 use support::{Node, Options};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -94,6 +95,17 @@ fn spans_follow_requests(driver: &str) {
     assert!(text.starts_with("00-") && text.ends_with("-01 none"), "a new trace: {text}");
     assert_eq!(text[3..35], *span()["traceId"].as_str().expect("its name"));
     assert_eq!(counter(&node, "corelane_trace_spans_total", &["fate=\"passed_on\""]), 2);
+}
+
+#[test]
+fn the_collector_is_looked_up_at_the_limit_of_threads() {
+    let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo_trace_headers);
+    let (address, spans) = collector();
+    let options = Options::default().arg(format!("--otlp=http://localhost:{}", address.port()));
+    let node = Node::start_with(flags(options, &[server.addr]));
+    let _fault = FailingWaits::refuse_new_threads(node.pid(), "traces");
+    assert_eq!(HttpClient::connect(node.http[0]).get("/").status, 200);
+    assert_eq!(spans.recv_timeout(Duration::from_secs(60)).expect("a span")["name"], "GET /");
 }
 
 /// Without a collector, no trace is started, and a client's `traceparent` is forwarded unchanged.

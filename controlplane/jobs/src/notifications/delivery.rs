@@ -190,11 +190,12 @@ impl Sender {
         let roots = url.is_tls.then(&*self.jobs.options.trusted).transpose();
         let roots = roots.map_err(DeliveryError::Certificates)?;
         let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), url.host()));
-        let connection = match &url.target {
-            Target::Address(address) => Connection::open(address).await?,
-            Target::Name(name, port) => Connection::open((name.as_str(), *port)).await?,
+        let (host, port) = match &url.target {
+            Target::Address(address) => (address.ip().to_string(), address.port()),
+            Target::Name(name, port) => (name.clone(), *port),
             Target::OwnPort(_) => return Err(DeliveryError::InvalidUrl),
         };
+        let connection = Connection::open_url(&host, port, url.is_tls).await?;
         let response = connection.with_title_case().send(tls, request).await?;
         match response.status() {
             status if status.is_success() => Ok(()),

@@ -42,7 +42,7 @@ async fn exchange(
     context: &Context,
     output: &mut Output,
 ) -> Result<(Ending, String), String> {
-    let connection = connect(&http.url.target, context).await?;
+    let connection = connect(&http.url.target, http.url.is_tls, context).await?;
     let server = connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string());
     let failed = |reason: &dyn Display| format!("{server}: {reason}");
     let roots =
@@ -61,13 +61,17 @@ async fn exchange(
     Ok((ending, format!("answered {status}")))
 }
 
-async fn connect(target: &Target, context: &Context) -> Result<Connection, String> {
+async fn connect(target: &Target, is_tls: bool, context: &Context) -> Result<Connection, String> {
     let address = match target {
         Target::Name(name, port) => {
-            let connected = Connection::open((name.as_str(), *port)).await;
+            let connected = Connection::open_url(name, *port, is_tls).await;
             return connected.map_err(|error| format!("{name}: {error}"));
         }
-        Target::Address(address) => *address,
+        Target::Address(address) => {
+            let connected =
+                Connection::open_url(&address.ip().to_string(), address.port(), is_tls).await;
+            return connected.map_err(|error| format!("{address}: {error}"));
+        }
         Target::OwnPort(port) => own_port(*port, context)?,
     };
     Connection::open(address).await.map_err(|error| format!("{address}: {error}"))

@@ -75,7 +75,7 @@ impl CaClient {
         let roots = is_tls.then(|| (self.trusted)()).transpose()?;
         let tls = roots.map(|roots| (Arc::new(tls_builder(roots).with_no_client_auth()), host));
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let response = Connection::open((host, port)).await?.send(tls, request).await?;
+        let response = Connection::open_url(host, port, is_tls).await?.send(tls, request).await?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes();
         Ok(Response::from_parts(head, body))
