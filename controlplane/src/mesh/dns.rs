@@ -82,7 +82,7 @@ fn service_of(name: &str, namespace: &str) -> Option<MemberName> {
 fn answer(query: &Message, view: &View, namespace: &str) -> Option<Message> {
     let [question] = &query.queries[..] else { return None };
     let service = service_of(&question.name.to_ascii().to_ascii_lowercase(), namespace)?;
-    let address = view.services.get(&service)?.virtual_ip?;
+    let IpAddr::V4(address) = view.services.get(&service)?.virtual_ip? else { return None };
     let mut response = response(query, ResponseCode::NoError);
     response.metadata.authoritative = true;
     if question.query_type == RecordType::A {

@@ -2,7 +2,7 @@
 //! current.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,8 +59,8 @@ pub struct ServiceView {
     pub documents: Arc<Vec<ViewDocument>>,
     /// All instances, including those that are down.
     pub instances: Vec<Instance>,
-    /// The virtual IP address of the Service in transparent mode.
-    pub virtual_ip: Option<Ipv4Addr>,
+    /// The virtual IP address of the Service in transparent mode. Only Kubernetes has IPv6 ones.
+    pub virtual_ip: Option<IpAddr>,
     /// The failover clusters from the Service's TrafficPolicy.
     pub failover: Vec<String>,
     /// Whether the Service has a ServiceExport.

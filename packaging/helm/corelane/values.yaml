@@ -91,6 +91,8 @@ mesh:
   enabled: false
   replicas: 2
   trustDomain: cluster.local
+  # The control plane listens on this host. Use '[::]' if the cluster's primary address family is IPv6.
+  listenHost: 0.0.0.0
   # Ports without appProtocol take their protocol from their name, such as http-web or grpc.
   protocolFromPortNames: false
   # Sidecars run plain HTTP probes, too. Otherwise any pod may request the path of such a probe.

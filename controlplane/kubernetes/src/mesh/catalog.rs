@@ -12,6 +12,7 @@ use documents::resources::model::Id;
 use serde::Serialize;
 
 use super::endpoints::EndpointIndex;
+use super::family::Family;
 use super::older_sidecars;
 use crate::filters;
 use crate::gateway::resolve_service;
@@ -105,6 +106,7 @@ pub(super) struct PodEntry {
 /// the watched Kubernetes objects. The injection webhook also reads it.
 #[derive(Default)]
 pub(super) struct Catalog {
+    pub(super) family: Family,
     pub(super) services: ChecksummedParts<MemberName, ServiceView>,
     /// The Services as sent to older sidecars, which lack pod-to-pod mutual TLS; empty if there are
     /// no such sidecars.
@@ -133,8 +135,9 @@ impl Catalog {
         reports.extend(
             all_routes.filter_map(|it| attach_route(&resolver, it, &mut routes, &mut matches)),
         );
-        let mut endpoints = EndpointIndex::new(store);
-        let (mut catalog, mut ports) = (Self::default(), Budget::new(MAX_PORTS));
+        let family = Family::of(store);
+        let mut endpoints = EndpointIndex::new(store, family);
+        let (mut catalog, mut ports) = (Self { family, ..Self::default() }, Budget::new(MAX_PORTS));
         for object in store.all(Kind::Service) {
             let Some((name, service)) = as_service(object) else { continue };
             catalog.namespaces.entry(object.id.namespace.clone()).or_default().push(object.clone());
@@ -149,7 +152,7 @@ impl Catalog {
                 .take_if(|_| !ports.take(&object.id.namespace, service.model.ports.len()));
             catalog.services.insert(name, view);
         }
-        catalog.peers = peers(&endpoints.pods_by_ip);
+        catalog.peers = peers(&endpoints.pods_by_ip, family);
         let mut inbound = InboundPolicies {
             resolver: &resolver,
             head_limit: head_limit(store, namespace),
@@ -161,7 +164,13 @@ impl Catalog {
             // Selectors know the Services before the pod runs, so its policies apply from the start.
             exposures.extend(catalog.exposures(&object.id.namespace, pod));
             let zone = endpoints.zones.get(&*pod.node).copied().unwrap_or_default();
-            let entry = PodEntry::new((&object.id, pod), zone, &exposures, &policies, &mut inbound);
+            let entry = PodEntry::new(
+                (&object.id, pod),
+                (zone, family),
+                &exposures,
+                &policies,
+                &mut inbound,
+            );
             catalog.pods.insert(object.id.clone(), entry);
         }
         if catalog.pods.values().any(|pod| !pod.has_tunnels) {
@@ -212,7 +221,7 @@ impl InboundPolicies<'_> {
 impl PodEntry {
     fn new(
         (id, pod): (&Id, &Pod),
-        zone: &str,
+        (zone, family): (&str, Family),
         exposures: &BTreeSet<Exposure>,
         policies: &Policies<'_>,
         inbound: &mut InboundPolicies<'_>,
@@ -238,7 +247,7 @@ impl PodEntry {
         attached.extend(shared.filter(|it| !(omits_fallbacks && is_fallback(it))));
         let fallbacks = attached.iter().copied().filter(is_fallback);
         let view = PodView {
-            ip: pod.ip.filter(IpAddr::is_ipv4),
+            ip: pod.ip.filter(|ip| family.has(*ip)),
             ports,
             node: pod.node.clone(),
             zone: zone.into(),
@@ -256,14 +265,14 @@ impl PodEntry {
 }
 
 /// The pods that accept mutual TLS at their own IP address, by namespace.
-fn peers(pods_by_ip: &HashMap<IpAddr, &Object>) -> ChecksummedParts<String, Peers> {
+fn peers(pods_by_ip: &HashMap<IpAddr, &Object>, family: Family) -> ChecksummedParts<String, Peers> {
     let peer = |object: &Object| {
         let pod = as_pod(object)?;
         let identity = MemberName::new(&object.id.namespace, &pod.service_account).ok()?;
         Some(Peer { identity, skipped_ports: pod.skipped_ports.clone()? })
     };
     let mut by_namespace: HashMap<&str, Peers> = HashMap::new();
-    for (ip, object) in pods_by_ip.iter().filter(|(ip, _)| ip.is_ipv4()) {
+    for (ip, object) in pods_by_ip.iter().filter(|(ip, _)| family.has(**ip)) {
         if let Some(peer) = peer(object) {
             by_namespace.entry(&object.id.namespace).or_default().insert(*ip, peer);
         }
@@ -358,9 +367,15 @@ fn check_parent(
             && parent.section_name.as_ref().is_none_or(|name| *name == port.name)
     });
     let is_http = matches!(route.rules, RouteRules::Http(_));
-    if service.cluster_ip.is_none() || !ports.any(|port| port.is_http.unwrap_or(false) == is_http) {
+    let family = Family::of(resolver.store);
+    if family.cluster_ip(service).is_none()
+        || !ports.any(|port| port.is_http.unwrap_or(false) == is_http)
+    {
         let protocol = if is_http { "with appProtocol http or grpc" } else { "for plain TCP" };
-        let message = format!("Service {id} needs an IPv4 cluster IP, and such a port {protocol}");
+        let message = format!(
+            "Service {id} needs an {} cluster IP, and such a port {protocol}",
+            family.name()
+        );
         return Err(Problem::new("NoMatchingParent", message));
     }
     Ok(())

@@ -13,6 +13,7 @@ use documents::resources::model::{Id, ServicePort};
 use serde_json::json;
 
 use super::catalog::{Exposure, as_pod};
+use super::family::Family;
 use crate::kind::Kind;
 use crate::objects::{Endpoint, EndpointSlice, Object, Pod, Service};
 use crate::store::Store;
@@ -28,6 +29,7 @@ struct Target<'s> {
 /// EndpointSlices say about pods and nodes.
 pub(super) struct EndpointIndex<'s> {
     store: &'s Store,
+    family: Family,
     /// Pods with a sidecar, by IP address. If two share an address, the newer one wins.
     pub(super) pods_by_ip: HashMap<IpAddr, &'s Object>,
     /// For each pod, its ports that Services target, each with the Service and the Service port.
@@ -37,10 +39,10 @@ pub(super) struct EndpointIndex<'s> {
 }
 
 impl<'s> EndpointIndex<'s> {
-    pub(super) fn new(store: &'s Store) -> Self {
+    pub(super) fn new(store: &'s Store, family: Family) -> Self {
         let pods = store.oldest_first(&[Kind::Pod]).into_iter();
         let pods_by_ip = pods.filter_map(|it| Some((as_pod(it)?.ip?, it))).collect();
-        Self { store, pods_by_ip, exposures: HashMap::new(), zones: HashMap::new() }
+        Self { store, family, pods_by_ip, exposures: HashMap::new(), zones: HashMap::new() }
     }
 
     pub(super) fn service_view(
@@ -50,8 +52,11 @@ impl<'s> EndpointIndex<'s> {
         mut documents: Vec<ViewDocument>,
     ) -> ServiceView {
         let id = &service.model.id;
-        let targets: Vec<_> =
-            self.store.slices_of(id).flat_map(|it| targets(service, it)).collect();
+        let (slices, family) = (self.store.slices_of(id), self.family);
+        let targets: Vec<_> = slices
+            .flat_map(|it| targets(service, it))
+            .filter(|it| family.has(it.endpoint.ip))
+            .collect();
         // Like kube-proxy, a port without a ready endpoint falls back to terminating ones.
         let pool = |it: &Target<'s>| {
             (it.port.port, service.placement.is_node_local.then_some(&it.endpoint.site.node))
@@ -82,7 +87,8 @@ impl<'s> EndpointIndex<'s> {
             }
         }
         let slices = plain.iter().enumerate();
-        documents.extend(slices.map(|(n, (port, ips))| slice_document(id, n, *port, ips)));
+        documents
+            .extend(slices.map(|(n, (port, ips))| slice_document(id, n, *port, (family, ips))));
         let has_hints =
             sites.values().any(|it| !it.for_nodes.is_empty() || !it.for_zones.is_empty());
         let mut placement = service.placement.clone();
@@ -94,7 +100,7 @@ impl<'s> EndpointIndex<'s> {
         ServiceView {
             documents: Arc::new(documents),
             instances: meshed.into_iter().map(instance).collect(),
-            virtual_ip: service.cluster_ip,
+            virtual_ip: family.cluster_ip(service),
             identities,
             placement: Some(placement).filter(|it| *it != Placement::default()),
             ..ServiceView::default()
@@ -122,8 +128,7 @@ impl<'s> EndpointIndex<'s> {
 fn targets<'s>(service: &'s Service, slice: &'s EndpointSlice) -> impl Iterator<Item = Target<'s>> {
     let ports = service.model.ports.iter().filter_map(|it| Some((it, slice.port(&it.name)?)));
     ports.flat_map(|(port, target_port)| {
-        let endpoints = slice.endpoints.iter().filter(|endpoint| endpoint.ip.is_ipv4());
-        endpoints.map(move |endpoint| Target { port, target_port, endpoint })
+        slice.endpoints.iter().map(move |endpoint| Target { port, target_port, endpoint })
     })
 }
 
@@ -131,7 +136,7 @@ fn slice_document(
     service: &Id,
     number: usize,
     (port_name, port): (&str, u16),
-    ips: &BTreeSet<IpAddr>,
+    (family, ips): (Family, &BTreeSet<IpAddr>),
 ) -> ViewDocument {
     let (namespace, name) = (service.namespace.clone(), format!("{number}.{}", service.name));
     let labels = json!({"kubernetes.io/service-name": service.name});
@@ -139,7 +144,7 @@ fn slice_document(
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {"name": name, "namespace": namespace, "labels": labels},
-        "addressType": "IPv4",
+        "addressType": family.name(),
         "endpoints": ips.iter().map(|ip| json!({"addresses": [ip]})).collect::<Vec<_>>(),
         "ports": [{"name": port_name, "port": port}],
     });

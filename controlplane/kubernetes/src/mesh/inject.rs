@@ -7,6 +7,7 @@ use net::light::JOIN_VARIABLE;
 use serde_json::{Value, json};
 
 use super::annotations::Annotations;
+use super::family::Family;
 use super::probes::ProbeRewriter;
 use super::resources::sidecar_resources;
 use super::{INJECTED_LABEL, INTERCEPT_CONTAINER, SIDECAR_CONTAINER, TOKEN_AUDIENCE};
@@ -84,6 +85,7 @@ pub(super) struct Injection<'a> {
     /// The value of the sidecar's `CORELANE_JOIN` variable, which tells it how to reach the control
     /// plane.
     pub(super) join: String,
+    pub(super) family: Family,
     /// The ports that the pod declares, or that Services target.
     pub(super) ports: BTreeSet<u16>,
 }
@@ -149,7 +151,7 @@ impl Injection<'_> {
             "sidecar".into(),
             "--transparent".into(),
             format!("--service-account-token={TOKEN_DIRECTORY}/token"),
-            format!("--admin=0.0.0.0:{ADMIN_PORT}"),
+            format!("--admin={}:{ADMIN_PORT}", self.family.any_host()),
             format!("--data-dir={STATE_DIRECTORY}"),
         ];
         if let Some((collector, percent)) = &self.template.traces {

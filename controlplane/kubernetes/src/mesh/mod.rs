@@ -8,6 +8,7 @@ mod annotations;
 mod authority;
 mod catalog;
 mod endpoints;
+mod family;
 mod graph;
 mod inject;
 mod older_sidecars;

@@ -234,6 +234,42 @@ fn a_pod_without_the_cluster_dns_joins_by_address() {
 }
 
 #[test]
+fn the_mesh_uses_the_primary_address_family() {
+    let mut cluster = Cluster::new();
+    let api = json!({
+        "metadata": {"namespace": "default", "name": "kubernetes"},
+        "spec": {"clusterIP": "fd00:96::1", "ports": [{"port": 443}]},
+    });
+    let api = Object::read(Kind::Service, "v1", serde_json::from_value(api).unwrap());
+    cluster.store.apply(Event::Applied(Box::new(api)), &mut Changes::default());
+    let spec = json!({"clusterIPs": ["10.96.0.9", "fd00:96::9"], "ports": [{"port": 80}]});
+    cluster.apply(Kind::Service, "mesh", json!({"spec": spec}));
+    let endpoints = ["fd00::1", "fd00::2"].map(|ip| json!({"addresses": [ip]}));
+    let metadata = json!({"labels": {"kubernetes.io/service-name": "mesh"}});
+    let slice = json!({"metadata": metadata, "ports": [{"port": 8080}], "endpoints": endpoints});
+    cluster.apply(Kind::EndpointSlice, "mesh", slice);
+    let mut pod = cluster.admit(json!({"spec": {"dnsPolicy": "Default"}}));
+    let sidecar = pod["spec"]["initContainers"][1].to_string();
+    assert!(
+        sidecar.contains("--admin=[::]:") && sidecar.contains("@[fd00:96::9]:15012,"),
+        "{sidecar}"
+    );
+    pod["status"] = json!({"podIP": "fd00::1"});
+    cluster.apply(Kind::Pod, "pod-1", pod);
+
+    let (view, plan) = (cluster.view("pod-1"), cluster.plan("pod-1"));
+    let own = "fd00::1".parse().unwrap();
+    assert!(view.peers["shop"].contains_key(&own));
+    assert_eq!(view.services.values().next().unwrap().instances[0].address.ip(), own);
+    let service = PortKey::Virtual("[fd00:96::9]:80".parse().unwrap());
+    assert!(plan.ports.iter().any(|(key, _)| *key == service));
+    let endpoints: Vec<_> = plan.input.backends.iter().flat_map(|it| &it.endpoints).collect();
+    for address in ["[fd00::1]:8080", "[fd00::2]:8080"] {
+        assert!(endpoints.contains(&&address.parse().unwrap()), "{endpoints:?}");
+    }
+}
+
+#[test]
 fn terminating_endpoints_are_the_last_resort() {
     let mut cluster = Cluster::new();
     cluster.add_pod(1, json!({}));

@@ -1,5 +1,6 @@
 //! The mutating admission webhook for pods.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -106,6 +107,7 @@ impl Injector<'_> {
             template: self.template,
             annotations: &annotations,
             join: format!("{token}@{}", self.addresses(&object["spec"])),
+            family: self.catalog.family,
             ports: pod.ports.iter().map(|(_, port)| *port).chain(selected).collect(),
         };
         Ok(Some(Mutation { patch: injection.patch(object)?, warnings: annotations.warnings }))
@@ -118,7 +120,9 @@ impl Injector<'_> {
         let own = MemberName::new(namespace, name).ok();
         let ip = own.and_then(|it| self.catalog.services.all.get(&it)?.content.virtual_ip);
         match (ip, text(&spec["dnsPolicy"])) {
-            (Some(ip), "Default" | "None") => format!("{ip}:{port},{name}.{namespace}.svc:{port}"),
+            (Some(ip), "Default" | "None") => {
+                format!("{},{name}.{namespace}.svc:{port}", SocketAddr::new(ip, port))
+            }
             _ => format!("{name}.{namespace}.svc:{port}"),
         }
     }

@@ -1,6 +1,6 @@
 //! Reads Service and EndpointSlice objects.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use controlplane::mesh::{Locality, Placement};
@@ -18,7 +18,8 @@ pub(crate) struct Service {
     /// The `targetPort` of each port in `model`.
     pub(crate) targets: Vec<TargetPort>,
     selector: Labels,
-    pub(crate) cluster_ip: Option<Ipv4Addr>,
+    /// The cluster IPs, with that of the primary address family first.
+    pub(crate) cluster_ips: Vec<IpAddr>,
     /// The Service's session affinity and traffic policy, without the nodes and zones of its
     /// endpoints.
     pub(crate) placement: Placement,
@@ -67,12 +68,12 @@ impl Service {
                 port_number(number).or(port_number(&port["port"])).unwrap_or_default(),
             ),
         };
-        let mut cluster_ips = items(&spec["clusterIPs"]).chain([&spec["clusterIP"]]);
+        let cluster_ips = items(&spec["clusterIPs"]).chain([&spec["clusterIP"]]);
         Content::Service(Box::new(Self {
             model,
             targets: ports.iter().map(target).collect(),
             selector: Labels::deserialize(&spec["selector"]).unwrap_or_default(),
-            cluster_ip: cluster_ips.find_map(|ip| text(ip).parse().ok()),
+            cluster_ips: cluster_ips.filter_map(|ip| text(ip).parse().ok()).collect(),
             placement: Placement {
                 is_sticky: spec["sessionAffinity"] == "ClientIP",
                 is_node_local: spec["internalTrafficPolicy"] == "Local",

@@ -88,7 +88,7 @@ impl Catalog {
                 placement: None,
                 documents: own.map(|it| it.for_callers.clone()).unwrap_or_default(),
                 instances,
-                virtual_ip: state.and_then(|it| it.virtual_ip),
+                virtual_ip: state.and_then(|it| it.virtual_ip).map(Into::into),
                 failover: own.map(|it| it.failover.clone()).unwrap_or_default(),
                 is_exported: own.is_some_and(|it| it.is_exported),
                 identities: BTreeSet::new(),

@@ -34,8 +34,13 @@ spec:
         - --sidecar-image={{ include "corelane.image" . }}
         - {{ printf "--sidecar-resources=%s" (toJson $mesh.sidecarResources) | quote }}
         - --trust-domain={{ $mesh.trustDomain }}
-        - --health=0.0.0.0:9903
-        - --replica-listen=0.0.0.0:15013
+        {{- $host := $mesh.listenHost | default "0.0.0.0" }}
+        - --health={{ $host }}:9903
+        - --replica-listen={{ $host }}:15013
+        {{- if ne $host "0.0.0.0" }}
+        - --mesh-listen={{ $host }}:15012
+        - --webhook-listen={{ $host }}:9443
+        {{- end }}
         - --http=off
         - --resp=off
         - --shards=1
