@@ -205,4 +205,10 @@ impl<D: Driver> Context<'_, D> {
             .as_ref()
             .is_none_or(|it| matches!(it.mode, Mode::Standalone | Mode::Primary))
     }
+
+    /// Whether the shard's changes come from a primary, and not from its own disk.
+    pub(crate) fn follows_primary(&self) -> bool {
+        !self.commit.is_loading()
+            && self.commit.member.as_ref().is_some_and(|it| it.mode == Mode::Replica)
+    }
 }

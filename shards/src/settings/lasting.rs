@@ -267,7 +267,8 @@ impl Settings {
         }
     }
 
-    fn restore(&mut self, name: &str) {
+    /// Gives a parameter the value that it would have after a restart.
+    pub(crate) fn restore(&mut self, name: &str) {
         let value = self.sources.lasting(name);
         if let Some(set) = parameter(name).and_then(|parameter| parameter.set) {
             // The value was validated. Only a node without a journal rejects `appendfsync` and `save`.

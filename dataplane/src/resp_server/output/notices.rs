@@ -34,9 +34,9 @@ impl RespServer {
         if cx.shard.has_settings_to_follow()
             && (cx.shard.availability != Availability::Loading || !cx.takes_writes())
         {
-            let may_write = cx.takes_writes();
+            let (may_write, is_replica) = (cx.takes_writes(), cx.follows_primary());
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
-            cx.shard.follow_stored_settings(&mut node, may_write);
+            cx.shard.follow_stored_settings(&mut node, may_write, is_replica);
         }
         let has_new_users = cx.shard.replica.is_some() && cx.shard.store.catalog.has_changes();
         let closes_all = cx.shard.follow_catalog();

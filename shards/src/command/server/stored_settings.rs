@@ -90,7 +90,10 @@ pub(crate) fn rewrite(c: &mut Context<'_>) -> Result<(), CommandError> {
     })?;
     for name in lasting::names() {
         let body = settings.sources.stored().get(name).map(StoredSetting::encode);
-        if c.shard.store.catalog.get(Section::Setting, name.as_bytes()) != body.as_deref() {
+        // A replica that was the primary may have another value, whatever is stored.
+        if c.shard.replication.is_some()
+            || c.shard.store.catalog.get(Section::Setting, name.as_bytes()) != body.as_deref()
+        {
             c.shard.define(Section::Setting, name.as_bytes(), &body.unwrap_or_default());
         }
     }
@@ -136,8 +139,13 @@ impl Shard {
 
     /// Publishes changes of the settings that CONFIG REWRITE has stored. If `may_write` is set,
     /// also removes the stored settings that a later change of the configuration document has
-    /// superseded.
-    pub fn follow_stored_settings(&mut self, node: &mut dyn NodeApi, may_write: bool) {
+    /// superseded. With `is_replica`, they also replace the node's own values of CONFIG SET.
+    pub fn follow_stored_settings(
+        &mut self,
+        node: &mut dyn NodeApi,
+        may_write: bool,
+        is_replica: bool,
+    ) {
         let may_write = may_write && self.id == ShardId(0) && self.check_writable().is_ok();
         if std::mem::take(&mut self.has_outdated_settings) && may_write {
             for name in Vec::from_iter(self.settings.sources.outdated()) {
@@ -153,7 +161,12 @@ impl Shard {
         let (mut is_published, mut latest) = (changes.is_empty(), None);
         let mut apply = |old: &Settings| {
             let mut new = old.clone();
-            changes.iter().for_each(|(name, stored)| new.change_stored(name, stored.clone()));
+            for (name, stored) in &changes {
+                new.change_stored(name, stored.clone());
+                if is_replica && !new.sources.carried.contains(name) {
+                    new.restore(name);
+                }
+            }
             new.sources.carried.clear();
             // Another shard has been faster. An error publishes nothing.
             latest = (new == *old).then(|| new.clone());
