@@ -22,6 +22,7 @@ use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
+use shards::persistence::Persistence;
 use shards::settings::Settings;
 use shards::store::EvictionPolicy;
 
@@ -31,6 +32,7 @@ use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
 use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::NodeStorage;
 
 /// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
@@ -53,6 +55,7 @@ pub(crate) struct NodeStatsSource {
     traffic: Mutex<TrafficWindow>,
     settings: Publisher<Settings>,
     data_dir: Option<PathBuf>,
+    snapshots: Option<Arc<Persistence>>,
     recorder: Mutex<Recorder>,
     taps: Arc<TapHub>,
     host: HostCheck,
@@ -72,7 +75,7 @@ impl NodeStatsSource {
         served: Publisher<ActiveConfig>,
         config: Arc<ConfigStats>,
         jobs: Arc<JobService>,
-        data_dir: Option<PathBuf>,
+        storage: &NodeStorage,
         host: HostCheck,
     ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
@@ -84,7 +87,8 @@ impl NodeStatsSource {
             jobs,
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
-            data_dir,
+            data_dir: storage.path.clone(),
+            snapshots: storage.snapshots.clone(),
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
             host,
@@ -224,6 +228,8 @@ impl StatsSource for NodeStatsSource {
         let recent = self.recorder().recent_errors(&sample, MAX_NAMED);
         NodeHealth {
             resources: self.resources(),
+            inodes: self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default(),
+            has_snapshot_failed: self.snapshots.as_ref().is_some_and(|it| it.has_failed()),
             recent,
             certificates: self.config.certificate_expiries(),
             unhealthy_backends: self.unhealthy_backends(),

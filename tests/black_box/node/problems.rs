@@ -1,5 +1,6 @@
 //! Problems that come from files, from scripts and from the history of jobs, and how they end.
 
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -8,7 +9,8 @@ use support::certificates::Authority;
 use support::commands::{must, run_with};
 use support::http_node::{Folder, configured, manifests, reload};
 use support::http_server::Upstream;
-use support::{Node, Options, eventually, http};
+use support::small_disk::SmallDisk;
+use support::{Node, Options, eventually, http, tools};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -115,4 +117,28 @@ fn failed_and_blocked_jobs_are_the_same_after_a_restart() {
     });
     first.retain(|problem| problem != blocked);
     assert_eq!(first, [forgotten, resumed]);
+}
+
+#[test]
+fn a_failed_snapshot_is_a_problem_until_one_succeeds() {
+    let dir = Folder::new();
+    let disk = dir.path("disk");
+    let _disk = SmallDisk::new(&disk, 64);
+    let limit_inodes = |count: u32| {
+        let mut mount = Command::new("mount");
+        tools::must(mount.arg(format!("-oremount,nr_inodes={count}")).arg(&disk), LIMIT);
+    };
+    limit_inodes(200);
+    let node = Node::start_with(
+        Options::default().arg("--data-dir").arg(disk.join("data").display().to_string()),
+    );
+    let mut client = node.client();
+    assert_eq!(client.call("SET key 1").text(), "OK");
+    (0..200).for_each(|n| drop(std::fs::write(disk.join(n.to_string()), "")));
+    assert!(client.call("SAVE").is_error());
+    assert!(problems(&node).contains(&"snapshot_failed This node".into()));
+    assert!(must(node.admin, &["status"]).contains("of its 200 inodes"));
+    limit_inodes(1_000);
+    assert_eq!(client.call("SAVE").text(), "OK");
+    await_problems(&node, &[]);
 }

@@ -62,6 +62,7 @@ kinds! {
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
+    SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";
     BACKEND_DEGRADED "backend_degraded" Warning: "Restart or remove the failing endpoints.";
     CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";
     JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";

@@ -11,6 +11,8 @@ use crate::cluster::stats::BackendHealth;
 const HIGH_USE: f64 = 0.9;
 /// Free disk space in bytes above which no problem is reported, however large the used fraction is.
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
+/// The same for free inodes.
+const AMPLE_INODES: u64 = 10_000;
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity, in seconds, below which a certificate is reported as expiring.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -24,6 +26,10 @@ pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
 /// The problems in the report of the node `subject`. `now` is in Unix seconds.
 pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
     let mut problems = resource_problems(subject, &health.resources);
+    problems.extend(inode_problem(subject, health.inodes));
+    if health.has_snapshot_failed {
+        problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
+    }
     problems.extend(error_problems(subject, &health.recent));
     problems.extend(health.unhealthy_backends.iter().map(backend_problem));
     problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
@@ -74,6 +80,14 @@ fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
         })
     };
     checks.into_iter().filter_map(check).collect()
+}
+
+fn inode_problem(subject: &str, (used, total): (u64, u64)) -> Option<Problem> {
+    let is_ample = total.saturating_sub(used) > AMPLE_INODES;
+    (total > 0 && !is_ample && used as f64 >= HIGH_USE * total as f64).then(|| {
+        let cause = format!("the disk of the data directory uses {used} of its {total} inodes");
+        kinds::DISK_LOW.problem(subject, cause)
+    })
 }
 
 fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
