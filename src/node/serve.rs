@@ -69,6 +69,7 @@ fn serve(
         mesh_gateway,
         sentinel,
     } = Prepared::new(options, inherited)?;
+    inherited.check_threads()?;
     inherited.report_checked();
     if inherited.is_check() {
         return Ok(());
@@ -83,7 +84,6 @@ fn serve(
     let mut storage = open_storage(options, inherited, &shards, &control.config, &addresses)?;
     shards.handles[0].response_cache.set_limit(options.proxy_cache_memory as usize);
     let keys = KeySources::prepare(options, inherited, &shards, &mut storage)?;
-    let snapshots = storage.shards.first().map(|shard| shard.snapshots.persistence());
     if addresses.resp.is_some() {
         scheduler::check_memory_limit(shards.settings.maxmemory);
     }
@@ -110,7 +110,7 @@ fn serve(
     shards.replication = shard_ports;
     let limits = start_limits(options, &mut shards, &control.cluster.links, &served, &storage)?;
     let certificates = shards.certificates.clone();
-    let shards = shards.start(proxies, &mut storage, log)?;
+    let mut shards = shards.start(proxies, &mut storage, log)?;
     let directory = control.cluster.links.directory().clone();
     let replication = replication::set_up(
         ports,
@@ -140,10 +140,13 @@ fn serve(
     dataplane::trim::trim_heap(); // parsing needs far more memory than the result
     let journal = keys.load(inherited, &shards, &mut storage, &replication)?;
     let server = options.redis_server.as_deref();
-    let pid_file = server.map(|server| server.start(&shards, snapshots)).transpose()?;
+    let pid_file =
+        server.map(|server| server.start(&shards, storage.snapshots.clone())).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
+    // Before the node is announced, since this needs a thread.
+    requests.watch(&mut shards)?;
     inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
     if let Some(listener) = sentinel {
         sentinel::start(listener, &options.replica, &replication, &shards, certificates)

@@ -69,8 +69,6 @@ impl RunningNode {
     /// # Errors
     /// Returns a one-line error message for the operator.
     pub(crate) fn run(mut self, requests: &Requests) -> Result<(), String> {
-        let events = requests.requester.events.clone();
-        self.shards.on_end(move |outcome| drop(events.send(Event::ShardsEnded(outcome))))?;
         let mut outcome = Ok(());
         while let Ok(event) = requests.events.recv() {
             let client = match event {
@@ -113,6 +111,7 @@ impl RunningNode {
         if let Err(cause) = self.launch(offer, &sockets, &MemoryFiles::default()) {
             return Err(UpgradeError::Rejected { program, cause });
         }
+        self.check_disk()?;
         self.check_preconditions()?;
         let quotas = Arc::new(memory_file("quotas")?);
         let issuer_keys = Some(super::issuer_keys::export(self.served.subscribe().get())?);

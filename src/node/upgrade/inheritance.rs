@@ -30,6 +30,8 @@ use crate::node::startup::storage::NodeStorage;
 
 /// How long the new process of an upgrade waits to learn the service mesh's instances.
 const MESH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of threads that the new process of an upgrade may have beyond those of the old one.
+const THREAD_MARGIN: usize = 4;
 /// Maximum length of the error text that the new process of an upgrade sends to the old one, so
 /// that it fits into one message.
 const MAX_REASON_CHARS: usize = 8_000;
@@ -84,6 +86,25 @@ impl Inheritance {
     /// configuration.
     pub(crate) fn is_check(&self) -> bool {
         self.offer().is_some_and(|offer| offer.purpose == Purpose::Check)
+    }
+
+    /// In the dry run of an upgrade, checks that the host allows the threads of both processes.
+    /// Otherwise the old one would give up its keys, and neither binary could start.
+    pub(crate) fn check_threads(&self) -> Result<(), String> {
+        let Some((channel, _)) = self.predecessor.as_ref().filter(|_| self.is_check()) else {
+            return Ok(());
+        };
+        let old = socket_peercred(&channel.0).ok().and_then(|peer| {
+            std::fs::read_dir(format!("/proc/{}/task", peer.pid.as_raw_nonzero())).ok()
+        });
+        let needed = old.map_or(0, Iterator::count) + THREAD_MARGIN;
+        match host_info::spare_threads(needed) {
+            spare if spare < needed => Err(format!(
+                "an upgrade needs {needed} further threads, and the host allows {spare}; raise \
+                 `ulimit -u` or TasksMax, or restart the node"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// The binary that the next upgrade starts.

@@ -41,6 +41,8 @@ pub(crate) enum UpgradeError {
         "the node was not upgraded, since a Lua script is running; wait for it, or use SCRIPT KILL"
     )]
     BusyScript,
+    #[error("the node was not upgraded, since the disk of its data directory does not respond")]
+    DiskStalled,
     #[error("only root and the user of the node may upgrade it")]
     Forbidden,
     #[error("the node is shutting down")]

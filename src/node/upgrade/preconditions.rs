@@ -1,9 +1,10 @@
 //! Checks that an upgrade can succeed, before the old process releases any resource.
 
+use std::fs::{self, File};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, getrlimit};
+use host_info::{Resource, rlimit};
 use shards::replication::Role;
 
 use super::{RunningNode, UpgradeError};
@@ -11,6 +12,8 @@ use crate::node::observe::metrics;
 
 /// How long an upgrade waits for Lua scripts before it is refused.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an upgrade waits for a write to the data directory before it is refused.
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RunningNode {
@@ -36,6 +39,27 @@ impl RunningNode {
             ),
             None => Ok(()),
         }
+    }
+
+    /// Waits for a write to the data directory while the node still serves. With a stalled disk, the
+    /// handover would block after it has closed the Redis and admin ports.
+    pub(super) fn check_disk(&self) -> Result<(), UpgradeError> {
+        let Some(path) = self.storage.path.as_ref().map(|dir| dir.join("upgrade.tmp")) else {
+            return Ok(());
+        };
+        // Only the time matters: the journal and the Raft logs report their own errors.
+        let write = move || {
+            let _ = File::create(&path).and_then(|file| file.sync_all());
+            let _ = fs::remove_file(path);
+        };
+        let (probe, started) = (std::thread::Builder::new().spawn(write)?, Instant::now());
+        while !probe.is_finished() && !self.is_stopping() {
+            if started.elapsed() >= DISK_TIMEOUT {
+                return Err(UpgradeError::DiskStalled);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Whether an upgrade must pass the keys through memory, because neither the journal nor other
@@ -70,14 +94,14 @@ impl RunningNode {
         let resident = proc_bytes("/proc/self/status", "RssAnon:").unwrap_or(0);
         let in_group = jobs::memory_limit().map(|it| it.saturating_sub(resident));
         let mut free = proc_bytes("/proc/meminfo", "MemAvailable:").into_iter().chain(in_group);
-        let max_file = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
+        let max_file = rlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
         free.all(|free| used().sum::<u64>() < free) && used().all(|bytes| bytes < max_file)
     }
 }
 
 /// Reads the line `field` of a `/proc` file, such as `MemAvailable:  1024 kB`, in bytes.
 fn proc_bytes(file: &str, field: &str) -> Option<u64> {
-    let text = std::fs::read_to_string(file).ok()?;
+    let text = fs::read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(field))?;
     Some(value.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }

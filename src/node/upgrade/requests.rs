@@ -15,6 +15,7 @@ use rustix::net::sockopt::socket_peercred;
 use serde::{Deserialize, Serialize};
 
 use super::UpgradeError;
+use crate::node::startup::shard_threads::ShardThreads;
 
 /// The bytes that `corelane upgrade` sends to the node's upgrade socket to request an upgrade.
 pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
@@ -72,6 +73,12 @@ impl Requests {
             tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
         }
         Self { events, requester }
+    }
+
+    /// Starts the thread that reports the end of the shards to the main thread.
+    pub(crate) fn watch(&self, shards: &mut ShardThreads) -> Result<(), String> {
+        let events = self.requester.events.clone();
+        shards.on_end(move |outcome| drop(events.send(Event::ShardsEnded(outcome))))
     }
 }
 

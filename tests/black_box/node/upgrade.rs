@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -316,4 +317,19 @@ fn a_failing_endpoint_gets_no_request_before_the_new_process_has_checked_it() {
     for _ in 0..20 {
         assert_eq!(HttpClient::connect(node.http[0]).get("/").text(), "healthy");
     }
+}
+
+#[test]
+fn an_upgrade_is_refused_if_the_threads_of_both_processes_do_not_fit() {
+    // The limit counts all threads of a user, so no other test may have this one.
+    let user = 40_000 + std::process::id() % 20_000;
+    let node = Node::start_with(Options { user: Some(user), ..Options::default() });
+    assert_eq!(node.client().call("SET key 1").text(), "OK");
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).expect("it runs").count();
+    let mut limit = Command::new("prlimit");
+    limit.arg(format!("--pid={}", node.pid())).arg(format!("--nproc={}", threads + 10));
+    tools::must(limit.uid(user).gid(user), SOON);
+    let message = refused(node.admin, &["upgrade"]);
+    assert!(message.contains("further threads"), "{message}");
+    assert_eq!(node.client().call("GET key").text(), "1");
 }
