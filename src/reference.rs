@@ -201,7 +201,10 @@ const REMEDIES: &[(&str, &str)] = &[
     ("file_method", "set `next: true` to send other methods to a backend"),
     ("file_forbidden", "let the node's user read the file and enter its directories"),
     ("file_unreadable", "check the file system"),
-    ("files_busy", "raise `ulimit -n` or `LimitNOFILE`, and check the disk"),
+    (
+        "files_busy",
+        "raise the limits of open files (`LimitNOFILE`) and threads (`TasksMax`), and check the disk",
+    ),
     ("file_changed", "replace files by renaming new ones, instead of writing to them"),
     ("encoding_failed", "check the node's memory"),
     ("unresolved", "read the log, and check the name with `getent hosts NAME`"),

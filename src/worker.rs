@@ -13,6 +13,7 @@ use signal_hook::iterator::Signals;
 
 use crate::node::cluster::scheduler::{machine_offer, volume_path};
 use crate::node::config::upstream_tls;
+use crate::node::observe::host;
 use crate::node::observe::log_options::LogOptions;
 use crate::node::options::join_from_environment;
 use crate::node::options::{bytes, label, processors};
@@ -73,8 +74,9 @@ pub(crate) enum WorkerError {
 pub(crate) fn run(options: &WorkerOptions) -> Result<(), WorkerError> {
     let join = options.join.clone().or_else(join_from_environment).ok_or(WorkerError::NoToken)?;
     let stop = stop_on_signals()?;
-    let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let (name, machine) = (options.name.clone().unwrap_or_else(host), machine_offer());
+    host::check_for_worker();
+    let (name, machine) =
+        (options.name.clone().unwrap_or_else(host_info::hostname), machine_offer());
     let worker = LightWorker::open(LightWorkerOptions {
         join,
         data_dir: options.data_dir.clone(),

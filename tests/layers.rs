@@ -9,13 +9,14 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 23] = [
+const ALLOWED: [(&str, &[&str]); 24] = [
     ("base", &[]),
     ("routing", &["base"]),
     ("shards", &["base"]),
     ("lock-free", &[]),
     ("atomic-file", &[]),
     ("fatal", &[]),
+    ("host-info", &[]),
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
     (
@@ -29,13 +30,14 @@ const ALLOWED: [(&str, &[&str]); 23] = [
             "http-codec",
             "credentials",
             "fatal",
+            "host-info",
         ],
     ),
     ("transfer", &["base", "shards"]),
     ("raft", &["base", "atomic-file"]),
     ("documents", &["base", "routing", "atomic-file", "credentials"]),
     ("convert", &["routing", "http-codec", "documents"]),
-    ("net", &["routing", "atomic-file", "credentials", "raft", "documents"]),
+    ("net", &["host-info", "routing", "atomic-file", "credentials", "raft", "documents"]),
     ("jobs", &["atomic-file", "raft", "documents", "net"]),
     (
         "controlplane",
@@ -49,9 +51,22 @@ const ALLOWED: [(&str, &[&str]); 23] = [
             "net",
             "jobs",
             "fatal",
+            "host-info",
         ],
     ),
-    ("kubernetes", &["base", "routing", "credentials", "raft", "documents", "net", "controlplane"]),
+    (
+        "kubernetes",
+        &[
+            "host-info",
+            "base",
+            "routing",
+            "credentials",
+            "raft",
+            "documents",
+            "net",
+            "controlplane",
+        ],
+    ),
     ("virtual-node", &["base", "routing", "shards", "dataplane"]),
     ("bench-harness", &["base", "shards", "dataplane", "virtual-node"]),
     (
@@ -71,6 +86,7 @@ const ALLOWED: [(&str, &[&str]); 23] = [
             "controlplane",
             "kubernetes",
             "fatal",
+            "host-info",
         ],
     ),
     ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "documents", "raft"]),
@@ -107,7 +123,7 @@ const DATA_PLANE: &[&str] = &[
 ];
 
 const DOCUMENTS: &[&str] = &[
-    "encoding",
+    "encoding nginx",
     "packed_map",
     "job_compression",
     "suggest",
@@ -121,8 +137,15 @@ const DOCUMENTS: &[&str] = &[
     "configuration",
 ];
 
-const NET: &[&str] =
-    &["instance_guard peer_services runtime", "http_client light", "acme", "jwks", "otlp", "dns"];
+const NET: &[&str] = &[
+    "instance_guard peer_services runtime",
+    "https_proxy",
+    "http_client light",
+    "acme",
+    "jwks",
+    "otlp",
+    "dns",
+];
 
 const CONTROL_PLANE: &[&str] =
     &["table", "mesh", "placement", "cluster", "api", "service", "admin", "bench_support"];

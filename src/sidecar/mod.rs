@@ -13,6 +13,7 @@ mod pod;
 pub(crate) mod proxy;
 mod routing;
 mod run;
+mod socket_balancer;
 mod sockets;
 pub(crate) mod tls;
 

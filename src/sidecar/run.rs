@@ -18,10 +18,11 @@ use super::metrics::Status;
 use super::options::{SidecarOptions, probes_from_environment};
 use super::proxy::{MeshProxy, ProxyOptions};
 use super::routing::Routing;
+use super::socket_balancer;
 use super::sockets::{self, Sockets};
 use crate::node::observe::access_log::{self, LogThread};
 use crate::node::observe::logging::Log;
-use crate::node::observe::traces;
+use crate::node::observe::{host, traces};
 
 /// How long a sidecar keeps accepting connections after deregistering, so that all callers learn of
 /// it.
@@ -71,6 +72,10 @@ pub(crate) fn run(options: &SidecarOptions, log: &Log) -> Result<(), String> {
     let prober = Prober { table, tls: UpstreamTls::unverified()?.without_alpn() };
     let (sender, events) = mpsc::channel();
     forward_signals(sender.clone()).map_err(|error| format!("cannot catch signals: {error}"))?;
+    host::check_for_sidecar();
+    if spec.token_file.is_some() {
+        socket_balancer::check(join.addresses.clone());
+    }
     let sockets = Sockets::open(options, &spec)?;
     let (access_log, mut lines) = access_log::start(options.access_log.as_deref(), 1)?;
     let (_traces, mut spans) =

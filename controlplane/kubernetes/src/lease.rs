@@ -37,7 +37,7 @@ struct Observation {
 
 impl Lease {
     pub(super) fn new(client: ApiClient, id: Id) -> Self {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let host = host_info::hostname();
         Self {
             client,
             id,

@@ -10,8 +10,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::null_mut;
 use std::rc::Rc;
 
+use host_info::{Resource, rlimit};
 use rustix::io::Errno;
-use rustix::process::{Resource, getrlimit};
 use shards::time::Nanos;
 
 use super::{SEND_CHUNK_BYTES, Wait, clock};
@@ -105,7 +105,7 @@ pub(super) struct PipePool {
 
 impl Default for PipePool {
     fn default() -> Self {
-        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let max_pipes = (descriptors / DESCRIPTORS_PER_PIPE).min(MAX_PIPES) as usize;
         Self { pipes: Vec::new(), max_pipes, retry_at: Nanos(0), sweep_at: Nanos(0) }
     }

@@ -130,9 +130,8 @@ fn explain_uring_error(error: &io::Error) -> String {
             "this kernel has no io_uring, or a seccomp profile hides it".into()
         }
         Some(rustix::io::Errno::NOMEM) => {
-            let system = rustix::system::uname();
-            let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock);
-            out_of_memory(&system.release().to_string_lossy(), limit.current).into()
+            let limit = host_info::rlimit(host_info::Resource::Memlock);
+            out_of_memory(&host_info::kernel_release(), limit.current).into()
         }
         Some(rustix::io::Errno::INVAL) => {
             "this kernel's io_uring lacks what is needed (6.1 or newer has it)".into()

@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::net::sockopt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
@@ -154,7 +154,7 @@ fn canonical(address: rustix::net::SocketAddrAny) -> Option<SocketAddr> {
 
 /// Raises the open-file limit to its maximum, and returns the resulting limit.
 pub fn raise_file_limit() -> u64 {
-    let limit = getrlimit(Resource::Nofile);
+    let limit = host_info::rlimit(Resource::Nofile);
     let wanted = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let got = if setrlimit(Resource::Nofile, wanted).is_ok() { wanted } else { limit };
     got.current.unwrap_or(u64::MAX)

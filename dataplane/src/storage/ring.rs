@@ -123,6 +123,10 @@ impl Ring {
     /// Returns the reason why no executor can run. Callers then use blocking I/O.
     pub fn start() -> Result<(Arc<Self>, JoinHandle<()>), String> {
         probe_io_uring().map_err(|error| format!("no io_uring: {error}"))?;
+        // glommio panics if it cannot start its own thread. The others are a margin.
+        if host_info::spare_threads(4) < 4 {
+            return Err("the host's limit of threads is nearly reached".into());
+        }
         let (requests, work) = flume::unbounded();
         let (started, outcome) = flume::bounded(1);
         let run = move || executor::run(&work, &started);

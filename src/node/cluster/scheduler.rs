@@ -24,20 +24,14 @@ const COMMANDS_DRY: u32 = 100 * COMMANDS;
 /// Maximum concurrent HTTP jobs.
 const REQUESTS: u32 = 1_024;
 
-fn machine_memory() -> u64 {
-    let machine = rustix::system::sysinfo();
-    // The type of `totalram` depends on the architecture.
-    (machine.totalram as u64).saturating_mul(u64::from(machine.mem_unit))
-}
-
 /// The memory limit of the node's cgroup, if that is below the memory of the machine.
 fn container_memory() -> Option<u64> {
-    jobs::memory_limit().filter(|limit| *limit < machine_memory())
+    jobs::memory_limit().filter(|limit| *limit < host_info::total_memory())
 }
 
 /// The memory of the node's cgroup or machine.
 pub(crate) fn available_memory() -> u64 {
-    container_memory().unwrap_or_else(machine_memory)
+    container_memory().unwrap_or_else(host_info::total_memory)
 }
 
 /// Warns if the kernel would kill the node before the cache reaches its own limit.

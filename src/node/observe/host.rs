@@ -32,9 +32,7 @@ impl HostCheck {
         let mut at_start: Vec<_> =
             ca_certificates().into_iter().chain(descriptors(settings)).collect();
         at_start.extend(system_calls());
-        for HostWarning { cause, remedy, .. } in at_start.iter().chain(&own_mappings()) {
-            tracing::warn!("{cause}. {remedy}");
-        }
+        log(at_start.iter().cloned());
         // The shards have logged this one.
         if flag == DriverFlag::Auto && driver.kind == DriverKind::Epoll {
             at_start.push(warning(
@@ -52,6 +50,26 @@ impl HostCheck {
     }
 }
 
+/// Logs what the host lacks for a sidecar, and raises its limit of open files. The shard logs its
+/// choice of a driver.
+pub(crate) fn check_for_sidecar() {
+    // A proxied connection has two sockets.
+    let connections = u32::try_from(dataplane::net::raise_file_limit() / 2).unwrap_or(u32::MAX);
+    log(ca_certificates().into_iter().chain(open_files(connections)));
+}
+
+/// Logs what the host lacks for a worker.
+pub(crate) fn check_for_worker() {
+    log(ca_certificates().into_iter().chain(system_calls()));
+}
+
+/// Logs `warnings`, and the one about memory mappings.
+fn log(warnings: impl Iterator<Item = HostWarning>) {
+    for HostWarning { cause, remedy, .. } in warnings.chain(own_mappings()) {
+        tracing::warn!("{cause}. {remedy}");
+    }
+}
+
 fn warning(kind: &str, cause: impl Into<String>, remedy: &str) -> HostWarning {
     HostWarning { kind: kind.into(), cause: cause.into(), remedy: remedy.into() }
 }
@@ -62,20 +80,26 @@ fn ca_certificates() -> Option<HostWarning> {
             "ca_certificates",
             "the system has no CA certificates, so no public HTTPS server is trusted for ACME, \
              token issuers, webhooks, jobs or backends",
-            "Install the package ca-certificates or set SSL_CERT_FILE, and restart the node.",
+            "Install the package ca-certificates or set SSL_CERT_FILE, and restart.",
         )
     })
 }
 
 fn descriptors(settings: &Settings) -> Option<HostWarning> {
     // `maxclients` is capped at this limit.
-    let is_low = |limit: &u32| *limit <= settings.maxclients && *limit < AMPLE_CONNECTIONS;
-    let limit = settings.sources.client_limit.filter(is_low)?;
-    Some(warning(
-        "open_files",
-        format!("the limit of open files leaves descriptors for only {limit} connections"),
-        "Raise the hard limit with `ulimit -n` or LimitNOFILE, and restart the node.",
-    ))
+    open_files(settings.sources.client_limit.filter(|limit| *limit <= settings.maxclients)?)
+}
+
+fn open_files(connections: u32) -> Option<HostWarning> {
+    (connections < AMPLE_CONNECTIONS).then(|| {
+        warning(
+            "open_files",
+            format!(
+                "the limit of open files leaves descriptors for only {connections} connections"
+            ),
+            "Raise the hard limit with `ulimit -n` or LimitNOFILE, and restart.",
+        )
+    })
 }
 
 fn own_mappings() -> Option<HostWarning> {

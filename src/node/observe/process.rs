@@ -5,7 +5,7 @@ use std::path::Path;
 
 use controlplane::admin::exposition::Page;
 use controlplane::stats::Usage;
-use rustix::process::{Resource, getrlimit};
+use host_info::{Resource, rlimit};
 
 /// The fields of `/proc/self/stat` that metrics use.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -54,6 +54,12 @@ pub(super) fn disk_usage(path: &Path) -> Option<Usage> {
     Some(Usage { used_bytes, limit_bytes: used_bytes.saturating_add(free_bytes) })
 }
 
+/// The inodes in use on the file system that holds `path`, and their total.
+pub(super) fn inode_usage(path: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path).ok()?;
+    Some((disk.f_files.saturating_sub(disk.f_ffree), disk.f_files))
+}
+
 fn open_descriptors() -> Option<u64> {
     // From Linux 6.2 on, the directory's size is the count. Listing it takes long with many clients.
     match fs::metadata("/proc/self/fd").ok()?.len() {
@@ -90,7 +96,7 @@ pub(crate) fn show_metrics(page: &mut Page) {
         (
             "max_fds",
             "Limit of open file descriptors.",
-            getrlimit(Resource::Nofile).current.map(|it| it as f64),
+            rlimit(Resource::Nofile).current.map(|it| it as f64),
         ),
     ] {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };

@@ -120,9 +120,6 @@ pub(crate) fn info(
     shards: u16,
     cluster: Arc<[ClusterNode]>,
 ) -> Result<NodeInfo, String> {
-    let system = rustix::system::uname();
-    let part = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
-    let (name, release, machine) = (system.sysname(), system.release(), system.machine());
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let executable = std::env::current_exe();
     Ok(NodeInfo {
@@ -133,7 +130,7 @@ pub(crate) fn info(
         run_id: random_hex()?,
         started: since_1970.as_secs(),
         executable: executable.map_or_else(|_| String::new(), |path| path.display().to_string()),
-        os: format!("{} {} {}", part(name), part(release), part(machine)),
+        os: format!("Linux {} {}", host_info::kernel_release(), std::env::consts::ARCH),
         shards,
         cluster,
     })

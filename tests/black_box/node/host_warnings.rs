@@ -1,11 +1,16 @@
 //! The node names what its host lacks, in its log and in `corelane status`.
 
+use std::process::Command;
+
 use rustix::io::Errno;
 use serde_json::Value;
 use support::commands::must;
 use support::http_node::Folder;
-use support::seccomp::on_oldest_kernel;
-use support::{Node, Options};
+use support::light_worker::{LightWorker, worker_token};
+use support::peer::free_address;
+use support::seccomp::{on_oldest_kernel, refusing};
+use support::sidecar::{Sidecar, service_token};
+use support::{Node, Options, node};
 
 fn status(node: &Node) -> Value {
     serde_json::from_str(&must(node.admin, &["status", "-o", "json"])).expect("JSON")
@@ -50,4 +55,43 @@ fn each_lack_is_named_and_none_is_a_problem() {
     // The machine's memory may be short.
     let problems = status["problems"].as_array().expect("problems");
     assert!(problems.iter().all(|problem| problem["kind"] == "memory_high"), "{problems:?}");
+}
+
+fn member(dir: &Folder) -> Node {
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    Node::start_with(options.arg("--peer").arg(free_address().to_string()))
+}
+
+#[test]
+fn sidecars_and_workers_log_what_they_lack() {
+    let (dir, empty) = (Folder::new(), Folder::new());
+    let node = member(&dir);
+    let paths = [empty.path(""), empty.write("none.pem", "")].map(|it| it.display().to_string());
+    let env = [("SSL_CERT_DIR", &*paths[0]), ("SSL_CERT_FILE", &*paths[1])];
+    let token = worker_token(&node, &[]);
+    let log =
+        on_oldest_kernel(Errno::NOSYS, || LightWorker::spawn(&token, &[], &env)).ready().log();
+    assert!(log.contains("no CA certificates") && log.contains("pidfd_open"), "{log}");
+
+    let mut limited = Command::new("prlimit");
+    limited.arg("--nofile=256:512").arg(node::binary()).envs(env);
+    let sidecar = Sidecar::spawn_by(limited, &service_token(&node, "web"), "--upstream 0=api");
+    let log = sidecar.ready().output();
+    assert!(log.contains("no CA certificates") && log.contains("only 256 connections"), "{log}");
+}
+
+#[test]
+fn limits_and_memory_are_known_without_their_system_calls() {
+    // `prlimit64`, `sysinfo` and `uname`
+    let calls = if cfg!(target_arch = "x86_64") { [302, 99, 63] } else { [261, 179, 160] };
+    let dir = Folder::new();
+    let node = refusing(&calls, Errno::PERM, || member(&dir));
+    let mut client = node.client();
+    assert_eq!(client.call("SAVE").text(), "OK");
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    assert!(client.call("INFO server").text().contains(&format!("os:Linux {release} ")));
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    assert_eq!(Some(node.metric("process_max_fds") as u64), limit);
+    let token = worker_token(&node, &[]);
+    refusing(&calls, Errno::PERM, || LightWorker::start(&token, &[]));
 }

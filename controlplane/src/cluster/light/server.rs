@@ -5,10 +5,10 @@ use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use host_info::{Resource, rlimit};
 use jobs::WorkerGateway;
 use net::runtime::start_runtime;
 use raft::peer::{Authority, LightAcceptor, LightHandler};
-use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 
@@ -57,7 +57,7 @@ struct CachedAcceptor {
 /// Accepts worker and sidecar connections from the peer port, and starts the mesh's background
 /// tasks once the cluster uses the mesh.
 pub(in crate::cluster) fn start(runtime: &Handle, member: &Arc<Member>, workers: WorkerGateway) {
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let server = Arc::new(LightServer {
         member: member.clone(),
         catalog: watch::Sender::default(),

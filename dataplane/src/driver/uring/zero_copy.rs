@@ -7,9 +7,10 @@
 
 #![forbid(unsafe_code)]
 
+use host_info::{Resource, rlimit};
 use io_uring::cqueue;
 use rustix::io::Errno;
-use rustix::process::{Resource, geteuid, getrlimit};
+use rustix::process::geteuid;
 
 use super::Uring;
 use super::completion::error_of;
@@ -44,7 +45,7 @@ pub(super) struct ZeroCopyState {
 /// Whether zero-copy sends may pin memory. Pinned pages count against RLIMIT_MEMLOCK, so under a
 /// limit slow clients could use up the memory that new rings need.
 pub(super) fn may_pin_memory() -> bool {
-    getrlimit(Resource::Memlock).current.is_none() || geteuid().is_root()
+    rlimit(Resource::Memlock).current.is_none() || geteuid().is_root()
 }
 
 impl Conn {

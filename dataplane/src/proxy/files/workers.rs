@@ -62,6 +62,7 @@ pub(super) struct Workers {
     threads: Vec<Worker>,
     /// The results of jobs for which no thread could be started.
     failed: Vec<Done>,
+    has_logged_failure: bool,
 }
 
 struct Worker {
@@ -108,7 +109,13 @@ impl Workers {
         while let Some(job) = self.queue.pop_front() {
             if self.threads.len() < MAX_THREADS && self.threads.iter().all(|it| it.outstanding > 0)
             {
-                self.threads.extend(Worker::start(driver.waker()).ok());
+                match Worker::start(driver.waker()) {
+                    Ok(worker) => self.threads.push(worker),
+                    Err(error) if !std::mem::replace(&mut self.has_logged_failure, true) => {
+                        tracing::warn!(%error, "cannot start a thread for static files; raise `ulimit -u` or TasksMax");
+                    }
+                    Err(_) => {}
+                }
             }
             let Some(worker) = self.threads.iter_mut().min_by_key(|it| it.outstanding) else {
                 self.failed.push(job.fail());
