@@ -150,6 +150,13 @@ pub fn connect_one_of_many(n: usize, to: SocketAddr) -> TcpStream {
     connect_from(Ipv4Addr::new(127, 0, 1, 1 + (n / 2_000) as u8), to)
 }
 
+/// Ends a test that cannot go on without root. `./test` recognizes the message, and counts the test
+/// as skipped.
+#[track_caller]
+pub fn needs_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
+}
+
 /// Prints a measurement to stderr, even if the test passes.
 pub fn notify(line: &str) {
     // The test harness captures `println!` and shows it only on failure.

@@ -18,6 +18,7 @@ pub struct Machines {
 
 /// Spawns an idle process that holds a new network namespace.
 fn network() -> Child {
+    crate::needs_root();
     let mut command = Command::new("unshare");
     command.args(["--net", "sleep", "infinity"]).stdin(Stdio::null());
     let child = command.spawn().expect("unshare");

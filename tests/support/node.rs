@@ -439,6 +439,7 @@ fn spawn(options: &Options, dir: &Path) -> io::Result<Child> {
     command.stdout(fs::File::create(stdout)?);
     command.stderr(fs::File::create(dir.join("stderr"))?);
     if let Some(user) = options.user {
+        crate::needs_root();
         command.uid(user).gid(user);
     }
     const IO_URING: [i64; 3] = [425, 426, 427]; // setup, enter, register: the same on all architectures

@@ -14,6 +14,7 @@ pub struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// Mounts a tmpfs of `megabytes` MiB at `path`.
     pub fn new(path: &Path, megabytes: u32) -> Self {
+        crate::needs_root();
         fs::create_dir_all(path).expect("a folder for the disk");
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"]).arg(path);

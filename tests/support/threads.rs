@@ -38,6 +38,7 @@ impl FailingWaits {
     /// Makes the next `count` waits of a thread fail with `errno`, such as `ENOMEM`.
     #[track_caller]
     pub fn inject(pid: u32, thread: &str, errno: &str, count: u16) -> Self {
+        crate::needs_root();
         let no_core = Rlimit { current: Some(0), maximum: Some(0) };
         prlimit(Pid::from_raw(pid as i32), Resource::Core, no_core).expect("prlimit");
         let (dir, mut strace) = (Folder::new(), Command::new("strace"));
@@ -47,11 +48,12 @@ impl FailingWaits {
         Self { strace: strace.spawn().expect("strace"), dir }
     }
 
-    /// Makes each start of a thread fail, as at the host's limit of threads. Returns once the thread
-    /// `admin` is affected.
+    /// Makes each start of a thread fail, as at the host's limit of threads. Returns once
+    /// `thread` is affected.
     #[track_caller]
-    pub fn refuse_new_threads(pid: u32) -> Self {
-        let status = format!("/proc/{pid}/task/{}/status", find(pid, "admin"));
+    pub fn refuse_new_threads(pid: u32, thread: &str) -> Self {
+        crate::needs_root();
+        let status = format!("/proc/{pid}/task/{}/status", find(pid, thread));
         let (dir, mut strace) = (Folder::new(), Command::new("strace"));
         strace.args(["-qq", "-f", "-p", &pid.to_string(), "-o"]).arg(dir.path("trace"));
         strace.args(["--trace=clone,clone3", "--inject=clone,clone3:error=EAGAIN"]);

@@ -108,6 +108,7 @@ pub const OWN_ADDRESS: &str = "192.0.2.7";
 /// where all ports are free and [`OWN_ADDRESS`] is a local address.
 #[track_caller]
 pub fn alone(module: &str, driver: &str) {
+    crate::needs_root();
     // Test names omit the crate name.
     let inner = module.split_once("::").map_or(String::new(), |(_, path)| format!("{path}::"));
     let test = format!("{inner}in_a_network_of_its_own::{driver}");

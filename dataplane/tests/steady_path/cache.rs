@@ -276,13 +276,13 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
 #[test]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
-    for face in [ServerMode::Standalone, ServerMode::Cluster] {
-        nothing_is_allocated(DriverKind::Uring, face);
-        nothing_is_allocated(DriverKind::Epoll, face);
-    }
-    for shards in [2, 3] {
-        nor_is_it_across(DriverKind::Uring, shards);
-        nor_is_it_across(DriverKind::Epoll, shards);
+    for driver in dataplane::driver::test_support::kernel_drivers() {
+        for face in [ServerMode::Standalone, ServerMode::Cluster] {
+            nothing_is_allocated(driver, face);
+        }
+        for shards in [2, 3] {
+            nor_is_it_across(driver, shards);
+        }
     }
 }
 

@@ -279,6 +279,5 @@ fn nothing_is_allocated(driver: DriverKind) {
 #[test]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
-    nothing_is_allocated(DriverKind::Uring);
-    nothing_is_allocated(DriverKind::Epoll);
+    dataplane::driver::test_support::kernel_drivers().into_iter().for_each(nothing_is_allocated);
 }

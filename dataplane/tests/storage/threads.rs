@@ -116,14 +116,15 @@ fn writes_of_all_shards_survive_restarts() {
     run(&directory, &found, false, 20_000);
 
     // Loading through the io_uring executor gives the same result as plain reads.
-    let (ring, thread) = Ring::start().expect("io_uring, as the other tests need");
-    let through = Bulk::through(RealDisk, ring);
-    let (_, by_ring) = load(&through, &path, identity, 3);
-    drop(through);
-    thread.join().expect("the executor");
+    let by_ring = dataplane::driver::test_support::has_uring().then(|| {
+        let (ring, thread) = Ring::start().expect("io_uring");
+        let (_, keys) = load(&Bulk::through(RealDisk, ring), &path, identity, 3);
+        thread.join().expect("the executor");
+        keys
+    });
     let (again, by_thread) = load(&plain, &path, identity, 1);
-    assert_eq!(by_ring.len(), 60_000);
-    assert!(by_ring == by_thread && !again.torn);
+    assert_eq!(by_thread.len(), 60_000);
+    assert!(by_ring.is_none_or(|keys| keys == by_thread) && !again.torn);
     std::fs::remove_dir_all(&path).expect("remove it");
 }
 

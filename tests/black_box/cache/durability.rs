@@ -237,6 +237,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new(dir: &Path) -> Self {
+        support::needs_root();
         let (image, at) = (dir.join("image"), dir.join("disk"));
         fs::create_dir_all(&at).expect("a folder");
         File::create(&image).and_then(|file| file.set_len(1 << 30)).expect("an image");

@@ -86,6 +86,7 @@ fn token_of_run(node: &Node, number: &str) -> u64 {
 
 #[test]
 fn a_survivor_recovers_from_a_lost_majority() {
+    support::needs_root();
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);

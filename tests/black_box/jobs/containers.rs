@@ -61,6 +61,7 @@ fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers()
 /// Starts a node and a worker whose container engine runs the command as PID 1 in new Linux
 /// namespaces.
 fn start_with_namespaces(dir: &Folder) -> (Node, LightWorker) {
+    support::needs_root();
     let node = start(dir, "a", &[]);
     let engine = root().join("tests/black_box/jobs/namespace_engine.sh").display().to_string();
     let env = [("CORELANE_CONTAINER_ENGINE", engine.as_str())];

@@ -33,6 +33,7 @@ fn write(dir: &Folder, name: &str, content: &str) {
 
 /// Sets up a Podman with its own storage and one image. Returns its environment variables.
 fn podman(dir: &Folder) -> [(&'static str, String); 2] {
+    support::needs_root();
     let root = dir.0.display();
     let engine = format!(
         "[containers]\nnetns = 'none'\ndefault_ulimits = ['nofile=1024:1024', 'nproc=1024:1024']\n\

@@ -622,6 +622,7 @@ fn control_groups(site: &Site) -> usize {
 
 #[test]
 fn cgroups_of_a_killed_node_are_removed_on_restart() {
+    support::needs_root();
     let spec = command("a", "  schedule: \"@yearly\"", "echo begun; sleep 1000");
     let spec =
         spec.replace("sleep 1000\']", "sleep 1000\'], limits: {memory: 30Mi, processes: 50}");
@@ -644,6 +645,7 @@ fn cgroups_of_a_killed_node_are_removed_on_restart() {
 /// A job's command runs as the configured user, and with resource limits if cgroups are available.
 #[test]
 fn a_command_has_its_user_and_its_limits() {
+    support::needs_root();
     // The shell buffers the substituted output in memory, which exceeds the limit.
     let spec = r#"
 apiVersion: corelane.dev/v1
@@ -671,6 +673,7 @@ spec:
 #[test]
 fn running_a_command_as_root_needs_a_root_node() {
     const SERVICE: u32 = 65_534;
+    support::needs_root();
     let dir = Folder::new();
     let data = dir.path("data");
     fs::create_dir(&data).expect("a folder");

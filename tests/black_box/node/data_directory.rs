@@ -123,6 +123,7 @@ fn an_explicit_durability_needs_a_usable_directory() {
 
 /// Changes the owner of a directory recursively.
 fn give(path: &Path, user: u32) {
+    support::needs_root();
     chown(path, Some(user), Some(user)).expect("change its owner");
     for entry in fs::read_dir(path).into_iter().flatten() {
         give(&entry.expect("an entry").path(), user);
@@ -262,6 +263,7 @@ fn salvage_recovers_keys_despite_damaged_headers() {
 /// Once `salvage` has saved the keys, other failures are only warnings.
 #[test]
 fn salvage_saves_keys_even_if_other_files_fail() {
+    support::needs_root();
     let dir = fresh_dir();
     let [data, saved] = ["data", "saved"].map(|name| dir.join(name));
     let [from, to] = [&data, &saved].map(|path| path.display().to_string());

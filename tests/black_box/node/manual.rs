@@ -50,6 +50,7 @@ fn patient(example: &str) -> String {
 /// Runs a script as if pasted into a shell, with `corelane` in `PATH` and in `target/release`.
 #[track_caller]
 fn paste(script: &str) -> Output {
+    support::needs_root();
     let dir = Folder::new();
     let release = dir.0.join("target/release");
     fs::create_dir_all(&release).expect("make a folder");

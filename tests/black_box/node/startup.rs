@@ -213,6 +213,7 @@ fn a_public_address_without_a_password(driver: &str) {
 
 fn as_nobody(program: &PathBuf, driver: &str, args: &[&str]) -> Command {
     use std::os::unix::process::CommandExt;
+    support::needs_root();
     let mut command = Command::new(program);
     command.args(["serve", "--driver", driver]).args(args).uid(NOBODY).gid(NOBODY);
     command.current_dir("/");

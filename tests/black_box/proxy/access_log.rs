@@ -213,6 +213,7 @@ struct Disk(PathBuf);
 
 impl Disk {
     fn of_kilobytes(dir: &Folder, kilobytes: usize) -> Self {
+        support::needs_root();
         let at = dir.path("disk");
         fs::create_dir(&at).expect("a folder");
         let mut mount = Command::new("mount");

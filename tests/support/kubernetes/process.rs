@@ -134,6 +134,7 @@ impl Container {
     /// Runs the container in the current thread's network namespace, with its user and
     /// capabilities. `program` comes from [`public_binary`].
     pub(super) fn run(&self, program: &Path) -> Process {
+        crate::needs_root();
         for (name, value) in &self.sysctls {
             assert!(name.starts_with("net."), "{name} is not confined to the network namespace");
             fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value)

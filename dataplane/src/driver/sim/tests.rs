@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::*;
 use crate::driver::epoll::Epoll;
+use crate::driver::test_support::has_uring;
 use crate::driver::uring::Uring;
 use crate::driver::{ConnKey, Driver, Event, Payload, RECEIVE_BUFFERS, Socket, Wait};
 use std::cell::RefCell;
@@ -304,7 +305,9 @@ fn simulated_and_kernel_drivers_emit_the_same_events() {
     ];
     for script in scripts {
         let expect = on_kernel(Epoll::new().unwrap(), script);
-        assert_eq!(on_kernel(Uring::new().unwrap(), script), expect, "uring");
+        if has_uring() {
+            assert_eq!(on_kernel(Uring::new().unwrap(), script), expect, "uring");
+        }
         for seed in 0..50 {
             let at_once = seed % 2 == 0;
             let rules = FaultRates { sends_at_once: at_once, ..RULES };
@@ -382,7 +385,9 @@ fn release_on_kernel<D: Driver>(open: fn() -> std::io::Result<D>) -> Vec<String>
 fn connections_go_from_driver_to_driver() {
     let expect = ["before", "", "between", "sent", "here"];
     assert_eq!(release_on_kernel(Epoll::new), expect, "epoll");
-    assert_eq!(release_on_kernel(Uring::new), expect, "uring");
+    if has_uring() {
+        assert_eq!(release_on_kernel(Uring::new), expect, "uring");
+    }
     for seed in 0..10 {
         let net = Net::new(2, RULES, seed);
         let (mut driver, mut other) =
@@ -461,7 +466,9 @@ fn calls_on_sim(seed: u64) -> Vec<String> {
 fn outbound_connections_emit_the_same_events() {
     let expect = ["connected", "sent", "question", "answer", "ended", " end", "failed", ""];
     assert_eq!(calls_on_kernel(Epoll::new().unwrap()), expect, "epoll");
-    assert_eq!(calls_on_kernel(Uring::new().unwrap()), expect, "uring");
+    if has_uring() {
+        assert_eq!(calls_on_kernel(Uring::new().unwrap()), expect, "uring");
+    }
     for seed in 0..10 {
         assert_eq!(calls_on_sim(seed), expect, "sim, seed {seed}");
     }

@@ -196,6 +196,7 @@ mod tests {
     use rustix::net::sockopt::set_socket_linger;
 
     use super::*;
+    use crate::driver::test_support::has_uring;
     use crate::driver::{BULK_BUFFERS, Driver, Wait};
 
     fn turn(driver: &mut Uring) -> Vec<Event> {
@@ -261,6 +262,9 @@ mod tests {
 
     #[test]
     fn a_reset_is_reported_when_the_receive_ran_out_of_buffers() {
+        if !has_uring() {
+            return;
+        }
         assert_eq!(told_of_a_reset(false), ["reset"]);
         assert_eq!(told_of_a_reset(true), ["all of it", "reset"]);
     }

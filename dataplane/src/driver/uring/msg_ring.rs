@@ -54,6 +54,7 @@ mod tests {
     use super::super::super::waker::EventFd;
     use super::super::super::{Driver, Event, Wait};
     use super::super::Uring;
+    use crate::driver::test_support::has_uring;
 
     /// A generous timeout, so that a failing test does not hang.
     const TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,6 +72,9 @@ mod tests {
 
     #[test]
     fn a_sleeping_ring_is_woken_by_a_message_and_not_by_its_eventfd() {
+        if !has_uring() {
+            return;
+        }
         let (started, start) = mpsc::channel();
         let parker = std::thread::spawn(move || {
             let mut driver = Uring::new().unwrap();
@@ -90,6 +94,9 @@ mod tests {
 
     #[test]
     fn falls_back_to_the_eventfd_if_the_kernel_refuses() {
+        if !has_uring() {
+            return;
+        }
         let eventfd = EventFd::new().unwrap();
         let no_ring = eventfd.fd().as_raw_fd();
         let mut driver = Uring::new().unwrap();

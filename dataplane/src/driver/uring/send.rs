@@ -147,6 +147,7 @@ mod tests {
 
     use super::super::FEW_SENDS;
     use super::*;
+    use crate::driver::test_support::has_uring;
     use crate::driver::{Driver, Gather, Wait};
 
     fn pair(driver: &mut Uring) -> (ConnKey, TcpStream) {
@@ -174,6 +175,9 @@ mod tests {
 
     #[test]
     fn only_a_single_small_send_bypasses_the_ring() {
+        if !has_uring() {
+            return;
+        }
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_sends(FEW_SENDS);
@@ -189,6 +193,9 @@ mod tests {
 
     #[test]
     fn a_last_send_arrives_with_the_eof_and_is_not_batched() {
+        if !has_uring() {
+            return;
+        }
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_last_send(key);
@@ -202,6 +209,9 @@ mod tests {
 
     #[test]
     fn a_partial_send_continues_through_the_ring() {
+        if !has_uring() {
+            return;
+        }
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_sends(1);
@@ -219,6 +229,9 @@ mod tests {
 
     #[test]
     fn a_failed_synchronous_send_is_reported() {
+        if !has_uring() {
+            return;
+        }
         let mut driver = Uring::new().unwrap();
         let (key, peer) = pair(&mut driver);
         driver.shutdown_write(key); // whatever is sent now is refused

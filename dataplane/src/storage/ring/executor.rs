@@ -132,9 +132,13 @@ async fn execute_io(file: &DmaFile, work: Work) -> io::Result<Outcome> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::test_support::has_uring;
 
     #[test]
     fn no_request_goes_through_the_polling_ring() {
+        if !has_uring() {
+            return;
+        }
         let path = std::env::temp_dir().join(format!("corelane-{}-polling", std::process::id()));
         std::fs::write(&path, [7; 4096]).unwrap();
         LocalExecutorBuilder::new(Placement::Unbound).make().unwrap().run(async {
