@@ -141,7 +141,7 @@ fn serve(
     let journal = keys.load(inherited, &shards, &mut storage, &replication)?;
     let server = options.redis_server.as_deref();
     let pid_file =
-        server.map(|server| server.start(&shards, storage.snapshots.clone())).transpose()?;
+        server.map(|server| server.start(&shards, shards.snapshots.clone())).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;

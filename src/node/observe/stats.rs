@@ -32,7 +32,6 @@ use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
 use crate::node::startup::shard_threads::ShardThreads;
-use crate::node::startup::storage::NodeStorage;
 
 /// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
@@ -51,11 +50,11 @@ pub(crate) struct NodeStatsSource {
     shards: Vec<(Arc<ShardHandle>, Waker)>,
     served: Publisher<ActiveConfig>,
     config: Arc<ConfigStats>,
+    snapshots: Option<Arc<Persistence>>,
     jobs: Arc<JobService>,
     traffic: Mutex<TrafficWindow>,
     settings: Publisher<Settings>,
     data_dir: Option<PathBuf>,
-    snapshots: Option<Arc<Persistence>>,
     recorder: Mutex<Recorder>,
     taps: Arc<TapHub>,
     host: HostCheck,
@@ -75,7 +74,7 @@ impl NodeStatsSource {
         served: Publisher<ActiveConfig>,
         config: Arc<ConfigStats>,
         jobs: Arc<JobService>,
-        storage: &NodeStorage,
+        data_dir: Option<PathBuf>,
         host: HostCheck,
     ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
@@ -84,11 +83,11 @@ impl NodeStatsSource {
             shards: threads.handles.iter().cloned().zip(threads.wakers.iter().cloned()).collect(),
             served,
             config,
+            snapshots: threads.snapshots.clone(),
             jobs,
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
-            data_dir: storage.path.clone(),
-            snapshots: storage.snapshots.clone(),
+            data_dir,
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
             host,

@@ -197,7 +197,7 @@ impl ClusterSetup {
         let claimant = replication.clone();
         self.links.claim(LinkKind::REPLICATION, move |link| claimant.accept(link));
         let served_revision = config.applied.as_ref().map(|state| state.revision());
-        let jobs = node.jobs.service.clone();
+        let (jobs, data_dir) = (node.jobs.service.clone(), node.storage.path.clone());
         let host =
             HostCheck::run(node.options.driver, &shards.driver, shards.settings.subscribe().get());
         let stats = NodeStatsSource::start(
@@ -205,7 +205,7 @@ impl ClusterSetup {
             served.clone(),
             config.stats.clone(),
             jobs,
-            node.storage,
+            data_dir,
             host,
         )
         .map_err(|error| format!("cannot start a thread: {error}"))?;

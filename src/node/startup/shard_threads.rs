@@ -20,6 +20,7 @@ use dataplane::storage::loading::LoadPort;
 use dataplane::tls::{TlsConfigs, TlsProfile};
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;
+use shards::persistence::Persistence;
 use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
@@ -77,6 +78,8 @@ pub(crate) struct ShardThreads {
     pub(crate) settings: Publisher<Settings>,
     /// Statistics of each shard's channels to the other shards. Empty with one shard.
     pub(crate) mesh: Vec<Arc<ShardLinkStats>>,
+    /// The state of snapshots, or `None` if keys are not persisted.
+    pub(crate) snapshots: Option<Arc<Persistence>>,
     /// Flushes the shards' remaining log lines on drop.
     _logs: ShardLogs,
 }
@@ -119,6 +122,7 @@ impl ShardSetup {
             shards => MeshEndpoint::between(shards, BATCHES_PER_LINK),
         };
         let mesh = links.iter().map(|links| links.stats.clone()).collect();
+        let snapshots = storage.shards.first().map(|shard| shard.snapshots.persistence());
         let setups = self.threads(settings.clone(), links, proxies, storage);
         let (mut threads, mut wakers) = (Vec::new(), Vec::new());
         let mut first: Option<DriverChoice> = None;
@@ -143,7 +147,16 @@ impl ShardSetup {
             wakers.push(waker);
         }
         let driver = first.ok_or("no core to run on")?;
-        Ok(ShardThreads { threads, handles, wakers, driver, settings, mesh, _logs: logs })
+        Ok(ShardThreads {
+            threads,
+            handles,
+            wakers,
+            driver,
+            settings,
+            mesh,
+            snapshots,
+            _logs: logs,
+        })
     }
 
     /// Builds the setup of each thread. Listeners that exist once per node go to the first shard.

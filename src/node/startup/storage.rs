@@ -26,7 +26,7 @@ use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
 use rustix::io::Errno;
 use shards::partition::Partition;
-use shards::persistence::{Durability, Persistence};
+use shards::persistence::Durability;
 use shards::time::UnixMs;
 
 use crate::node::options::ServeOptions;
@@ -56,8 +56,6 @@ pub(crate) struct NodeStorage {
     pub(crate) keys: Option<StoredKeys>,
     /// Each shard's channels to the journal and snapshot threads. Empty if keys are not persisted.
     pub(crate) shards: Vec<ShardStorage>,
-    /// The state of snapshots, or `None` if keys are not persisted.
-    pub(crate) snapshots: Option<Arc<Persistence>>,
     /// Each shard's channel for receiving the previous process's keys in an upgrade; empty if no
     /// keys are inherited.
     pub(crate) imports: Vec<LoadPort>,
@@ -181,7 +179,6 @@ impl NodeStorage {
             seed: u64::from_ne_bytes(random()?),
             keys: None,
             shards: Vec::new(),
-            snapshots: None,
             imports: Vec::new(),
             key_shards: partition.key_shards(),
             journal: Arc::new(JournalView::new(stores_keys && directory.is_some())),
@@ -191,7 +188,6 @@ impl NodeStorage {
             Some(directory) if stores_keys => {
                 (storage.durability, storage.seed) = (durability, directory.identity().seed);
                 let (keys, shards) = StoredKeys::new(directory, durability, partition);
-                storage.snapshots = shards.first().map(|shard| shard.snapshots.persistence());
                 (storage.keys, storage.shards) = (Some(keys), shards);
             }
             directory => storage.without_keys = directory,

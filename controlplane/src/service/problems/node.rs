@@ -26,10 +26,6 @@ pub(super) fn is_failing(errors: f64, requests: f64) -> bool {
 /// The problems in the report of the node `subject`. `now` is in Unix seconds.
 pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Problem> {
     let mut problems = resource_problems(subject, &health.resources);
-    problems.extend(inode_problem(subject, health.inodes));
-    if health.has_snapshot_failed {
-        problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
-    }
     problems.extend(error_problems(subject, &health.recent));
     problems.extend(health.unhealthy_backends.iter().map(backend_problem));
     problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
@@ -38,6 +34,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
+    problems.extend(inode_problem(subject, health.inodes));
+    if health.has_snapshot_failed {
+        problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
+    }
     if health.jobs.loading {
         problems.push(kinds::STARTING.problem(subject, "is still loading its keys or its jobs"));
     }
@@ -80,14 +80,6 @@ fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
         })
     };
     checks.into_iter().filter_map(check).collect()
-}
-
-fn inode_problem(subject: &str, (used, total): (u64, u64)) -> Option<Problem> {
-    let is_ample = total.saturating_sub(used) > AMPLE_INODES;
-    (total > 0 && !is_ample && used as f64 >= HIGH_USE * total as f64).then(|| {
-        let cause = format!("the disk of the data directory uses {used} of its {total} inodes");
-        kinds::DISK_LOW.problem(subject, cause)
-    })
 }
 
 fn error_problems(subject: &str, recent: &RecentErrors) -> Vec<Problem> {
@@ -143,6 +135,14 @@ fn backend_problem(backend: &BackendHealth) -> Problem {
         ),
     };
     kind.problem(format!("Backend {}", short_name(name)), cause)
+}
+
+fn inode_problem(subject: &str, (used, total): (u64, u64)) -> Option<Problem> {
+    let is_ample = total.saturating_sub(used) > AMPLE_INODES;
+    (total > 0 && !is_ample && used as f64 >= HIGH_USE * total as f64).then(|| {
+        let cause = format!("the disk of the data directory uses {used} of its {total} inodes");
+        kinds::DISK_LOW.problem(subject, cause)
+    })
 }
 
 fn certificate_fault(expiry: u64, now: u64) -> Option<(Kind, String)> {
