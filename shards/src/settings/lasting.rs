@@ -250,6 +250,13 @@ impl Settings {
         }
     }
 
+    /// Drops this node's own value of CONFIG SET, unless an upgrade has just carried it over.
+    pub(crate) fn drop_own_value(&mut self, name: &str) {
+        if !self.sources.carried.contains(name) {
+            self.restore(name);
+        }
+    }
+
     /// Records, for CONFIG REWRITE, the current value of each parameter that would have another
     /// value after a restart.
     pub(crate) fn store_current(&mut self) {
@@ -267,8 +274,7 @@ impl Settings {
         }
     }
 
-    /// Gives a parameter the value that it would have after a restart.
-    pub(crate) fn restore(&mut self, name: &str) {
+    fn restore(&mut self, name: &str) {
         let value = self.sources.lasting(name);
         if let Some(set) = parameter(name).and_then(|parameter| parameter.set) {
             // The value was validated. Only a node without a journal rejects `appendfsync` and `save`.

@@ -163,8 +163,8 @@ impl Shard {
             let mut new = old.clone();
             for (name, stored) in &changes {
                 new.change_stored(name, stored.clone());
-                if is_replica && !new.sources.carried.contains(name) {
-                    new.restore(name);
+                if is_replica {
+                    new.drop_own_value(name);
                 }
             }
             new.sources.carried.clear();
