@@ -91,7 +91,7 @@ fn a_data_directory_moves_between_architectures() {
 #[ignore = "needs a build for another architecture"]
 fn keys_replicate_between_architectures() {
     let keyspace = "{apiVersion: corelane.dev/v1, kind: Keyspace, metadata: {name: default}, \
-        spec: {cluster: {replicas: 2, acknowledge: replicas}}}";
+        spec: {cluster: {replicas: 1, acknowledge: replicas}}}";
     for [first, second] in pairs() {
         let dir = Folder::new();
         let member = |program, name| {
@@ -99,23 +99,23 @@ fn keys_replicate_between_architectures() {
         };
         let primary = Node::start_with(member(&first, "first"));
         let expected = write(&mut primary.client(), "resync");
-        let replicas = ["second", "third"]
-            .map(|name| Node::start_with(member(&second, name).arg("--join").arg(token(&primary))));
+        // Only one node is emulated, since its Raft groups alone keep a part of a core busy.
+        let replica =
+            Node::start_with(member(&second, "second").arg("--join").arg(token(&primary)));
         apply_soon(primary.admin, keyspace);
-        eventually("all nodes are in sync", LIMIT, || {
+        eventually("both nodes are in sync", LIMIT, || {
             let copies = |node| counter(node, "corelane_replication_in_sync_copies", &[]);
-            replicas.iter().chain([&primary]).all(|node| copies(node) == 3)
+            [&primary, &replica].into_iter().all(|node| copies(node) == 2)
         });
         write(&mut primary.client(), "stream");
         let is_primary =
             |node: &Node| counter(node, "corelane_replication_role", &["role=\"primary\""]) == 1;
-        eventually("a replica takes over", LIMIT, || {
+        eventually("the replica takes over", LIMIT, || {
             if is_primary(&primary) {
                 try_call(primary.resp, "FAILOVER");
             }
-            replicas.iter().any(is_primary)
+            is_primary(&replica)
         });
-        let replica = &replicas[0];
         eventually("it serves", LIMIT, || try_call(replica.resp, "DBSIZE").is_some());
         for prefix in ["resync", "stream"] {
             assert_eq!(read(&mut replica.client(), prefix), expected, "{prefix} of {first:?}");
