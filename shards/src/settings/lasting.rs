@@ -250,6 +250,13 @@ impl Settings {
         }
     }
 
+    /// Drops this node's own value of CONFIG SET, unless an upgrade has just carried it over.
+    pub(crate) fn drop_own_value(&mut self, name: &str) {
+        if !self.sources.carried.contains(name) {
+            self.restore(name);
+        }
+    }
+
     /// Records, for CONFIG REWRITE, the current value of each parameter that would have another
     /// value after a restart.
     pub(crate) fn store_current(&mut self) {

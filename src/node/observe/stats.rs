@@ -22,6 +22,7 @@ use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
+use shards::persistence::Persistence;
 use shards::settings::Settings;
 use shards::store::EvictionPolicy;
 
@@ -50,6 +51,7 @@ pub(crate) struct NodeStatsSource {
     shards: Vec<(Arc<ShardHandle>, Waker)>,
     served: Publisher<ActiveConfig>,
     config: Arc<ConfigStats>,
+    snapshots: Option<Arc<Persistence>>,
     jobs: Arc<JobService>,
     traffic: Mutex<TrafficWindow>,
     settings: Publisher<Settings>,
@@ -83,6 +85,7 @@ impl NodeStatsSource {
             shards: threads.handles.iter().cloned().zip(threads.wakers.iter().cloned()).collect(),
             served,
             config,
+            snapshots: threads.snapshots.clone(),
             jobs,
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
@@ -227,6 +230,8 @@ impl StatsSource for NodeStatsSource {
         let recent = self.recorder().recent_errors(&sample, MAX_NAMED);
         NodeHealth {
             resources: self.resources(),
+            inodes: self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default(),
+            has_snapshot_failed: self.snapshots.as_ref().is_some_and(|it| it.has_failed()),
             recent,
             certificates: self.config.certificate_expiries(),
             unhealthy_backends: self.unhealthy_backends(),

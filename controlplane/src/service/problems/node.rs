@@ -11,6 +11,8 @@ use crate::cluster::stats::BackendHealth;
 const HIGH_USE: f64 = 0.9;
 /// Free disk space in bytes above which no problem is reported, however large the used fraction is.
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
+/// The same for free inodes.
+const AMPLE_INODES: u64 = 10_000;
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity, in seconds, below which a certificate is reported as expiring.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -33,6 +35,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
+    problems.extend(inode_problem(subject, health.inodes));
+    if health.has_snapshot_failed {
+        problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
+    }
     if health.jobs.loading {
         problems.push(kinds::STARTING.problem(subject, "is still loading its keys or its jobs"));
     }
@@ -144,6 +150,14 @@ fn backend_problem(backend: &BackendHealth) -> Problem {
         ),
     };
     kind.problem(format!("Backend {}", short_name(name)), cause)
+}
+
+fn inode_problem(subject: &str, (used, total): (u64, u64)) -> Option<Problem> {
+    let is_ample = total.saturating_sub(used) > AMPLE_INODES;
+    (total > 0 && !is_ample && used as f64 >= HIGH_USE * total as f64).then(|| {
+        let cause = format!("the disk of the data directory uses {used} of its {total} inodes");
+        kinds::DISK_LOW.problem(subject, cause)
+    })
 }
 
 fn certificate_fault(expiry: u64, now: u64) -> Option<(Kind, String)> {
