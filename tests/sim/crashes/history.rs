@@ -5,6 +5,10 @@
 //! precedes none. So they must be the state after a prefix of that same order. This implies that no
 //! operation survives in part, or without one that it depends on.
 //!
+//! Reads without locks have no place in the journal. So with `everysec`, one from the last second may
+//! have seen a lost write, and missed a concurrent one that has survived. Such a read must still be
+//! strictly serializable, but does not decide which writes survive. With `always` there is none.
+//!
 //! The search is that of Wing and Gong, with Lowe's memory of the states that have failed.
 
 use std::collections::HashSet;
@@ -70,8 +74,26 @@ impl History {
             None => Verdict::Undecided,
             Some(false) => match Search::run(&steps[..steps.len() - 1], self.initial) {
                 Some(false) => Verdict::NotSerializable,
-                _ => Verdict::WrongRecovery,
+                _ => self.check_without_lost_reads(steps),
             },
+        }
+    }
+
+    /// Checks the recovered keys, the last of `steps`, without the reads of several keys that were
+    /// not durable.
+    fn check_without_lost_reads(&self, mut steps: Vec<Step<'_>>) -> Verdict {
+        for (step, operation) in steps.iter_mut().zip(&self.operations) {
+            let is_lost = operation.outcome.as_ref().is_some_and(|it| it.time > self.durable_until);
+            let has_no_lock = matches!(
+                step.command,
+                Command::Mget(_) | Command::Exists(_) | Command::Transaction(_)
+            );
+            step.reply.take_if(|_| is_lost && has_no_lock && step.command.is_read());
+        }
+        match Search::run(&steps, self.initial) {
+            Some(true) => Verdict::Valid,
+            Some(false) => Verdict::WrongRecovery,
+            None => Verdict::Undecided,
         }
     }
 

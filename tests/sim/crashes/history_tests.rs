@@ -83,6 +83,15 @@ fn a_write_without_a_reply_survives_whole_or_not_at_all() {
 }
 
 #[test]
+fn only_a_durable_read_orders_concurrent_writes_for_a_crash() {
+    let writes = [operation(0, set(0, "a"), (1, 4), &[]), operation(1, set(1, "b"), (1, 4), &[])];
+    let history =
+        [&writes[..], &[operation(2, Command::Mget(vec![0, 1]), (2, 3), &["a"])]].concat();
+    assert_eq!(check(&history, 0, &["", "b"]), Verdict::Valid);
+    assert_eq!(check(&history, 3, &["", "b"]), Verdict::WrongRecovery);
+}
+
+#[test]
 fn a_record_that_is_replayed_twice_is_seen() {
     let history = [operation(0, Command::Append(0, Text::new(b"a;")), (1, 2), &[])];
     assert_eq!(check(&history, 9, &["a;"]), Verdict::Valid);

@@ -3,8 +3,7 @@
 //! An operation has one step if none of its requests depends on another's reply: MGET, MSET, DEL,
 //! EXISTS, a pipeline, or a simple transaction. Each of its keys becomes a request in the [`Part`] of
 //! the key's home. All shards run their parts in the order of the log, so the operation is atomic
-//! without a lock. Only the order of a journal needs one. A group is a state machine without I/O, and
-//! allocates nothing once it is warm.
+//! without a lock. A group is a state machine without I/O, and allocates nothing once it is warm.
 //!
 //! ```text
 //! add operations -> depart: parts into the log -> parts return -> journal, release -> replies
@@ -299,9 +298,11 @@ impl Group {
             true if shard.partition.key_shards() == 1 => Atomicity::Locked,
             true => Atomicity::Ordered,
         };
-        // Reads keep their locks, too. Otherwise a write that they have missed on one shard could
-        // enter the journal before one that they have seen on another.
-        let returns_records = self.homes.len() > 1 && shard.store.recorder.is_some();
+        // With replicas, reads keep their locks, too. Otherwise a replica could apply a write that
+        // they have missed on one shard before one that they have seen on another.
+        let has_replicas = shard.replication.iter().any(|it| !it.topology.replicas.is_empty());
+        let is_in_journal_order = self.homes.len() > 1 && (self.writes || has_replicas);
+        let returns_records = is_in_journal_order && shard.store.recorder.is_some();
         for home in &self.homes {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };
             (part.op, part.home, part.atomicity) = (self.id, home.0, atomicity);
