@@ -5,8 +5,9 @@
 //! precedes none. So they must be the state after a prefix of that same order. This implies that no
 //! operation survives in part, or without one that it depends on.
 //!
-//! Reads without locks have no place in the journal. So one whose reply need not be durable may have
-//! seen a lost write, and missed a concurrent one that has survived. It is left out of that order.
+//! Reads without locks have no place in the journal. So with `everysec`, one from the last second may
+//! have seen a lost write, and missed a concurrent one that has survived. Such a read must still be
+//! strictly serializable, but does not decide which writes survive. With `always` there is none.
 //!
 //! The search is that of Wing and Gong, with Lowe's memory of the states that have failed.
 

@@ -298,7 +298,11 @@ impl Group {
             true if shard.partition.key_shards() == 1 => Atomicity::Locked,
             true => Atomicity::Ordered,
         };
-        let returns_records = atomicity != Atomicity::Independent && shard.store.recorder.is_some();
+        // With replicas, reads keep their locks, too. Otherwise a replica could apply a write that
+        // they have missed on one shard before one that they have seen on another.
+        let has_replicas = shard.replication.iter().any(|it| !it.topology.replicas.is_empty());
+        let is_in_journal_order = self.homes.len() > 1 && (self.writes || has_replicas);
+        let returns_records = is_in_journal_order && shard.store.recorder.is_some();
         for home in &self.homes {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };
             (part.op, part.home, part.atomicity) = (self.id, home.0, atomicity);
