@@ -13,10 +13,8 @@ use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;
 
-/// Capacity of the rings to a shard. While one is full, its sender adds to the mail that it could not send.
+/// Capacity of each ring. While one is full, its sender adds to the mail that it could not send.
 const RING_CAPACITY: usize = 8;
-/// Capacity of the rings to the limit service, which lets the mail of several turns gather.
-const SERVICE_CAPACITY: usize = 64;
 
 /// The sending end of the rings to one endpoint.
 struct Outgoing {
@@ -53,8 +51,7 @@ impl Mailbox {
         };
         let (mut boxes, bells): (Vec<_>, Vec<_>) = (0..count).map(create).unzip();
         for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
-            let capacity = if to + 1 == count { SERVICE_CAPACITY } else { RING_CAPACITY };
-            let (mail, emptied) = (ring(capacity), ring(capacity));
+            let (mail, emptied) = (ring(RING_CAPACITY), ring(RING_CAPACITY));
             let (bell, waker) = (bells[to].clone(), boxes[to].waker.clone());
             boxes[from].outgoing.push(Outgoing { mail: mail.0, emptied: emptied.1, bell, waker });
             boxes[to].incoming.push(Incoming { mail: mail.1, emptied: emptied.0 });
@@ -72,7 +69,7 @@ impl Mailbox {
         // The service comes first. What a shard sent before it reached a barrier is then collected
         // no later than the next order.
         for (from, lane) in self.incoming.iter_mut().enumerate().rev() {
-            let mail = std::iter::from_fn(|| lane.mail.pop()).take(SERVICE_CAPACITY);
+            let mail = std::iter::from_fn(|| lane.mail.pop()).take(RING_CAPACITY);
             self.unread.extend(mail.map(|mail| (from, mail)));
         }
     }

@@ -150,14 +150,10 @@ impl Worker {
 
     /// Sleeps until there is mail or network traffic, and routes the incoming frames.
     fn poll(&mut self, deadline: Option<Nanos>) {
-        let now = self.links.now().mono;
-        let gathering = self.router.gathers_until(now);
-        if gathering.is_none() {
-            self.mailbox.park(|| self.links.waker());
-        }
-        let wait = match deadline.into_iter().chain(gathering).min() {
-            _ if gathering.is_none() && !self.mailbox.is_parked() => Wait::Poll,
-            Some(at) => Wait::AtMost(at.since(now).0),
+        self.mailbox.park(|| self.links.waker());
+        let wait = match deadline {
+            _ if !self.mailbox.is_parked() => Wait::Poll,
+            Some(at) => Wait::AtMost(at.since(self.links.now().mono).0),
             None => Wait::Forever,
         };
         if let Err(error) = self.links.poll(wait, self.inputs.directory.get(), &mut self.router) {
@@ -172,9 +168,7 @@ impl Worker {
         let now = self.links.now();
         self.adopted.extend(self.inputs.engines.try_iter().map(|engine| *engine));
         self.adopted.iter_mut().for_each(|engine| engine.run_adopted(now));
-        if self.router.gathers_until(now.mono).is_none() {
-            self.read_mail(now.mono);
-        }
+        self.read_mail(now.mono);
         self.follow_members(now.mono);
         self.follow_predecessor();
         self.delegation.iter_mut().for_each(|it| it.return_outcomes(&mut self.router, now.mono));
@@ -196,11 +190,7 @@ impl Worker {
             for (to, frames) in mail.streams() {
                 match (to, &mut self.delegation) {
                     (Peer::Delegate, Some(delegation)) => delegation.offer(frames),
-                    (Peer::Member(_) | Peer::Guest(_), _) => {
-                        self.router.count_sent(frames, now);
-                        self.links.send(to, frames);
-                    }
-                    _ => {}
+                    _ => self.links.send(to, frames),
                 }
             }
             self.saves.add(&mail.records, now);

@@ -13,7 +13,6 @@
 mod batch;
 mod clusters;
 mod coordinator;
-mod gathering;
 #[cfg(test)]
 mod grant_tests;
 mod grants;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use super::clusters::Clusters;
 use super::coordinator::{REPORT_INTERVAL, owner, shard_of_request};
-use super::gathering::Gathering;
 use super::mail::{Barrier, Mail, Notice, Order, Outbox, Peer};
 use super::peers::{PING_INTERVAL, Peers};
 use super::protocol::{FEATURE_LEVEL, MAX_FRAME_BYTES, Message, SharedState};
@@ -67,7 +66,6 @@ pub struct Router {
     /// Whether the shards are saving for the last time, so that their buckets must not change.
     is_sealed: bool,
     timers: Timers,
-    gathering: Gathering,
     /// Mail for the shards.
     pub outbox: Outbox,
     /// The service's own frames for other nodes. The caller sends and clears them.
@@ -88,7 +86,6 @@ impl Router {
             published: Arc::default(),
             is_sealed: false,
             timers: Timers::default(),
-            gathering: Gathering::default(),
             outbox: Outbox::new(partition.shards()),
             for_nodes: Mail::default(),
             changes: Vec::new(),
@@ -206,9 +203,7 @@ impl Router {
             }
             let Some((frame, after)) = rest.split_at_checked(4 + len) else { break };
             rest = after;
-            let message = Message::decode(&frame[4..]).ok_or(MalformedFrame)?;
-            self.gathering.count_received(&message);
-            match message {
+            match Message::decode(&frame[4..]).ok_or(MalformedFrame)? {
                 Message::Response(id, _) => {
                     has_responded = true;
                     let shard = shard_of_request(id);
@@ -288,17 +283,6 @@ impl Router {
         }
     }
 
-    /// Records that a shard's frames are being sent to another node.
-    pub fn count_sent(&mut self, frames: &[u8], now: Nanos) {
-        self.gathering.count_sent(frames, now);
-    }
-
-    /// The time until which the shards' mail should stay unread, so that their requests are sent
-    /// together. A response can end the wait.
-    pub fn gathers_until(&self, now: Nanos) -> Option<Nanos> {
-        self.gathering.until(now)
-    }
-
     /// The longest smoothed round trip to another member.
     pub fn max_round_trip(&self) -> Nanos {
         self.peers.max_round_trip()
@@ -326,7 +310,6 @@ impl Router {
             return;
         }
         self.timers.tick = now.after(REPORT_INTERVAL);
-        self.gathering.reset();
         self.probe_shards(now);
         for member in self.peers.silent(now) {
             self.link_failed(member, now);
