@@ -115,7 +115,7 @@ fn a_missing_claim_selects_no_other_tenant() {
     let (dir, backend) = (Folder::new(), Mock::echo());
     let host =
         "{type: HeaderTemplate, headerTemplate: {request: [{name: Host, value: '${claim:org}'}]}}";
-    let redirect = regex("^/away", "/t/${claim:org}/").replace("'}}", "', redirect: 302}}");
+    let redirect = regex("^/away", "/${claim:org}").replace("'}}", "', redirect: 302}}");
     let query = regex("^/query", "/q?org=${claim:org}");
     let rules = [
         ("/", &*regex("^/", "/t/${claim:org}/")),
@@ -130,12 +130,13 @@ fn a_missing_claim_selects_no_other_tenant() {
     assert!(get("GET /acme/x", "own").text().starts_with("GET /t/own/acme/x "));
     assert!(get("GET /host", "own").text().contains("Host: own\r\n"));
     assert!(get("GET /query", "own").text().starts_with("GET /q?org=own "));
-    assert_eq!(get("GET /away", "own").field("location"), Some("/t/own/"));
+    assert_eq!(get("GET /away", "own").field("location"), Some("/own"));
     for token in ["none", "empty"] {
-        let requests = ["GET /acme/x", "GET /host", "GET /query?org=acme", "GET /away/acme"];
-        assert_eq!(requests.map(|it| get(it, token).status), [403; 4]);
+        let requests = ["GET /acme/x", "GET /host", "GET /query?org=acme"];
+        assert_eq!(requests.map(|it| get(it, token).status), [403; 3]);
+        assert_eq!(get("GET /away/acme.test", token).field("location"), Some("/acme.test"));
     }
-    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (3, 8));
+    assert_eq!((backend.heads().len(), errors(&node, "missing_identity")), (3, 6));
 }
 
 #[test]

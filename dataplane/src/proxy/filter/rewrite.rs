@@ -61,7 +61,8 @@ impl RegexRewrite {
             return Verdict::Continue;
         };
         let mut templates = config.query.iter().chain([&config.replacement]);
-        if templates.any(|it| lacks_identity(it, request, cx.auth)) {
+        // A redirect grants no access, so an anonymous caller may get one.
+        if config.redirect.is_none() && templates.any(|it| lacks_identity(it, request, cx.auth)) {
             return Verdict::Fail(ProxyError::MissingIdentity);
         }
         let (matched, group) = (captures.range(0), |number| &path[captures.range(number)]);
