@@ -136,6 +136,20 @@ fn the_cache_tells_apart_the_urls_that_a_backend_gets_in_a_header() {
 }
 
 #[test]
+fn ignore_query_does_not_cover_the_query_of_a_step() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let front = "{filters: [{type: Reroute, reroute: {path: '/index?page=${query:p}'}}]}";
+    let cache = "{type: Cache, cache: {defaultTTL: 10m, ignoreQuery: true}}";
+    let rules = format!("{front}, {{{}, filters: [{cache}], {}}}", at("/index"), to(&app));
+    let node = start(&dir, Options::default(), &routes(&rules));
+    for page in ["a", "b", "a"] {
+        let expected = format!("200 GET /index?page={page} HTTP/1.1");
+        assert_eq!(summary(&node, &format!("/?p={page}"), &[]), expected);
+    }
+    assert_eq!(app.heads().len(), 2);
+}
+
+#[test]
 fn a_request_that_could_not_be_authenticated_goes_no_further_than_its_error_target() {
     let (dir, app, service) = (Folder::new(), Mock::echo(), Mock::start(|_| String::new()));
     let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [403], path: /on, status: Target}]}}";

@@ -145,6 +145,11 @@ impl<'a> RequestViews<'a> {
             key.extend_from_slice(uri.path);
             push_query(key, uri.query, &self.rule.config.ignored_query);
         }
+        // A step has built this query, so `ignoreQuery` does not cover it.
+        if uri.query != routed.query {
+            key.push(b' ');
+            key.extend_from_slice(routed.query.unwrap_or_default());
+        }
         for name in self.rule.copied_parameters() {
             let mut values = query::values(self.record.client.query.unwrap_or_default(), name);
             key.push(b' ');
