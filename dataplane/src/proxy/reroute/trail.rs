@@ -173,17 +173,21 @@ impl Trail {
     }
 
     /// Plans the step for a value of `X-Accel-Redirect`: `@NAME`, or a path with a query.
-    /// Applications put file names there without encoding them.
-    pub(super) fn plan_accel_step(&mut self, value: &[u8]) {
+    /// Applications put file names there without encoding them, and join them with extra slashes.
+    pub(super) fn plan_accel_step(&mut self, value: &[u8], payload: Payload) {
         if let [b'@', name @ ..] = value
             && !name.is_empty()
         {
-            return self.next.set(Cause::AccelRedirect, b"", name, Payload::Get);
+            return self.next.set(Cause::AccelRedirect, b"", name, payload);
         }
         // No valid path begins with a question mark.
         let start: &[u8] = if value.starts_with(b"/") { b"" } else { b"?" };
-        self.next.set(Cause::AccelRedirect, start, b"", Payload::Get);
+        self.next.set(Cause::AccelRedirect, start, b"", payload);
         for (at, byte) in value.iter().copied().enumerate() {
+            let target = &self.next.target;
+            if byte == b'/' && target.ends_with(b"/") && !target.contains(&b'?') {
+                continue;
+            }
             let is_stray = byte == b'%' && route::aliases::escaped(&value[at..]).is_none();
             if byte.is_ascii_graphic() && !is_stray && !b"\"#<>\\^`{|}".contains(&byte) {
                 self.next.target.push(byte);

@@ -3,9 +3,9 @@
 
 use routing::config::reroute_filters::ErrorRoute;
 
-use super::Rerouting;
 use super::trail::RoutedError;
-use crate::http::{Fields, ResponseHead};
+use super::{Payload, Rerouting};
+use crate::http::{Fields, Method, ResponseHead};
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::cache::Lines;
 use crate::proxy::error::ProxyError;
@@ -96,6 +96,7 @@ impl Exchange {
         let plan = &self.routing.filters.as_ref()?.plan;
         let is_redirect = plan.is_accel_redirect(fields, bytes);
         let has_routes = plan.error_routes().is_some_and(|it| it.0.includes_backend_errors);
+        let payload = if self.is_bare_upgrade() { Payload::Kept } else { Payload::Get };
         let is_error = has_routes && self.plan_error(head.status, None, true).is_some();
         let state = self.routing.reroute.as_mut()?;
         // A folded value would add a line.
@@ -108,13 +109,20 @@ impl Exchange {
         } else if is_redirect && !is_error {
             let mut lines = fields.named(bytes, ACCEL_REDIRECT).map(|value| value.of(bytes));
             let only = lines.next().filter(|_| lines.next().is_none());
-            state.trail.plan_accel_step(only.unwrap_or_default());
+            state.trail.plan_accel_step(only.unwrap_or_default(), payload);
             state.keep_only_cookies();
             state.inherit(&[SET_COOKIE], values);
             state.inherit(&ACCEL_HEADERS, values);
         }
         state.backend_status = Some(head.status).filter(|_| is_error || is_redirect);
         state.backend_status.map(drop)
+    }
+
+    /// Whether the request is a GET without a body that asks for an upgrade, as WebSockets do.
+    fn is_bare_upgrade(&self) -> bool {
+        let (request, head) = (&self.request, &self.request.head);
+        let has_no_body = request.is_complete && request.body_bytes == 0 && !head.is_chunked;
+        head.wants_upgrade && head.method == Method::Get && has_no_body
     }
 
     /// `may_be_received` says whether a backend may have received the body that was read so far.
