@@ -76,14 +76,19 @@ impl Connection {
     /// Opens a connection to the server of a URL. With `is_tls`, it goes through `HTTPS_PROXY`.
     pub async fn open_url(host: &str, port: u16, is_tls: bool) -> Result<Self, HttpError> {
         let proxy = is_tls.then(|| Proxy::for_host(host, port, &|name| std::env::var(name).ok()));
-        Self::open_through(proxy.flatten(), host, port).await
+        Self::open_through(proxy.flatten(), PROXY_TIMEOUT, host, port).await
     }
 
     /// Connects directly if the proxy fails, so that an internal server which `NO_PROXY` omits
     /// stays reachable.
-    async fn open_through(proxy: Option<Proxy>, host: &str, port: u16) -> Result<Self, HttpError> {
+    async fn open_through(
+        proxy: Option<Proxy>,
+        limit: Duration,
+        host: &str,
+        port: u16,
+    ) -> Result<Self, HttpError> {
         let Some(proxy) = proxy else { return Self::open((host, port)).await };
-        let tunnel = timeout(PROXY_TIMEOUT, proxy.tunnel(host, port)).await;
+        let tunnel = timeout(limit, proxy.tunnel(host, port)).await;
         match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
             Ok(stream) => Ok(Self { stream, options: http1::Builder::new() }),
             Err(proxy) => Self::open((host, port))
@@ -154,15 +159,18 @@ mod tests {
                 seen.join("|")
             })
         });
+        let limit = Duration::from_secs(60);
         let proxy = || Some(Proxy(format!("http://me:p%40ss@{address}/")));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let status = runtime.block_on(async {
-            let connection = Connection::open_through(proxy(), "ca.invalid", 443).await.unwrap();
+            let connection =
+                Connection::open_through(proxy(), limit, "ca.invalid", 443).await.unwrap();
             connection.send(None, Request::default()).await.unwrap().status()
         });
         assert_eq!(status, 204);
         // Nothing can listen on port 0.
-        let error = runtime.block_on(Connection::open_through(proxy(), "::1", 0)).err().unwrap();
+        let error =
+            runtime.block_on(Connection::open_through(proxy(), limit, "::1", 0)).err().unwrap();
         assert!(error.to_string().starts_with("HTTPS_PROXY: status 407; without it: "), "{error}");
         let [tunneled, rejected] = server.join().unwrap();
         assert_eq!(

@@ -260,7 +260,10 @@ fn the_mesh_uses_the_primary_address_family() {
     let (view, plan) = (cluster.view("pod-1"), cluster.plan("pod-1"));
     let own = "fd00::1".parse().unwrap();
     assert!(view.peers["shop"].contains_key(&own));
-    assert_eq!(view.services.values().next().unwrap().instances[0].address.ip(), own);
+    assert_eq!(
+        view.services.values().flat_map(|it| &it.instances).next().unwrap().address.ip(),
+        own
+    );
     let service = PortKey::Virtual("[fd00:96::9]:80".parse().unwrap());
     assert!(plan.ports.iter().any(|(key, _)| *key == service));
     let endpoints: Vec<_> = plan.input.backends.iter().flat_map(|it| &it.endpoints).collect();

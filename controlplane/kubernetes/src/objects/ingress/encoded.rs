@@ -11,7 +11,10 @@ pub(super) fn translate(regex: &str) -> String {
     let (mut out, mut rest) = (String::new(), regex);
     while !rest.is_empty() {
         let token;
-        (token, rest) = rest.split_at(token_len(rest));
+        (token, rest) = rest.split_at(match rest.starts_with(r"\Q") {
+            true => rest.find(r"\E").map_or(rest.len(), |at| at + 2),
+            false => token_len(rest),
+        });
         let symbol = token.strip_prefix('\\').unwrap_or(token);
         let is_repeated = rest.starts_with(['*', '+', '?', '{']);
         match token.as_bytes() {
@@ -24,7 +27,7 @@ pub(super) fn translate(regex: &str) -> String {
                     false => out += &translated,
                 }
             }
-            [b'(', ..] => out += token,
+            [b'(', ..] | [b'\\', b'Q', ..] => out += token,
             _ if symbol == " " || !symbol.is_ascii() => {
                 out += if is_repeated { "(?:" } else { "" };
                 out.extend(utf8_percent_encode(symbol, NON_ALPHANUMERIC));
