@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use support::commands::{apply, apply_soon, must};
+use support::commands::{apply, apply_soon, must, run_with};
 use support::http_node::{Folder, counter};
 use support::peer::free_address;
 use support::{Client, Node, Options, Value, eventually, node};
@@ -91,7 +91,8 @@ fn a_data_directory_moves_between_architectures() {
 #[ignore = "needs a build for another architecture"]
 fn keys_replicate_between_architectures() {
     let keyspace = "{apiVersion: corelane.dev/v1, kind: Keyspace, metadata: {name: default}, \
-        spec: {cluster: {replicas: 1, acknowledge: replicas}}}";
+        spec: {cluster: {replicas: 2, acknowledge: replicas}}}";
+    let native = node::binary();
     for [first, second] in pairs() {
         let dir = Folder::new();
         let member = |program, name| {
@@ -102,18 +103,17 @@ fn keys_replicate_between_architectures() {
         // Only one node is emulated, since its Raft groups alone keep a part of a core busy.
         let replica =
             Node::start_with(member(&second, "second").arg("--join").arg(token(&primary)));
+        let voter = Node::start_with(member(&native, "third").arg("--join").arg(token(&primary)));
         apply_soon(primary.admin, keyspace);
-        eventually("both nodes are in sync", LIMIT, || {
+        eventually("all nodes are in sync", LIMIT, || {
             let copies = |node| counter(node, "corelane_replication_in_sync_copies", &[]);
-            [&primary, &replica].into_iter().all(|node| copies(node) == 2)
+            [&primary, &replica, &voter].into_iter().all(|node| copies(node) == 3)
         });
         write(&mut primary.client(), "stream");
         let is_primary =
             |node: &Node| counter(node, "corelane_replication_role", &["role=\"primary\""]) == 1;
         eventually("the replica takes over", LIMIT, || {
-            if is_primary(&primary) {
-                try_call(primary.resp, "FAILOVER");
-            }
+            run_with(primary.admin, &["cluster", "failover", "2"], "");
             is_primary(&replica)
         });
         eventually("it serves", LIMIT, || try_call(replica.resp, "DBSIZE").is_some());
