@@ -7,8 +7,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use atomic_file::{AtomicFile, PRIVATE};
-use rustix::fs::Access;
-use rustix::io::Errno;
 use shards::config_text::MAX_FILE_BYTES;
 
 /// Reads a file.
@@ -32,12 +30,8 @@ pub fn read_from(input: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces a file atomically, and keeps its permissions. It also keeps the owner and the group, as
-/// far as the process may set them. A file that the process may not write stays as it is.
+/// far as the process may set them.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    // The rename alone would only need a writable directory.
-    if rustix::fs::access(path, Access::WRITE_OK) == Err(Errno::ACCESS) {
-        return Err(Errno::ACCESS.into());
-    }
     let old = path.metadata().ok();
     let mode = old.as_ref().map_or(PRIVATE, |it| it.permissions().mode() & 0o777);
     let new = AtomicFile::create(path, mode)?;

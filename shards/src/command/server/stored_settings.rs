@@ -90,8 +90,8 @@ pub(crate) fn rewrite(c: &mut Context<'_>) -> Result<(), CommandError> {
     })?;
     for name in lasting::names() {
         let body = settings.sources.stored().get(name).map(StoredSetting::encode);
-        // A replica that was the primary may have another value, whatever is stored.
-        if c.shard.replication.is_some()
+        // A replica that was the primary may have changed a stored value since.
+        if c.shard.replication.is_some() && body.is_some()
             || c.shard.store.catalog.get(Section::Setting, name.as_bytes()) != body.as_deref()
         {
             c.shard.define(Section::Setting, name.as_bytes(), &body.unwrap_or_default());
