@@ -62,6 +62,7 @@ pub fn tls_builder(
 pub struct Connection {
     stream: TcpStream,
     options: http1::Builder,
+    is_tunnel: bool,
 }
 
 impl Connection {
@@ -70,7 +71,7 @@ impl Connection {
         let connected = timeout(CONNECT_TIMEOUT, raft::peer::connect(address)).await;
         let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
         raft::peer::enable_keepalive(&stream)?;
-        Ok(Self { stream, options: http1::Builder::new() })
+        Ok(Self { stream, options: http1::Builder::new(), is_tunnel: false })
     }
 
     /// Opens a connection to the server of a URL. With `is_tls`, it goes through `HTTPS_PROXY`.
@@ -90,11 +91,22 @@ impl Connection {
         let Some(proxy) = proxy else { return Self::open((host, port)).await };
         let tunnel = timeout(limit, proxy.tunnel(host, port)).await;
         match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
-            Ok(stream) => Ok(Self { stream, options: http1::Builder::new() }),
-            Err(proxy) => Self::open((host, port))
-                .await
-                .map_err(|direct| HttpError::Proxy { proxy, direct: direct.into() }),
+            Ok(stream) => Ok(Self { stream, options: http1::Builder::new(), is_tunnel: true }),
+            Err(proxy) => match Self::open((host, port)).await {
+                Ok(connection) => {
+                    tracing::warn!(
+                        "HTTPS_PROXY: {proxy}; {host} is reached directly. Add it to NO_PROXY if that is intended."
+                    );
+                    Ok(connection)
+                }
+                Err(direct) => Err(HttpError::Proxy { proxy, direct: direct.into() }),
+            },
         }
+    }
+
+    /// Whether the connection goes through `HTTPS_PROXY`, whose address [`Self::peer`] then gives.
+    pub fn is_tunnel(&self) -> bool {
+        self.is_tunnel
     }
 
     /// Writes header names as `Content-Length` instead of in lower case.

@@ -43,7 +43,10 @@ async fn exchange(
     output: &mut Output,
 ) -> Result<(Ending, String), String> {
     let connection = connect(&http.url.target, http.url.is_tls, context).await?;
-    let server = connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string());
+    let server = match connection.is_tunnel() {
+        true => http.url.authority.clone(),
+        false => connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string()),
+    };
     let failed = |reason: &dyn Display| format!("{server}: {reason}");
     let roots =
         http.url.is_tls.then(&*context.trusted).transpose().map_err(|reason| failed(&reason))?;
