@@ -97,7 +97,9 @@ impl Inheritance {
         let old = socket_peercred(&channel.0).ok().and_then(|peer| {
             std::fs::read_dir(format!("/proc/{}/task", peer.pid.as_raw_nonzero())).ok()
         });
-        let needed = old.map_or(0, Iterator::count) + THREAD_MARGIN;
+        // The threads of this process end before the new one starts.
+        let own = std::fs::read_dir("/proc/self/task").map_or(0, Iterator::count);
+        let needed = (old.map_or(0, Iterator::count) + THREAD_MARGIN).saturating_sub(own);
         match host_info::spare_threads(needed) {
             spare if spare < needed => Err(format!(
                 "an upgrade needs {needed} further threads, and the host allows {spare}; raise \
