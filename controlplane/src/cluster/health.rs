@@ -28,9 +28,10 @@ pub const INTERVAL_SECONDS: u64 = 10;
 pub struct NodeHealth {
     /// The use of memory and disk.
     pub resources: Resources,
-    /// The inodes in use and their total, on the file system of the data directory. The total is 0
-    /// if it has no limit.
-    pub inodes: (u64, u64),
+    /// The inodes in use on the file system of the data directory.
+    pub used_inodes: u64,
+    /// All inodes of that file system; 0 if it has no limit.
+    pub total_inodes: u64,
     /// Whether the last snapshot of the keys has failed.
     pub has_snapshot_failed: bool,
     /// The errors of the last seconds.

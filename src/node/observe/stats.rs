@@ -225,9 +225,12 @@ impl StatsSource for NodeStatsSource {
     fn health(&self) -> NodeHealth {
         let sample = self.sample();
         let recent = self.recorder().recent_errors(&sample, MAX_NAMED);
+        let (used_inodes, total_inodes) =
+            self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default();
         NodeHealth {
             resources: self.resources(),
-            inodes: self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default(),
+            used_inodes,
+            total_inodes,
             has_snapshot_failed: self.snapshots.as_ref().is_some_and(|it| it.has_failed()),
             recent,
             certificates: self.config.certificate_expiries(),

@@ -34,7 +34,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
-    problems.extend(inode_problem(subject, health.inodes));
+    problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));
     if health.has_snapshot_failed {
         problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
     }
@@ -137,7 +137,7 @@ fn backend_problem(backend: &BackendHealth) -> Problem {
     kind.problem(format!("Backend {}", short_name(name)), cause)
 }
 
-fn inode_problem(subject: &str, (used, total): (u64, u64)) -> Option<Problem> {
+fn inode_problem(subject: &str, used: u64, total: u64) -> Option<Problem> {
     let is_ample = total.saturating_sub(used) > AMPLE_INODES;
     (total > 0 && !is_ample && used as f64 >= HIGH_USE * total as f64).then(|| {
         let cause = format!("the disk of the data directory uses {used} of its {total} inodes");
