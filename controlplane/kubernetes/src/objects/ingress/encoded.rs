@@ -18,7 +18,9 @@ pub(super) fn translate(regex: &str) -> String {
         let symbol = token.strip_prefix('\\').unwrap_or(token);
         let is_repeated = rest.starts_with(['*', '+', '?', '{']);
         match token.as_bytes() {
-            [b'.' | b'[', ..] | [b'\\', b's' | b'S' | b'W' | b'D' | b'x', ..] => {
+            // Most paths have a dot, which is not worth compiling a class.
+            b"." => out += if rest.starts_with(['*', '+']) { "." } else { "(?:[^%]|%..)" },
+            [b'[', ..] | [b'\\', b's' | b'S' | b'W' | b'D' | b'x', ..] => {
                 // The check of the whole expression reports an invalid class.
                 let translated = class(token, Unit::Byte, rest.starts_with(['*', '+']));
                 let translated = translated.unwrap_or_else(|_| token.into());

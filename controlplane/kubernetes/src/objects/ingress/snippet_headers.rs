@@ -1,8 +1,8 @@
 //! Translates the directives of a snippet that set or remove headers.
 
-use documents::nginx::split_variable;
 use std::collections::BTreeMap;
 
+use documents::nginx::split_variable;
 use documents::resources::formats::{HEADER, HEADER_VALUE};
 use documents::resources::model::FRAMING_HEADERS;
 use serde_json::{Value, json};
