@@ -22,6 +22,7 @@ pub mod select;
 mod send_queue;
 pub mod sim;
 mod socket;
+#[doc(hidden)]
 pub mod test_support;
 pub mod tls;
 pub mod uring;

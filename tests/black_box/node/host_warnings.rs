@@ -90,8 +90,9 @@ fn limits_and_memory_are_known_without_their_system_calls() {
     assert_eq!(client.call("SAVE").text(), "OK");
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     assert!(client.call("INFO server").text().contains(&format!("os:Linux {release} ")));
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    assert_eq!(Some(node.metric("process_max_fds") as u64), limit);
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.pid())).expect("it runs");
+    let row = limits.lines().find_map(|row| row.strip_prefix("Max open files")).expect("a row");
+    assert_eq!(row.split_whitespace().next(), Some(&*node.metric("process_max_fds").to_string()));
     let token = worker_token(&node, &[]);
     refusing(&calls, Errno::PERM, || LightWorker::start(&token, &[]));
 }
