@@ -62,6 +62,7 @@ pub fn tls_builder(
 pub struct Connection {
     stream: TcpStream,
     options: http1::Builder,
+    is_tunnel: bool,
 }
 
 impl Connection {
@@ -70,26 +71,42 @@ impl Connection {
         let connected = timeout(CONNECT_TIMEOUT, raft::peer::connect(address)).await;
         let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
         raft::peer::enable_keepalive(&stream)?;
-        Ok(Self { stream, options: http1::Builder::new() })
+        Ok(Self { stream, options: http1::Builder::new(), is_tunnel: false })
     }
 
     /// Opens a connection to the server of a URL. With `is_tls`, it goes through `HTTPS_PROXY`.
     pub async fn open_url(host: &str, port: u16, is_tls: bool) -> Result<Self, HttpError> {
         let proxy = is_tls.then(|| Proxy::for_host(host, port, &|name| std::env::var(name).ok()));
-        Self::open_through(proxy.flatten(), host, port).await
+        Self::open_through(proxy.flatten(), PROXY_TIMEOUT, host, port).await
     }
 
     /// Connects directly if the proxy fails, so that an internal server which `NO_PROXY` omits
     /// stays reachable.
-    async fn open_through(proxy: Option<Proxy>, host: &str, port: u16) -> Result<Self, HttpError> {
+    async fn open_through(
+        proxy: Option<Proxy>,
+        limit: Duration,
+        host: &str,
+        port: u16,
+    ) -> Result<Self, HttpError> {
         let Some(proxy) = proxy else { return Self::open((host, port)).await };
-        let tunnel = timeout(PROXY_TIMEOUT, proxy.tunnel(host, port)).await;
+        let tunnel = timeout(limit, proxy.tunnel(host, port)).await;
         match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
-            Ok(stream) => Ok(Self { stream, options: http1::Builder::new() }),
-            Err(proxy) => Self::open((host, port))
-                .await
-                .map_err(|direct| HttpError::Proxy { proxy, direct: direct.into() }),
+            Ok(stream) => Ok(Self { stream, options: http1::Builder::new(), is_tunnel: true }),
+            Err(proxy) => match Self::open((host, port)).await {
+                Ok(connection) => {
+                    tracing::warn!(
+                        "HTTPS_PROXY: {proxy}; {host} is reached directly. Add it to NO_PROXY if that is intended."
+                    );
+                    Ok(connection)
+                }
+                Err(direct) => Err(HttpError::Proxy { proxy, direct: direct.into() }),
+            },
         }
+    }
+
+    /// Whether the connection goes through `HTTPS_PROXY`, whose address [`Self::peer`] then gives.
+    pub fn is_tunnel(&self) -> bool {
+        self.is_tunnel
     }
 
     /// Writes header names as `Content-Length` instead of in lower case.
@@ -154,15 +171,18 @@ mod tests {
                 seen.join("|")
             })
         });
+        let limit = Duration::from_secs(60);
         let proxy = || Some(Proxy(format!("http://me:p%40ss@{address}/")));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let status = runtime.block_on(async {
-            let connection = Connection::open_through(proxy(), "ca.invalid", 443).await.unwrap();
+            let connection =
+                Connection::open_through(proxy(), limit, "ca.invalid", 443).await.unwrap();
             connection.send(None, Request::default()).await.unwrap().status()
         });
         assert_eq!(status, 204);
         // Nothing can listen on port 0.
-        let error = runtime.block_on(Connection::open_through(proxy(), "::1", 0)).err().unwrap();
+        let error =
+            runtime.block_on(Connection::open_through(proxy(), limit, "::1", 0)).err().unwrap();
         assert!(error.to_string().starts_with("HTTPS_PROXY: status 407; without it: "), "{error}");
         let [tunneled, rejected] = server.join().unwrap();
         assert_eq!(

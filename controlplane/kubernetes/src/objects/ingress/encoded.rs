@@ -11,11 +11,16 @@ pub(super) fn translate(regex: &str) -> String {
     let (mut out, mut rest) = (String::new(), regex);
     while !rest.is_empty() {
         let token;
-        (token, rest) = rest.split_at(token_len(rest));
+        (token, rest) = rest.split_at(match rest.starts_with(r"\Q") {
+            true => rest.find(r"\E").map_or(rest.len(), |at| at + 2),
+            false => token_len(rest),
+        });
         let symbol = token.strip_prefix('\\').unwrap_or(token);
         let is_repeated = rest.starts_with(['*', '+', '?', '{']);
         match token.as_bytes() {
-            [b'.' | b'[', ..] | [b'\\', b's' | b'S' | b'W' | b'D' | b'x', ..] => {
+            // Most paths have a dot, which is not worth compiling a class.
+            b"." => out += if rest.starts_with(['*', '+']) { "." } else { "(?:[^%]|%..)" },
+            [b'[', ..] | [b'\\', b's' | b'S' | b'W' | b'D' | b'x', ..] => {
                 // The check of the whole expression reports an invalid class.
                 let translated = class(token, Unit::Byte, rest.starts_with(['*', '+']));
                 let translated = translated.unwrap_or_else(|_| token.into());
@@ -24,7 +29,7 @@ pub(super) fn translate(regex: &str) -> String {
                     false => out += &translated,
                 }
             }
-            [b'(', ..] => out += token,
+            [b'(', ..] | [b'\\', b'Q', ..] => out += token,
             _ if symbol == " " || !symbol.is_ascii() => {
                 out += if is_repeated { "(?:" } else { "" };
                 out.extend(utf8_percent_encode(symbol, NON_ALPHANUMERIC));
