@@ -64,10 +64,11 @@ fn threads_agree_on_the_order() {
                 }
                 seen.extend(read(&mut reader));
             }
-            seen
+            // The rings are freed after the join, since ThreadSanitizer misses the fence in `Arc`.
+            (seen, writer, reader)
         })
     };
     let threads: Vec<_> = writers.into_iter().zip(readers).zip(0..).map(run).collect();
-    let orders: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
-    assert!(orders.iter().all(|order| *order == orders[0]));
+    let results: Vec<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
+    assert!(results.iter().all(|(order, ..)| *order == results[0].0));
 }
