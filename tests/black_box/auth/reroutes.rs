@@ -14,6 +14,7 @@ use super::{LIMIT, Mock, await_log, policy, response, routes, send, start};
 
 const INTERNAL: &str = "{type: RequestOptions, requestOptions: {visibility: Internal}}";
 const NAMED: &str = "{type: RequestOptions, requestOptions: {visibility: Named}}";
+const CACHE: &str = "{type: Cache, cache: {defaultTTL: 10m}}";
 
 fn at(prefix: &str) -> String {
     format!("matches: [{{path: {{value: {prefix}}}}}]")
@@ -133,6 +134,63 @@ fn the_cache_tells_apart_the_urls_that_a_backend_gets_in_a_header() {
         assert_eq!(summary(&node, path, &[]), format!("200 {path}"));
     }
     assert_eq!(app.heads().len(), 4);
+}
+
+/// Whether a GET for `path` succeeds without a request to `backend`.
+fn is_hit(node: &Node, backend: &Mock, path: &str) -> bool {
+    let before = backend.heads().len();
+    assert_eq!(send(node.http[0], &format!("GET {path}"), &[]).status, 200, "{path}");
+    backend.heads().len() == before
+}
+
+#[test]
+fn purges_and_unsafe_requests_use_the_url_of_the_client() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let rules = [
+        "{filters: [{type: Reroute, reroute: {path: '/index.php?page=${path}'}}]}".into(),
+        format!("{{matches: [{{method: DELETE, path: {{value: /blog}}}}], {}}}", to(&app)),
+        format!("{{{}, filters: [{INTERNAL}, {CACHE}], {}}}", at("/index.php"), to(&app)),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    let hits = || ["/blog/%61", "/blog/b?x=1", "/about"].map(|path| is_hit(&node, &app, path));
+    assert_eq!(hits(), [false; 3]);
+    assert_eq!(hits(), [true; 3]);
+    must(node.admin, &["purge", "shop.test/blog/a"]);
+    assert_eq!(hits(), [false, true, true]);
+    must(node.admin, &["purge", "--prefix", "shop.test/blog/"]);
+    assert_eq!(hits(), [false, false, true]);
+    for (request, expected) in [
+        ("POST /contact", [true; 3]),
+        ("POST /blog/b?x=1", [true, false, true]),
+        ("DELETE /blog/a", [false, true, true]),
+    ] {
+        assert_eq!(send(node.http[0], request, &["Content-Length: 0"]).status, 200);
+        assert_eq!(hits(), expected, "{request}");
+    }
+}
+
+#[test]
+fn the_targets_of_accel_redirects_and_errors_are_cached_under_their_own_urls() {
+    let app = Mock::start(|head| match head.starts_with("GET /download") {
+        true => response(200, "X-Accel-Redirect: /files/report\r\n", ""),
+        false => response(404, "", ""),
+    });
+    let (dir, files) = (Folder::new(), Mock::echo());
+    let filters = "{type: RequestOptions, requestOptions: {accelRedirect: true}}, {type: ErrorRoutes, \
+        errorRoutes: {backendErrors: true, routes: [{statuses: [404], path: /files/page, status: 200}]}}";
+    let rules = [
+        format!("{{filters: [{filters}], {}}}", to(&app)),
+        format!("{{{}, filters: [{INTERNAL}, {CACHE}], {}}}", at("/files"), to(&files)),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    for (first, target) in [("/download", "/files/report"), ("/missing", "/files/page")] {
+        assert!(!is_hit(&node, &files, &format!("{first}/1")));
+        must(node.admin, &["purge", "--prefix", &format!("shop.test{first}")]);
+        assert!(is_hit(&node, &files, &format!("{first}/2")));
+        must(node.admin, &["purge", &format!("shop.test{target}")]);
+        assert!(!is_hit(&node, &files, &format!("{first}/2")));
+    }
+    assert_eq!(app.heads().len(), 6);
 }
 
 #[test]

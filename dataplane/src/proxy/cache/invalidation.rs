@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use routing::config::RuleId;
+use routing::config::extension_filters::IgnoredQuery;
 use routing::route;
 
 use super::headers::{Headers, ParsedHeaders};
@@ -15,6 +16,7 @@ use crate::proxy::ActiveConfig;
 use crate::proxy::filter::FilterPlan;
 use crate::proxy::matching::Forwarded;
 use crate::proxy::phases::Incoming;
+use crate::proxy::reroute::Trail;
 use crate::proxy::rule_phases::PhaseContext;
 
 /// Maximum number of finished [`Invalidation`]s that are kept to reuse their buffers.
@@ -25,7 +27,7 @@ const MAX_SPARE: usize = 256;
 pub(in crate::proxy) struct Invalidation {
     /// The URL to invalidate in the response cache: its host, path and query.
     url: Vec<u8>,
-    /// The filters of the rule that caches the URL, if any.
+    /// The filters of the rule that caches the URL, or that may route it to such a rule.
     plan: Option<Arc<FilterPlan>>,
 }
 
@@ -39,12 +41,12 @@ impl route::Headers for NoHeaders {
 }
 
 impl ActiveConfig {
-    fn caching_plan(&self, rule: RuleId) -> Option<&Arc<FilterPlan>> {
-        self.rule_plans[rule.0 as usize].filters.as_ref().filter(|plan| plan.has_cache)
+    fn filters_of_rule(&self, rule: RuleId) -> Option<&Arc<FilterPlan>> {
+        self.rule_plans[rule.0 as usize].filters.as_ref()
     }
 
-    /// The filters of the rule that caches a GET for `url` at a listener.
-    fn caching_plan_of(&self, listener: u16, url: &Url<'_>) -> Option<&Arc<FilterPlan>> {
+    /// The filters of the rule that matches a GET for `url` at a listener.
+    fn filters_of_url(&self, listener: u16, url: &Url<'_>) -> Option<&Arc<FilterPlan>> {
         let (port, mut scratch) = ((*self.ports.get(usize::from(listener))?)?, Vec::new());
         let path = if url.path.is_empty() { b"/" } else { url.path };
         let path =
@@ -52,7 +54,7 @@ impl ActiveConfig {
         let query = url.query.unwrap_or_default();
         let get = route::Request { host: url.host, path: path.ok()?, query, method: b"GET" };
         let found = route::find_match(&self.config, &self.patterns, port, &get, &NoHeaders);
-        self.caching_plan(found.ok()?.rule)
+        self.filters_of_rule(found.ok()?.rule)
     }
 }
 
@@ -71,12 +73,21 @@ impl ShardCache {
     fn record_url(&mut self, cx: &mut PhaseContext<'_>) {
         let (routed, served, exchange) = (cx.routed, cx.served, &mut *cx.exchange);
         let Incoming { bytes, head, .. } = routed.incoming;
-        let as_get = route::Request { method: b"GET", ..routed.query };
+        let mut invalidation =
+            exchange.routing.invalidation.take().or_else(|| self.spare.pop()).unwrap_or_default();
+        let resource = exchange.trail().map_or(routed.target(), Trail::resource);
         let headers = Forwarded { bytes, head, fields: &cx.scratch.fields, client_target: None };
-        let get_rule = served.find_rule(routed.port, &as_get, &headers).ok().map(|it| it.rule);
-        let plan = get_rule.into_iter().chain([routed.rule]).find_map(|it| served.caching_plan(it));
-        let spare = exchange.routing.invalidation.take().or_else(|| self.spare.pop());
-        let mut invalidation = spare.unwrap_or_default();
+        let filters_of_get = |path: &[u8], query: &[u8]| {
+            let get = route::Request { host: routed.query.host, path, query, method: b"GET" };
+            served.filters_of_rule(served.find_rule(routed.port, &get, &headers).ok()?.rule)
+        };
+        let (path, first_plan) = if routed.is_rerouted {
+            (resource.path, filters_of_get(resource.path, resource.query.unwrap_or_default()))
+        } else {
+            (routed.query.path, None)
+        };
+        let get_plan = filters_of_get(routed.query.path, routed.query.query);
+        let plan = caching_plan(&[first_plan, get_plan, served.filters_of_rule(routed.rule)]);
         // A reused reference saves a write to the count that all shards share.
         if invalidation.plan.as_ref().map(Arc::as_ptr) != plan.map(Arc::as_ptr) {
             invalidation.plan = plan.cloned();
@@ -84,10 +95,10 @@ impl ShardCache {
         let url = &mut invalidation.url;
         url.clear();
         url.extend_from_slice(routed.query.host);
-        url.extend_from_slice(routed.query.path);
-        if let Some(query) = head.target.query {
+        url.extend_from_slice(path);
+        if let Some(query) = resource.query {
             url.push(b'?');
-            url.extend_from_slice(query.of(bytes));
+            url.extend_from_slice(query);
         }
         exchange.routing.invalidation = Some(invalidation);
     }
@@ -110,7 +121,8 @@ impl ShardCache {
                 let mut path = Vec::new();
                 let related = headers.first(name).map(|it| resolve(&own, it, &mut path));
                 if let Some(related) = related.filter(|it| it.host.eq_ignore_ascii_case(host)) {
-                    let plan = served.caching_plan_of(listener, &related).or(plan.as_ref());
+                    let plan =
+                        caching_plan(&[served.filters_of_url(listener, &related), plan.as_ref()]);
                     plan.iter().for_each(|plan| self.invalidate(&related, plan));
                 }
             }
@@ -122,15 +134,23 @@ impl ShardCache {
 
     fn invalidate(&mut self, url: &Url<'_>, plan: &FilterPlan) {
         for rule in plan.caches() {
-            let key = &mut self.variant;
-            key.clear();
-            if url.push_resource(key) {
-                push_query(key, url.query, &rule.config.ignored_query);
-                self.shared.handover.invalidate(&self.variant);
-                let url_hash = self.tables().hash(&self.variant);
-                self.tables().stripe(url_hash).begin_invalidation();
-                self.tell_home(url_hash, Message::Invalidate(url_hash));
-            }
+            self.invalidate_key(url, &rule.config.ignored_query);
+        }
+        if !plan.has_cache {
+            // Only a GET finds the rule at the end of the steps, so assume that it keeps the query.
+            self.invalidate_key(url, &IgnoredQuery::Names(Vec::new()));
+        }
+    }
+
+    fn invalidate_key(&mut self, url: &Url<'_>, ignored_query: &IgnoredQuery) {
+        let key = &mut self.variant;
+        key.clear();
+        if url.push_resource(key) {
+            push_query(key, url.query, ignored_query);
+            self.shared.handover.invalidate(&self.variant);
+            let url_hash = self.tables().hash(&self.variant);
+            self.tables().stripe(url_hash).begin_invalidation();
+            self.tell_home(url_hash, Message::Invalidate(url_hash));
         }
     }
 
@@ -139,6 +159,12 @@ impl ShardCache {
     pub(in crate::proxy) fn config_changed(&mut self) {
         self.spare.clear();
     }
+}
+
+/// The first of `plans` that has a cache, or else the first that may route a request to one.
+fn caching_plan<'a>(plans: &[Option<&'a Arc<FilterPlan>>]) -> Option<&'a Arc<FilterPlan>> {
+    let plans = || plans.iter().copied().flatten();
+    plans().find(|plan| plan.has_cache).or_else(|| plans().find(|plan| plan.may_reroute))
 }
 
 /// Resolves a URI reference against `base` (RFC 3986 section 5.2.2), but keeps its dot segments.

@@ -20,6 +20,7 @@ use crate::http::{KnownHeader, Method};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
 use crate::proxy::phases::{Incoming, Stop};
+use crate::proxy::reroute::Trail;
 use crate::proxy::rule_phases::{PhaseContext, PhaseResult};
 use crate::proxy::views::RequestRecord;
 
@@ -70,6 +71,7 @@ impl ShardCache {
             let client = routed.client_request(cx.served, &cx.scratch.fields, exchange);
             let views = RequestViews {
                 record: RequestRecord::new(&client, edits),
+                resource: exchange.trail().map_or(routed.target(), Trail::resource),
                 forwarded_path: routed.forwarded_path(),
                 is_caller_known: peer.has_certificate() || exchange.was_authenticated(),
                 backend_group: filtering.plan.backend_group(filtering.backend),

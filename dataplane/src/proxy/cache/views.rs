@@ -8,7 +8,8 @@
 //! key: host, path and query | LF | rule, backend, scheme, authority, rewrites, forwarding headers
 //! ```
 //!
-//! The first part is the client's URL, by which responses are placed, invalidated and purged.
+//! The first part is the client's URL, by which responses are placed, invalidated and purged. After
+//! `X-Accel-Redirect` or for an error page, it is the URL of that target.
 
 use std::sync::Arc;
 
@@ -42,6 +43,8 @@ pub(super) const NEGOTIATION_HEADERS: [&str; 4] =
 /// The record of a request, and what else decides its key.
 pub(super) struct RequestViews<'a> {
     pub(super) record: RequestRecord<'a>,
+    /// The normalized path and the query of the URL in the key.
+    pub(super) resource: RequestTarget<'a>,
     /// Whether the caller is known in a way that the record does not show, as by a certificate.
     pub(super) is_caller_known: bool,
     /// The spelling of the path that the backend gets, unless a filter rewrites it.
@@ -73,12 +76,12 @@ impl<'a> RequestViews<'a> {
         own.chain(identity.headers.iter())
     }
 
-    /// Appends the client's URL, which is the first part of the key.
+    /// Appends the URL, which is the first part of the key.
     pub(super) fn write_url(&self, key: &mut Vec<u8>) {
         let client = self.record.client;
         push_host(key, client.head.host.of(client.bytes));
-        key.extend_from_slice(client.path);
-        push_query(key, client.query, &self.rule.config.ignored_query);
+        key.extend_from_slice(self.resource.path);
+        push_query(key, self.resource.query, &self.rule.config.ignored_query);
     }
 
     /// Appends the rest of the key, and returns the credentials that either view has.
@@ -129,6 +132,11 @@ impl<'a> RequestViews<'a> {
     /// Appends what the backend's path and query add to the client's URL. `ignoreQuery` covers the
     /// client's query, but not the values that filters add or copy from it.
     fn write_backend_target(&self, key: &mut Vec<u8>) {
+        // Headers may have chosen the path of a step, and templates read it even after a rewrite.
+        if self.resource.path != self.record.client.path {
+            key.extend_from_slice(self.record.client.path);
+            key.push(b'\t');
+        }
         if let Some(rewritten) = self.record.backend.rewritten_target() {
             key.extend_from_slice(rewritten.path);
             push_query(key, rewritten.query, &self.rule.config.ignored_query);
@@ -137,7 +145,7 @@ impl<'a> RequestViews<'a> {
         } else if self.forwarded_path != self.record.client.path {
             key.extend_from_slice(self.forwarded_path);
         }
-        // After routing again, the URL in the key is no longer the one that the client has sent.
+        // After routing again, the URL in the key may not be the one that the client has sent.
         let ClientRequest { uri, bytes, head, .. } = *self.record.client;
         let routed = RequestTarget::received(bytes, head);
         if self.rule.copies_uri() && (uri.path, uri.query) != (routed.path, routed.query) {
@@ -146,7 +154,7 @@ impl<'a> RequestViews<'a> {
             push_query(key, uri.query, &self.rule.config.ignored_query);
         }
         // A step has built this query, so `ignoreQuery` does not cover it.
-        if uri.query != routed.query {
+        if uri.query != routed.query || self.resource.query != routed.query {
             key.push(b' ');
             key.extend_from_slice(routed.query.unwrap_or_default());
         }

@@ -8,7 +8,7 @@ use routing::config::template::Template;
 use routing::route::{self, RouteMatch};
 
 use super::head::{HeadChange, Payload};
-use crate::http::{Fields, RequestHead};
+use crate::http::{self, Fields, RequestHead};
 use crate::proxy::ActiveConfig;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::error::ProxyError;
@@ -27,6 +27,8 @@ pub(in crate::proxy) struct Trail {
     namespace: Vec<u8>,
     /// The path and query that the client has sent. Empty before the first step.
     client_target: Vec<u8>,
+    /// The normalized path and the query of [`Self::resource`]. Empty before the first step.
+    resource: Vec<u8>,
     /// The key of the named rule that the request is routed to. Empty if its path selects the rule.
     rule_key: Vec<u8>,
     /// Whether the request has a path by which no rule was selected.
@@ -91,10 +93,11 @@ impl ProxyError {
 impl Trail {
     /// Resets this state for another request, keeping its buffers.
     pub(super) fn recycled(self) -> Self {
-        let Self { namespace, mut client_target, mut rule_key, next, .. } = self;
+        let Self { namespace, mut client_target, mut resource, mut rule_key, next, .. } = self;
         client_target.clear();
+        resource.clear();
         rule_key.clear();
-        Self { namespace, client_target, rule_key, next, ..Self::default() }
+        Self { namespace, client_target, resource, rule_key, next, ..Self::default() }
     }
 
     /// Whether the request has left its first rule.
@@ -105,6 +108,13 @@ impl Trail {
 
     pub(in crate::proxy) fn client_target(&self) -> Option<&[u8]> {
         self.is_rerouted().then_some(&self.client_target)
+    }
+
+    /// The path and query under which the response is cached, purged and invalidated. They are the
+    /// client's, as after a rewrite, unless `X-Accel-Redirect` or an error page has named another
+    /// resource.
+    pub(in crate::proxy) fn resource(&self) -> RequestTarget<'_> {
+        RequestTarget::parse(&self.resource)
     }
 
     pub(in crate::proxy) fn is_at_named_rule(&self) -> bool {
@@ -226,6 +236,7 @@ impl Trail {
         }
         if !self.is_rerouted() {
             old.write(&mut self.client_target);
+            set_normalized(&mut self.resource, old, out);
         }
         self.rule_key.clear();
         if !rule.is_empty() {
@@ -234,7 +245,15 @@ impl Trail {
         self.has_unmatched_path =
             !rule.is_empty() && (self.has_unmatched_path || !target.is_empty());
         self.is_path_literal = if target.is_empty() { self.is_path_literal } else { *is_literal };
+        let is_other_resource = match cause {
+            Cause::Filter => false,
+            Cause::Error => !target.is_empty() && (self.status.is_some() || self.denial.is_some()),
+            Cause::AccelRedirect => true,
+        };
         let target = if target.is_empty() { old } else { new };
+        if is_other_resource {
+            set_normalized(&mut self.resource, target, out);
+        }
         let change =
             HeadChange { target, payload: *payload, is_unconditional: self.status.is_some() };
         change.write((bytes, head, fields), auth, out);
@@ -260,6 +279,16 @@ impl Trail {
             .filter(|it| namespace_of(config.rule(it.rule).route_bytes()) == self.namespace)
             .ok_or(ProxyError::NoRerouteTarget)
     }
+}
+
+/// Replaces `out` by `target` with its path normalized, and leaves `scratch` empty.
+fn set_normalized(out: &mut Vec<u8>, target: RequestTarget<'_>, scratch: &mut Vec<u8>) {
+    let RequestTarget { path, query } = target;
+    // A sidecar also forwards paths that have no normal form.
+    let normalized = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
+    out.clear();
+    RequestTarget { path: normalized.unwrap_or(path), query }.write(out);
+    scratch.clear();
 }
 
 impl Step {
