@@ -20,7 +20,7 @@ use super::policy::limit_keys::balancing_key;
 use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
 use crate::driver::Driver;
-use crate::http::{Framing, Method, ResponseHead, Span};
+use crate::http::{Framing, Method, ResponseHead};
 use crate::shard::Context;
 use crate::telemetry::ProxyStats;
 
@@ -272,8 +272,7 @@ impl HttpProxy {
             let origin = if page.is_some() { FinalResponse::Error } else { FinalResponse::Backend };
             let status = reroute.adjust_response(&mut cx.state.response, head.status, origin);
             if status != head.status {
-                (head.status, head.reason, exchange.response.status) =
-                    (status, Span::default(), status);
+                (head.status, head.reason, exchange.response.status) = (status, None, status);
             }
         }
         if let Some(page) = page {

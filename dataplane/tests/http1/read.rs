@@ -151,7 +151,7 @@ fn see_request(bytes: &[u8], head: &RequestHead, seen: &mut Seen) -> Result<(), 
 fn see_response(bytes: &[u8], head: &ResponseHead, seen: &mut Seen) {
     let span = |span: Span| span.of(bytes).to_vec();
     seen.push(("status", head.status.to_string().into_bytes()));
-    seen.push(("reason", span(head.reason)));
+    seen.push(("reason", span(head.reason.expect("a parsed reason"))));
     seen.push(("upgrade", head.upgrade.map_or(Vec::new(), span)));
     both(head.version, head.body, head.keep_alive, seen);
 }

@@ -23,8 +23,9 @@ pub struct ResponseHead {
     pub len: usize,
     /// The status code, from 100 to 999.
     pub status: u16,
-    /// The reason phrase, which may be empty.
-    pub reason: Span,
+    /// The reason phrase, which may be empty. `None` stands for the usual phrase of `status`, for a
+    /// caller that has replaced the status.
+    pub reason: Option<Span>,
     /// The HTTP version of the response.
     pub version: Version,
     /// Framing of the body.
@@ -104,7 +105,7 @@ fn conclude(
     Ok(ResponseHead {
         len,
         status: line.status,
-        reason: line.reason,
+        reason: Some(line.reason),
         version: line.version,
         body,
         length: summary.length(),

@@ -4,7 +4,7 @@ use super::{decimal, end_to_end, field, framing, via};
 use crate::fields::Fields;
 use crate::h1::response::ResponseHead;
 use crate::names::KnownHeader;
-use crate::{Framing, Version};
+use crate::{Framing, Version, reason_phrase};
 
 /// Options for forwarding a response.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,10 @@ pub fn response(
     out.extend_from_slice(b"HTTP/1.1 ");
     decimal(out, u64::from(head.status));
     out.push(b' ');
-    out.extend_from_slice(head.reason.of(bytes));
+    out.extend_from_slice(match head.reason {
+        Some(reason) => reason.of(bytes),
+        None => reason_phrase(head.status),
+    });
     out.extend_from_slice(b"\r\n");
     end_to_end(out, bytes, fields, KnownHeader::ContentLength.bit() | KnownHeader::Via.bit());
     let body = match head.body {
