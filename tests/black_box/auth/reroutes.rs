@@ -6,8 +6,10 @@ use std::process::Command;
 
 use serde_json::Value;
 use support::commands::must;
+use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::http_server::Upstream;
+use support::peer::free_address;
 use support::{Node, Options, http, tools};
 
 use super::{LIMIT, Mock, await_log, policy, response, routes, send, start};
@@ -244,6 +246,62 @@ fn a_rejection_by_the_login_service_leads_to_its_page() {
     assert_eq!((response.status, response.field("www-authenticate")), (401, Some("Basic")));
     assert!(response.text().starts_with("GET /login?next="), "{}", response.text());
     await_log(&dir, r#""reroutes":["/own","@login"]"#);
+}
+
+#[test]
+fn a_request_keeps_its_listener_host_and_namespace() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let [own, other] = [free_address().port(), free_address().port()];
+    let api = "---\napiVersion: gateway.networking.k8s.io/v1";
+    let shared = "protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
+    let mut documents = format!(
+        "{api}\nkind: Gateway\nmetadata: {{name: edge}}\nspec: {{listeners: [\
+         {{name: own, port: {own}, {shared}}}, {{name: other, port: {other}, {shared}}}]}}\n"
+    );
+    // Each route has the rules `/NAME` and `@NAME`. The first one also routes requests to all of them.
+    let places = [
+        ("same", "own", "shop.test", "default"),
+        ("listener", "other", "shop.test", "default"),
+        ("host", "own", "other.test", "default"),
+        ("namespace", "own", "shop.test", "other"),
+    ];
+    let front = "{matches: [{path: {value: /by}}], filters: [\
+        {type: Reroute, reroute: {pattern: '^/by/path(.*)', path: '$1'}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/same', rule: same}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/listener', rule: listener}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/host', rule: host}}]}, ";
+    for (name, listener, host, namespace) in places {
+        let (front, to) = (if name == "same" { front } else { "" }, to(&app));
+        let matches = at(&format!("/{name}"));
+        documents += &format!(
+            "{api}\nkind: HTTPRoute\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{\
+             parentRefs: [{{name: edge, namespace: default, sectionName: {listener}}}], hostnames: [{host}], \
+             rules: [{front}{{{matches}, {to}}}, {{name: {name}, filters: [{NAMED}], {to}}}]}}\n"
+        );
+    }
+    let node = start(&dir, Options::default(), &documents);
+    let status = |port: u16, host: &str, path: &str| {
+        let address = node.http.iter().find(|it| it.port() == port).expect("a listener");
+        let mut client = HttpClient::connect(*address);
+        client.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
+        client.response().status
+    };
+    for (name, listener, host, _) in places {
+        let port = if listener == "own" { own } else { other };
+        assert_eq!(status(port, host, &format!("/{name}")), 200, "{name}");
+    }
+    for (path, expected) in [
+        ("/by/path/same", 200),
+        ("/by/path/listener", 404),
+        ("/by/path/host", 404),
+        ("/by/path/namespace", 500),
+        ("/by/name/same", 200),
+        ("/by/name/listener", 500),
+        ("/by/name/host", 500),
+    ] {
+        assert_eq!(status(own, "shop.test", path), expected, "{path}");
+    }
+    assert_eq!(app.heads().len(), places.len() + 2);
 }
 
 #[test]
