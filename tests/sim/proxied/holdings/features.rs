@@ -5,6 +5,8 @@ use dataplane::driver::sim::Rng;
 pub(super) const LOGIN_PORT: u16 = 4_180;
 /// The ports of the two Services.
 pub(super) const SERVICE_PORTS: [u16; 2] = [9_000, 9_001];
+/// The body of the error route's target for denied requests.
+pub(super) const DENIAL_PAGE: &str = "denied";
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Features {
@@ -14,6 +16,8 @@ pub(super) struct Features {
     pub(super) has_late_charge: bool,
     /// Whether the route has the rules that route requests again.
     pub(super) has_reroutes: bool,
+    /// Whether the rule of the backends' paths has an error route for 403.
+    pub(super) has_denial_page: bool,
     has_retry: bool,
     /// Whether a filter renames `X-Api-Key` to `X-Caller` for the backend.
     renames_key: bool,
@@ -40,6 +44,7 @@ impl Features {
             has_slots: rng.below(2) == 0,
             has_late_charge: rng.below(2) == 0,
             has_reroutes: rng.below(3) > 0,
+            has_denial_page: rng.below(2) == 0,
             has_retry: rng.below(2) == 0,
             renames_key: rng.below(2) == 0,
             services: 1 + rng.below(2),
@@ -83,12 +88,28 @@ impl Features {
     /// The rules for each [`Way`](super::model::Way). All lead to the path without their prefix.
     fn rules(&self) -> Vec<String> {
         let rewrite = "{type: RegexRewrite, regexRewrite: {pattern: '^/en/', replacement: /}}";
-        let mut rules = vec![self.serving_rule("", rewrite)];
+        let at = |prefix: &str| format!("matches: [{{path: {{value: /{prefix}}}}}], ");
+        let options = |it: &str| format!("{{type: RequestOptions, requestOptions: {{{it}}}}}");
+        let mut rules = if self.has_denial_page {
+            let errors =
+                "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [403], path: /denied}]}}";
+            let page = format!(
+                "{{type: DirectResponse, directResponse: {{status: 200, body: {DENIAL_PAGE}}}}}"
+            );
+            vec![
+                self.serving_rule("", &format!("{errors}, {rewrite}")),
+                format!(
+                    "{{{}filters: [{}, {page}]}}",
+                    at("denied"),
+                    options("visibility: Internal")
+                ),
+            ]
+        } else {
+            vec![self.serving_rule("", rewrite)]
+        };
         if !self.has_reroutes {
             return rules;
         }
-        let at = |prefix: &str| format!("matches: [{{path: {{value: /{prefix}}}}}], ");
-        let options = |it: &str| format!("{{type: RequestOptions, requestOptions: {{{it}}}}}");
         let reroute = |prefix: &str, visibility: &str, rule: &str| {
             let target = format!("pattern: '^/{prefix}(.*)', path: '$1'{rule}");
             let options = options(&format!("visibility: {visibility}"));

@@ -4,7 +4,7 @@ use dataplane::driver::sim::Rng;
 use support::http::header;
 
 use super::buckets::{Buckets, COST};
-use super::features::Features;
+use super::features::{DENIAL_PAGE, Features};
 
 /// The paths that backends serve. Only `/public` responses may be shared between users, and the login
 /// service denies `/admin`.
@@ -177,6 +177,13 @@ impl Model {
         let (request, status) = (&self.requests[id], &head[9..12]);
         assert_eq!(header(head, "x-accel-redirect"), None, "{request:?}");
         if let Some(rejection) = request.rejection(features) {
+            // The other ways are denied by another rule, after a rewrite, or after an error route.
+            if rejection == "403"
+                && matches!(request.way, Way::Direct | Way::Rerouted | Way::AccelRedirect)
+            {
+                let is_page = number(head, "content-length") == Some(DENIAL_PAGE.len());
+                assert_eq!(is_page, features.has_denial_page, "{request:?}: {head}");
+            }
             return assert_eq!(status, rejection, "{request:?}: {head}");
         }
         let is_backend_error = status == "503" && !head.contains("Content-Type");
