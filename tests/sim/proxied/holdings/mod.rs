@@ -13,6 +13,7 @@ use dataplane::proxy::{ActiveConfig, EndpointRegistry};
 use dataplane::publish::{Publisher, publication};
 use shards::settings::Settings;
 use shards::time::Nanos;
+use support::http::header;
 
 use crate::node::{HTTP, Node};
 use crate::seeds;
@@ -26,7 +27,7 @@ const MAX_RELOADS: u64 = 25;
 /// Steps without a response after which a run counts as stalled.
 const MAX_IDLE_STEPS: u64 = 20_000;
 
-/// One end of a connection. Requests have no body, and clients read only the head of a response.
+/// One end of a connection. Clients read only the head of a response.
 struct Peer {
     link: usize,
     input: Vec<u8>,
@@ -151,7 +152,13 @@ impl World {
                 Model::login_response(&head)
             }
             (_, Some(head)) if may_respond(server.tag) => {
-                self.model.backend_response(&head, &self.features, self.rng.below(12) == 0)
+                let length: usize =
+                    header(&head, "content-length").map_or(0, |it| it.parse().expect("a length"));
+                let body = &server.input[head.len()..];
+                if body.len() < length {
+                    return;
+                }
+                self.model.backend_response((&head, body), &self.features, self.rng.below(12) == 0)
             }
             _ => return,
         };

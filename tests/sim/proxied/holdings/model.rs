@@ -49,6 +49,8 @@ pub(super) struct Request {
     pub(super) user: usize,
     pub(super) way: Way,
     has_range: bool,
+    /// Whether it is a POST, with the result of [`body`].
+    has_body: bool,
     /// Whether the concurrency limit has no slot for it.
     finds_no_slot: bool,
     /// Whether a backend has routed the request again.
@@ -71,18 +73,24 @@ fn number(head: &str, name: &str) -> Option<usize> {
     header(head, name)?.parse().ok()
 }
 
+fn body(id: usize) -> String {
+    format!("the body of request {id}")
+}
+
 fn response(status: u16, headers: &str) -> String {
     format!("HTTP/1.1 {status} X\r\n{headers}Content-Length: 1\r\n\r\nx")
 }
 
 impl Request {
     pub(super) fn new(path: &str, user: usize, way: Way) -> Self {
-        let [has_range, finds_no_slot, was_redirected, was_served, is_answered] = [false; 5];
+        let [has_range, has_body, finds_no_slot, was_redirected, was_served, is_answered] =
+            [false; 6];
         Self {
             path: path.into(),
             user,
             way,
             has_range,
+            has_body,
             finds_no_slot,
             was_redirected,
             was_served,
@@ -96,7 +104,8 @@ impl Request {
         let request = Self::new(path, rng.below(USERS), ways[rng.below(ways.len())]);
         let finds_no_slot =
             features.has_slots && rng.below(10) == 0 && !request.is_denied(features);
-        Self { has_range: rng.below(4) == 0, finds_no_slot, ..request }
+        let has_body = rng.below(8) == 0;
+        Self { has_range: rng.below(4) == 0 && !has_body, has_body, finds_no_slot, ..request }
     }
 
     fn is_denied(&self, features: &Features) -> bool {
@@ -124,9 +133,16 @@ impl Model {
         let (id, Request { path, user, .. }) = (self.requests.len(), &request);
         let prefix = WAYS[request.way as usize].1;
         let range = if request.has_range { "Range: bytes=0-\r\n" } else { "" };
+        let (method, body) =
+            if request.has_body { ("POST", body(id)) } else { ("GET", String::new()) };
+        let length = if request.has_body {
+            format!("Content-Length: {}\r\n", body.len())
+        } else {
+            String::new()
+        };
         let text = format!(
-            "GET {prefix}{path} HTTP/1.1\r\nHost: a\r\nX-Api-Key: {user}\r\nX-Request: {id}\r\n\
-             X-Path: {path}\r\n{range}\r\n"
+            "{method} {prefix}{path} HTTP/1.1\r\nHost: a\r\nX-Api-Key: {user}\r\nX-Request: {id}\r\n\
+             X-Path: {path}\r\n{range}{length}\r\n{body}"
         );
         self.buckets.0.entry(id).or_default().is_full = request.finds_no_slot;
         self.requests.push(request);
@@ -140,18 +156,25 @@ impl Model {
     /// Checks a request that a backend has received, and returns the response.
     pub(super) fn backend_response(
         &mut self,
-        head: &str,
+        (head, received_body): (&str, &[u8]),
         features: &Features,
         fails: bool,
     ) -> String {
         let id = number(head, "x-request").expect("an ID");
         let request = &mut self.requests[id];
         assert_eq!(request.rejection(features), None, "it has reached a backend: {head}");
+        // A request that a backend has routed again is a GET, so no body is sent twice.
+        let (method, body) = if request.has_body && !request.was_redirected {
+            ("POST", body(id))
+        } else {
+            ("GET", String::new())
+        };
+        assert_eq!(received_body, body.as_bytes(), "{request:?}: {head}");
         if fails {
             return response(503, "");
         }
         let prefix = if request.awaits_redirect() { WAYS[request.way as usize].1 } else { "" };
-        let is_expected = head.starts_with(&format!("GET {prefix}{} ", request.path));
+        let is_expected = head.starts_with(&format!("{method} {prefix}{} ", request.path));
         assert!(is_expected && !request.was_served, "{request:?} was sent again: {head}");
         if request.awaits_redirect() {
             request.was_redirected = true;
