@@ -6,14 +6,17 @@ use std::process::Command;
 
 use serde_json::Value;
 use support::commands::must;
+use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::http_server::Upstream;
+use support::peer::free_address;
 use support::{Node, Options, http, tools};
 
 use super::{LIMIT, Mock, await_log, policy, response, routes, send, start};
 
 const INTERNAL: &str = "{type: RequestOptions, requestOptions: {visibility: Internal}}";
 const NAMED: &str = "{type: RequestOptions, requestOptions: {visibility: Named}}";
+const CACHE: &str = "{type: Cache, cache: {defaultTTL: 10m}}";
 
 fn at(prefix: &str) -> String {
     format!("matches: [{{path: {{value: {prefix}}}}}]")
@@ -135,6 +138,63 @@ fn the_cache_tells_apart_the_urls_that_a_backend_gets_in_a_header() {
     assert_eq!(app.heads().len(), 4);
 }
 
+/// Whether a GET for `path` succeeds without a request to `backend`.
+fn is_hit(node: &Node, backend: &Mock, path: &str) -> bool {
+    let before = backend.heads().len();
+    assert_eq!(send(node.http[0], &format!("GET {path}"), &[]).status, 200, "{path}");
+    backend.heads().len() == before
+}
+
+#[test]
+fn purges_and_unsafe_requests_use_the_url_of_the_client() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let rules = [
+        "{filters: [{type: Reroute, reroute: {path: '/index.php?page=${path}'}}]}".into(),
+        format!("{{matches: [{{method: DELETE, path: {{value: /blog}}}}], {}}}", to(&app)),
+        format!("{{{}, filters: [{INTERNAL}, {CACHE}], {}}}", at("/index.php"), to(&app)),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    let hits = || ["/blog/%61", "/blog/b?x=1", "/about"].map(|path| is_hit(&node, &app, path));
+    assert_eq!(hits(), [false; 3]);
+    assert_eq!(hits(), [true; 3]);
+    must(node.admin, &["purge", "shop.test/blog/a"]);
+    assert_eq!(hits(), [false, true, true]);
+    must(node.admin, &["purge", "--prefix", "shop.test/blog/"]);
+    assert_eq!(hits(), [false, false, true]);
+    for (request, expected) in [
+        ("POST /contact", [true; 3]),
+        ("POST /blog/b?x=1", [true, false, true]),
+        ("DELETE /blog/a", [false, true, true]),
+    ] {
+        assert_eq!(send(node.http[0], request, &["Content-Length: 0"]).status, 200);
+        assert_eq!(hits(), expected, "{request}");
+    }
+}
+
+#[test]
+fn the_targets_of_accel_redirects_and_errors_are_cached_under_their_own_urls() {
+    let app = Mock::start(|head| match head.starts_with("GET /download") {
+        true => response(200, "X-Accel-Redirect: /files/report\r\n", ""),
+        false => response(404, "", ""),
+    });
+    let (dir, files) = (Folder::new(), Mock::echo());
+    let filters = "{type: RequestOptions, requestOptions: {accelRedirect: true}}, {type: ErrorRoutes, \
+        errorRoutes: {backendErrors: true, routes: [{statuses: [404], path: /files/page, status: 200}]}}";
+    let rules = [
+        format!("{{filters: [{filters}], {}}}", to(&app)),
+        format!("{{{}, filters: [{INTERNAL}, {CACHE}], {}}}", at("/files"), to(&files)),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    for (first, target) in [("/download", "/files/report"), ("/missing", "/files/page")] {
+        assert!(!is_hit(&node, &files, &format!("{first}/1")));
+        must(node.admin, &["purge", "--prefix", &format!("shop.test{first}")]);
+        assert!(is_hit(&node, &files, &format!("{first}/2")));
+        must(node.admin, &["purge", &format!("shop.test{target}")]);
+        assert!(!is_hit(&node, &files, &format!("{first}/2")));
+    }
+    assert_eq!(app.heads().len(), 6);
+}
+
 #[test]
 fn ignore_query_does_not_cover_the_query_of_a_step() {
     let (dir, app) = (Folder::new(), Mock::echo());
@@ -186,6 +246,62 @@ fn a_rejection_by_the_login_service_leads_to_its_page() {
     assert_eq!((response.status, response.field("www-authenticate")), (401, Some("Basic")));
     assert!(response.text().starts_with("GET /login?next="), "{}", response.text());
     await_log(&dir, r#""reroutes":["/own","@login"]"#);
+}
+
+#[test]
+fn a_request_keeps_its_listener_host_and_namespace() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let [own, other] = [free_address().port(), free_address().port()];
+    let api = "---\napiVersion: gateway.networking.k8s.io/v1";
+    let shared = "protocol: HTTP, allowedRoutes: {namespaces: {from: All}}";
+    let mut documents = format!(
+        "{api}\nkind: Gateway\nmetadata: {{name: edge}}\nspec: {{listeners: [\
+         {{name: own, port: {own}, {shared}}}, {{name: other, port: {other}, {shared}}}]}}\n"
+    );
+    // Each route has the rules `/NAME` and `@NAME`. The first one also routes requests to all of them.
+    let places = [
+        ("same", "own", "shop.test", "default"),
+        ("listener", "other", "shop.test", "default"),
+        ("host", "own", "other.test", "default"),
+        ("namespace", "own", "shop.test", "other"),
+    ];
+    let front = "{matches: [{path: {value: /by}}], filters: [\
+        {type: Reroute, reroute: {pattern: '^/by/path(.*)', path: '$1'}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/same', rule: same}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/listener', rule: listener}}, \
+        {type: Reroute, reroute: {pattern: '^/by/name/host', rule: host}}]}, ";
+    for (name, listener, host, namespace) in places {
+        let (front, to) = (if name == "same" { front } else { "" }, to(&app));
+        let matches = at(&format!("/{name}"));
+        documents += &format!(
+            "{api}\nkind: HTTPRoute\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{\
+             parentRefs: [{{name: edge, namespace: default, sectionName: {listener}}}], hostnames: [{host}], \
+             rules: [{front}{{{matches}, {to}}}, {{name: {name}, filters: [{NAMED}], {to}}}]}}\n"
+        );
+    }
+    let node = start(&dir, Options::default(), &documents);
+    let status = |port: u16, host: &str, path: &str| {
+        let address = node.http.iter().find(|it| it.port() == port).expect("a listener");
+        let mut client = HttpClient::connect(*address);
+        client.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
+        client.response().status
+    };
+    for (name, listener, host, _) in places {
+        let port = if listener == "own" { own } else { other };
+        assert_eq!(status(port, host, &format!("/{name}")), 200, "{name}");
+    }
+    for (path, expected) in [
+        ("/by/path/same", 200),
+        ("/by/path/listener", 404),
+        ("/by/path/host", 404),
+        ("/by/path/namespace", 500),
+        ("/by/name/same", 200),
+        ("/by/name/listener", 500),
+        ("/by/name/host", 500),
+    ] {
+        assert_eq!(status(own, "shop.test", path), expected, "{path}");
+    }
+    assert_eq!(app.heads().len(), places.len() + 2);
 }
 
 #[test]
