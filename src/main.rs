@@ -5,6 +5,7 @@
 mod cli;
 mod counts;
 mod demo;
+mod durations;
 mod node;
 #[cfg(test)]
 mod reference;

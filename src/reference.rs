@@ -16,6 +16,8 @@ use shards::persistence::Durability;
 use shards::settings::{PARAMETERS, Settings};
 
 use crate::cli::args;
+use crate::cli::client::CONNECTION;
+use crate::cli::help::GROUPS;
 use crate::counts;
 
 /// A function that renders one page of the reference documentation.
@@ -77,37 +79,72 @@ macro_rules! line {
     };
 }
 
+const FLAGS_HEAD: &str = include_str!("reference/flags.md");
+
 fn flags() -> String {
-    let mut page = String::from(
-        "# Command line\n\nThis page is generated from `corelane --help`. `corelane` without a command means \
-         `corelane serve`.\n",
-    );
+    let mut page = String::from(FLAGS_HEAD);
     let mut root = args::command();
     root.build();
-    for command in root.get_subcommands().filter(|it| it.get_name() != "help" && !it.is_hide_set())
-    {
-        describe(&mut page, "corelane", command);
+    line!(page, "\n| task | commands |\n| --- | --- |");
+    let documented = |names: &'static [&'static str]| names.iter().filter(|name| **name != "help");
+    for (task, names) in GROUPS {
+        let links = documented(names).map(|name| format!("[{name}](#corelane-{name})"));
+        line!(page, "| {} | {} |", task.to_lowercase(), links.collect::<Vec<_>>().join(", "));
+    }
+    line!(
+        page,
+        "\n## Connection flags\nCommands that call the admin port of a node take these flags."
+    );
+    let status = root.find_subcommand("status").expect("status");
+    flag_table(&mut page, status.get_arguments().filter(|flag| is_connection_flag(flag)));
+    for name in GROUPS.into_iter().flat_map(|(_, names)| documented(names)) {
+        describe(&mut page, "corelane", root.find_subcommand(name).expect(name));
     }
     page
+}
+
+fn is_connection_flag(flag: &Arg) -> bool {
+    flag.get_help_heading() == Some(CONNECTION)
 }
 
 fn describe(page: &mut String, parent: &str, command: &Command) {
     let name = format!("{parent} {}", command.get_name());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    line!(page, "\n## {name}\n{}.", about.trim_end_matches('.'));
-    let own = |arg: &&Arg| !matches!(arg.get_id().as_str(), "help" | "version");
+    let connects = command.get_arguments().any(is_connection_flag);
+    let note = if connects { " Takes the [connection flags](#connection-flags)." } else { "" };
+    line!(page, "\n## {name}\n{}.{note}", about.trim_end_matches('.'));
+    let own = |arg: &&Arg| {
+        !matches!(arg.get_id().as_str(), "help" | "version")
+            && !is_connection_flag(arg)
+            && !arg.is_hide_set()
+    };
     let args: Vec<&Arg> = command.get_arguments().filter(own).collect();
-    if !args.is_empty() {
-        line!(page, "\n| flag | default | meaning |\n| --- | --- | --- |");
+    let mut headings = vec![None];
+    for heading in args.iter().map(|arg| arg.get_help_heading()) {
+        if !headings.contains(&heading) {
+            headings.push(heading);
+        }
     }
-    for arg in args {
+    for heading in headings {
+        if let Some(heading) = heading {
+            let _ = write!(page, "\n### {heading}");
+        }
+        flag_table(page, args.iter().copied().filter(|arg| arg.get_help_heading() == heading));
+    }
+    for inner in command.get_subcommands().filter(|command| command.get_name() != "help") {
+        describe(page, &name, inner);
+    }
+}
+
+fn flag_table<'a>(page: &mut String, args: impl Iterator<Item = &'a Arg>) {
+    for (index, arg) in args.enumerate() {
+        if index == 0 {
+            line!(page, "\n| flag | default | meaning |\n| --- | --- | --- |");
+        }
         let values = arg.get_default_values().iter().filter(|_| arg.get_action().takes_values());
         let values = values.map(|value| value.to_string_lossy()).filter(|value| !value.is_empty());
         let default = values.map(|value| format!("`{value}`")).collect::<Vec<_>>().join(" ");
         line!(page, "| `{}` | {default} | {} |", cell(&spelling(arg)), cell(&meaning(arg)));
-    }
-    for inner in command.get_subcommands().filter(|command| command.get_name() != "help") {
-        describe(page, &name, inner);
     }
 }
 
@@ -118,7 +155,8 @@ fn spelling(arg: &Arg) -> String {
     let value = if takes_value { names.collect::<Vec<_>>().join(" ") } else { String::new() };
     let short = arg.get_short().map(|letter| format!("-{letter}"));
     let long = arg.get_long().map(|name| format!("--{name}"));
-    let flag: Vec<String> = short.into_iter().chain(long).collect();
+    let aliases = arg.get_visible_aliases().into_iter().flatten().map(|name| format!("--{name}"));
+    let flag: Vec<String> = short.into_iter().chain(long).chain(aliases).collect();
     format!("{} {value}", flag.join(", ")).trim().to_owned()
 }
 
@@ -141,7 +179,7 @@ fn settings() -> String {
     let mut page = String::from(
         "# Settings\n\nRedis clients read these parameters with `CONFIG GET` and change them with `CONFIG \
          SET`. A change lasts until the node\nstops, unless `CONFIG REWRITE` stores it. [Flags](flags.md) and a \
-         [Keyspace](configuration.md#keyspace) also set\n[lasting values](../cache/switching.md#lasting-settings).\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
+         [Keyspace](kinds/keyspace.md) also set\n[lasting values](../cache/switching.md#lasting-settings).\n\n| parameter | default | CONFIG SET | meaning |\n| --- | --- | --- | --- |\n",
     );
     let defaults = Settings { durability: Durability::Everysec, ..Settings::default() };
     for parameter in PARAMETERS {
@@ -170,10 +208,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_path", "compare the paths with `/routes` of the admin port"),
     ("no_match", "compare method, headers and query with `/routes` of the admin port"),
     ("loop", "correct the address of the backend that leads back to this proxy"),
-    (
-        "body_too_large",
-        "raise `maxBodySize` of the [ProxySettings](configuration.md#proxysettings)",
-    ),
+    ("body_too_large", "raise `maxBodySize` of the [ProxySettings](kinds/proxysettings.md)"),
     (
         "no_credentials",
         "send a token, key or password that the [AuthPolicy](../proxy/authentication.md) accepts",

@@ -53,8 +53,8 @@ pub(crate) struct WorkerOptions {
     /// PEM file with CA certificates for the https:// URLs of jobs, in addition to the CAs of the system.
     #[arg(long, value_name = "FILE")]
     upstream_ca: Option<PathBuf>,
-    /// Seconds that running commands have to finish after SIGTERM.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(0..=86_400))]
+    /// Time that running commands have to finish after SIGTERM.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=86_400_u32))]
     drain_timeout: u32,
     #[command(flatten)]
     pub(crate) log: LogOptions,

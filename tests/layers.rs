@@ -150,7 +150,8 @@ const NET: &[&str] = &[
 const CONTROL_PLANE: &[&str] =
     &["table", "mesh", "placement", "cluster", "api", "service", "admin", "bench_support"];
 
-const PROGRAM: &[&str] = &["counts stdout", "node sidecar", "demo worker", "cli", "reference"];
+const PROGRAM: &[&str] =
+    &["counts durations stdout", "node sidecar", "demo worker", "cli", "reference"];
 
 /// External crates, each with the only workspace crate that may import it.
 const SOLE_USERS: [(&str, &str); 3] =

@@ -3,22 +3,22 @@
 use std::path::PathBuf;
 
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use documents::ProxyFlag;
 use jobs::LAUNCH;
 
 use crate::cli::client;
 use crate::cli::jobs::commands::{Server, Show};
 use crate::cli::jobs::workers::WorkerTarget;
+use crate::cli::namespace::Namespace;
 use crate::cli::salvage::SalvageOptions;
 use crate::cli::transfer::{ExportOptions, ImportOptions};
 use crate::node::options::ServeOptions;
 use crate::node::options::join_from_environment;
 
 /// An HTTP and TCP proxy, a Redis-compatible cache, a rate limiter and a job scheduler in one program.
-/// Several nodes can share one configuration.
 #[derive(Debug, Parser)]
-#[command(name = "corelane", version, args_conflicts_with_subcommands = true, after_help = EXAMPLES)]
+#[command(name = "corelane", version, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -26,20 +26,13 @@ struct Cli {
     serve: ServeOptions,
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  corelane                                  start a node with a cache and without routes
-  corelane --proxy http://127.0.0.1:9000    forward HTTP requests from port 8080 to port 9000
-  corelane --config shop.yaml               serve the routes of a configuration file
-  corelane apply -f shop.yaml               change the configuration of a running node
-  corelane explain HTTPRoute                describe a part of the configuration";
-
 /// Parses the command line. Exits with a usage error if it is invalid.
 pub(crate) fn read() -> Command {
     if let Some(arguments) = super::redis_server::arguments() {
         return Command::RedisServer { arguments };
     }
-    let cli = Cli::parse();
+    let matches = super::help::lay_out(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // `corelane` alone is `corelane serve`.
     let mut command = cli.command.unwrap_or(Command::Serve(cli.serve));
     if let Command::Serve(options) = &mut command
@@ -193,12 +186,16 @@ pub(crate) enum JobCommand {
         /// Only this job.
         job: Option<String>,
         #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
         show: Show,
     },
     /// List runs, newest first.
     Runs {
         /// Only runs of this job.
         job: Option<String>,
+        #[command(flatten)]
+        namespace: Namespace,
         #[command(flatten)]
         show: Show,
     },
@@ -221,6 +218,8 @@ pub(crate) enum JobCommand {
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
         server: Server,
     },
     /// Print the output of a run.
@@ -235,12 +234,16 @@ pub(crate) enum JobCommand {
         #[arg(long, value_name = "N")]
         attempt: Option<u32>,
         #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
         server: Server,
     },
     /// Stop the schedule of a job until `resume`.
     Pause {
         /// Name of the job.
         job: String,
+        #[command(flatten)]
+        namespace: Namespace,
         #[command(flatten)]
         server: Server,
     },
@@ -249,12 +252,19 @@ pub(crate) enum JobCommand {
         /// Name of the job.
         job: String,
         #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
         server: Server,
     },
     /// List the nodes that run jobs, with their free capacity.
     Workers(Show),
     /// List the pools, with their running and waiting runs.
-    Pools(Show),
+    Pools {
+        #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
+        show: Show,
+    },
     /// Start nothing more on a worker, and let its runs finish.
     Cordon(WorkerTarget),
     /// Let a cordoned or drained worker run jobs again.
@@ -271,6 +281,8 @@ pub(crate) enum JobCommand {
         /// End all active runs of the job, and the later steps of their graphs.
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        namespace: Namespace,
         #[command(flatten)]
         server: Server,
     },
@@ -304,6 +316,8 @@ pub(crate) enum JobCommand {
         #[arg(long, conflicts_with_all = ["from", "to", "rerun"])]
         cancel: bool,
         #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
         server: Server,
     },
 }
@@ -322,13 +336,13 @@ pub(crate) struct NextOptions {
     #[arg(long, value_name = "INSTANT")]
     pub(crate) from: Option<String>,
     /// Number of runs.
-    #[arg(short = 'n', value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) count: u32,
     /// Name of the job, which decides the value of H.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     /// Output format: a table with local time and UTC, or a JSON array of times in UTC.
-    #[arg(short = 'o', value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
+    #[arg(short = 'o', long, value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
     pub(crate) output: Output,
 }
 

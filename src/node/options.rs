@@ -13,6 +13,7 @@ use net::light::JOIN_VARIABLE;
 use shards::limit;
 use shards::persistence;
 
+use crate::durations::seconds_in;
 use crate::node::config::acme;
 use crate::node::observe::log_options::LogOptions;
 use net::otlp::Collector;
@@ -29,8 +30,8 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CACHE, value_name = "PATH")]
     pub(crate) resp_socket: Option<PathBuf>,
     /// Address for Redis Cluster clients of the first shard. Each further shard gets the next port.
-    /// Default: 127.0.0.1:7000, or none if a port is taken. `off`: none.
-    #[arg(long, help_heading = CACHE, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:7000"))]
+    /// Default: 127.0.0.1:7000, or none if a port is taken. `off`: none. To form a cluster of nodes, see --join.
+    #[arg(long, visible_alias = "resp-cluster", help_heading = CACHE, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:7000"))]
     pub(crate) cluster: Option<Listen>,
     /// Key events that a subscriber on a port of --cluster gets.
     #[arg(long, help_heading = CACHE, value_enum, default_value_t = ClusterKeyEvents::Shard)]
@@ -140,20 +141,20 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = PROXY)]
     pub(crate) print: bool,
     /// Loopback address for health checks, metrics and commands such as `corelane apply`. `off`: none.
-    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", default_value = "127.0.0.1:9901", value_parser = listen_as_in("127.0.0.1:9901"))]
+    #[arg(long, help_heading = ADMIN, value_name = "ADDRESS", default_value = "127.0.0.1:9901", value_parser = listen_as_in("127.0.0.1:9901"))]
     pub(crate) admin: Listen,
     /// Address of the admin port for other machines, with TLS. Needs --tls-cert. Except for health checks,
     /// clients need a token, or a certificate that a CA of --tls-client-ca has signed and whose name is in
     /// --admin-access.
-    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", requires = "tls_cert", value_parser = address_as_in("0.0.0.0:9902"))]
+    #[arg(long, help_heading = ADMIN, value_name = "ADDRESS", requires = "tls_cert", value_parser = address_as_in("0.0.0.0:9902"))]
     pub(crate) admin_tls: Option<SocketAddr>,
     /// Address that serves only /healthz, /readyz, /readyz/cache, /readyz/sync and /metrics,
     /// without TLS or a token, for probes on other machines. Default: none.
-    #[arg(long, help_heading = CONTROL, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
+    #[arg(long, help_heading = ADMIN, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
     pub(crate) health: Option<SocketAddr>,
     /// File with the users of the admin port, one on each line: a name, its role (read, write or admin), and
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
-    #[arg(long, help_heading = CONTROL, value_name = "FILE")]
+    #[arg(long, help_heading = ADMIN, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,
     /// IP address or host name, and port, for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
@@ -235,34 +236,34 @@ pub(crate) struct ServeOptions {
     #[command(flatten)]
     pub(crate) replica: crate::node::sentinel::options::ReplicaOptions,
     /// Allow ScheduledJobs to run commands on this node, as the node's user. HTTP jobs do not need it.
-    #[arg(long, help_heading = CONTROL)]
+    #[arg(long, help_heading = JOBS)]
     pub(crate) worker: bool,
     /// Take runs and report their success without starting anything.
     #[arg(long, hide = true, requires = "worker")]
     pub(crate) worker_dry_run: bool,
     /// CPUs that the limits of commands can reserve, such as 2 or 500m. Default: all.
-    #[arg(long, help_heading = CONTROL, value_name = "N", requires = "worker", value_parser = processors)]
+    #[arg(long, help_heading = JOBS, value_name = "N", requires = "worker", value_parser = processors)]
     pub(crate) worker_cpu: Option<u32>,
     /// Memory that the limits of commands can reserve, such as 4gb. Default: all.
-    #[arg(long, help_heading = CONTROL, value_name = "BYTES", requires = "worker", value_parser = bytes)]
+    #[arg(long, help_heading = JOBS, value_name = "BYTES", requires = "worker", value_parser = bytes)]
     pub(crate) worker_memory: Option<u64>,
     /// Output that the node stores of each attempt of a job, such as 100mb. If there is more, it stores this
     /// much from the beginning, and the last 64 KiB.
-    #[arg(long, help_heading = CONTROL, value_name = "BYTES", default_value = "1mb", requires = "worker", value_parser = bytes)]
+    #[arg(long, help_heading = JOBS, value_name = "BYTES", default_value = "1mb", requires = "worker", value_parser = bytes)]
     pub(crate) worker_output: u64,
-    /// Seconds without a message after which a cluster gives up the runs of this node. Use the same value on all nodes.
-    #[arg(long, help_heading = CONTROL, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(6..=86_400))]
+    /// Time without a message after which a cluster gives up the runs of this node. Use the same value on all nodes.
+    #[arg(long, help_heading = JOBS, value_name = "DURATION", default_value = "10s", value_parser = seconds_in(6..=86_400_u32))]
     pub(crate) worker_timeout: u32,
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be given several times.
-    #[arg(long, help_heading = CONTROL, value_name = "NAME=VALUE", value_parser = label)]
+    #[arg(long, help_heading = JOBS, value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) worker_label: Vec<(String, String)>,
     /// Path that the containers of jobs may mount with command.volumes, with everything below it. Can be
     /// repeated. Default: none.
-    #[arg(long, help_heading = CONTROL, value_name = "PATH", requires = "worker", value_parser = crate::node::cluster::scheduler::volume_path)]
+    #[arg(long, help_heading = JOBS, value_name = "PATH", requires = "worker", value_parser = crate::node::cluster::scheduler::volume_path)]
     pub(crate) worker_volume: Vec<String>,
-    /// Seconds that open requests and running commands have to finish after SIGTERM. Keep it below the time
+    /// Time that open requests and running commands have to finish after SIGTERM. Keep it below the time
     /// after which a service manager kills the node: `docker stop` waits for 10 s.
-    #[arg(long, help_heading = CPU, value_name = "SECONDS", default_value_t = 30, overrides_with = "drain_timeout", value_parser = clap::value_parser!(u16).range(0..=3_600))]
+    #[arg(long, help_heading = CPU, value_name = "DURATION", default_value = "30s", overrides_with = "drain_timeout", value_parser = seconds_in(0..=3_600_u16))]
     pub(crate) drain_timeout: u16,
     /// Microseconds for which an idle shard polls for work before it sleeps.
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
@@ -283,7 +284,11 @@ pub(crate) const TLS: &str = "TLS";
 
 pub(crate) const CACHE: &str = "Cache";
 
-pub(crate) const CONTROL: &str = "Control plane and jobs";
+const ADMIN: &str = "Admin port";
+
+pub(crate) const CONTROL: &str = "Cluster and mesh";
+
+const JOBS: &str = "Jobs";
 
 const CPU: &str = "CPU and kernel";
 

@@ -53,8 +53,8 @@ pub(crate) struct SidecarOptions {
     /// control plane is down. Default: none.
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
-    /// Seconds that open requests and connections have to finish after SIGTERM.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u16).range(0..=3_600))]
+    /// Time that open requests and connections have to finish after SIGTERM.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=3_600_u16))]
     pub(super) drain_timeout: u16,
     /// Kernel interface for network I/O.
     #[arg(long, value_enum, default_value_t = DriverFlag::Auto)]

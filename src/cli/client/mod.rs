@@ -22,9 +22,12 @@ use controlplane::api::{
     Action, ApplyRequest, CallError, Client, DeleteRequest, DocumentList, Fault, History,
     RollbackRequest, Status, Written,
 };
-use documents::resources::{Diagnostic, Key, SourceMap, document_keys, find_kind, unknown_kind};
+use documents::resources::{
+    Diagnostic, Key, SourceMap, document_keys, find_kind, set_default_namespace, unknown_kind,
+};
 use jobs::JobList;
 
+use crate::cli::namespace;
 use crate::node::config::load::described;
 use crate::stdout::print_text;
 pub(crate) use audit::{AuditOptions, audit};
@@ -33,6 +36,8 @@ pub(crate) use cluster::{ClusterOptions, cluster};
 pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use purge::{PurgeOptions, purge};
+#[cfg(test)]
+pub(crate) use server::CONNECTION;
 pub(crate) use server::Server;
 pub(crate) use tap::{TapOptions, tap};
 pub(crate) use upgrade::{UpgradeOptions, upgrade};
@@ -46,6 +51,9 @@ struct Files {
     /// The same files as a flag, as in kubectl.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1..)]
     flagged: Vec<PathBuf>,
+    /// Namespace of the documents that have none in their metadata.
+    #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default", value_parser = namespace::parse)]
+    namespace: String,
 }
 
 /// Flags of `corelane apply`.
@@ -117,7 +125,7 @@ pub(crate) struct DeleteOptions {
     /// Delete the documents of these files in one revision.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1.., conflicts_with_all = ["kind", "dry_run"])]
     files: Vec<PathBuf>,
-    /// Namespace of the document.
+    /// Namespace of the document, or of those in the files that have none.
     #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default")]
     namespace: String,
     /// Check the change without applying it.
@@ -177,8 +185,10 @@ pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
 }
 
 fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String> {
-    let files = [&files.flagged[..], &files.files].concat();
-    let (files, warnings) = documents::read_texts(&files).map_err(|faults| described(&faults))?;
+    let (paths, namespace) = ([&files.flagged[..], &files.files].concat(), &files.namespace);
+    let (mut files, warnings) =
+        documents::read_texts(&paths).map_err(|faults| described(&faults))?;
+    files.iter_mut().for_each(|file| set_default_namespace(file, namespace));
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let request = ApplyRequest { files, dry_run };
     let written = server.client()?.post("/api/v1/apply", &request);
@@ -298,7 +308,9 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
 }
 
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
-    let (texts, _) = documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    let (mut texts, _) =
+        documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    texts.iter_mut().for_each(|text| set_default_namespace(text, &options.namespace));
     let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());

@@ -10,21 +10,24 @@ use dataplane::tls::{RootCertStore, authorities};
 /// Environment variable for the token. Unlike a flag, it is hidden from other users.
 const TOKEN: &str = "CORELANE_TOKEN";
 
+/// Heading of these flags in the help.
+pub(crate) const CONNECTION: &str = "Connection";
+
 /// Address and credentials of a node's admin port.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Server {
     /// Admin port of the node. https://HOST:PORT selects its --admin-tls.
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:9901")]
+    #[arg(long, help_heading = CONNECTION, value_name = "ADDRESS", default_value = "127.0.0.1:9901")]
     server: ServerAddress,
     /// Token for the admin port. Default: the variable CORELANE_TOKEN, or the node's own token if its data
     /// directory is readable.
-    #[arg(long, value_name = "TOKEN")]
+    #[arg(long, help_heading = CONNECTION, value_name = "TOKEN")]
     token: Option<String>,
     /// PEM file with CA certificates for an https:// server, instead of the CAs of the system.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, help_heading = CONNECTION, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// PEM file with a client certificate and its private key, for an https:// server.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, help_heading = CONNECTION, value_name = "FILE")]
     cert: Option<PathBuf>,
 }
 

@@ -9,18 +9,22 @@ use std::time::{Duration, Instant};
 use base::tap::{
     DEFAULT_RATE, LEASE, MAX_RATE, PHASES, StatusFilter, TapEvent, TapFilter, TapPoll, TapProtocol,
 };
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::admin::inspect::{TAP, TapReport};
 use controlplane::api::CallError;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::{Server, error_message, token_file};
+use crate::cli::namespace::{Namespace, OtherNamespace};
+use crate::durations;
 
 /// Time between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Flags of `corelane tap`.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("document").args(["route", "service"]).multiple(true)))]
+#[command(mut_arg("namespace", |flag| flag.requires("document").help("Namespace of --route and --service")))]
 pub(crate) struct TapOptions {
     /// Only HTTP requests.
     #[arg(long, conflicts_with_all = ["redis", "command", "key"])]
@@ -34,6 +38,8 @@ pub(crate) struct TapOptions {
     /// Only requests to this Service, as NAME or NAMESPACE/NAME.
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
+    #[command(flatten)]
+    namespace: Namespace,
     /// Only requests whose path begins with this text.
     #[arg(long, value_name = "PREFIX")]
     path: Option<String>,
@@ -47,7 +53,7 @@ pub(crate) struct TapOptions {
     #[arg(long, value_name = "STATUS")]
     status: Option<StatusFilter>,
     /// Only requests and commands that take at least this long, such as 250ms.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = durations::parse)]
     slower_than: Option<Duration>,
     /// Maximum number of lines per second. Further matches are only counted.
     #[arg(long, value_name = "N", default_value_t = DEFAULT_RATE, value_parser = clap::value_parser!(u32).range(1..=MAX_RATE as i64))]
@@ -56,7 +62,7 @@ pub(crate) struct TapOptions {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Exit after this time, such as 30s.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = durations::parse)]
     duration: Option<Duration>,
     /// Output format.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Text)]
@@ -74,20 +80,20 @@ enum Format {
 }
 
 impl TapOptions {
-    fn filter(&self) -> TapFilter {
-        TapFilter {
+    fn filter(&self) -> Result<TapFilter, OtherNamespace> {
+        Ok(TapFilter {
             protocol: self
                 .http
                 .then_some(TapProtocol::Http)
                 .or(self.redis.then_some(TapProtocol::Redis)),
-            route: self.route.clone(),
-            service: self.service.clone(),
+            route: self.namespace.qualify_some(self.route.as_deref())?,
+            service: self.namespace.qualify_some(self.service.as_deref())?,
             path: self.path.clone(),
             command: self.command.clone(),
             key: self.key.clone(),
             status: self.status,
             slower_than_us: self.slower_than.unwrap_or_default().as_micros() as u64,
-        }
+        })
     }
 }
 
@@ -103,7 +109,7 @@ pub(crate) fn tap(options: &TapOptions) -> Result<(), String> {
             .map_err(|error| format!("cannot catch signals: {error}"))?;
     }
     let (id, rate) = (fastrand::u64(..), Some(options.rate));
-    let mut poll = TapPoll { id, filter: options.filter(), rate, last: false };
+    let mut poll = TapPoll { id, filter: options.filter()?, rate, last: false };
     let (mut printer, mut began_at) = (Printer::new(options), None);
     loop {
         let report: TapReport =
@@ -291,16 +297,6 @@ fn text(event: &TapEvent) -> String {
     words.collect::<Vec<_>>().join(" ").replace(char::is_control, "?")
 }
 
-/// Parses a number with a unit, such as `250ms` or `1.5s`.
-fn duration(text: &str) -> Result<Duration, &'static str> {
-    let units = [("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-    let parse = |(unit, seconds): (&str, f64)| {
-        let number: f64 = text.strip_suffix(unit)?.parse().ok()?;
-        Duration::try_from_secs_f64(number * seconds).ok()
-    };
-    units.into_iter().find_map(parse).ok_or("expected a duration such as 500us, 250ms, 1.5s or 2m")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -321,14 +317,5 @@ mod tests {
         let line = json(&event).unwrap();
         assert!(line.is_ascii(), "{line}");
         assert_eq!(serde_json::from_str::<TapEvent>(&line).unwrap(), event);
-    }
-
-    #[test]
-    fn durations_need_a_unit() {
-        assert_eq!(
-            ["500us", "250ms", "1.5s"].map(|it| duration(it).unwrap().as_micros()),
-            [500, 250_000, 1_500_000]
-        );
-        assert!(["", "5", "ms", "-1s", "infs"].iter().all(|text| duration(text).is_err()));
     }
 }

@@ -2,9 +2,11 @@
 
 use clap::{ArgGroup, Args};
 use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
-use documents::light_member::{MemberName, Right, Role, TokenParts, WorkerScope};
+use documents::light_member::{InvalidName, MemberName, Right, Role, TokenParts, WorkerScope};
 
 use super::{Server, error_message, show};
+use crate::cli::namespace::{Namespace, local_name};
+use crate::durations::{DurationError, whole_seconds};
 use crate::node::options::label;
 use crate::stdout::print_text;
 
@@ -16,13 +18,14 @@ const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
 #[command(group(ArgGroup::new("role").args(["service", "worker"])))]
 pub(super) struct TokenOptions {
     /// Create a token for the sidecars of this service.
-    #[arg(long, value_name = "[NAMESPACE/]NAME")]
-    service: Option<MemberName>,
+    #[arg(long, value_name = "[NAMESPACE/]NAME", value_parser = member)]
+    service: Option<String>,
     /// Create a token for workers. `cluster revoke` takes the name, which is `worker` by default.
     #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "worker")]
     worker: Option<MemberName>,
     /// Let the workers run only jobs of this namespace. Can be repeated. Default: all namespaces.
-    #[arg(long, value_name = "NAMESPACE", requires = "worker", conflicts_with = "service", value_delimiter = ',', value_parser = namespace)]
+    /// With --service, the namespace of the service.
+    #[arg(short = 'n', long, value_name = "NAMESPACE", requires = "role", value_delimiter = ',', value_parser = namespace)]
     namespace: Vec<String>,
     /// Give the workers this label, and forbid all others. Can be repeated. Default: they choose their own.
     #[arg(long, value_name = "NAME=VALUE", requires = "worker", conflicts_with = "service", value_parser = label)]
@@ -46,8 +49,10 @@ pub(super) struct TokenOptions {
 #[derive(Debug, Args)]
 pub(super) struct RevokeOptions {
     /// Name of the service or of the workers.
-    #[arg(value_name = "[NAMESPACE/]NAME")]
-    name: MemberName,
+    #[arg(value_name = "[NAMESPACE/]NAME", value_parser = member)]
+    name: String,
+    #[command(flatten)]
+    namespace: Namespace,
     /// End only this right of the tokens of cluster/NAME: `limits`.
     #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
     share: Vec<Right>,
@@ -85,8 +90,8 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
         labels: options.label.iter().cloned().collect(),
     };
     let (command, role) = match (&options.service, &options.worker) {
-        (Some(name), _) => ("sidecar", Some((Role::Service, name))),
-        (_, Some(name)) => ("worker", Some((Role::Worker(scope), name))),
+        (Some(name), _) => ("sidecar", Some((Role::Service, service(name, &options.namespace)?))),
+        (_, Some(name)) => ("worker", Some((Role::Worker(scope), name.clone()))),
         (None, None) => ("serve", None),
     };
     let client = options.server.client()?;
@@ -94,7 +99,7 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
         Some((role, name)) => {
             let request = RoleTokenRequest {
                 role,
-                name: name.clone(),
+                name,
                 valid_seconds: Some(options.valid.unwrap_or(DEFAULT_VALID_SECONDS)),
                 trust_domain: options.trust_domain.clone(),
             };
@@ -112,7 +117,9 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
     })
 }
 
-pub(super) fn revoke(RevokeOptions { name, share, server }: &RevokeOptions) -> Result<(), String> {
+pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
+    let RevokeOptions { name, namespace, share, server } = options;
+    let name = namespace.qualify(name)?.parse::<MemberName>().map_err(|error| error.to_string())?;
     let request = RevokeRequest { name: name.clone(), share: share.clone() };
     server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
     if !share.is_empty() {
@@ -131,17 +138,23 @@ fn namespace(text: &str) -> Result<String, &'static str> {
         .map_err(|_| "expected at most 63 lowercase letters, digits and dashes")
 }
 
-/// Parses a sum of whole numbers with units, such as `1h30m`.
-fn seconds(text: &str) -> Result<u64, &'static str> {
-    let part = |part: &str| {
-        let (number, unit) = part.split_at_checked(part.len() - 1)?;
-        let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", DAY), ("y", 365 * DAY)];
-        let (_, unit) = units.into_iter().find(|(name, _)| *name == unit)?;
-        Some(u64::from(number.parse::<u32>().ok()?) * unit)
+fn seconds(text: &str) -> Result<u64, DurationError> {
+    Some(whole_seconds(text)?).filter(|seconds| *seconds > 0).ok_or(DurationError::TooShort(1))
+}
+
+/// Checks a member's name. It stays text, since `-n` may still add its namespace.
+fn member(text: &str) -> Result<String, InvalidName> {
+    text.parse::<MemberName>().map(|_| text.into())
+}
+
+/// The service of `--service`, in the namespace of `-n`.
+fn service(name: &str, namespaces: &[String]) -> Result<MemberName, String> {
+    let parsed = match namespaces {
+        [] => name.parse(),
+        [namespace] => MemberName::new(namespace, local_name(namespace, name)?),
+        _ => return Err("a service has only one namespace".into()),
     };
-    let mut parts = text.split_inclusive(|c: char| !c.is_ascii_digit());
-    let sum = parts.try_fold(0u64, |sum, text| sum.checked_add(part(text)?));
-    sum.filter(|sum| *sum > 0).ok_or("expected a time such as 90s, 10m, 12h or 30d")
+    parsed.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -13,21 +13,23 @@ use serde::Serialize;
 use super::client;
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
+use crate::cli::namespace::Namespace;
 use crate::stdout::print_text;
 
 /// Output flags of the listing commands.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Show {
     /// Output format.
-    #[arg(short = 'o', value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
+    #[arg(short = 'o', long, value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
     output: Output,
     #[command(flatten)]
     server: Server,
 }
 
 /// Runs `corelane job ls`.
-pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
-    let jobs = jobs_of(job, &show.server.client()?)?;
+pub(crate) fn list(job: Option<&str>, namespace: &Namespace, show: Show) -> Result<(), String> {
+    let mut jobs = jobs_of(namespace.qualify_some(job)?.as_deref(), &show.server.client()?)?;
+    jobs.retain(|job| namespace.lists(&job.name));
     if show.output == Output::Json {
         return print_text(&json(&jobs)?);
     }
@@ -61,8 +63,9 @@ pub(crate) fn list(job: Option<&str>, show: Show) -> Result<(), String> {
 }
 
 /// Runs `corelane job runs`.
-pub(crate) fn runs(job: Option<&str>, show: Show) -> Result<(), String> {
-    let runs = runs_of(job, &show.server.client()?)?;
+pub(crate) fn runs(job: Option<&str>, namespace: &Namespace, show: Show) -> Result<(), String> {
+    let mut runs = runs_of(namespace.qualify_some(job)?.as_deref(), &show.server.client()?)?;
+    runs.retain(|run| namespace.lists(&run.job));
     if show.output == Output::Json {
         return print_text(&json(&runs)?);
     }
@@ -132,8 +135,9 @@ pub(crate) fn workers(show: Show) -> Result<(), String> {
 }
 
 /// Runs `corelane job pools`.
-pub(crate) fn pools(show: Show) -> Result<(), String> {
-    let PoolList { pools } = client::read(&show.server.client()?, "/api/v1/jobs/pools")?;
+pub(crate) fn pools(namespace: &Namespace, show: Show) -> Result<(), String> {
+    let PoolList { mut pools } = client::read(&show.server.client()?, "/api/v1/jobs/pools")?;
+    pools.retain(|pool| namespace.lists(&pool.name));
     if show.output == Output::Json {
         return print_text(&json(&pools)?);
     }

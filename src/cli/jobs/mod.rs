@@ -15,6 +15,7 @@ use jobs::JobRequest;
 
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;
+use crate::cli::namespace::OtherNamespace;
 
 /// A failure of `corelane job`, with its exit status.
 struct Failure {
@@ -46,6 +47,12 @@ impl From<String> for Failure {
     }
 }
 
+impl From<OtherNamespace> for Failure {
+    fn from(error: OtherNamespace) -> Self {
+        error.to_string().into()
+    }
+}
+
 /// Runs a subcommand of `corelane job`.
 pub(crate) fn run(command: JobCommand) -> ExitCode {
     match dispatch(command) {
@@ -60,36 +67,45 @@ pub(crate) fn run(command: JobCommand) -> ExitCode {
 fn dispatch(command: JobCommand) -> Result<(), Failure> {
     match command {
         JobCommand::Next(options) => next::next(&options),
-        JobCommand::Ls { job, show } => commands::list(job.as_deref(), show),
-        JobCommand::Runs { job, show } => commands::runs(job.as_deref(), show),
-        JobCommand::Run { job, again, param, queue, wait, server } => {
+        JobCommand::Ls { job, namespace, show } => commands::list(job.as_deref(), &namespace, show),
+        JobCommand::Runs { job, namespace, show } => {
+            commands::runs(job.as_deref(), &namespace, show)
+        }
+        JobCommand::Run { job, again, param, queue, wait, namespace, server } => {
+            let job = namespace.qualify_some(job.as_deref())?;
+            let again = again.map(|run| namespace.qualify_unless_run(&run)).transpose()?;
             let request = run_request(job, again, param.into_iter().collect(), queue, &server);
             return match wait {
                 true => follow::run_to_end(&request.map_err(Failure::without_result)?, &server),
                 false => Ok(commands::request(&request?, &server)?),
             };
         }
-        JobCommand::Logs { what, follow, attempt, server } => {
-            follow::logs(&what, attempt, follow, &server)
+        JobCommand::Logs { what, follow, attempt, namespace, server } => {
+            follow::logs(&namespace.qualify_unless_run(&what)?, attempt, follow, &server)
         }
         JobCommand::Import { files, users, tz } => import::import(&files, users, tz),
-        JobCommand::Pause { job, server } => commands::request(&JobRequest::Pause(job), &server),
-        JobCommand::Resume { job, server } => commands::request(&JobRequest::Resume(job), &server),
+        JobCommand::Pause { job, namespace, server } => {
+            commands::request(&JobRequest::Pause(namespace.qualify(&job)?), &server)
+        }
+        JobCommand::Resume { job, namespace, server } => {
+            commands::request(&JobRequest::Resume(namespace.qualify(&job)?), &server)
+        }
         JobCommand::Workers(show) => commands::workers(show),
-        JobCommand::Pools(show) => commands::pools(show),
+        JobCommand::Pools { namespace, show } => commands::pools(&namespace, show),
         JobCommand::Cordon(target) => target.request(JobRequest::Cordon),
         JobCommand::Drain(target) => target.request(JobRequest::Drain),
         JobCommand::Uncordon(target) | JobCommand::Undrain(target) => {
             target.request(JobRequest::Undrain)
         }
-        JobCommand::Cancel { run, all: true, server } => {
-            commands::request(&JobRequest::CancelAll(run), &server)
+        JobCommand::Cancel { run, all: true, namespace, server } => {
+            commands::request(&JobRequest::CancelAll(namespace.qualify(&run)?), &server)
         }
-        JobCommand::Cancel { run, all: false, server } => {
-            let run = commands::active_run(&run, &server)?;
+        JobCommand::Cancel { run, all: false, namespace, server } => {
+            let run = commands::active_run(&namespace.qualify_unless_run(&run)?, &server)?;
             commands::request(&JobRequest::Cancel(run), &server)
         }
-        JobCommand::Backfill { job, from, to, rerun, cancel, server } => {
+        JobCommand::Backfill { job, from, to, rerun, cancel, namespace, server } => {
+            let job = namespace.qualify(&job)?;
             let request = match (from.zip(to).filter(|_| !cancel), rerun) {
                 (Some((from, to)), Some(runs)) => JobRequest::Rerun { job, from, to, runs },
                 (Some((from, to)), None) => JobRequest::Backfill { job, from, to },

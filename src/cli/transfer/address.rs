@@ -16,7 +16,7 @@ use crate::node::startup::node_settings::first_line;
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TlsFiles {
     /// PEM file with the CAs that may sign the certificates of rediss:// servers. Default: those of the system.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, visible_alias = "ca", value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// PEM file with a client certificate for rediss:// servers.
     #[arg(long, value_name = "FILE", requires = "key")]

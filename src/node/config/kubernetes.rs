@@ -70,8 +70,8 @@ pub(crate) struct KubernetesOptions {
     /// Address of the admission webhook, with TLS.
     #[arg(long, help_heading = HEADING, value_name = "ADDRESS", requires = "mesh", default_value = "0.0.0.0:9443", value_parser = address_as_in("0.0.0.0:9443"))]
     webhook_listen: SocketAddr,
-    /// Seconds that sidecars have to follow each of the two steps of a rotation of the mesh's CA.
-    #[arg(long, help_heading = HEADING, value_name = "SECONDS", requires = "mesh", default_value_t = 300, value_parser = clap::value_parser!(u32).range(5..))]
+    /// Time that sidecars have to follow each of the two steps of a rotation of the mesh's CA.
+    #[arg(long, help_heading = HEADING, value_name = "DURATION", requires = "mesh", default_value = "5m", value_parser = crate::durations::seconds_in(5..=u32::MAX))]
     rotation_step: u32,
     /// Container image of injected sidecars.
     #[arg(long, help_heading = HEADING, value_name = "IMAGE", requires = "mesh", default_value = "corelane")]

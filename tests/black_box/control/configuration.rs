@@ -168,8 +168,9 @@ fn unreadable_files_are_reported_with_other_errors() {
 /// The examples of the configuration reference are valid when copied together.
 #[test]
 fn the_examples_of_the_documentation_are_one_configuration() {
-    let page = root().join("docs/reference/configuration.md");
-    let page = fs::read_to_string(page).expect("the page");
+    let pages = fs::read_dir(root().join("docs/reference/kinds")).expect("the pages");
+    let read = |entry: std::io::Result<fs::DirEntry>| fs::read_to_string(entry?.path());
+    let page: String = pages.map(|entry| read(entry).expect("a page")).collect();
     let blocks = page.split("```yaml\n").skip(1);
     let blocks: Vec<_> = blocks.map(|rest| rest.split("```").next().expect("its end")).collect();
     assert!(blocks.len() >= 6, "one for each kind");

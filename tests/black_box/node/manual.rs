@@ -257,7 +257,8 @@ fn pages() -> Vec<PathBuf> {
     let mut pages = Vec::new();
     let docs = root().join("docs");
     let groups = fs::read_dir(&docs).expect("the manual").map(|it| it.expect("an entry").path());
-    for dir in groups.filter(|path| path.is_dir()).chain([root().to_owned(), docs.clone()]) {
+    let others = [root().to_owned(), docs.join("reference/kinds"), docs.clone()];
+    for dir in groups.filter(|path| path.is_dir()).chain(others) {
         for entry in fs::read_dir(dir).expect("a folder of pages") {
             let path = entry.expect("an entry").path();
             if path.extension().is_some_and(|ending| ending == "md") {

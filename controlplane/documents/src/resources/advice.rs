@@ -1,7 +1,7 @@
 //! Suggestions for invalid field values. They appear in error messages and are never applied
 //! automatically.
 
-use super::formats::{ADDRESS, DURATION, HOST, HOSTNAME, PATH, PATTERN};
+use super::formats::{ADDRESS, DURATION, HOST, HOSTNAME, PATH, PATTERN, gateway_duration};
 use super::schema::{FieldType, Format};
 use super::syntax::glued;
 use super::tree::{Node, Value, shortened};
@@ -159,18 +159,11 @@ fn duration(text: &str) -> Option<String> {
         total += number.parse::<f64>().ok()? * seconds;
         rest = after[end..].trim_start();
     }
-    let mut left = (total * 1_000.0).round() as u64;
+    let left = (total * 1_000.0).round() as u64;
     if lower.is_empty() || left > 99_999 * 3_600_000 {
         return None;
     }
-    let mut written = String::new();
-    for (unit, millis) in [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)] {
-        if left >= millis {
-            written += &format!("{}{unit}", left / millis);
-            left %= millis;
-        }
-    }
-    Some(if written.is_empty() { "0s".into() } else { written })
+    Some(gateway_duration(left))
 }
 
 #[cfg(test)]

@@ -1,13 +1,16 @@
 //! Normalizes equivalent spellings of values, so that later stages see only one.
 //!
 //! Kubernetes prints unset fields as an empty string or 0, programs write integers as 80.0, 8e1 or
-//! 0x50, and people write CPU counts as 2 or 0.5.
+//! 0x50, and people write CPU counts as 2 or 0.5. Days in a duration become hours, which
+//! Kubernetes and nodes of earlier releases accept.
 
 use std::borrow::Cow;
 
-use super::formats::processors;
+use super::formats::{
+    DURATION, LIMIT_PERIOD, RETENTION, duration, gateway_duration, processors, whole_days,
+};
 use super::kinds::kind;
-use super::schema::{Field, FieldType, Presence};
+use super::schema::{Field, FieldType, Format, Presence};
 use super::tree::{Node, Value};
 
 /// The API versions of built-in Kubernetes kinds, in which an empty string or 0 means that a field
@@ -33,7 +36,7 @@ pub(super) fn canonical(document: Cow<'_, Node>) -> Cow<'_, Node> {
 /// Quick check whether any value may need normalizing.
 fn may_differ(node: &Node, has_empty: bool) -> bool {
     match &node.value {
-        Value::Text(text) => has_empty && text.is_empty(),
+        Value::Text(text) => has_empty && text.is_empty() || has_days(text),
         Value::Number(text) => {
             has_empty && text == "0" || !text.bytes().all(|byte| byte.is_ascii_digit())
         }
@@ -43,6 +46,17 @@ fn may_differ(node: &Node, has_empty: bool) -> bool {
         }
         Value::Null | Value::Bool(_) => false,
     }
+}
+
+fn has_days(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit()) && text.contains('d') && duration(text).is_some()
+}
+
+/// Whether a text of this format is stored without days. Every release that has retention periods
+/// takes whole days in them.
+fn drops_days(format: &Format, text: &str) -> bool {
+    let is = |other: &Format| std::ptr::eq(format, other);
+    is(&DURATION) || is(&LIMIT_PERIOD) || is(&RETENTION) && whole_days(text).is_none()
 }
 
 fn rewrite_fields(node: &mut Node, fields: &[&'static Field], has_empty: bool) {
@@ -76,6 +90,13 @@ fn rewrite(node: &mut Node, field_type: &FieldType, has_empty: bool) {
                     _ => format!("{thousandths}m"),
                 };
                 node.value = Value::Text(text);
+            }
+        }
+        (FieldType::Text(format), Value::Text(text))
+            if has_days(text) && drops_days(format, text) =>
+        {
+            if let Some(length) = duration(text) {
+                *text = gateway_duration(length.0 / 1_000_000);
             }
         }
         (FieldType::Either(_, map), Value::Map(_)) => rewrite(node, map, has_empty),
@@ -154,6 +175,18 @@ mod tests {
 
     fn id() -> crate::resources::model::Id {
         crate::resources::model::Id { namespace: String::new(), name: String::new() }
+    }
+
+    #[test]
+    fn days_are_stored_as_earlier_releases_accept_them() {
+        check(
+            "{kind: ScheduledJob, metadata: {name: 1d}, spec: {timeout: 1d30m, keepRunsFor: 7d, noSuccessWithin: 1d12h}}",
+            r#"{"kind":"ScheduledJob","metadata":{"name":"1d"},"spec":{"keepRunsFor":"7d","noSuccessWithin":"36h","timeout":"24h30m"}}"#,
+        );
+        check(
+            "{kind: RateLimitPolicy, spec: {limits: [{period: 7d}, {period: day}, {period: 90m}]}}",
+            r#"{"kind":"RateLimitPolicy","spec":{"limits":[{"period":"168h"},{"period":"day"},{"period":"90m"}]}}"#,
+        );
     }
 
     #[test]

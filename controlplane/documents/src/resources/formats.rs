@@ -276,9 +276,9 @@ pub(crate) static CHECKED_HOST: Format = Format {
     },
 };
 
-/// The format of a Gateway API duration.
+/// The format of a duration: that of the Gateway API, and days.
 pub(crate) static DURATION: Format = Format {
-    expect: "a duration as in 500ms, 10s or 1h30m (up to four parts of at most five digits)",
+    expect: "a duration as in 500ms, 10s, 1h30m or 7d (up to four parts of at most five digits)",
     accepts: |text| duration(text).is_some(),
 };
 
@@ -290,9 +290,12 @@ pub(crate) static RETENTION: Format = Format {
 
 /// Parses a retention period in the format [`RETENTION`].
 pub(crate) fn retention(text: &str) -> Option<Nanos> {
-    let Some(days) = text.strip_suffix('d') else { return duration(text) };
-    let days = days.parse::<u16>().ok().filter(|_| !days.starts_with('+'))?;
-    Some(Nanos(u64::from(days) * 86_400_000_000_000))
+    whole_days(text).map(|days| Nanos(u64::from(days) * 24 * HOUR)).or_else(|| duration(text))
+}
+
+/// Parses a retention period that is only a number of days, such as `30d`.
+pub(super) fn whole_days(text: &str) -> Option<u16> {
+    text.strip_suffix('d').filter(|days| !days.starts_with('+'))?.parse().ok()
 }
 
 /// The format of a container image name. A leading dash is rejected, since the container engine
@@ -339,7 +342,7 @@ pub(crate) static LIMIT_KEY: Format = Format {
 
 /// The format of a rate limit's period.
 pub(crate) static LIMIT_PERIOD: Format = Format {
-    expect: "a duration as in 500ms, 10s or 1h30m (up to four parts of at most five digits), \
+    expect: "a duration as in 500ms, 10s, 1h30m or 7d (up to four parts of at most five digits), \
              day or month",
     accepts: |text| matches!(text, "day" | "month") || duration(text).is_some(),
 };
@@ -397,13 +400,30 @@ pub fn bytes(text: &str) -> Option<u64> {
     (sum > 0 || whole == 0 && fraction == 0).then_some(sum)
 }
 
-/// Parses a Gateway API duration (GEP-2257): one to four of `[0-9]{1,5}(h|m|s|ms)`.
+/// An hour in nanoseconds.
+const HOUR: u64 = 3_600_000_000_000;
+
+/// Writes a duration below 100,000 hours in the syntax of the Gateway API, which has no days.
+pub(super) fn gateway_duration(mut millis: u64) -> String {
+    let mut written = String::new();
+    for (unit, length) in [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)] {
+        if millis >= length {
+            written += &format!("{}{unit}", millis / length);
+            millis %= length;
+        }
+    }
+    if written.is_empty() { "0s".into() } else { written }
+}
+
+/// Parses a Gateway API duration (GEP-2257), extended by days: one to four of
+/// `[0-9]{1,5}(d|h|m|s|ms)`. A duration with days must fit [`gateway_duration`].
 pub(crate) fn duration(text: &str) -> Option<Nanos> {
     const PARTS: usize = 4;
     let (mut rest, mut total) = (text, 0u64);
     for part in 0..=PARTS {
         if rest.is_empty() {
-            return (part > 0).then_some(Nanos(total));
+            let fits = total < 100_000 * HOUR || !text.contains('d');
+            return (part > 0 && fits).then_some(Nanos(total));
         }
         let digits = rest.find(|c: char| !c.is_ascii_digit())?;
         let (number, after) = rest.split_at(digits);
@@ -412,14 +432,15 @@ pub(crate) fn duration(text: &str) -> Option<Nanos> {
         }
         let unit = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
         let nanos: u64 = match &after[..unit] {
-            "h" => 3_600_000_000_000,
+            "d" => 24 * HOUR,
+            "h" => HOUR,
             "m" => 60_000_000_000,
             "s" => 1_000_000_000,
             "ms" => 1_000_000,
             _ => return None,
         };
-        // At most 99,999 hours four times over, which is 1.4e18.
-        total += number.parse::<u64>().ok()? * nanos;
+        // A part has at most 99,999 days, which is 8.6e18.
+        total = total.checked_add(number.parse::<u64>().ok()? * nanos)?;
         rest = &after[unit..];
     }
     None
@@ -551,7 +572,12 @@ mod tests {
             ("100000s", None),
             ("1s1s1s1s1s", None),
             ("1us", None),
-            ("1d", None),
+            ("1d", ms(86_400_000)),
+            ("1d12h", ms(129_600_000)),
+            ("4166d", ms(4_166 * 86_400_000)),
+            ("4167d", None),
+            ("99999d99999d99999d", None),
+            ("1w", None),
         ] {
             assert_eq!(duration(text), expect, "{text}");
         }

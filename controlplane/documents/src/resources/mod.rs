@@ -1,7 +1,7 @@
 //! The documents that operators write: Gateway, HTTPRoute, Service and so on.
 //!
 //! One schema (`schema`, `kinds`) drives validation, error messages, `corelane explain`, the JSON
-//! Schema and docs/reference/configuration.md. `load` reads the files, and `compile` resolves
+//! Schema and docs/reference/kinds. `load` reads the files, and `compile` resolves
 //! references between documents.
 //!
 //! ```text
@@ -28,6 +28,8 @@ pub mod listed;
 mod lists;
 mod lookalikes;
 pub mod model;
+mod namespaced;
+#[cfg(test)]
 mod reference;
 pub mod schema;
 mod secrets;
@@ -51,7 +53,7 @@ pub(crate) use job_references::missing_references;
 pub use json_schema::{json_schema, json_schema_of};
 pub use kinds::{KINDS, find_kind, unknown_kind};
 pub use listed::{PlainDocuments, plain_documents};
-pub use reference::reference_markdown;
+pub use namespaced::{is_namespace, set_default_namespace};
 pub use set::document::{Document, Key, SourceText, Stored};
 pub use set::document_set::DocumentSet;
 pub(crate) use set::job_documents::job_key;

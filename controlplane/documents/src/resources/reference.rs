@@ -1,10 +1,12 @@
-//! Generates docs/reference/configuration.md from the schema.
+//! Generates docs/reference/configuration.md, and a page in docs/reference/kinds for each kind,
+//! from the schema.
 
 use std::fmt::Write as _;
+use std::path::Path;
 
 use super::explain::needed;
 use super::kinds::KINDS;
-use super::schema::{Field, FieldType};
+use super::schema::{Field, FieldType, Kind};
 
 /// Hand-written introduction of the page.
 const HEAD: &str = include_str!("reference/head.md");
@@ -14,25 +16,35 @@ const TAIL: &str = include_str!("reference/tail.md");
 /// fields again, since they are the same as those of a rule's filters.
 const BACKEND_FILTERS: &str = "backendRefs[].filters";
 
-/// Renders the configuration reference as Markdown.
-#[must_use]
-pub fn reference_markdown() -> String {
-    let mut page = HEAD.to_owned();
+/// Renders the overview. Each kind has a heading, so that links can name it.
+fn overview() -> String {
+    let mut page = format!("{HEAD}\n## Kinds");
     for kind in KINDS {
-        let versions: Vec<_> = kind.versions().collect();
-        let versions = versions.join("`, `");
-        let _ = write!(page, "\n## {}\n`{versions}`. {}\n\n", kind.name, kind.description);
-        let _ = write!(page, "```yaml\n{}```\n\n", kind.example);
-        page += "| field | type | required or default | meaning |\n| --- | --- | --- | --- |\n";
-        rows(&mut page, "", kind.fields);
-        let mut missing = Vec::new();
-        unsupported(&mut missing, "", kind.fields);
-        if !missing.is_empty() {
-            page += "\n| not supported | instead |\n| --- | --- |\n";
-            page.extend(missing);
-        }
+        let (name, file) = (kind.name, file_name(kind));
+        let summary = kind.description.split_inclusive(". ").next().unwrap_or_default().trim_end();
+        let _ = write!(page, "\n### {name}\n{summary} [Example and fields](kinds/{file}).\n");
     }
     page + TAIL
+}
+
+fn file_name(kind: &Kind) -> String {
+    format!("{}.md", kind.name.to_lowercase())
+}
+
+fn kind_page(kind: &Kind) -> String {
+    let versions = kind.versions().collect::<Vec<_>>().join("`, `");
+    let mut page = format!("# {}\n\n`{versions}`. {}\n\n", kind.name, kind.description);
+    let _ = write!(page, "```yaml\n{}```\n\n", kind.example);
+    page += "[Configuration](../configuration.md) has the rules for all kinds.\n\n## Fields\n";
+    page += "| field | type | required or default | meaning |\n| --- | --- | --- | --- |\n";
+    rows(&mut page, "", kind.fields);
+    let mut missing = Vec::new();
+    unsupported(&mut missing, "", kind.fields);
+    if !missing.is_empty() {
+        page += "\n## Not supported\n| field | instead |\n| --- | --- |\n";
+        page.extend(missing);
+    }
+    page
 }
 
 fn is_there(field: &&Field) -> bool {
@@ -112,20 +124,21 @@ fn capital(text: &str) -> String {
     })
 }
 
-#[cfg(test)]
-mod tests {
-    /// Checks that the reference page is current. `CORELANE_UPDATE=1 cargo test` regenerates it.
-    #[test]
-    fn the_page_is_up_to_date() {
-        let path = "../../docs/reference/configuration.md";
-        let page = super::reference_markdown();
+/// Checks that the pages are current. `CORELANE_UPDATE=1 cargo test` regenerates them.
+#[test]
+fn the_pages_are_up_to_date() {
+    let dir = Path::new("../../docs/reference");
+    let kinds = KINDS.iter().map(|kind| (format!("kinds/{}", file_name(kind)), kind_page(kind)));
+    for (name, page) in kinds.chain([("configuration.md".into(), overview())]) {
         if std::env::var_os("CORELANE_UPDATE").is_some() {
-            std::fs::write(path, &page).unwrap();
+            std::fs::write(dir.join(&name), &page).unwrap();
         }
-        let stored = std::fs::read_to_string(path).unwrap_or_default();
+        let stored = std::fs::read_to_string(dir.join(&name)).unwrap_or_default();
         assert!(
             stored == page,
-            "docs/reference/configuration.md is stale: CORELANE_UPDATE=1 cargo test -p documents"
+            "docs/reference/{name} is stale: CORELANE_UPDATE=1 cargo test -p documents"
         );
     }
+    let pages = std::fs::read_dir(dir.join("kinds")).unwrap().count();
+    assert_eq!(pages, KINDS.len(), "docs/reference/kinds has the page of a removed kind");
 }

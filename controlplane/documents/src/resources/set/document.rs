@@ -135,7 +135,7 @@ impl Serialize for Canonical<'_> {
 }
 
 /// Escapes the characters that YAML forbids. In JSON they can occur only inside strings.
-fn escaped(json: String) -> String {
+pub(crate) fn escaped(json: String) -> String {
     if json.is_ascii() && !json.contains('\u{7f}') {
         return json;
     }

@@ -14,7 +14,7 @@ spec:
     timeouts: {request: 1s, backendRequest: 2s}
   - timeouts: {request: 0s, backendRequest: 2s}
   - timeouts: {request: 2s, backendRequest: 2001ms}
-  - timeouts: {request: 1d}
+  - timeouts: {request: 1 day}
 ---
 # What no request has.
 apiVersion: gateway.networking.k8s.io/v1
