@@ -9,6 +9,7 @@ pub(crate) mod health;
 mod light_members;
 pub(crate) mod limits;
 mod loaded;
+mod namespaces;
 pub(crate) mod recovery;
 mod voters;
 pub(crate) mod workload_certificates;

@@ -55,6 +55,8 @@ fn paste(script: &str) -> Output {
     let release = dir.0.join("target/release");
     fs::create_dir_all(&release).expect("make a folder");
     symlink(binary(), release.join("corelane")).expect("link the program");
+    let bench = binary().with_file_name("corelane-bench");
+    symlink(bench, release.join("corelane-bench")).expect("link the load generator");
     // Leftover processes die with the first process of the PID namespace.
     let script = format!(
         "ip link set lo up; cd {}; PATH=$PWD/target/release:$PATH\n{script}\nexit 0\n",
@@ -81,12 +83,15 @@ fn the_readme_commands_work() {
     let mut commands = blocks(&readme, "sh");
     let start = commands.remove(0);
     assert!(start.starts_with("cargo run --release "), "{start}");
-    let script = patient(&format!("corelane & sleep 1\n{}", commands.concat())) + LEFT;
+    let steps = commands.concat().replace("cargo build --release", "true");
+    // The test checks the responses of the load and not its speed, so a small one is enough.
+    let steps = steps.replace("-d10s -R1000", "-d1s -R20 --timeout 30s");
+    let output = paste(&(patient(&format!("corelane & sleep 1\n{steps}")) + LEFT));
     let statuses = "HTTP/1.1 429";
-    check(
-        &paste(&script),
-        &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"],
-    );
+    check(&output, &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"]);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(stdout.matches("Requests/sec:").count(), 2, "{stdout}");
+    assert!(!stdout.contains("Non-2xx") && !stdout.contains("Socket errors"), "{stdout}");
 }
 
 /// Shell code that prints how many of an example's background processes are still running.

@@ -1,0 +1,230 @@
+#!/usr/bin/env python3
+"""Draws the charts of the README from measured data, and quotes its load test.
+
+  benches/charts.py             writes the charts and the quoted report
+  benches/charts.py --check     fails if one of them is outdated
+  benches/charts.py --measure   first repeats the README's load test, with the programs in PATH
+
+The comparison comes from the tables that `corelane-bench peers --write` maintains. The latencies
+come from the reports in benches/reports, which --measure replaces only with valid ones.
+"""
+
+import argparse
+import math
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from html import escape
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parent.parent
+README = ROOT / "README.md"
+PAGES = ROOT / "docs/bench"
+REPORTS = ROOT / "benches/reports"
+
+BLUE, GREY, ORANGE = "#0067a5", "#8a94a0", "#c8500a"
+WIDTH = 760
+
+# Labels of the chart, and the names of their tables in benchmarks.md.
+BENCHMARKS = [
+    ("proxied GET, 128 bytes", "proxy"),
+    ("proxied GET, 16 KiB", "proxy-16k"),
+    ("HTTP/2 with TLS, to HTTP/1.1", "http2-tls"),
+    ("HTTP/1.1, to HTTP/2", "http2-backend"),
+    ("unary gRPC", "grpc"),
+    ("TCP proxy", "tcp"),
+    ("cache GET", "get"),
+    ("cache GET, pipeline of 32", "get-pipelined"),
+    ("cache SET, pipeline of 32", "set-pipelined"),
+]
+# Labels of the chart, and their rows in commands.md: the commands with the largest losses.
+COMMANDS = [
+    ("cache GET of 1 MiB", "`GET a`, 1048576 bytes"),
+    ("PFMERGE of dense values", "`PFMERGE c a b`, 100000 elements"),
+]
+# The load tests of the README in their order: report, legend and colour.
+LOADS = [("backend.txt", "backend alone", GREY), ("proxy.txt", "through Corelane", BLUE)]
+
+
+class Ratio(NamedTuple):
+    """Corelane's CPU time over that of another server, with its 95 % interval."""
+
+    server: str
+    median: float
+    low: float
+    high: float
+
+
+def parse_ratio(server: str, cell: str) -> Ratio:
+    median, low, high = map(float, re.findall(r"[\d.]+", cell))
+    return Ratio(server, median, low, high)
+
+
+def table_after(page: str, benchmark: str) -> list[list[str]]:
+    """The rows of the table that `corelane-bench peers BENCHMARK` has written, with its head."""
+    section = page.split(f"\n`corelane-bench peers {benchmark} --rounds")[1]
+    section = re.split(r"\n###|\n<!--", section)[0]
+    if "INVALID" in section:
+        sys.exit(f"the table of {benchmark} is invalid; measure it again")
+    rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("|")]
+    return [row for row in rows if row[0] != "---"]
+
+
+def comparisons() -> list[tuple[str, Ratio]]:
+    """The ratio of each workload to the other server that needs the least CPU time for it."""
+    page, found = (PAGES / "benchmarks.md").read_text(), []
+    for label, benchmark in BENCHMARKS:
+        rows = table_after(page, benchmark)[1:]
+        others = [row for row in rows if not row[0].startswith(("Corelane", "null server"))]
+        server, _, ratio, *_ = min(others, key=lambda row: float(row[1]))
+        found.append((label, parse_ratio(server, ratio)))
+    head, *rows = table_after((PAGES / "commands.md").read_text(), "commands")
+    ratios = {row[0]: row[3] for row in rows}
+    server = head[2].split(",")[0]
+    return found + [(label, parse_ratio(server, ratios[row])) for label, row in COMMANDS]
+
+
+def text(x: float, y: float, words: str, anchor: str = "start", more: str = "") -> str:
+    return f"<text x='{x:.0f}' y='{y:.0f}' text-anchor='{anchor}'{more}>{escape(words)}</text>"
+
+
+def line(x1: float, y1: float, x2: float, y2: float, colour: str = "#dde1e6") -> str:
+    return f"<path d='M{x1:.0f} {y1:.0f}L{x2:.0f} {y2:.0f}' stroke='{colour}'/>"
+
+
+def svg(title: str, height: float, parts: list[str]) -> str:
+    head = [
+        f"<svg xmlns='http://www.w3.org/2000/svg' width='{WIDTH}' height='{height:.0f}' "
+        f"viewBox='0 0 {WIDTH} {height:.0f}' role='img' font-family='sans-serif' font-size='12'>",
+        f"<title>{escape(title)}</title>",
+        "<rect width='100%' height='100%' fill='white'/>",
+        text(16, 24, title, more=" font-size='14' font-weight='bold'"),
+    ]
+    return "\n".join([*head, *parts, "</svg>\n"])
+
+
+def comparison_chart() -> str:
+    rows = comparisons()
+    left, right, top, row_height = 215, 560, 58, 24
+    bottom = top + row_height * len(rows)
+    halves = math.ceil(2 * max(ratio.high for _, ratio in rows))
+
+    def x(ratio: float) -> float:
+        return left + (right - left) * ratio * 2 / halves
+
+    parts = [text(x(1) - 6, top - 8, "Corelane needs less", "end", f" fill='{BLUE}'")]
+    parts.append(text(x(1) + 6, top - 8, "Corelane needs more", "start", f" fill='{ORANGE}'"))
+    for tick in (half / 2 for half in range(halves + 1)):
+        parts.append(line(x(tick), top, x(tick), bottom, "black" if tick == 1 else "#dde1e6"))
+        parts.append(text(x(tick), bottom + 16, f"{tick:g}", "middle"))
+    for index, (label, ratio) in enumerate(rows):
+        y = top + row_height * (index + 0.5)
+        colour = BLUE if ratio.high < 1 else ORANGE if ratio.low > 1 else GREY
+        parts += [
+            text(left - 8, y + 4, label, "end"),
+            f"<rect x='{left}' y='{y - 8:.0f}' width='{x(ratio.median) - left:.0f}' height='16' "
+            f"fill='{colour}' fill-opacity='0.75'/>",
+            line(x(ratio.low), y, x(ratio.high), y, "black"),
+            text(right + 12, y + 4, f"{ratio.median:.2f} of {ratio.server}"),
+        ]
+    note = "Bars are medians, and lines their 95 % intervals. Grey: the interval includes 1."
+    parts.append(text(left, bottom + 38, note))
+    title = "CPU time of a request, divided by that of the best other server"
+    return svg(title, bottom + 52, parts)
+
+
+def spectrum(report: str) -> list[tuple[float, float]]:
+    """The percentiles of a report with -L, each as its number of nines and its milliseconds."""
+    rows = re.findall(r"^ +([\d.]+) +(0\.\d+) +\d+ +[\d.]+$", report, re.MULTILINE)
+    return [(-math.log10(1 - float(share)), float(millis)) for millis, share in rows]
+
+
+def latency_chart() -> str:
+    left, right, top, bottom, nines = 76, WIDTH - 40, 44, 264, 3
+    reports = [(REPORTS / name).read_text() for name, _, _ in LOADS]
+    curves = [[point for point in spectrum(it) if point[0] <= nines] for it in reports]
+    latencies = [millis for curve in curves for _, millis in curve]
+    low, high = math.floor(math.log10(min(latencies))), math.ceil(math.log10(max(latencies)))
+
+    def x(point_nines: float) -> float:
+        return left + (right - left) * point_nines / nines
+
+    def y(millis: float) -> float:
+        return bottom - (bottom - top) * (math.log10(millis) - low) / (high - low)
+
+    parts = []
+    for percent in (0, 50, 90, 99, 99.9):
+        at = x(-math.log10(1 - percent / 100))
+        parts += [line(at, top, at, bottom), text(at, bottom + 16, f"p{percent}", "middle")]
+    for millis in (10.0**power for power in range(low, high + 1)):
+        parts.append(line(left, y(millis), right, y(millis)))
+        parts.append(text(left - 8, y(millis) + 4, f"{millis:g} ms", "end"))
+    for index, (curve, (_, legend, colour)) in enumerate(zip(curves, LOADS)):
+        points = " ".join(f"{x(at):.0f},{y(millis):.0f}" for at, millis in curve)
+        parts.append(f"<polyline points='{points}' fill='none' stroke='{colour}' stroke-width='2'/>")
+        style = f" fill='{colour}' font-weight='bold'"
+        parts.append(text(left + 10, top + 36 - 18 * index, legend, more=style))
+    caveat = " (INVALID: a disturbed run)" if any("INVALID" in it for it in reports) else ""
+    return svg(f"Latency by percentile, from the planned send time{caveat}", bottom + 30, parts)
+
+
+def readme() -> str:
+    """The README with the report of the proxy, shortened by its detailed spectrum."""
+    report = (REPORTS / "proxy.txt").read_text()
+    quoted = re.sub(r"\n\s*Detailed Percentile spectrum.*?\n-{10,}\n", "\n  ...\n", report, flags=re.S)
+    before, rest = README.read_text().split("```text\n", 1)
+    after = rest.split("```", 1)[1]
+    return f"{before}```text\n{quoted}```{after}"
+
+
+def measure() -> None:
+    """Starts a node on the default ports, and runs the README's load test as it is written."""
+    section = README.read_text().split("\n### Load it")[1]
+    block = section.split("```sh\n")[1].split("```")[0]
+    start = "corelane > node.log 2>&1 &\nuntil grep -qsx ready node.log; do kill -0 $!; sleep 0.1; done\n"
+    with tempfile.TemporaryDirectory() as directory:
+        output = Path(directory, "output")
+        script = f"trap 'kill $(jobs -p); wait' EXIT\n{start}exec > {output}\n{block}"
+        with subprocess.Popen(["bash", "-ec", script], cwd=directory, start_new_session=True) as shell:
+            try:
+                status = shell.wait()
+            except KeyboardInterrupt:
+                os.killpg(shell.pid, signal.SIGTERM)
+                raise
+        if status != 0:
+            sys.exit(f"the load test failed:\n{Path(directory, 'node.log').read_text()}")
+        printed = output.read_text()
+    reports = re.findall(r"^Running .*?^(?:IN)?VALID.*?\n", printed, re.MULTILINE | re.S)
+    verdicts = [report.splitlines()[-1] for report in reports]
+    if verdicts != ["VALID"] * len(LOADS):
+        sys.exit("\n".join(["the reports stay as they are:", *verdicts]))
+    for (name, _, _), report in zip(LOADS, reports):
+        (REPORTS / name).write_text(report)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true")
+    mode.add_argument("--measure", action="store_true")
+    options = parser.parse_args()
+    if options.measure:
+        measure()
+    generated = {
+        PAGES / "comparison.svg": comparison_chart(),
+        PAGES / "latency.svg": latency_chart(),
+        README: readme(),
+    }
+    for path, content in generated.items():
+        if not options.check:
+            path.write_text(content)
+        elif path.read_text() != content:
+            sys.exit(f"{path.relative_to(ROOT)} is outdated: run benches/charts.py")
+
+
+if __name__ == "__main__":
+    main()
