@@ -75,12 +75,15 @@ def table_after(page: str, benchmark: str) -> list[list[str]]:
 
 
 def comparisons() -> list[tuple[str, Ratio]]:
-    """The ratio of each workload to the other server that needs the least CPU time for it."""
+    """The ratio of each workload to the other server that needs the least CPU time for it.
+
+    Of two equal servers, the one with the ratio that is worse for Corelane counts.
+    """
     page, found = (PAGES / "benchmarks.md").read_text(), []
     for label, benchmark in BENCHMARKS:
         rows = table_after(page, benchmark)[1:]
         others = [row for row in rows if not row[0].startswith(("Corelane", "null server"))]
-        server, _, ratio, *_ = min(others, key=lambda row: float(row[1]))
+        server, _, ratio, *_ = min(others, key=lambda row: (float(row[1]), -float(row[2].split()[0])))
         found.append((label, parse_ratio(server, ratio)))
     head, *rows = table_after((PAGES / "commands.md").read_text(), "commands")
     ratios = {row[0]: row[3] for row in rows}

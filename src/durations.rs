@@ -21,8 +21,8 @@ const UNITS: [(&str, f64); 7] = [
 pub(crate) enum DurationError {
     #[error("expected a duration such as 250ms, 1.5s, 1h30m or 7d")]
     Syntax,
-    #[error("expected whole seconds")]
-    Fraction,
+    #[error("expected whole seconds with a unit, such as 90s, 10m, 12h or 1d")]
+    WholeSeconds,
     #[error("expected at least {0}s")]
     TooShort(u64),
     #[error("expected at most {0}s")]
@@ -57,8 +57,8 @@ fn sum(text: &str) -> Option<Duration> {
 
 /// Parses a duration with units into whole seconds.
 pub(crate) fn whole_seconds(text: &str) -> Result<u64, DurationError> {
-    let duration = parse(text)?;
-    if duration.subsec_nanos() == 0 { Ok(duration.as_secs()) } else { Err(DurationError::Fraction) }
+    let whole = parse(text).ok().filter(|duration| duration.subsec_nanos() == 0);
+    whole.map(|duration| duration.as_secs()).ok_or(DurationError::WholeSeconds)
 }
 
 /// Returns a parser of whole seconds within `range`. A number without a unit means seconds.
@@ -106,6 +106,6 @@ mod tests {
         assert_eq!(parse("5"), Err(DurationError::TooShort(6)));
         assert_eq!(parse("2d"), Err(DurationError::TooLong(86_400)));
         assert_eq!(parse("99999999999"), Err(DurationError::TooLong(86_400)));
-        assert_eq!(parse("6500ms"), Err(DurationError::Fraction));
+        assert_eq!(parse("6500ms"), Err(DurationError::WholeSeconds));
     }
 }

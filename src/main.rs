@@ -43,7 +43,9 @@ fn main() -> ExitCode {
             let _log = logging::start(&options.log);
             sidecar::cni::run(&options).map_err(|error| error.to_string())
         }
-        args::Command::Validate { files, flagged } => config::validate([flagged, files].concat()),
+        args::Command::Validate { files, flagged, namespace } => {
+            config::validate([flagged, files].concat(), &namespace)
+        }
         args::Command::Convert(options) => cli::convert::run(&options),
         args::Command::Explain { command: Some(command), .. } => client::explain(command),
         args::Command::Explain { what, .. } => config::explain(what.as_deref()),

@@ -53,7 +53,7 @@ pub(crate) struct WorkerOptions {
     /// PEM file with CA certificates for the https:// URLs of jobs, in addition to the CAs of the system.
     #[arg(long, value_name = "FILE")]
     upstream_ca: Option<PathBuf>,
-    /// Time that running commands have to finish after SIGTERM.
+    /// Time that running commands have to finish after SIGTERM. Maximum: 1d.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=86_400_u32))]
     drain_timeout: u32,
     #[command(flatten)]

@@ -22,7 +22,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
 const COMMON_FLAGS: [(&str, &str); 18] = [
     ("resp", "Address for Redis clients"),
     ("maxmemory", "Maximum memory for keys and values, such as 4gb"),
-    ("data-dir", "Directory for the data that survives a restart"),
+    ("data-dir", "Directory for keys and documents [default: corelane-data/PORT]"),
     ("durability", "Writes that a crash can lose"),
     ("requirepass-file", "File with the password for Redis clients"),
     ("http", "Address for HTTP clients [default: 127.0.0.1:8080]"),

@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod convert;
 pub(crate) mod help;
 pub(crate) mod help_files;
+mod hints;
 pub(crate) mod jobs;
 pub(crate) mod namespace;
 pub(crate) mod redis_server;

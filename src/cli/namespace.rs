@@ -61,6 +61,17 @@ pub(crate) fn local_name<'a>(namespace: &str, name: &'a str) -> Result<&'a str, 
     }
 }
 
+/// Splits `NAME` or `NAMESPACE/NAME`. The namespace comes from the name, or else from `-n`.
+pub(crate) fn split<'a>(
+    flag: Option<&'a str>,
+    name: &'a str,
+) -> Result<(Option<&'a str>, &'a str), OtherNamespace> {
+    match flag.or(name.split_once('/').map(|(own, _)| own)) {
+        Some(namespace) => Ok((Some(namespace), local_name(namespace, name)?)),
+        None => Ok((None, name)),
+    }
+}
+
 /// Checks the name of a namespace.
 pub(crate) fn parse(text: &str) -> Result<String, &'static str> {
     let name = is_namespace(text).then(|| text.into());
@@ -89,6 +100,14 @@ mod tests {
         assert!(flag("ops").qualify("shop/backup").is_err());
         assert_eq!(flag("ops").qualify_unless_run("12").unwrap(), "12");
         assert_eq!(flag("ops").qualify("12").unwrap(), "ops/12");
+    }
+
+    #[test]
+    fn a_name_may_have_its_namespace() {
+        assert_eq!(split(None, "web"), Ok((None, "web")));
+        assert_eq!(split(None, "shop/web"), Ok((Some("shop"), "web")));
+        assert_eq!(split(Some("shop"), "web"), Ok((Some("shop"), "web")));
+        assert!(split(Some("ops"), "shop/web").is_err());
     }
 
     #[test]

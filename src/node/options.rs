@@ -262,9 +262,9 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = JOBS, value_name = "PATH", requires = "worker", value_parser = crate::node::cluster::scheduler::volume_path)]
     pub(crate) worker_volume: Vec<String>,
     /// Time that open requests and running commands have to finish after SIGTERM. Keep it below the time
-    /// after which a service manager kills the node: `docker stop` waits for 10 s.
-    #[arg(long, help_heading = CPU, value_name = "DURATION", default_value = "30s", overrides_with = "drain_timeout", value_parser = seconds_in(0..=3_600_u16))]
-    pub(crate) drain_timeout: u16,
+    /// after which a service manager kills the node: `docker stop` waits for 10 s. Maximum: 1d.
+    #[arg(long, help_heading = CPU, value_name = "DURATION", default_value = "30s", overrides_with = "drain_timeout", value_parser = seconds_in(0..=86_400_u32))]
+    pub(crate) drain_timeout: u32,
     /// Microseconds for which an idle shard polls for work before it sleeps.
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub(crate) spin: u32,

@@ -257,7 +257,7 @@ fn follow_signals(
     mut signals: Signals,
     orders: &Orders,
     upgrades: &Requester,
-    timeout: u16,
+    timeout: u32,
     order: impl Fn(RunState),
     delays_exit: impl Fn() -> bool,
 ) {

@@ -53,9 +53,9 @@ pub(crate) struct SidecarOptions {
     /// control plane is down. Default: none.
     #[arg(long, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
-    /// Time that open requests and connections have to finish after SIGTERM.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=3_600_u16))]
-    pub(super) drain_timeout: u16,
+    /// Time that open requests and connections have to finish after SIGTERM. Maximum: 1d.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::durations::seconds_in(0..=86_400_u32))]
+    pub(super) drain_timeout: u32,
     /// Kernel interface for network I/O.
     #[arg(long, value_enum, default_value_t = DriverFlag::Auto)]
     pub(super) driver: DriverFlag,

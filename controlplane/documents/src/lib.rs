@@ -24,8 +24,8 @@ pub use compile::{
 };
 pub use configuration::compiler::Compiler;
 pub use configuration::load::{
-    EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load, load_text,
-    read_secrets, read_text, read_texts,
+    EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load,
+    load_in_namespace, load_text, read_secrets, read_text, read_texts,
 };
 pub use configuration::proxy_flag::ProxyFlag;
 pub use example::Example;

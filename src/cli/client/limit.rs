@@ -21,7 +21,7 @@ pub(crate) struct LimitOptions {
 enum LimitCommand {
     /// Print the most that a limit admits: normally, after a node loss, and in a partition.
     Explain {
-        /// Name of the limit.
+        /// Name of the limit. It is unique across namespaces.
         name: String,
         #[command(flatten)]
         common: Common,
@@ -52,7 +52,7 @@ pub(crate) struct Common {
 
 #[derive(Debug, Args)]
 struct Bucket {
-    /// Name of the limit, or of a bucket as `limit top` prints it.
+    /// Name of the limit, or of a bucket as `limit top` prints it. It is unique across namespaces.
     name: String,
     /// One value for each part of the limit's key.
     #[arg(value_name = "VALUE")]

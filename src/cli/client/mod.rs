@@ -87,7 +87,7 @@ pub(crate) struct GetOptions {
     /// the sidecars of the service mesh.
     #[arg(value_name = "KIND[/NAME]")]
     kind: String,
-    /// Name of one document.
+    /// Name of one document, as NAME or NAMESPACE/NAME.
     name: Option<String>,
     /// Documents of all namespaces, which is the default without a name.
     #[arg(short = 'A', long, conflicts_with = "namespace")]
@@ -120,14 +120,14 @@ pub(crate) struct DeleteOptions {
     /// Kind of the document, such as HTTPRoute.
     #[arg(value_name = "KIND[/NAME]", required_unless_present = "files")]
     kind: Option<String>,
-    /// Name of the document.
+    /// Name of the document, as NAME or NAMESPACE/NAME.
     name: Option<String>,
     /// Delete the documents of these files in one revision.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1.., conflicts_with_all = ["kind", "dry_run"])]
     files: Vec<PathBuf>,
-    /// Namespace of the document, or of those in the files that have none.
-    #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default")]
-    namespace: String,
+    /// Namespace of the document, or of those in the files that have none. Default: `default`.
+    #[arg(short = 'n', long, value_name = "NAMESPACE")]
+    namespace: Option<String>,
     /// Check the change without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -216,7 +216,13 @@ pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
     if word != "all" {
         query.push(format!("kind={}", kind(word)?));
     }
-    let namespace = options.namespace.as_deref();
+    let (namespace, name) = match name {
+        Some(name) => {
+            let (namespace, name) = namespace::split(options.namespace.as_deref(), name)?;
+            (namespace, Some(name))
+        }
+        None => (options.namespace.as_deref(), None),
+    };
     let namespace = namespace.or(name.filter(|_| !options.all_namespaces).map(|_| "default"));
     for (field, value) in [("namespace", namespace), ("name", name)] {
         let Some(value) = value else { continue };
@@ -245,7 +251,8 @@ pub(crate) fn delete(options: &DeleteOptions) -> Result<(), String> {
     let Some(word) = &options.kind else { return delete_files(options) };
     let (word, name) = kind_and_name(word, options.name.as_deref());
     let name = name.ok_or("the name of the document is missing")?;
-    let namespace = options.namespace.clone();
+    let (namespace, name) = namespace::split(options.namespace.as_deref(), name)?;
+    let namespace = namespace.unwrap_or("default").into();
     delete_one(options, Key { kind: kind(word)?.into(), namespace, name: name.into() })
 }
 
@@ -310,7 +317,8 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
     let (mut texts, _) =
         documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
-    texts.iter_mut().for_each(|text| set_default_namespace(text, &options.namespace));
+    let namespace = options.namespace.as_deref().unwrap_or("default");
+    texts.iter_mut().for_each(|text| set_default_namespace(text, namespace));
     let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());

@@ -46,7 +46,7 @@ fn a_job_is_applied_run_and_deleted_in_a_namespace() {
     let applied = with_documents(admin, &["apply", "-n", "ops", "-f", "-"]);
     assert!(applied.contains("ScheduledJob ops/backup created"), "{applied}");
     assert_eq!(with_documents(admin, &["diff", "-n", "ops", "--exit-code", "-f", "-"]), "");
-    let stored = must(admin, &["get", "-n", "ops", "scheduledjob/backup", "-o", "yaml"]);
+    let stored = must(admin, &["get", "scheduledjob", "ops/backup", "-o", "yaml"]);
     assert!(stored.contains("timeout: 24h"), "{stored}");
 
     support::eventually("both jobs are scheduled", Duration::from_secs(30), || {

@@ -184,6 +184,20 @@ pub fn load(sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
     finish(&mut documents, files, generation, None).map(|loaded| Loaded { proxy, ..loaded })
 }
 
+/// Like [`load`], but documents without a namespace get `namespace`, as with `corelane apply -n`.
+///
+/// # Errors
+/// All errors, together with the warnings.
+pub fn load_in_namespace(sources: &Sources, namespace: &str) -> Result<Loaded, Rejected> {
+    let mut documents = Documents::default();
+    let (files, proxy) = read_sources(sources, &mut documents, |name, text, documents| {
+        let mut source = SourceText { name: name.into(), text: text.into() };
+        crate::resources::set_default_namespace(&mut source, namespace);
+        documents.read(name, &source.text);
+    });
+    finish(&mut documents, files, 1, None).map(|loaded| Loaded { proxy, ..loaded })
+}
+
 /// Passes the name and text of each file to `read`, and adds the `--proxy` documents. Returns the
 /// number of files and the text of those documents.
 pub(crate) fn read_sources(
