@@ -66,7 +66,9 @@ def parse_ratio(server: str, cell: str) -> Ratio:
 
 def table_after(page: str, benchmark: str) -> list[list[str]]:
     """The rows of the table that `corelane-bench peers BENCHMARK` has written, with its head."""
-    section = page.split(f"\n`corelane-bench peers {benchmark} --rounds")[1]
+    section = page.partition(f"\n`corelane-bench peers {benchmark} --rounds")[2]
+    if not section:
+        sys.exit(f"docs/bench has no table of `corelane-bench peers {benchmark}`")
     section = re.split(r"\n###|\n<!--", section)[0]
     if "INVALID" in section:
         sys.exit(f"the table of {benchmark} is invalid; measure it again")
@@ -87,6 +89,8 @@ def comparisons() -> list[tuple[str, Ratio]]:
         found.append((label, parse_ratio(server, ratio)))
     head, *rows = table_after((PAGES / "commands.md").read_text(), "commands")
     ratios = {row[0]: row[3] for row in rows}
+    if missing := [row for _, row in COMMANDS if row not in ratios]:
+        sys.exit(f"commands.md has no row {missing[0]}")
     server = head[2].split(",")[0]
     return found + [(label, parse_ratio(server, ratios[row])) for label, row in COMMANDS]
 

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             sidecar::cni::run(&options).map_err(|error| error.to_string())
         }
         args::Command::Validate { files, flagged, namespace } => {
-            config::validate([flagged, files].concat(), &namespace)
+            config::validate([flagged, files].concat(), namespace.namespace.as_deref())
         }
         args::Command::Convert(options) => cli::convert::run(&options),
         args::Command::Explain { command: Some(command), .. } => client::explain(command),

@@ -32,7 +32,10 @@ pub(crate) fn read() -> Command {
         return Command::RedisServer { arguments };
     }
     let matches = super::help::lay_out(Cli::command()).try_get_matches();
-    let matches = matches.unwrap_or_else(|error| super::hints::add(error).exit());
+    let matches = matches.unwrap_or_else(|error| {
+        let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+        super::hints::add(error, &words.collect::<Vec<_>>()).exit()
+    });
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // `corelane` alone is `corelane serve`.
     let mut command = cli.command.unwrap_or(Command::Serve(cli.serve));
@@ -91,9 +94,8 @@ pub(crate) enum Command {
         /// The same files as a flag, as in `corelane apply -f` and `corelane serve --config`.
         #[arg(short = 'f', long = "file", visible_alias = "config", value_name = "FILE_OR_DIR", num_args = 1..)]
         flagged: Vec<PathBuf>,
-        /// Namespace of the documents that have none in their metadata.
-        #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default", value_parser = super::namespace::parse)]
-        namespace: String,
+        #[command(flatten)]
+        namespace: super::namespace::FilesNamespace,
     },
     /// Print the documents that replace a configuration of nginx or Caddy. Needs no node.
     Convert(convert::ConvertOptions),

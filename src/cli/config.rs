@@ -17,10 +17,10 @@ fn checked(read: Result<Loaded, Rejected>) -> Result<Loaded, String> {
 }
 
 /// Runs `corelane validate`.
-pub(crate) fn validate(files: Vec<PathBuf>, namespace: &str) -> Result<(), String> {
+pub(crate) fn validate(files: Vec<PathBuf>, namespace: Option<&str>) -> Result<(), String> {
     let sources = Sources { paths: files, ..Sources::default() };
     let loaded =
-        checked(documents::load_in_namespace(&sources, namespace).and_then(with_certificates))?;
+        checked(documents::load_in_namespace(&sources, 1, namespace).and_then(with_certificates))?;
     // A node starts without documents, and reads such files again while it has none.
     if let Err(reason) = refuse_empty(&loaded, &sources.paths) {
         eprintln!("warning: {reason}");

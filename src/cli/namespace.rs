@@ -11,6 +11,14 @@ pub(crate) struct Namespace {
     namespace: Option<String>,
 }
 
+/// The value of `-n` in commands that read files.
+#[derive(Debug, Args)]
+pub(crate) struct FilesNamespace {
+    /// Namespace of the documents that have none. A document of another namespace is then an error.
+    #[arg(short = 'n', long, value_name = "NAMESPACE", value_parser = parse)]
+    pub(crate) namespace: Option<String>,
+}
+
 /// A name whose namespace differs from `-n`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{}' is not in the namespace {namespace} of -n", name.escape_debug())]

@@ -51,9 +51,8 @@ struct Files {
     /// The same files as a flag, as in kubectl.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1..)]
     flagged: Vec<PathBuf>,
-    /// Namespace of the documents that have none in their metadata.
-    #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default", value_parser = namespace::parse)]
-    namespace: String,
+    #[command(flatten)]
+    namespace: namespace::FilesNamespace,
 }
 
 /// Flags of `corelane apply`.
@@ -188,7 +187,13 @@ fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String
     let (paths, namespace) = ([&files.flagged[..], &files.files].concat(), &files.namespace);
     let (mut files, warnings) =
         documents::read_texts(&paths).map_err(|faults| described(&faults))?;
-    files.iter_mut().for_each(|file| set_default_namespace(file, namespace));
+    if let Some(namespace) = &namespace.namespace {
+        let conflicts: Vec<_> =
+            files.iter_mut().flat_map(|file| set_default_namespace(file, namespace)).collect();
+        if !conflicts.is_empty() {
+            return Err(described(&conflicts));
+        }
+    }
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let request = ApplyRequest { files, dry_run };
     let written = server.client()?.post("/api/v1/apply", &request);
@@ -317,8 +322,13 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
     let (mut texts, _) =
         documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
-    let namespace = options.namespace.as_deref().unwrap_or("default");
-    texts.iter_mut().for_each(|text| set_default_namespace(text, namespace));
+    if let Some(namespace) = &options.namespace {
+        let namespace = namespace::parse(namespace).map_err(|reason| format!("-n: {reason}"))?;
+        // Only a warning, since released command lines have -n beside files of any namespace.
+        for conflict in texts.iter_mut().flat_map(|text| set_default_namespace(text, &namespace)) {
+            eprintln!("warning: {conflict}");
+        }
+    }
     let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());

@@ -132,6 +132,7 @@ pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
     ))
 }
 
+/// Checks the namespace of a member. Unlike that of a document, it is one DNS label, without dots.
 fn namespace(text: &str) -> Result<String, &'static str> {
     let name = MemberName::new(text, "worker");
     name.map(|_| text.into())

@@ -46,6 +46,9 @@ fn a_job_is_applied_run_and_deleted_in_a_namespace() {
     let applied = with_documents(admin, &["apply", "-n", "ops", "-f", "-"]);
     assert!(applied.contains("ScheduledJob ops/backup created"), "{applied}");
     assert_eq!(with_documents(admin, &["diff", "-n", "ops", "--exit-code", "-f", "-"]), "");
+    let in_shop = DOCUMENTS.replace("{name: disks}", "{name: disks, namespace: shop}");
+    let mixed = run_with(admin, &["apply", "-n", "ops", "-f", "-"], &in_shop);
+    assert!(!mixed.good && mixed.err.contains("'shop' differs from -n ops"), "{}", mixed.err);
     let stored = must(admin, &["get", "scheduledjob", "ops/backup", "-o", "yaml"]);
     assert!(stored.contains("timeout: 24h"), "{stored}");
 

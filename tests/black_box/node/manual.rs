@@ -85,6 +85,7 @@ fn the_readme_commands_work() {
     assert!(start.starts_with("cargo run --release "), "{start}");
     let steps = commands.concat().replace("cargo build --release", "true");
     // The test checks the responses of the load and not its speed, so a small one is enough.
+    assert_eq!(steps.matches("-d10s -R1000").count(), 2, "{steps}");
     let steps = steps.replace("-d10s -R1000", "-d1s -R20 --timeout 30s");
     let output = paste(&(patient(&format!("corelane & sleep 1\n{steps}")) + LEFT));
     let statuses = "HTTP/1.1 429";

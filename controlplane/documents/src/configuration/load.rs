@@ -178,24 +178,26 @@ pub struct Rejected {
 /// # Errors
 /// All errors, together with the warnings.
 pub fn load(sources: &Sources, generation: u64) -> Result<Loaded, Rejected> {
-    let mut documents = Documents::default();
-    let (files, proxy) =
-        read_sources(sources, &mut documents, |name, text, documents| documents.read(name, text));
-    finish(&mut documents, files, generation, None).map(|loaded| Loaded { proxy, ..loaded })
+    load_in_namespace(sources, generation, None)
 }
 
-/// Like [`load`], but documents without a namespace get `namespace`, as with `corelane apply -n`.
+/// Like [`load`], but all documents belong in `namespace`, as with `corelane apply -n`.
 ///
 /// # Errors
 /// All errors, together with the warnings.
-pub fn load_in_namespace(sources: &Sources, namespace: &str) -> Result<Loaded, Rejected> {
+pub fn load_in_namespace(
+    sources: &Sources,
+    generation: u64,
+    namespace: Option<&str>,
+) -> Result<Loaded, Rejected> {
     let mut documents = Documents::default();
     let (files, proxy) = read_sources(sources, &mut documents, |name, text, documents| {
+        let Some(namespace) = namespace else { return documents.read(name, text) };
         let mut source = SourceText { name: name.into(), text: text.into() };
-        crate::resources::set_default_namespace(&mut source, namespace);
+        documents.errors.extend(crate::resources::set_default_namespace(&mut source, namespace));
         documents.read(name, &source.text);
     });
-    finish(&mut documents, files, 1, None).map(|loaded| Loaded { proxy, ..loaded })
+    finish(&mut documents, files, generation, None).map(|loaded| Loaded { proxy, ..loaded })
 }
 
 /// Passes the name and text of each file to `read`, and adds the `--proxy` documents. Returns the

@@ -4,6 +4,7 @@
 //! value keeps its line, so that the node's errors point into the user's file.
 
 use super::canonical::canonical;
+use super::diagnostic::{Diagnostic, SourceLocation};
 use super::formats::NAMESPACE;
 use super::lists::members;
 use super::set::document::{SourceText, escaped};
@@ -19,44 +20,51 @@ pub fn is_namespace(text: &str) -> bool {
     !text.is_empty() && (NAMESPACE.accepts)(text)
 }
 
-/// Gives `namespace` to each document of `source` that has none. A file with syntax errors stays
-/// as it is, so that its reader reports them.
-pub fn set_default_namespace(source: &mut SourceText, namespace: &str) {
-    if namespace == "default" {
-        return;
-    }
-    let parsed = yaml::documents(&source.text);
+/// Gives `namespace` to each document of `source` that has none, and returns a diagnostic for each
+/// one that has another. A file with syntax errors stays as it is, so that its reader reports them.
+#[must_use]
+pub fn set_default_namespace(source: &mut SourceText, namespace: &str) -> Vec<Diagnostic> {
+    let (parsed, mut conflicts) = (yaml::documents(&source.text), Vec::new());
     if !parsed.errors.is_empty() {
-        return;
+        return conflicts;
     }
     let mut json = PlacedJson { text: String::new(), at: Mark { line: 1, column: 1 } };
     let mut is_changed = false;
     let documents = parsed.whole.iter().filter(|it| !matches!(it.value, Value::Null));
     for document in documents.flat_map(members).map(canonical) {
         let mut document = document.into_owned();
-        is_changed |= add_namespace(&mut document, namespace).is_some();
+        let kind = document.get("kind").and_then(Node::text).unwrap_or_default();
+        let own = document.get("metadata").and_then(|it| it.get("namespace"));
+        match own.filter(|own| own.text() != Some("")) {
+            _ if CLUSTER_KINDS.contains(&kind) => {}
+            Some(own) if own.text() != Some(namespace) => {
+                let Mark { line, column } = own.at;
+                let at = SourceLocation { file: source.name.as_str().into(), line, column };
+                let text =
+                    format!("metadata.namespace: {} differs from -n {namespace}", own.described());
+                conflicts.push(Diagnostic::new(&at, text));
+            }
+            None if namespace != "default" => {
+                add_namespace(&mut document, namespace);
+                is_changed = true;
+            }
+            _ => {}
+        }
         json.node(&document);
     }
     if is_changed {
         source.text = json.text;
     }
+    conflicts
 }
 
-/// Returns `None` if the document stays as it is.
-fn add_namespace(document: &mut Node, namespace: &str) -> Option<()> {
-    let own = document.get("metadata")?.get("namespace");
-    if own.is_some_and(|own| own.text() != Some(""))
-        || CLUSTER_KINDS.contains(&document.get("kind")?.text()?)
-    {
-        return None;
-    }
-    let Value::Map(fields) = &mut document.value else { return None };
-    let metadata = &mut fields.iter_mut().find(|it| it.key == "metadata")?.value;
-    let (at, Value::Map(entries)) = (metadata.at, &mut metadata.value) else { return None };
+fn add_namespace(document: &mut Node, namespace: &str) {
+    let Value::Map(fields) = &mut document.value else { return };
+    let Some(metadata) = fields.iter_mut().find(|it| it.key == "metadata") else { return };
+    let (at, Value::Map(entries)) = (metadata.value.at, &mut metadata.value.value) else { return };
     entries.retain(|entry| entry.key != "namespace");
     let value = Node { at, value: Value::Text(namespace.into()) };
     entries.push(Entry { key: "namespace".into(), at, value });
-    Some(())
 }
 
 /// JSON whose values begin at their source positions, or as soon after them as possible.
@@ -123,7 +131,7 @@ mod tests {
 
     fn in_ops(text: &str) -> SourceText {
         let mut source = SourceText { name: "a.yaml".into(), text: text.into() };
-        set_default_namespace(&mut source, "ops");
+        let _ = set_default_namespace(&mut source, "ops");
         source
     }
 
