@@ -22,9 +22,12 @@ use controlplane::api::{
     Action, ApplyRequest, CallError, Client, DeleteRequest, DocumentList, Fault, History,
     RollbackRequest, Status, Written,
 };
-use documents::resources::{Diagnostic, Key, SourceMap, document_keys, find_kind, unknown_kind};
+use documents::resources::{
+    Diagnostic, Key, SourceMap, document_keys, find_kind, set_default_namespace, unknown_kind,
+};
 use jobs::JobList;
 
+use crate::cli::namespace;
 use crate::node::config::load::described;
 use crate::stdout::print_text;
 pub(crate) use audit::{AuditOptions, audit};
@@ -33,6 +36,8 @@ pub(crate) use cluster::{ClusterOptions, cluster};
 pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use purge::{PurgeOptions, purge};
+#[cfg(test)]
+pub(crate) use server::CONNECTION;
 pub(crate) use server::Server;
 pub(crate) use tap::{TapOptions, tap};
 pub(crate) use upgrade::{UpgradeOptions, upgrade};
@@ -46,6 +51,8 @@ struct Files {
     /// The same files as a flag, as in kubectl.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1..)]
     flagged: Vec<PathBuf>,
+    #[command(flatten)]
+    namespace: namespace::FilesNamespace,
 }
 
 /// Flags of `corelane apply`.
@@ -79,7 +86,7 @@ pub(crate) struct GetOptions {
     /// the sidecars of the service mesh.
     #[arg(value_name = "KIND[/NAME]")]
     kind: String,
-    /// Name of one document.
+    /// Name of one document, as NAME or NAMESPACE/NAME.
     name: Option<String>,
     /// Documents of all namespaces, which is the default without a name.
     #[arg(short = 'A', long, conflicts_with = "namespace")]
@@ -112,14 +119,14 @@ pub(crate) struct DeleteOptions {
     /// Kind of the document, such as HTTPRoute.
     #[arg(value_name = "KIND[/NAME]", required_unless_present = "files")]
     kind: Option<String>,
-    /// Name of the document.
+    /// Name of the document, as NAME or NAMESPACE/NAME.
     name: Option<String>,
     /// Delete the documents of these files in one revision.
     #[arg(short = 'f', long = "file", value_name = "FILE_OR_DIR", num_args = 1.., conflicts_with_all = ["kind", "dry_run"])]
     files: Vec<PathBuf>,
-    /// Namespace of the document.
-    #[arg(short = 'n', long, value_name = "NAMESPACE", default_value = "default")]
-    namespace: String,
+    /// Namespace of the document, or of those in the files that have none. Default: `default`.
+    #[arg(short = 'n', long, value_name = "NAMESPACE")]
+    namespace: Option<String>,
     /// Check the change without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -177,8 +184,16 @@ pub(crate) fn diff(options: &DiffOptions) -> Result<bool, String> {
 }
 
 fn send(files: &Files, dry_run: bool, server: &Server) -> Result<Written, String> {
-    let files = [&files.flagged[..], &files.files].concat();
-    let (files, warnings) = documents::read_texts(&files).map_err(|faults| described(&faults))?;
+    let (paths, namespace) = ([&files.flagged[..], &files.files].concat(), &files.namespace);
+    let (mut files, warnings) =
+        documents::read_texts(&paths).map_err(|faults| described(&faults))?;
+    if let Some(namespace) = &namespace.namespace {
+        let conflicts: Vec<_> =
+            files.iter_mut().flat_map(|file| set_default_namespace(file, namespace)).collect();
+        if !conflicts.is_empty() {
+            return Err(described(&conflicts));
+        }
+    }
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let request = ApplyRequest { files, dry_run };
     let written = server.client()?.post("/api/v1/apply", &request);
@@ -206,7 +221,13 @@ pub(crate) fn get(options: &GetOptions) -> Result<(), String> {
     if word != "all" {
         query.push(format!("kind={}", kind(word)?));
     }
-    let namespace = options.namespace.as_deref();
+    let (namespace, name) = match name {
+        Some(name) => {
+            let (namespace, name) = namespace::split(options.namespace.as_deref(), name)?;
+            (namespace, Some(name))
+        }
+        None => (options.namespace.as_deref(), None),
+    };
     let namespace = namespace.or(name.filter(|_| !options.all_namespaces).map(|_| "default"));
     for (field, value) in [("namespace", namespace), ("name", name)] {
         let Some(value) = value else { continue };
@@ -235,7 +256,8 @@ pub(crate) fn delete(options: &DeleteOptions) -> Result<(), String> {
     let Some(word) = &options.kind else { return delete_files(options) };
     let (word, name) = kind_and_name(word, options.name.as_deref());
     let name = name.ok_or("the name of the document is missing")?;
-    let namespace = options.namespace.clone();
+    let (namespace, name) = namespace::split(options.namespace.as_deref(), name)?;
+    let namespace = namespace.unwrap_or("default").into();
     delete_one(options, Key { kind: kind(word)?.into(), namespace, name: name.into() })
 }
 
@@ -298,7 +320,15 @@ fn delete_together(options: &DeleteOptions, mut keys: Vec<Key>) -> Result<Vec<Ke
 }
 
 fn delete_files(options: &DeleteOptions) -> Result<(), String> {
-    let (texts, _) = documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    let (mut texts, _) =
+        documents::read_texts(&options.files).map_err(|faults| described(&faults))?;
+    if let Some(namespace) = &options.namespace {
+        let namespace = namespace::parse(namespace).map_err(|reason| format!("-n: {reason}"))?;
+        // Only a warning, since released command lines have -n beside files of any namespace.
+        for conflict in texts.iter_mut().flat_map(|text| set_default_namespace(text, &namespace)) {
+            eprintln!("warning: {conflict}");
+        }
+    }
     let mut keys = delete_together(options, document_keys(&texts))?;
     loop {
         let (count, mut refused) = (keys.len(), Vec::new());
