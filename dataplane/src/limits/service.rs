@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use shards::ids::ShardId;
 use shards::limit::managed::{Caller, Coordinator, CoordinatorSetup, Router, owner};
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
@@ -71,8 +70,7 @@ fn load(
     // A shard sends far fewer than eight requests per microsecond.
     let (process, seed) = (now.wall_us << 3, RandomState::new().hash_one(()));
     let common = CoordinatorSetup { partition, max_buckets: setup.max_buckets, process, seed };
-    let create = |shard| Coordinator::new(ShardId(shard), common);
-    let mut coordinators: Vec<_> = (0..partition.shards()).map(create).collect();
+    let mut coordinators = Coordinator::for_node(common);
     if setup.is_rejoining {
         coordinators.iter_mut().for_each(|coordinator| coordinator.await_members(now));
     }

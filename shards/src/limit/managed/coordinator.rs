@@ -105,10 +105,14 @@ pub struct Coordinator<T> {
 }
 
 impl<T: Copy> Coordinator<T> {
-    /// Creates the coordinator of `shard`.
-    pub fn new(shard: ShardId, setup: CoordinatorSetup) -> Self {
-        let CoordinatorSetup { partition, max_buckets, process, seed } = setup;
-        let mut store = Store::new(max_buckets.div_ceil(partition.shards().into()), seed);
+    /// Creates the coordinator of each shard.
+    pub fn for_node(setup: CoordinatorSetup) -> Vec<Self> {
+        let stores = Store::for_node(setup.max_buckets, setup.partition.shards(), setup.seed);
+        (0..).zip(stores).map(|(shard, store)| Self::new(ShardId(shard), store, setup)).collect()
+    }
+
+    fn new(shard: ShardId, mut store: Store, setup: CoordinatorSetup) -> Self {
+        let CoordinatorSetup { partition, process, .. } = setup;
         store.origin = Some(Origin::new(process));
         let output = Output {
             outbox: Outbox::new(partition.shards()),

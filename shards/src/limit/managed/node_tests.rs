@@ -85,13 +85,16 @@ fn all_shards_share_one_bucket_without_the_router() {
 fn the_memory_budget_is_that_of_the_node() {
     let policies =
         Policies::default().with_rules(vec![hourly(FixedWindow, Scope::Node, 10)]).into();
-    let [one, several] = [1, 5].map(|shards| {
-        let mut node = Node::new(shards, 500, 1);
-        node.set_policies(&policies, Nanos(0));
-        names(2_000).for_each(|name| node.submit((), &name, TAKE, at(0)));
-        verdicts(&mut node).into_iter().filter(|verdict| *verdict == Verdict::Admit).count()
-    });
-    assert!((700..800).contains(&one) && one.abs_diff(several) <= 5, "{one}, {several}");
+    for hash_tag in ["", "{tag}"] {
+        let [one, several] = [1, 5].map(|shards| {
+            let mut node = Node::new(shards, 500, 1);
+            node.set_policies(&policies, Nanos(0));
+            let tagged = names(2_000).map(|name| [&name, hash_tag.as_bytes()].concat());
+            tagged.for_each(|name| node.submit((), &name, TAKE, at(0)));
+            verdicts(&mut node).into_iter().filter(|verdict| *verdict == Verdict::Admit).count()
+        });
+        assert!((700..800).contains(&one) && one.abs_diff(several) <= 5, "{one}, {several}");
+    }
 }
 
 #[test]

@@ -1,19 +1,19 @@
 //! The buckets of managed limits that one shard keeps.
 //!
-//! Each limit has its own memory budget, so a flood of keys cannot lock out the clients of another
+//! Each limit has its own memory budget on the node, so a flood of keys cannot lock out the clients of another
 //! limit.
 
 mod changes;
+mod memory;
 mod merge;
 mod shares;
 mod table;
 mod tallies;
 
-use std::collections::BTreeMap;
-
 pub(super) use self::changes::Recipients;
 use self::changes::{Marks, Queues};
 pub use self::changes::{SavedBucket, SavedBuckets};
+use self::memory::MemoryUse;
 use self::shares::Share;
 pub(super) use self::table::Place;
 use self::table::Table;
@@ -21,14 +21,13 @@ use super::grants::REMAINDER_DIVISOR;
 use super::ledger::{Ledger, Origin};
 use super::protocol::{FieldReader, Operation, Outcome, put};
 use super::state::{State, Terms};
-use crate::limit::policy::limit_name;
 use crate::limit::{Algorithm, LimitRule, Quota, Verdict};
 use crate::time::{Nanos, Now};
 
 /// Bytes of memory that a bucket takes, including its index entry but excluding its name and any
 /// sliding log entries.
 const BUCKET_BYTES: usize = 160;
-/// Memory budget of each rate limit: this many bytes times the shard's maximum number of buckets.
+/// Memory budget of each rate limit: this many bytes times the node's maximum number of buckets.
 const BUDGET_PER_BUCKET: usize = 256;
 /// Number of buckets examined in one step of the scan that removes completely refilled buckets.
 const SWEEP_STEP: u32 = 256;
@@ -69,27 +68,6 @@ impl Table<Stored> {
     }
 }
 
-/// Bytes of memory that each limit's buckets use, by limit name.
-#[derive(Debug, Default)]
-struct MemoryUse(BTreeMap<Box<[u8]>, usize>);
-
-impl MemoryUse {
-    fn of(&self, bucket: &[u8]) -> usize {
-        self.0.get(limit_name(bucket)).copied().unwrap_or(0)
-    }
-
-    fn adjust(&mut self, bucket: &[u8], before: usize, after: usize) {
-        if before == after {
-            return;
-        }
-        let limit = limit_name(bucket);
-        match self.0.get_mut(limit) {
-            Some(bytes) => *bytes = *bytes + after - before,
-            None => drop(self.0.insert(limit.into(), after)),
-        }
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Store {
     buckets: Table<Stored>,
@@ -97,7 +75,6 @@ pub(super) struct Store {
     /// Tallies have a budget of their own, so that the number of keys that fit does not depend on
     /// the number of nodes. The sweep trims the ledgers of a limit that exceeds it.
     tally_memory: MemoryUse,
-    budget: usize,
     queues: Queues,
     /// The place at which the next sweep starts.
     next_swept: Place,
@@ -111,12 +88,25 @@ pub(super) struct Store {
 }
 
 impl Store {
+    /// Creates the store of a node with one shard.
+    #[cfg(test)]
     pub(super) fn new(max_buckets: u32, seed: u64) -> Self {
+        Self::for_node(max_buckets, 1, seed).next().unwrap()
+    }
+
+    /// Creates the store of each shard. They share the memory budgets.
+    pub(super) fn for_node(max_buckets: u32, shards: u16, seed: u64) -> impl Iterator<Item = Self> {
+        let budget = max_buckets as usize * BUDGET_PER_BUCKET;
+        let (memory, tallies) = (MemoryUse::new(budget, shards), MemoryUse::new(budget, shards));
+        (0..shards)
+            .map(move |_| Self::within(memory.for_other_shard(), tallies.for_other_shard(), seed))
+    }
+
+    fn within(memory: MemoryUse, tally_memory: MemoryUse, seed: u64) -> Self {
         Self {
             buckets: Table::new(seed),
-            memory: MemoryUse::default(),
-            tally_memory: MemoryUse::default(),
-            budget: max_buckets as usize * BUDGET_PER_BUCKET,
+            memory,
+            tally_memory,
             queues: Queues::default(),
             next_swept: 0,
             inserts: 0,
@@ -159,8 +149,8 @@ impl Store {
         self.buckets.get(self.find(name)?).map(|(_, bucket)| &bucket.entry)
     }
 
-    fn has_room(&self, name: &[u8]) -> bool {
-        self.memory.of(name) < self.budget && !self.buckets.is_full()
+    fn has_room(&mut self, name: &[u8]) -> bool {
+        self.memory.excess(name) < 0 && !self.buckets.is_full()
     }
 
     pub(super) fn apply(
@@ -258,7 +248,7 @@ impl Store {
                 self.tally_memory.adjust(name, entry.tally_bytes(), 0);
                 self.buckets.remove(place);
             } else if let Some(ledger) = &mut entry.ledger
-                && self.tally_memory.of(name) > self.budget
+                && self.tally_memory.excess(name) > 0
             {
                 let before = ledger.tally_bytes();
                 ledger.trim();

@@ -8,7 +8,6 @@ use super::{
     Coordinator, CoordinatorSetup, Mail, Message, Operation, Outbox, Outcome, Peer, Router, frames,
     owner,
 };
-use crate::ids::ShardId;
 use crate::limit::{LimitRule, Policies};
 use crate::link::MemberId;
 use crate::partition::Partition;
@@ -55,7 +54,7 @@ impl<T: Copy> TestNode<T> {
         let setup = CoordinatorSetup { partition, max_buckets, process, seed: process };
         Self {
             router: Router::new(partition),
-            shards: (0..shards).map(|shard| Coordinator::new(ShardId(shard), setup)).collect(),
+            shards: Coordinator::for_node(setup),
             partition,
             inboxes: (0..=shards).map(|_| Inbox::new()).collect(),
             me: 1,
