@@ -108,6 +108,12 @@ impl Migrations {
         self.searches.iter().any(|search| search.held_step.is_some())
     }
 
+    /// Whether a connection is marked to move, or an operation searches all clients.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        self.searches.len() | self.marked.len() != 0
+    }
+
     /// Returns the first step of a new multi-shard operation, or `None` if it searches all clients
     /// and must first wait for connections to finish moving between shards.
     pub(super) fn admit_operation(

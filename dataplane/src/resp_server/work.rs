@@ -95,28 +95,38 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         self.step_long(cx);
         self.step_scripts(cx);
-        self.exports().step_exports(cx);
-        if let Some(cross) = &mut self.cross {
+        if !self.export_queue.is_empty() {
+            self.exports().step_exports(cx);
+        }
+        if let Some(cross) = self.cross.as_mut().filter(|_| self.migrations.has_work()) {
             self.migrations.start_held_operations(&cx.node[0].placement, cross);
         }
         self.advance_cross_shard(cx);
-        self.replica_reads().serve_reads(cx);
+        if self.primary.has_link() || self.cross.as_ref().is_some_and(|it| !it.reads.is_empty()) {
+            self.replica_reads().serve_reads(cx);
+        }
         self.stage_ends = [parsed, self.stage_end(cx, parsed)];
         if !self.is_rebalancing() {
             self.evict(cx);
         }
         // Must precede the flush: closing a connection may post messages to other shards.
         self.fire_timers(cx);
-        self.blocking().end_waits(cx);
+        if self.blocked.has_ended() {
+            self.blocking().end_waits(cx);
+        }
         cx.shard.store.watches.start_due_retries(cx.now.mono);
         // A departed waiter may have held an offer, which now passes on.
         self.apply_effects(cx);
         self.advance(cx);
         self.check_pause(cx); // a transaction over several shards may have ended it
-        self.pushes().send_broadcasts(cx);
+        if cx.shard.has_hooks {
+            self.pushes().send_broadcasts(cx);
+        }
         debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
-        self.departures().move_connections(cx);
+        if self.migrations.has_work() {
+            self.departures().move_connections(cx);
+        }
         self.post_messages(cx);
         if let Some(cross) = &mut self.cross {
             cross.announce_scripts(cx, !self.scripts.is_empty());
@@ -135,8 +145,8 @@ impl<D: Driver> Protocol<D> for RespServer {
             || !self.dirty.is_empty()
             || self.blocked.has_ended()
             || !self.scripts.is_empty()
-            || self.export_queue.has_work(&self.conns)
-            || self.migrations.has_held_operations();
+            || !self.export_queue.is_empty() && self.export_queue.has_work(&self.conns)
+            || self.migrations.has_work() && self.migrations.has_held_operations();
         let wait = match self.wheel.next_deadline() {
             _ if busy => Wait::Poll,
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),

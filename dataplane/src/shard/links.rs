@@ -331,8 +331,11 @@ impl Mesh {
             self.released = released;
         }
         let (stats, blobs) = (&self.stats, &self.blobs);
+        let has_named = self.log.take_any_named();
         for (shard, link) in self.links.iter_mut().enumerate() {
-            let Some(link) = link else { continue };
+            let Some(link) = link.as_mut().filter(|link| has_named || link.has_output()) else {
+                continue;
+            };
             if !link.outbox.is_empty() && link.open.is_none() && link.leaving.is_empty() {
                 link.open = link.spare.pop().map(OpenBatch::new);
             }
@@ -412,6 +415,7 @@ impl Mesh {
     }
 
     /// Whether no command batch from another shard and no entry of the log is waiting to be read.
+    #[inline]
     pub fn is_quiet(&self) -> bool {
         self.links.iter().flatten().all(|link| link.from.is_empty()) && !self.log.has_unread()
     }
@@ -445,6 +449,11 @@ impl Mesh {
 }
 
 impl Link {
+    #[inline]
+    fn has_output(&self) -> bool {
+        self.open.is_some() | (self.outbox.len() | self.leaving.len() != 0)
+    }
+
     fn new(me: ShardId, batches: usize, Pair { to, from, wakeup }: Pair) -> Self {
         Self {
             to,

@@ -265,12 +265,24 @@ impl<T> Reader<T> {
         self.ready.pop_front()
     }
 
+    /// Whether all items have been taken, and nothing has been appended since the last catch-up.
+    #[inline(always)]
+    #[must_use]
+    pub fn is_at_end(&self) -> bool {
+        self.shared.head.0.load(Acquire) == self.head && self.ready.is_empty()
+    }
+
     /// Whether a catch-up may find an item.
+    #[inline]
     #[must_use]
     pub fn has_unread(&self) -> bool {
+        !self.is_at_end() && self.has_item()
+    }
+
+    #[inline(never)]
+    fn has_item(&self) -> bool {
         let has_item = |source: &Source<T>| source.front.is_some() || !source.from.is_empty();
-        !self.ready.is_empty()
-            || self.shared.head.0.load(Acquire) != self.head && self.sources.iter().any(has_item)
+        !self.ready.is_empty() || self.sources.iter().any(has_item)
     }
 
     /// Gives at least this time to all entries that the next catch-up does not find.

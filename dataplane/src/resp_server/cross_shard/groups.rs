@@ -67,11 +67,13 @@ impl CrossShard {
     }
 
     /// Appends the groups and lock requests that may go. Returns whether there were any.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn append<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
-        if !self.outgoing.has_unappended() {
-            return false;
-        }
+        self.outgoing.has_unappended() && self.append_queued(cx)
+    }
+
+    #[inline(never)]
+    fn append_queued<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
         cx.end_batch(); // another shard may journal a client's next write at once
         cx.mesh.as_mut().is_some_and(|mesh| {
             self.outgoing.append(mesh, (cx.shard, cx.node), &*cx.driver, cx.now.mono)
@@ -86,6 +88,14 @@ impl CrossShard {
         cx: &mut Context<'_, D>,
         has_suspended: bool,
     ) {
+        let has_claim = cx.mesh.as_ref().is_some_and(|mesh| mesh.log.has_claim());
+        if has_claim || has_suspended || self.has_long_script || !self.busy.is_empty() {
+            self.review_claims(cx, has_suspended);
+        }
+    }
+
+    #[inline(never)]
+    fn review_claims<D>(&mut self, cx: &mut Context<'_, D>, has_suspended: bool) {
         let Some(mesh) = &mut cx.mesh else { return };
         let now = cx.now.mono;
         mesh.log.review_claim(now, || {
@@ -109,14 +119,19 @@ impl CrossShard {
 
 impl RespServer {
     /// Admits this shard's parts of all entries that are in the log now.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn catch_up<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.mesh.as_ref().is_some_and(|mesh| mesh.log.needs_catch_up(cx.now)) {
+            self.read_log(cx);
+        }
+    }
+
+    #[inline(never)]
+    fn read_log<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(mesh) = &mut cx.mesh else { return };
         let partition = cx.shard.partition;
         let has_entry_times = partition.key_shards() > 1;
-        if has_entry_times {
-            mesh.log.publish_time(cx.now);
-        }
+        mesh.log.follow_clock(cx.now, has_entry_times);
         mesh.log.catch_up();
         while let Some((stamp, mut part)) = cx.mesh.as_mut().and_then(|mesh| mesh.log.pop()) {
             // The clients that a part wakes must not see a later time than the next part.

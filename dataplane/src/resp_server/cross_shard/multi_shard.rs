@@ -35,13 +35,14 @@ const MANY_PARTS: usize = 4_096;
 
 impl RespServer {
     /// Advances all operations until they need a message from another shard.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if self.cross.is_some() {
+        if self.cross.as_ref().is_some_and(CrossShard::can_advance) {
             self.advance_all(cx);
         }
     }
 
+    #[inline(never)]
     fn advance_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         loop {
             let Some(cross) = &mut self.cross else { return };
@@ -355,6 +356,13 @@ impl RespServer {
 }
 
 impl CrossShard {
+    /// Whether [`RespServer::advance`] has work.
+    #[inline(always)]
+    fn can_advance(&self) -> bool {
+        let steps = self.own_messages.len() | self.steps.len() | self.own_tasks.len();
+        steps | self.local_replies.len() | self.offers.len() | self.ended_reservations.len() != 0
+    }
+
     /// Passes the result of one shard's part of a multi-shard operation to that operation,
     /// `number`, which this shard coordinates.
     pub(in crate::resp_server) fn answered(

@@ -111,13 +111,14 @@ impl Outgoing {
     }
 
     /// Whether anything has not been appended yet.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn has_unappended(&self) -> bool {
-        self.has_queued() || self.lanes.iter().any(|lane| lane.open.is_some())
+        self.has_queued() | self.lanes[0].open.is_some() | self.lanes[1].open.is_some()
     }
 
+    #[inline(always)]
     fn has_queued(&self) -> bool {
-        !self.groups.is_empty() || !self.locks.is_empty()
+        self.groups.len() | self.locks.len() != 0
     }
 
     /// Appends all that may go now. Returns whether there was anything.
@@ -214,7 +215,7 @@ impl Outgoing {
     }
 
     /// Shortens the shard's sleep until the next attempt to append.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn wait(&self, wait: Wait) -> Wait {
         match self.has_unappended() {
             false => wait,

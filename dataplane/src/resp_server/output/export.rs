@@ -80,6 +80,11 @@ pub(in crate::resp_server) fn send_dump_chunk<D: Driver>(
 pub(in crate::resp_server) struct ExportQueue(Vec<ConnKey>);
 
 impl ExportQueue {
+    #[inline]
+    pub(in crate::resp_server) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether some export can read its next chunk without waiting for its client.
     pub(in crate::resp_server) fn has_work(&self, conns: &Table<Conn>) -> bool {
         let mut conns = self.0.iter().filter_map(|key| conns.peek(*key));

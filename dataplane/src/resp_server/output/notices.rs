@@ -113,10 +113,8 @@ impl Pushes<'_> {
 
     /// Sends the invalidations of `CLIENT TRACKING BCAST`, once per event loop iteration.
     pub(in crate::resp_server) fn send_broadcasts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if cx.shard.has_hooks {
-            cx.shard.tracking.end_turn(&mut cx.shard.effects.notices);
-            self.send_notices(cx);
-        }
+        cx.shard.tracking.end_turn(&mut cx.shard.effects.notices);
+        self.send_notices(cx);
     }
 
     fn invalidate<D: Driver>(

@@ -59,6 +59,11 @@ pub(in crate::resp_server) struct Primary {
 }
 
 impl Primary {
+    #[inline]
+    pub(in crate::resp_server) fn has_link(&self) -> bool {
+        self.link.is_some()
+    }
+
     /// Whether `key` is the link, rather than a client's connection.
     #[inline]
     pub(in crate::resp_server) fn is_link(&self, key: Option<ConnKey>) -> bool {

@@ -31,8 +31,9 @@ pub struct OperationLog {
     reader: Reader<Part>,
     /// For each shard, whether an entry has named it since its doorbell was last rung.
     named: Vec<bool>,
-    /// The last millisecond that this shard has published as the log's time.
-    published_ms: u64,
+    has_named: bool,
+    /// The start of the millisecond in which this shard has last published the log's time.
+    published_us: u64,
     claim: ScriptClaim,
     claimed_until: Nanos,
 }
@@ -45,7 +46,8 @@ impl OperationLog {
             writer,
             reader,
             named: vec![false; shards],
-            published_ms: 0,
+            has_named: false,
+            published_us: 0,
             claim: ScriptClaim::None,
             claimed_until: Nanos(0),
         };
@@ -66,6 +68,13 @@ impl OperationLog {
         let items = parts.map(|(home, part)| (usize::from(home.0), part));
         let items = items.inspect(|(home, _)| self.named[*home] = true);
         self.writer.append(items, || read_clock().wall_us);
+        self.has_named = true;
+    }
+
+    /// Whether any shard has been named since the last call.
+    #[inline]
+    pub(super) fn take_any_named(&mut self) -> bool {
+        std::mem::take(&mut self.has_named)
     }
 
     /// Whether `shard` has been named since the last call.
@@ -73,12 +82,25 @@ impl OperationLog {
         std::mem::take(&mut self.named[shard])
     }
 
-    /// Ensures that entries after the next catch-up have no time before `now`, so that this shard
-    /// may then expire keys.
-    #[inline]
-    pub(crate) fn publish_time(&mut self, now: Now) {
-        if std::mem::replace(&mut self.published_ms, now.unix_ms().0) != self.published_ms {
-            self.reader.advance_clock(now.wall_us);
+    /// Whether a catch-up at `now` has anything to do.
+    #[inline(always)]
+    pub(crate) fn needs_catch_up(&self, now: Now) -> bool {
+        !self.reader.is_at_end() || self.is_new_millisecond(now) || self.claim == ScriptClaim::Made
+    }
+
+    #[inline(always)]
+    fn is_new_millisecond(&self, now: Now) -> bool {
+        now.wall_us.wrapping_sub(self.published_us) >= 1_000
+    }
+
+    /// With `has_entry_times`, ensures that entries after the next catch-up have no time before
+    /// `now`, so that this shard may then expire keys.
+    pub(crate) fn follow_clock(&mut self, now: Now, has_entry_times: bool) {
+        if self.is_new_millisecond(now) {
+            self.published_us = now.unix_ms().0 * 1_000;
+            if has_entry_times {
+                self.reader.advance_clock(now.wall_us);
+            }
         }
     }
 
@@ -98,6 +120,7 @@ impl OperationLog {
     }
 
     /// Whether a catch-up may find a part.
+    #[inline]
     pub(crate) fn has_unread(&self) -> bool {
         self.reader.has_unread()
     }
@@ -111,6 +134,12 @@ impl OperationLog {
             self.reader.claim();
         }
         self.claim == ScriptClaim::Effective
+    }
+
+    /// Whether this shard has a claim.
+    #[inline]
+    pub(crate) fn has_claim(&self) -> bool {
+        self.claim != ScriptClaim::None
     }
 
     /// The time at which [`Self::review_claim`] is due, if this shard announces scripts.
