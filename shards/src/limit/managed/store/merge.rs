@@ -31,11 +31,9 @@ impl Store {
         doubt: Nanos,
         now: Now,
     ) -> bool {
+        let fits = self.find(name).is_some() || self.has_room(name);
+        let Some(quota) = rule.quota_of(name).filter(|_| fits) else { return false };
         let stored = self.entry(name);
-        let Some(quota) = rule.quota_of(name).filter(|_| stored.is_some() || self.has_room(name))
-        else {
-            return false;
-        };
         let (terms, is_summed) = (self.terms(rule, quota, now), self.sums(rule));
         let (usage_beyond, expires) = (copy.state.usage_beyond(terms), copy.expires);
         let mut own = stored.map_or_else(|| Entry::new(rule.algorithm), Entry::clone);
