@@ -128,6 +128,8 @@ pub(crate) struct StreamBuffer {
     /// For each batch of writes, its position in the replication stream and its end offset in
     /// `bytes`.
     pub(crate) marks: Vec<(Position, usize)>,
+    /// For each mark, the number of shards that each send a fragment of its batch.
+    pub(crate) fragments: Vec<u16>,
     /// A chunk of keys for a full resync, slot migration or backup, with the replication stream
     /// position at which it was read.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
-use shards::journal::{Batches, Position, Record, RecordError};
+use shards::journal::{BatchHead, Batches, Position, Record, RecordError};
 use shards::partition::Partition;
 use shards::replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::store::{DumpChunk, DumpError};
@@ -95,7 +95,8 @@ impl ShardChannel {
     /// replication stream. Returns `false` otherwise. `pending` counts down the bytes of all shards.
     fn take_batch(&mut self, next: Position, pending: &mut usize, out: &mut Vec<Output>) -> bool {
         let Some((buffer, index)) = self.received.front_mut() else { return false };
-        let Some(&(_, end)) = buffer.marks.get(*index).filter(|(at, _)| *at == next) else {
+        let is_whole = |(at, _): &&(Position, _)| *at == next && buffer.fragments[*index] == 1;
+        let Some(&(_, end)) = buffer.marks.get(*index).filter(is_whole) else {
             return false;
         };
         let start = index.checked_sub(1).map_or(0, |before| buffer.marks[before].1);
@@ -123,6 +124,15 @@ impl ShardChannel {
         true
     }
 
+    /// The records of this shard's fragment of the batch at `position`, if that comes next, and the
+    /// batch's number of fragments.
+    fn fragment_at(&self, position: Position) -> Option<(&[u8], u16)> {
+        let (buffer, index) = self.received.front()?;
+        let (_, end) = buffer.marks.get(*index).filter(|(at, _)| *at == position)?;
+        let start = index.checked_sub(1).map_or(0, |before| buffer.marks[before].1);
+        Some((&buffer.bytes[start + BatchHead::BYTES..*end], buffer.fragments[*index]))
+    }
+
     /// Drops this shard's batches of writes before position `next` of the replication stream.
     /// Returns whether there were any.
     fn discard_before(&mut self, next: Position) -> bool {
@@ -143,9 +153,38 @@ impl ShardChannel {
         {
             buffer.bytes.clear();
             buffer.marks.clear();
+            buffer.fragments.clear();
             let _ = self.rings.empty_buffers.push(buffer); // freed if the shard has enough
         }
     }
+}
+
+/// Moves the batch at position `next` to `out`, if all its fragments have arrived. `pending` counts
+/// down the bytes of all shards.
+fn take_fragments(
+    channels: &mut [ShardChannel],
+    next: Position,
+    pending: &mut usize,
+    out: &mut Vec<Output>,
+) -> bool {
+    let fragments = || channels.iter().filter_map(|channel| channel.fragment_at(next));
+    let Some((_, count)) = fragments().next().filter(|it| fragments().count() == usize::from(it.1))
+    else {
+        return false;
+    };
+    let len: usize = fragments().map(|(records, _)| records.len()).sum();
+    let size = BatchHead::BYTES + len;
+    if !matches!(out.last(), Some(Output::Batches(it, _)) if it.capacity() - it.len() >= size) {
+        out.push(Output::Batches(Vec::with_capacity(KEPT_BUFFER_BYTES.min(*pending).max(size)), 0));
+    }
+    if let Some(Output::Batches(bytes, batches)) = out.last_mut() {
+        bytes.extend_from_slice(&BatchHead(len as u64).encode());
+        fragments().for_each(|(records, _)| bytes.extend_from_slice(records));
+        *batches += 1;
+    }
+    *pending -= len + usize::from(count) * BatchHead::BYTES;
+    channels.iter_mut().for_each(|channel| _ = channel.discard_before(next.next()));
+    true
 }
 
 pub(super) struct Stores {
@@ -543,10 +582,8 @@ impl Stores {
                 out.extend(std::iter::from_fn(|| channel.take_chunk(next)));
             }
             if next < limit
-                && self
-                    .channels
-                    .iter_mut()
-                    .any(|channel| channel.take_batch(next, &mut pending, &mut out))
+                && (self.channels.iter_mut().any(|it| it.take_batch(next, &mut pending, &mut out))
+                    || take_fragments(&mut self.channels, next, &mut pending, &mut out))
             {
                 next = next.next();
             }

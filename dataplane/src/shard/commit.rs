@@ -13,6 +13,8 @@
 
 #![forbid(unsafe_code)]
 
+mod fragments;
+
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use shards::persistence::Durability;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
+use super::links::Mesh;
 use super::member::ShardMember;
 use super::{Context, EventLoop};
 use crate::channel::ring::Receiver;
@@ -79,6 +82,8 @@ pub(super) struct Commit {
     snapshots: Option<SnapshotPort>,
     /// The result of the last step of a running snapshot.
     snapshot: Option<SnapshotStep>,
+    /// Whether a step of a snapshot or resync waits for the end of the open batch.
+    owes_chunk: bool,
     /// Whether the shard is shutting down, so that changes go to the write-ahead log without the
     /// usual batching delay.
     closing: bool,
@@ -113,9 +118,21 @@ impl Commit {
     /// Ends the current batch of key changes, if any, and assigns its position in the write-ahead
     /// log. Must precede every reply that reflects the changes.
     #[inline]
-    fn end_batch(&mut self, shard: &mut Shard, now: Now) {
+    fn end_batch(&mut self, shard: &mut Shard, mesh: Option<&mut Mesh>, now: Now) {
+        if shard.store.recorder.is_some() || self.is_replicated() {
+            self.end_recorded_batch(shard, mesh, now);
+        }
+    }
+
+    fn end_recorded_batch(&mut self, shard: &mut Shard, mesh: Option<&mut Mesh>, now: Now) {
+        let mesh = mesh.filter(|_| shard.partition.key_shards() > 1);
+        let may_end = mesh.is_none_or(|mesh| self.end_ordered_batch(shard, &mut mesh.log, now));
         if self.is_replicated() {
-            self.end_replicated_batch(shard, now);
+            self.end_replicated_batch(shard, may_end, now);
+        }
+        if !may_end {
+            self.again = self.port.as_ref().map(|_| now.mono);
+            return;
         }
         if let (Some(port), Some(recorder)) = (&mut self.port, shard.store.recorder.as_deref_mut())
         {
@@ -156,11 +173,13 @@ impl Commit {
         }
     }
 
-    /// Ends the current batch of key changes, assigns its position in the write-ahead log, and
-    /// copies it for the replicas.
-    fn end_replicated_batch(&mut self, shard: &mut Shard, now: Now) {
+    /// Ends the current batch of key changes if it `may_end`, assigns its position in the
+    /// write-ahead log, and copies it for the replicas.
+    fn end_replicated_batch(&mut self, shard: &mut Shard, may_end: bool, now: Now) {
         let Some(member) = &mut self.member else { return };
-        if let Some(recorder) = shard.store.recorder.as_deref_mut().filter(|it| it.is_open()) {
+        if let Some(recorder) =
+            shard.store.recorder.as_deref_mut().filter(|it| may_end && it.is_open())
+        {
             if let Some(port) = &mut self.port {
                 member.stream(port.end_batch(recorder, now.mono), recorder);
             } else {
@@ -208,10 +227,10 @@ impl Commit {
 
     /// Advances a running snapshot by one step. The current batch of changes must have been ended.
     #[inline]
-    fn take_snapshot(&mut self, shard: &mut Shard) {
+    fn take_snapshot(&mut self, shard: &mut Shard, end: Position) {
         if let (Some(port), Some(snapshots)) = (&self.port, &mut self.snapshots) {
             let member = self.member.as_deref();
-            let end = member.and_then(|member| member.applied).unwrap_or_else(|| port.end());
+            let end = member.and_then(|member| member.applied).unwrap_or(end);
             let end =
                 if fault::is_active("snapshot_position_stale") { port.written() } else { end };
             self.snapshot = Some(match member.is_some_and(ShardMember::is_following) {
@@ -255,7 +274,7 @@ impl<D: Driver> Context<'_, D> {
     /// be called before any reply or message leaves the shard.
     #[inline]
     pub(crate) fn end_batch(&mut self) {
-        self.commit.end_batch(self.shard, self.now);
+        self.commit.end_batch(self.shard, self.mesh.as_deref_mut(), self.now);
     }
 
     /// Whether clients that write must wait for the write-ahead log to catch up. Commands forwarded
@@ -274,10 +293,15 @@ impl<D: Driver> Context<'_, D> {
             return None;
         }
         self.end_batch();
-        self.commit.take_snapshot(self.shard);
-        let end = is_replicated.then(|| self.commit.end());
-        let member = self.commit.member.as_mut().zip(end);
-        let held = member.and_then(|(member, end)| member.step_walk(self.shard, end));
+        let end = match &mut self.mesh {
+            Some(mesh) if self.shard.partition.key_shards() > 1 => {
+                self.commit.chunk_position(self.shard, &mut mesh.log)?
+            }
+            _ => self.commit.end(),
+        };
+        self.commit.take_snapshot(self.shard, end);
+        let member = self.commit.member.as_mut().filter(|_| is_replicated);
+        let held = member.and_then(|member| member.step_walk(self.shard, end));
         match self.commit.snapshot {
             Some(SnapshotStep::Held(slot)) => Some(slot),
             _ => held,
@@ -344,7 +368,7 @@ impl<D: Driver> EventLoop<D> {
             return self.load_keys();
         }
         if self.shard.journal_progress.take_request() {
-            self.commit.end_batch(&mut self.shard, self.now);
+            self.commit.end_batch(&mut self.shard, self.mesh.as_mut(), self.now);
             let written = self.commit.port.as_ref().map(JournalPort::written);
             self.shard.journal_progress.record(self.commit.end(), written);
         }
@@ -403,6 +427,10 @@ impl<D: Driver> EventLoop<D> {
             let Some(port) = storage.journal.pop() else { return };
             let slots = self.shard.partition.slots(self.shard.id);
             self.shard.store.record_changes(Recorder::new(self.shard.id), slots);
+            if let Some(mesh) = &self.mesh {
+                let cursor = port.cursor();
+                mesh.log.number_by(move || cursor.take_position());
+            }
             self.commit.port = Some(*port);
             storage.attached.fetch_add(1, Ordering::AcqRel);
         }
@@ -421,11 +449,15 @@ impl<D: Driver> EventLoop<D> {
 
     /// Flushes the last changes before the shard stops.
     pub(super) fn end_commit(&mut self) -> io::Result<()> {
+        // A part with a position that never runs would leave a gap, at which the journal ends.
+        let (mut cx, protocols, _) = self.split();
+        cx.mesh.iter_mut().for_each(|mesh| mesh.log.close_gate(cx.now.mono));
+        protocols.catch_up(&mut cx);
         let start = self.driver.monotonic();
         loop {
             let now = Now { mono: self.driver.monotonic(), ..self.now };
             self.commit.closing = true;
-            self.commit.end_batch(&mut self.shard, now);
+            self.commit.end_batch(&mut self.shard, self.mesh.as_mut(), now);
             let late = u128::from(now.mono.since(start).0) > FINAL_FLUSH_TIMEOUT.as_nanos();
             let has_buffer = self.commit.member.as_ref().is_some_and(|member| member.has_buffer());
             if self.commit.again.is_none() && !has_buffer || late {

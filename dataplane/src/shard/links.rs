@@ -14,6 +14,7 @@
 
 mod delay;
 mod log;
+mod positions;
 
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};

@@ -199,6 +199,7 @@ impl ShardMember {
         let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
         recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
         buffer.marks.push((position, buffer.bytes.len()));
+        buffer.fragments.push(recorder.last_fragments());
     }
 
     /// Moves the shard's PUBLISH messages into the next buffer for the replication thread, unless
@@ -302,7 +303,7 @@ impl ShardMember {
         self.walk.as_ref().is_some_and(|walk| walk.is_following)
     }
 
-    fn may_walk(&self) -> bool {
+    pub(super) fn may_walk(&self) -> bool {
         (self.walk.is_some() || self.is_dumping)
             && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
     }

@@ -425,6 +425,11 @@ impl Protocols {
         came.saturating_sub(gone)
     }
 
+    /// Admits this shard's parts of all entries that are in the operation log now.
+    pub(super) fn catch_up<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp.catch_up(cx);
+    }
+
     /// Receives batches of commands and replies from other shards, up to a limit per event loop
     /// iteration. Without the limit, senders could extend one iteration forever.
     pub(super) fn receive<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {

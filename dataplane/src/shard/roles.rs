@@ -5,6 +5,7 @@
 use std::sync::atomic::{Ordering, fence};
 
 use shards::command::{Availability, READ_ONLY};
+use shards::journal::Position;
 use shards::replication::millis;
 use shards::time::Nanos;
 
@@ -55,6 +56,11 @@ impl<D: Driver> EventLoop<D> {
             };
             match command {
                 Command::Direct(directive) => {
+                    if let Some(mesh) = self.mesh.as_ref().filter(|_| !has_journal) {
+                        let shared = member.port.shared.clone();
+                        let next = move || shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1;
+                        mesh.log.number_by(move || Position(next()));
+                    }
                     let before =
                         self.shard.replication.as_ref().map(|it| &it.topology.silent_nodes);
                     let mut silent = directive.topology.iter().flat_map(|it| &it.silent_nodes);
@@ -65,7 +71,11 @@ impl<D: Driver> EventLoop<D> {
                 Command::Apply(batches) => member.apply(&batches, &mut self.shard, self.now),
                 Command::Import(records) => member.import(&records, &mut self.shard, self.now),
                 Command::Publish(messages) => self.shard.deliver_published(&messages),
-                Command::Walk(walk) => member.set_walk(walk, &mut self.shard),
+                Command::Walk(walk) => {
+                    // No chunk may miss a part from before the start of the stream.
+                    self.mesh.iter_mut().for_each(|mesh| mesh.log.settle());
+                    member.set_walk(walk, &mut self.shard);
+                }
                 Command::Dump(is_on) => member.set_dump(is_on, &mut self.shard, self.now),
             }
             let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else {

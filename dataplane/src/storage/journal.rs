@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use shards::journal::{
-    BLOCK_BYTES, BatchHead, Batches, FRAME_HEAD_BYTES, MAX_FRAME_BYTES, Position,
+    BLOCK_BYTES, BatchHead, Batches, FRAME_HEAD_BYTES, Fragments, MAX_FRAME_BYTES, Position,
 };
 use shards::time::UnixMs;
 
@@ -101,7 +101,19 @@ impl<D: Disk> Journal<D> {
         now: UnixMs,
     ) -> Result<(), LogError> {
         debug_assert_eq!(batches.marks()[number].position, self.next, "batches come in order");
-        let len = batches.file_bytes(number);
+        self.append_fragments(&Fragments(std::iter::once((batches, number))), now)
+    }
+
+    /// Like [`Self::append`], for a batch that several shards have recorded.
+    ///
+    /// # Errors
+    /// As for [`Self::append`].
+    pub fn append_fragments<'a>(
+        &mut self,
+        batch: &Fragments<impl Iterator<Item = (&'a Batches, usize)> + Clone>,
+        now: UnixMs,
+    ) -> Result<(), LogError> {
+        let len = batch.file_bytes();
         loop {
             if FRAME_HEAD_BYTES + self.len == MAX_FRAME_BYTES {
                 self.write(now)?;
@@ -110,7 +122,7 @@ impl<D: Disk> Journal<D> {
                 self.first = Some((self.next, self.len));
             }
             let room = &mut self.frame[FRAME_HEAD_BYTES + self.len..];
-            let copied = batches.copy(number, self.copied, room);
+            let copied = batch.copy(self.copied, room);
             self.len += copied;
             self.copied += copied;
             if self.copied == len {

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use shards::fault;
 use shards::ids::ShardId;
-use shards::journal::{Batches, Position};
+use shards::journal::{Batches, Fragments, Position};
 use shards::store::ExportId;
 
 use super::delay::JournalDelay;
@@ -164,6 +164,12 @@ struct Lane {
 }
 
 impl Lane {
+    /// The lane's next batch or fragment, if it has this position.
+    fn front_at(&self, position: Position) -> Option<(&Batches, usize)> {
+        let (buffer, at) = self.queue.front()?;
+        (buffer.marks()[*at].position == position).then_some((buffer, *at))
+    }
+
     /// Returns an empty buffer to the shard.
     fn give_back(&mut self, mut buffer: Box<Batches>) {
         buffer.returned.append(&mut self.returned);
@@ -434,24 +440,32 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let now = self.host.wall_clock();
         loop {
             let next = self.journal.next();
-            let is_next = |lane: &Lane| {
-                lane.queue.front().is_some_and(|(buffer, at)| buffer.marks()[*at].position == next)
-            };
-            let Some(number) = self.lanes.iter().position(is_next) else { break };
-            let lane = &mut self.lanes[number];
-            let Some((buffer, at)) = lane.queue.front_mut() else { break };
-            while *at < buffer.marks().len() && buffer.marks()[*at].position == self.journal.next()
-            {
-                self.journal.append(buffer, *at, now)?;
-                *at += 1;
+            let is_next = |lane: &Lane| lane.front_at(next).is_some();
+            let Some(first) = self.lanes.iter().position(is_next) else { break };
+            let Some((buffer, at)) = self.lanes[first].front_at(next) else { break };
+            let count = usize::from(buffer.marks()[at].fragments);
+            let fragments = self.lanes[first..].iter().filter_map(|lane| lane.front_at(next));
+            if fragments.clone().nth(count - 1).is_none() {
+                break;
             }
-            if *at == buffer.marks().len()
-                && let Some((buffer, _)) = lane.queue.pop_front()
-            {
-                self.give_back(number, buffer);
+            self.journal.append_fragments(&Fragments(fragments.take(count)), now)?;
+            for number in first..if count == 1 { first + 1 } else { self.lanes.len() } {
+                self.advance_lane(number, next);
             }
         }
         if self.shared.always.load(Ordering::Acquire) { Ok(()) } else { self.journal.write(now) }
+    }
+
+    /// Passes a lane's next batch or fragment if it has the position `written`.
+    fn advance_lane(&mut self, number: usize, written: Position) {
+        let queue = &mut self.lanes[number].queue;
+        let Some((buffer, at)) = queue.front_mut() else { return };
+        *at += usize::from(buffer.marks()[*at].position == written);
+        if *at == buffer.marks().len()
+            && let Some((buffer, _)) = queue.pop_front()
+        {
+            self.give_back(number, buffer);
+        }
     }
 
     /// Returns a buffer to its shard, and borrowed large values to their owners.

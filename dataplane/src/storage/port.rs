@@ -353,6 +353,12 @@ impl JournalPort {
         position
     }
 
+    /// Notes that the shard has ended a batch whose position it has taken in another way.
+    #[inline]
+    pub fn batch_ended(&mut self, now: Nanos) {
+        self.waiting_since.get_or_insert(now);
+    }
+
     /// Sends batches that a [`JournalCursor`] has numbered to the log thread.
     ///
     /// # Errors

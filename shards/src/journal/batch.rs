@@ -235,6 +235,8 @@ impl Records {
 pub struct Mark {
     /// The batch's journal position.
     pub position: Position,
+    /// Number of shards that each record a fragment of the batch; 1 if this is all of it.
+    pub fragments: u16,
     /// End offset of the batch in the record buffer.
     end: usize,
     /// Encoded size of the batch's records, including the large values that are referenced instead
@@ -281,9 +283,20 @@ impl Batches {
 
     /// Ends the open batch and assigns its journal position.
     pub fn end(&mut self, position: Position) {
+        self.end_fragment(position, 1);
+    }
+
+    /// Ends the open batch as one of `fragments` of the batch at `position`.
+    pub fn end_fragment(&mut self, position: Position, fragments: u16) {
         let len = self.records.len() - self.ended_bytes;
         self.ended_bytes = self.records.len();
-        self.marks.push(Mark { position, end: self.records.bytes.len(), len });
+        self.marks.push(Mark { position, fragments, end: self.records.bytes.len(), len });
+    }
+
+    /// Adds a batch without records ahead of the open one.
+    pub fn add_empty(&mut self, position: Position) {
+        let end = self.marks.last().map_or(0, |last| last.end);
+        self.marks.push(Mark { position, fragments: 1, end, len: 0 });
     }
 
     /// The positions and extents of the completed batches, in order.
@@ -293,25 +306,13 @@ impl Batches {
 
     /// Visits the bytes of batch `number` in file format, header first.
     pub fn pieces(&self, number: usize, visit: &mut dyn FnMut(&[u8])) {
-        let start = number.checked_sub(1).map_or(0, |before| self.marks[before].end);
-        let Mark { end, len, .. } = self.marks[number];
-        visit(&BatchHead(len as u64).encode());
-        self.records.pieces_of(start..end, visit);
+        visit(&BatchHead(self.marks[number].len as u64).encode());
+        self.record_pieces(number, visit);
     }
 
-    /// Copies batch `number` in file format from offset `from`, as far as it fits. Returns the
-    /// bytes copied.
-    pub fn copy(&self, number: usize, from: usize, into: &mut [u8]) -> usize {
-        let (mut skip, mut copied) = (from, 0);
-        self.pieces(number, &mut |piece| {
-            let skipped = skip.min(piece.len());
-            skip -= skipped;
-            let piece = &piece[skipped..];
-            let len = piece.len().min(into.len() - copied);
-            into[copied..copied + len].copy_from_slice(&piece[..len]);
-            copied += len;
-        });
-        copied
+    pub(super) fn record_pieces(&self, number: usize, visit: &mut dyn FnMut(&[u8])) {
+        let start = number.checked_sub(1).map_or(0, |before| self.marks[before].end);
+        self.records.pieces_of(start..self.marks[number].end, visit);
     }
 
     /// The size in bytes, including its header, that the batch at index `number` takes in the

@@ -16,6 +16,7 @@
 mod batch;
 mod chunk;
 mod followed;
+mod fragments;
 mod held;
 mod load;
 mod part;
@@ -34,6 +35,7 @@ pub use base::file::{
 pub(crate) use batch::LEND_FROM_BYTES;
 pub use batch::{BatchHead, Batches, LentPart, Mark, Records, RecordsMark};
 pub(crate) use chunk::{Progress, encode_change, encode_chunk};
+pub use fragments::Fragments;
 pub use load::{LoadError, Loader};
 pub use part::Part;
 pub(crate) use part::{PartLog, put_string, string_bytes, take_string};

@@ -307,6 +307,21 @@ impl Recorder {
         self.batches.end(position);
     }
 
+    /// Ends the open batch as one of `fragments` of the batch at `position`. It may be empty.
+    pub fn end_fragment(&mut self, position: Position, fragments: u16) {
+        self.batches.end_fragment(position, fragments);
+    }
+
+    /// Fills an unused position, ahead of the open batch.
+    pub fn add_empty_batch(&mut self, position: Position) {
+        self.batches.add_empty(position);
+    }
+
+    /// The number of fragments of the most recently ended batch.
+    pub fn last_fragments(&self) -> u16 {
+        self.batches.marks().last().map_or(1, |mark| mark.fragments)
+    }
+
     /// Bytes of the batches not yet sent to the journal writer thread.
     pub fn waiting_bytes(&self) -> usize {
         self.batches.bytes()

@@ -410,6 +410,11 @@ impl MultiShardOp {
         if self.phase == Phase::Running && self.has_script() { &self.locks } else { &[] }
     }
 
+    /// Whether the operation locks any slot.
+    pub fn has_locks(&self) -> bool {
+        !self.locks.is_empty()
+    }
+
     /// Whether the operation has an unfinished script, which may keep its locks for any time.
     pub fn has_script(&self) -> bool {
         self.items.iter().any(OpCommand::is_script)

@@ -206,6 +206,7 @@ impl Participant {
         let is_behind = !self.locks.is_idle()
             && part.slots().any(|slot| self.locks.is_requested(slot))
             && !fault::is_active("parts_pass_locks");
+        debug_assert!(self.locks.is_idle() || part.position.is_none(), "the gate was open");
         let lock = if is_behind || part.needs_lock() { part.lock_request() } else { None };
         part.has_lock = lock.is_some();
         self.admit((part.op, wall_us), partition, lock, Granted::Part(part))

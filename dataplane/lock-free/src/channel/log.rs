@@ -18,7 +18,11 @@
 
 #![forbid(unsafe_code)]
 
+mod gate;
+
 use std::collections::VecDeque;
+
+pub use gate::{Gate, Intent};
 
 use super::ring::{Receiver, Sender, ring};
 use super::sync::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -38,6 +42,8 @@ pub struct Stamp {
     pub time: u64,
     /// Whether any reader had a claim. See [`Reader::claim`].
     pub is_claimed: bool,
+    /// What the writer has decided at this place. See [`Writer::append_tagged`].
+    pub tag: u64,
 }
 
 /// Creates a log in which each writer can have `capacity` entries with unread items.
@@ -102,6 +108,7 @@ struct Cell {
     number: AtomicU64,
     /// The time, and in the lowest bit whether there was a claim.
     state: AtomicU64,
+    tag: AtomicU64,
     unread: AtomicUsize,
 }
 
@@ -117,7 +124,7 @@ impl Shared {
     }
 
     /// Makes the entry in `cell` the last one. `stamp` runs after the previous entry is known.
-    fn order(&self, cell: usize, stamp: impl Fn()) {
+    fn order(&self, cell: usize, mut stamp: impl FnMut()) {
         let mut head = self.head.0.load(Acquire);
         loop {
             self.help(head);
@@ -179,6 +186,20 @@ impl<T> Writer<T> {
         items: impl Iterator<Item = (usize, Box<T>)>,
         read_clock: impl FnOnce() -> u64,
     ) {
+        self.append_tagged(items, read_clock, |_, _| 0);
+    }
+
+    /// Like [`Self::append`], with a [`Stamp::tag`]. `tag` runs for each attempt, after the previous
+    /// entry is known. It learns whether there is a claim, and the number of items.
+    ///
+    /// # Panics
+    /// If the log has no room.
+    pub fn append_tagged(
+        &mut self,
+        items: impl Iterator<Item = (usize, Box<T>)>,
+        read_clock: impl FnOnce() -> u64,
+        mut tag: impl FnMut(bool, usize) -> u64,
+    ) {
         let index = self.free_cell().expect("the caller has checked for room");
         let (shared, mut count) = (&*self.shared, 0);
         let cell = &shared.cells[index].0;
@@ -200,6 +221,7 @@ impl<T> Writer<T> {
         shared.order(index, || {
             let is_claimed = shared.claims.load(Relaxed) > 0;
             cell.state.store(shared.clock.load(Relaxed) << 1 | u64::from(is_claimed), Relaxed);
+            cell.tag.store(tag(is_claimed, count), Relaxed);
         });
     }
 }
@@ -223,9 +245,9 @@ impl<T> Source<T> {
         let cell = &shared.cells[index].0;
         let number = cell.number.load(Acquire);
         let (_, item) = self.front.take_if(|_| before < number && number <= end)?;
-        let state = cell.state.load(Relaxed);
+        let (state, tag) = (cell.state.load(Relaxed), cell.tag.load(Relaxed));
         cell.unread.fetch_sub(1, Release);
-        Some((Stamp { number, time: state >> 1, is_claimed: state & 1 == 1 }, item))
+        Some((Stamp { number, time: state >> 1, is_claimed: state & 1 == 1, tag }, item))
     }
 }
 
@@ -263,6 +285,11 @@ impl<T> Reader<T> {
     #[inline]
     pub fn pop(&mut self) -> Option<(Stamp, Box<T>)> {
         self.ready.pop_front()
+    }
+
+    /// The stamps of the items that [`Self::pop`] has yet to take.
+    pub fn unread(&self) -> impl Iterator<Item = &Stamp> {
+        self.ready.iter().map(|(stamp, _)| stamp)
     }
 
     /// Whether all items have been taken, and nothing has been appended since the last catch-up.

@@ -74,13 +74,14 @@ impl CrossShard {
 
     #[inline(never)]
     fn append_queued<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        let may_reserve = cx.may_reserve_position();
         cx.end_batch(); // another shard may journal a client's next write at once
         cx.mesh.as_mut().is_some_and(|mesh| {
-            self.outgoing.append(mesh, (cx.shard, cx.node), &*cx.driver, cx.now.mono)
+            self.outgoing.append(mesh, (cx.shard, cx.node), (&*cx.driver, cx.now.mono), may_reserve)
         })
     }
 
-    /// Updates what the other shards know about this one's scripts. `has_suspended` tells whether a
+    /// Updates what the other shards know about this one's scripts and locks. `has_suspended` tells whether a
     /// script of a single shard has yielded.
     #[inline]
     pub(in crate::resp_server) fn announce_scripts<D>(
@@ -103,11 +104,14 @@ impl CrossShard {
                 || self.lock_queue.has_script()
                 || self.operations.values().any(|started| started.operation.has_script())
         });
-        self.claim_review = mesh.log.claimed_until();
+        mesh.log.review_gate(now, self.home.is_idle(), || {
+            self.operations.values().any(|started| started.operation.has_locks())
+        });
+        self.claim_review = mesh.log.next_review();
         let is_old = |(_, since): &(u64, Nanos)| now.since(*since) > LONG_OPERATION;
         let is_long = has_suspended
             || !self.busy.is_empty()
-            || self.claim_review.is_some() && self.scripts.first().is_some_and(is_old);
+            || mesh.log.claimed_until().is_some() && self.scripts.first().is_some_and(is_old);
         let count = &cx.node[0].long_scripts.0;
         match (std::mem::replace(&mut self.has_long_script, is_long), is_long) {
             (false, true) => _ = count.fetch_add(1, Ordering::Relaxed),
@@ -151,6 +155,9 @@ impl RespServer {
             {
                 let ended = self.step_part(cx, part);
                 self.run_granted(cx, Vec::new(), ended);
+                if cx.owes_chunk() && !self.is_rebalancing() {
+                    cx.step_snapshot();
+                }
             }
             cx.now = now;
         }
@@ -169,6 +176,9 @@ impl RespServer {
         let session = &mut cross.remote_session;
         let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), cx.now);
         let (op, state) = (part.op, part.state);
+        if let Some(position) = part.position {
+            cx.end_fragment(position, part.parts);
+        }
         if state != PartState::Locked {
             self.requests += part.commands();
         }

@@ -51,7 +51,7 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) outgoing: Outgoing,
     /// Messages about groups that this shard has sent to itself.
     pub(in crate::resp_server) own_messages: VecDeque<GroupMessage>,
-    /// When the shard next checks whether it still has to announce scripts in the log.
+    /// When the shard next checks whether it still has to announce scripts or locks in the log.
     pub(super) claim_review: Option<Nanos>,
     /// Whether this shard is counted in the node's `LongScripts`.
     pub(super) has_long_script: bool,

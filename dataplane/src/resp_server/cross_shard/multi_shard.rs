@@ -78,6 +78,12 @@ impl RespServer {
         {
             tap.report_script_calls(cx.shard, cx.now);
         }
+        if let Step::Go(tasks) | Step::Lock(tasks) = &step
+            && cx.shard.partition.key_shards() > 1
+            && tasks.iter().any(|(_, task)| task.lock.is_some())
+        {
+            cx.mesh.iter_mut().for_each(|mesh| mesh.log.close_gate(cx.now.mono));
+        }
         let (tasks, done) = match step {
             Step::Go(tasks) => (tasks, false),
             Step::Lock(tasks) => return cross.outgoing.request_locks(tasks),
@@ -111,6 +117,9 @@ impl RespServer {
         task: ShardTask,
     ) {
         let Some(cross) = &mut self.cross else { return };
+        if task.lock.is_some() && cx.shard.partition.key_shards() > 1 {
+            cx.mesh.iter_mut().for_each(|mesh| mesh.log.count_lock());
+        }
         if let Some(task) = cross.home.submit(task, cx.now) {
             self.run_task(cx, RunningTask::from(task));
         }

@@ -18,6 +18,7 @@ use shards::lock_table::OpId;
 use shards::multi_shard::{Group, Part, Tasks};
 use shards::time::Nanos;
 
+use crate::channel::log::Intent;
 use crate::driver::{Driver, Wait};
 use crate::shard::ShardHandle;
 use crate::shard::links::Mesh;
@@ -66,6 +67,17 @@ fn yields_to_waiters(
     // The blocked client may wait for a long script, which must not stop work on other keys.
     reservations.iter().any(|(home, last)| !waiters(*home).have_reservations_ended(*last))
         && !node[0].long_scripts.any()
+}
+
+/// What a group needs of the log. `may_reserve` tells whether the journal takes writes.
+fn intent_of(group: &Group, shard: &Shard, may_reserve: bool) -> Intent {
+    match (group.is_in_journal_order(shard), group.writes()) {
+        _ if shard.partition.key_shards() == 1 => Intent::Plain,
+        (true, true) if may_reserve => Intent::Position,
+        (true, _) => Intent::Locks,
+        (false, true) if group.homes().len() > 1 => Intent::LocksIfClaimed,
+        (false, _) => Intent::Plain,
+    }
 }
 
 /// What a shard has to append to the log, and its groups that have not returned.
@@ -126,25 +138,32 @@ impl Outgoing {
         &mut self,
         mesh: &mut Mesh,
         (shard, node): (&Shard, &[Arc<ShardHandle>]),
-        driver: &impl Driver,
-        now: Nanos,
+        (driver, now): (&impl Driver, Nanos),
+        may_reserve: bool,
     ) -> bool {
         for lane in &mut self.lanes {
             lane.recent.retain(|(_, until)| now < *until);
             let may_leave = lane.recent.len() < MAX_AWAY || node[0].long_scripts.any();
             self.groups.extend(lane.open.take_if(|_| may_leave).map(Queued::new));
         }
-        let (mut has_appended, mut index) = (self.append_locks(mesh, node, driver), 0);
+        let (mut has_appended, mut index) = (self.append_locks(mesh, (shard, node), driver), 0);
         while let Some(Queued { work, reservations }) = self.groups.get_mut(index)
             && mesh.log.has_room()
         {
-            if yields_to_waiters(reservations, work.homes().iter().copied(), node) {
+            let intent = intent_of(work, shard, may_reserve);
+            if yields_to_waiters(reservations, work.homes().iter().copied(), node)
+                || intent == Intent::Position && mesh.log.is_draining()
+            {
                 index += 1;
                 continue;
             }
             let Some(Queued { work: mut group, .. }) = self.groups.remove(index) else { break };
             group.depart(shard, mesh.unpacker().blobs);
-            mesh.log.append(group.take_parts().map(|part| (part.home(), part)), || driver.now());
+            if intent == Intent::Locks {
+                mesh.log.close_gate(now);
+            }
+            let parts = group.take_parts().map(|part| (part.home(), part));
+            mesh.log.append(intent, parts, || driver.now());
             let number = group.id().number;
             self.lanes[usize::from(group.writes())]
                 .recent
@@ -160,7 +179,7 @@ impl Outgoing {
     fn append_locks(
         &mut self,
         mesh: &mut Mesh,
-        node: &[Arc<ShardHandle>],
+        (shard, node): (&Shard, &[Arc<ShardHandle>]),
         driver: &impl Driver,
     ) -> bool {
         if self.locks.is_empty() || !mesh.log.has_room() {
@@ -175,7 +194,9 @@ impl Outgoing {
         }
         let has_parts = !parts.is_empty();
         if has_parts {
-            mesh.log.append(parts.into_iter(), || driver.now());
+            let intent =
+                if shard.partition.key_shards() > 1 { Intent::Locks } else { Intent::Plain };
+            mesh.log.append(intent, parts.into_iter(), || driver.now());
             mesh.stats.entries.add(1);
         }
         has_parts

@@ -14,12 +14,14 @@ use std::collections::VecDeque;
 use std::mem::replace;
 
 use shards::ids::ShardId;
+use shards::journal::Position;
 use shards::multi_shard::Part;
 
 use super::log::ENTRIES_PER_SHARD;
+use super::positions::Appender;
 use super::{CommandBatch, MeshEndpoint, Message, Pair};
 use crate::channel::doorbell::{Notifier, doorbell};
-use crate::channel::log::{Reader, Stamp, Writer, log};
+use crate::channel::log::{Intent, Reader, Stamp, Writer, log};
 use crate::channel::ring::{Receiver, Sender, ring};
 
 /// The batches and entries on their way from one shard to the others.
@@ -31,9 +33,11 @@ pub struct DelayLine {
     /// The readers of the shard's own log, and its writer of the node's log.
     appended: Vec<Reader<Part>>,
     log: Writer<Part>,
+    appender: Appender,
     /// Collected parts in the order of their entries, each with its shard.
     parts: VecDeque<(Stamp, usize, Box<Part>)>,
     held: VecDeque<Held>,
+    unused: VecDeque<Position>,
 }
 
 /// What has been collected, in the order of its delivery.
@@ -86,8 +90,20 @@ impl MeshEndpoint {
         let routes = routes.collect();
         let (mut writers, appended) = log(1, self.rings.len(), ENTRIES_PER_SHARD);
         let log = replace(&mut self.log.writer, writers.remove(0));
-        let (parts, held) = Default::default();
-        DelayLine { sender: self.me, routes, notifiers, appended, log, parts, held }
+        self.log.is_delayed = true;
+        let (appender, (parts, held, unused)) =
+            (self.log.positions.appender.clone(), Default::default());
+        DelayLine {
+            sender: self.me,
+            routes,
+            notifiers,
+            appended,
+            log,
+            appender,
+            parts,
+            held,
+            unused,
+        }
     }
 }
 
@@ -147,7 +163,11 @@ impl DelayLine {
             });
             (shard, part)
         });
-        self.log.append(items, || stamp.time);
+        let intents = [Intent::LocksIfClaimed, Intent::Locks, Intent::Position];
+        let intent =
+            intents.into_iter().find(|it| *it as u64 == stamp.tag).unwrap_or(Intent::Plain);
+        // On one thread, no attempt fails and leaves a position unused.
+        self.appender.append(&mut self.log, (intent, items), || stamp.time, &mut self.unused);
     }
 
     fn deliver_batch(&mut self, index: usize, batch: Box<CommandBatch>) -> Delivery {

@@ -6,10 +6,12 @@
 #![forbid(unsafe_code)]
 
 use shards::ids::ShardId;
+use shards::journal::Position;
 use shards::multi_shard::Part;
 use shards::time::{Nanos, Now};
 
-use crate::channel::log::{Reader, Stamp, Writer, log};
+use super::positions::Positions;
+use crate::channel::log::{Gate, Intent, Reader, Stamp, Writer, log};
 
 /// Maximum entries of one shard that another one has not read. Further operations wait.
 pub(super) const ENTRIES_PER_SHARD: usize = 16;
@@ -28,7 +30,10 @@ enum ScriptClaim {
 /// A shard's access to the operation log.
 pub struct OperationLog {
     pub(super) writer: Writer<Part>,
-    reader: Reader<Part>,
+    pub(super) reader: Reader<Part>,
+    pub(super) positions: Positions,
+    /// Whether `writer` belongs to a `DelayLine`, which appends each entry again with its intent.
+    pub(super) is_delayed: bool,
     /// For each shard, whether an entry has named it since its doorbell was last rung.
     named: Vec<bool>,
     has_named: bool,
@@ -42,9 +47,12 @@ impl OperationLog {
     /// Creates a node's log, and returns the end of each shard.
     pub(super) fn between(shards: usize) -> Vec<Self> {
         let (writers, readers) = log(shards, shards, ENTRIES_PER_SHARD);
+        let gate = Gate::default();
         let end = |(writer, reader)| Self {
             writer,
             reader,
+            positions: Positions::new(gate.clone()),
+            is_delayed: false,
             named: vec![false; shards],
             has_named: false,
             published_us: 0,
@@ -62,12 +70,18 @@ impl OperationLog {
     /// Appends an entry. Its shards are woken at the next flush.
     pub(crate) fn append(
         &mut self,
+        intent: Intent,
         parts: impl Iterator<Item = (ShardId, Box<Part>)>,
         read_clock: impl FnOnce() -> Now,
     ) {
         let items = parts.map(|(home, part)| (usize::from(home.0), part));
         let items = items.inspect(|(home, _)| self.named[*home] = true);
-        self.writer.append(items, || read_clock().wall_us);
+        let (Positions { appender, unused, .. }, time) =
+            (&mut self.positions, || read_clock().wall_us);
+        match self.is_delayed {
+            false => appender.append(&mut self.writer, (intent, items), time, unused),
+            true => self.writer.append_tagged(items, time, |_, _| intent as u64),
+        }
         self.has_named = true;
     }
 
@@ -116,7 +130,10 @@ impl OperationLog {
     /// Takes this shard's next part, in the order of the log.
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
-        self.reader.pop()
+        let (stamp, mut part) = self.reader.pop()?;
+        self.positions.admit(stamp);
+        part.position = stamp.position().map(Position);
+        Some((stamp, part))
     }
 
     /// Whether a catch-up may find a part.
@@ -136,10 +153,15 @@ impl OperationLog {
         self.claim == ScriptClaim::Effective
     }
 
-    /// Whether this shard has a claim.
+    /// Whether this shard has a claim, or keeps the gate from opening.
     #[inline]
     pub(crate) fn has_claim(&self) -> bool {
-        self.claim != ScriptClaim::None
+        self.claim != ScriptClaim::None || self.positions.holds_gate()
+    }
+
+    /// The time at which [`Self::review_claim`] or [`Self::review_gate`] is due.
+    pub(crate) fn next_review(&self) -> Option<Nanos> {
+        self.claimed_until().into_iter().chain(self.positions.closed_until).min()
     }
 
     /// The time at which [`Self::review_claim`] is due, if this shard announces scripts.

@@ -290,6 +290,14 @@ impl Group {
         part
     }
 
+    /// Whether the group needs one place in the journal for all its parts.
+    pub fn is_in_journal_order(&self, shard: &Shard) -> bool {
+        // With replicas, reads need one, too. Otherwise a replica could apply a write that they have
+        // missed on one shard before one that they have seen on another.
+        let has_replicas = || shard.replication.iter().any(|it| !it.topology.replicas.is_empty());
+        self.homes.len() > 1 && shard.store.recorder.is_some() && (self.writes || has_replicas())
+    }
+
     /// Closes the group. Its parts must then enter the log as one entry: [`Self::take_parts`].
     pub fn depart(&mut self, shard: &Shard, blobs: &BlobSource) {
         let atomicity = match self.writes && self.homes.len() > 1 {
@@ -298,15 +306,11 @@ impl Group {
             true if shard.partition.key_shards() == 1 => Atomicity::Locked,
             true => Atomicity::Ordered,
         };
-        // With replicas, reads keep their locks, too. Otherwise a replica could apply a write that
-        // they have missed on one shard before one that they have seen on another.
-        let has_replicas = shard.replication.iter().any(|it| !it.topology.replicas.is_empty());
-        let is_in_journal_order = self.homes.len() > 1 && (self.writes || has_replicas);
-        let returns_records = is_in_journal_order && shard.store.recorder.is_some();
+        let (returns_records, parts) = (self.is_in_journal_order(shard), self.homes.len() as u16);
         for home in &self.homes {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };
             (part.op, part.home, part.atomicity) = (self.id, home.0, atomicity);
-            (part.writes, part.returns_records) = (self.writes, returns_records);
+            (part.writes, part.returns_records, part.parts) = (self.writes, returns_records, parts);
         }
         for (home, request, index, blob) in self.long_arguments.drain(..) {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve, run_piece};
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
-use crate::journal::{Recorder, Records};
+use crate::journal::{Position, Recorder, Records};
 use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::multi_shard::isolation::MAX_EVICTIONS;
 use crate::multi_shard::participant::Stopwatch;
@@ -103,6 +103,11 @@ pub struct Part {
     pub(super) writes: bool,
     /// Whether the records return with the replies, to form one batch with those of the other parts.
     pub(super) returns_records: bool,
+    /// The journal position of the group, if the log has given it one. Each part's shard then
+    /// journals its own records, and none takes a lock.
+    pub position: Option<Position>,
+    /// Number of the group's parts.
+    pub parts: u16,
     changes: Records,
     pub(super) long_arguments: VecDeque<(u32, u32, SendBlob)>,
     heads: Vec<Head>,
@@ -223,7 +228,7 @@ impl Part {
 
     /// Whether the part needs its lock even if nobody else has asked for its slots.
     pub(in crate::multi_shard) fn needs_lock(&self) -> bool {
-        self.returns_records || self.atomicity == Atomicity::Locked
+        self.returns_records && self.position.is_none() || self.atomicity == Atomicity::Locked
     }
 
     /// Builds the part's lock request. Returns `None` if it has no key.
@@ -370,6 +375,7 @@ impl Part {
         self.replies.clear();
         self.ends.clear();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
+        self.position = None;
         let heads = self.heads.capacity() * size_of::<Head>();
         let spans = self.spans.capacity() * size_of::<Span>();
         let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];

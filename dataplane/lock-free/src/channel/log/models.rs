@@ -70,7 +70,7 @@ fn a_reused_cell_keeps_its_entries_apart() {
             thread::yield_now();
             seen.extend(read(&mut readers[0]));
         }
-        let stamp = |number| Stamp { number, time: number, is_claimed: false };
+        let stamp = |number| Stamp { number, time: number, is_claimed: false, tag: 0 };
         assert_eq!(seen, [(stamp(1), 1), (stamp(2), 2)]);
         writing.join().unwrap();
     });
@@ -117,5 +117,57 @@ fn a_reader_sees_an_entry_or_is_woken() {
         parker.prepare_to_park();
         let sleeps = !has_read && !readers[0].has_unread();
         assert!(writing.join().unwrap() || !sleeps);
+    });
+}
+
+fn append_with_position(gate: &Gate, writer: &mut Writer<u8>, counter: &AtomicU64) {
+    let entry = (Intent::Position, [(0, Box::new(1))].into_iter());
+    gate.append(writer, entry, || 0, || counter.fetch_add(1, AcqRel) + 1);
+}
+
+#[test]
+fn positions_grow_with_the_entries() {
+    model(|| {
+        let ((writers, mut readers), gate) = (log(2, 1, 1), Gate::default());
+        let counter = Arc::new(AtomicU64::new(0));
+        let write = |mut writer| {
+            let (gate, counter) = (gate.clone(), counter.clone());
+            thread::spawn(move || append_with_position(&gate, &mut writer, &counter))
+        };
+        let threads: Vec<_> = writers.into_iter().map(write).collect();
+        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        let seen = read(&mut readers[0]);
+        assert!(seen[0].0.position().unwrap() < seen[1].0.position().unwrap());
+    });
+}
+
+#[test]
+fn an_entry_is_found_by_settling_or_has_a_later_position() {
+    model(|| {
+        let ((mut writers, mut readers), gate) = (log(1, 1, 1), Gate::default());
+        let counter = Arc::new(AtomicU64::new(0));
+        let shared = (gate.clone(), counter.clone());
+        let writing =
+            thread::spawn(move || append_with_position(&shared.0, &mut writers[0], &shared.1));
+        let own = counter.fetch_add(1, AcqRel) + 1;
+        gate.settle(&mut readers[0]);
+        let is_found = readers[0].unread().count() == 1;
+        writing.join().unwrap();
+        assert!(is_found || read(&mut readers[0])[0].0.position().unwrap() > own);
+    });
+}
+
+#[test]
+fn an_entry_precedes_the_closing_of_the_gate_or_takes_locks() {
+    model(|| {
+        let ((mut writers, mut readers), gate) = (log(1, 1, 1), Gate::default());
+        let other = gate.clone();
+        let writing = thread::spawn(move || {
+            append_with_position(&other, &mut writers[0], &AtomicU64::new(0));
+        });
+        gate.close(&readers[0]);
+        read(&mut readers[0]);
+        writing.join().unwrap();
+        assert!(read(&mut readers[0]).iter().all(|(stamp, _)| stamp.counts_as_lock()));
     });
 }

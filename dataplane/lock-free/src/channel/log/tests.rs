@@ -48,6 +48,30 @@ fn entries_have_the_claims_and_the_time_of_their_place() {
 }
 
 #[test]
+fn entries_get_positions_only_while_nothing_is_locked() {
+    let ((mut writers, mut readers), gate, mut last) = (log(1, 1, 8), Gate::default(), 0);
+    let mut append = |intent| {
+        let take = || {
+            last += 1;
+            last
+        };
+        gate.append(&mut writers[0], (intent, [(0, Box::new(0))].into_iter()), || 0, take)
+    };
+    assert_eq!((append(Intent::LocksIfClaimed), append(Intent::Position)), (None, Some(1)));
+    gate.close(&readers[0]);
+    assert_eq!((append(Intent::Position), gate.is_draining(&readers[0])), (None, false));
+    gate.reopen();
+    assert_eq!((append(Intent::Position), gate.is_draining(&readers[0])), (None, true));
+    gate.remove_locks(2);
+    assert_eq!(append(Intent::Position), Some(2));
+    readers[0].catch_up();
+    let stamps: Vec<_> =
+        readers[0].unread().map(|it| (it.position(), it.counts_as_lock())).collect();
+    let locks = (None, true);
+    assert_eq!(stamps, [(None, false), (Some(1), false), locks, locks, (Some(2), false)]);
+}
+
+#[test]
 fn threads_agree_on_the_order() {
     const THREADS: u32 = 3;
     const ENTRIES: u32 = 300;
